@@ -40,7 +40,7 @@ class TransferEdge:
 
     def after(self, event: Event) -> TransferEdge:
         """The edge after another update."""
-        values = asdict(self)
+        values = dict(vars(self))
         values["num_bytes"] += int(number_of(event, "num_bytes") or 0)
         if event["kind"] == "lesson_refused":
             reason = _refusal_kind(text_of(event, "reason"))
@@ -78,6 +78,41 @@ def _refusal_kind(reason: str) -> str:
     return re.sub(r"\d[\d.,]*", "…", reason)
 
 
+@dataclass
+class TransferTally:
+    """Builds the graph of a run event by event."""
+
+    students: dict[str, None] = field(default_factory=dict)
+    edges: dict[str, TransferEdge] = field(default_factory=dict)  # by texts, as JSON needs
+    groups: tuple[tuple[str, ...], ...] = ()
+
+    def add(self, event: Event) -> None:
+        """Take in the next event."""
+        match event.get("kind"):
+            case "lesson_taken" | "lesson_refused":
+                key = self._edge_key(text_of(event, "teacher"), text_of(event, "pupil"))
+                self.edges[key] = self.edges[key].after(event)
+            case "kinship":
+                for teacher, value, error in _measured_affinities(event):
+                    key = self._edge_key(teacher, text_of(event, "pupil"))
+                    self.edges[key] = replace(self.edges[key], affinity=value, affinity_error=error)
+            case "homes":
+                self.students.update(dict.fromkeys(event.get("homes") or ()))
+            case "groups":
+                self.groups = tuple(tuple(map(str, group)) for group in event.get("groups") or ())
+
+    def graph(self) -> TransferGraph:
+        """The graph so far."""
+        return TransferGraph(tuple(self.students), tuple(self.edges.values()), self.groups)
+
+    def _edge_key(self, teacher: str, student: str) -> str:
+        key = f"{teacher}\n{student}"
+        if key not in self.edges:
+            self.edges[key] = TransferEdge(teacher, student)
+            self.students.update(dict.fromkeys(sorted((teacher, student))))
+        return key
+
+
 @dataclass(frozen=True)
 class TransferGraph:
     """The tasks of a run, the updates between them, and their groups at the end.
@@ -93,26 +128,10 @@ class TransferGraph:
     @classmethod
     def of(cls, events: Iterable[Event]) -> TransferGraph:
         """The graph of a run's events."""
-        edges: dict[tuple[str, str], TransferEdge] = {}
-        students: dict[str, None] = {}
-        groups: tuple[tuple[str, ...], ...] = ()
+        tally = TransferTally()
         for event in events:
-            kind = event.get("kind")
-            if kind in ("lesson_taken", "lesson_refused"):
-                pair = text_of(event, "teacher"), text_of(event, "pupil")
-                edges[pair] = edges.get(pair, TransferEdge(*pair)).after(event)
-                students.update(dict.fromkeys(sorted(pair)))
-            elif kind == "kinship":
-                for teacher, affinity, error in _measured_affinities(event):
-                    pair = teacher, text_of(event, "pupil")
-                    edge = edges.get(pair, TransferEdge(*pair))
-                    edges[pair] = replace(edge, affinity=affinity, affinity_error=error)
-                    students.update(dict.fromkeys(sorted(pair)))
-            elif kind == "homes":
-                students.update(dict.fromkeys(event.get("homes") or ()))
-            elif kind == "groups":
-                groups = tuple(tuple(map(str, group)) for group in event.get("groups") or ())
-        return cls(tuple(students), tuple(edges.values()), groups)
+            tally.add(event)
+        return tally.graph()
 
     def group_of(self, student: str) -> int | None:
         """The number of a student's group."""

@@ -115,15 +115,9 @@ class RunView:
     @property
     def message_bytes(self) -> int | None:
         """Bytes of an agent's contribution to a synchronisation; None if they are not known."""
-        layout = self.screen_state.latest_event("layout")
-        names, shapes = texts_of(layout, "names"), layout.get("shapes") or ()
-        strategy = text_of(
-            mapping_of(self.screen_state.latest_event("decision"), "chosen"), "strategy"
-        )
-        try:
-            return parse(strategy).num_bytes(Layout(tuple(names), tuple(map(tuple, shapes))))
-        except (StrategyError, ValueError, TypeError):
-            return None  # no decision yet, or a strategy of another version
+        latest = self.screen_state.latest_event
+        strategy = text_of(mapping_of(latest("decision"), "chosen"), "strategy")
+        return contribution_bytes(strategy, latest("layout"))
 
     def as_dict(self) -> dict[str, Any]:
         """The same as plain values."""
@@ -157,6 +151,15 @@ class RunView:
             "serving": dict(screen_state.latest_event("serving")),
             "events": [f"{line.label}: {line.text}" for line in screen_state.recent_lines],
         }
+
+
+def contribution_bytes(strategy: str, layout: Event) -> int | None:
+    """Bytes that an agent sends in a round, given the `layout` event; None if unknown."""
+    names, shapes = texts_of(layout, "names"), layout.get("shapes") or ()
+    try:
+        return parse(strategy).num_bytes(Layout(tuple(names), tuple(map(tuple, shapes))))
+    except (StrategyError, ValueError, TypeError):
+        return None  # no decision yet, or a strategy of another version
 
 
 def _updated_work(

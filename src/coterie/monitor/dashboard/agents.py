@@ -1,0 +1,114 @@
+"""What is known of each agent: its state, speed, share and memory, and whether it straggles."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from coterie.monitor.dashboard.timeline import delays
+from coterie.monitor.screen_state import GONE_STATES, PRESENT_STATES
+
+ABSENT_STATES = GONE_STATES | {"suspected"}
+HALF_LIFE_S = 2.0  # of an agent's work in its recent figures
+MAX_ABSENCES = 100  # the newest of an agent
+STRAGGLER_DELAY = 0.25  # of the time
+
+
+@dataclass(slots=True)
+class AgentRecord:
+    """An agent's state, and the sums of its reports: in all, and recently."""
+
+    state: str = "ready"
+    reason: str = ""
+    share: float | None = None  # samples of a step; None until a decision
+    memory_bytes: float | None = None
+    available_bytes: float | None = None
+    num_lost: int = 0
+    absences: list[tuple[float, float | None]] = field(default_factory=list)  # from, until
+    num_samples: float = 0.0
+    compute_s: float = 0.0
+    exchange_s: float = 0.0
+    recent_samples: float = 0.0
+    recent_compute_s: float = 0.0
+    recent_exchange_s: float = 0.0
+
+    def add_work(self, num_samples: float, compute_s: float, exchange_s: float) -> None:
+        """Count a report."""
+        kept = 0.5 ** ((compute_s + exchange_s) / HALF_LIFE_S)
+        self.num_samples += num_samples
+        self.compute_s += compute_s
+        self.exchange_s += exchange_s
+        self.recent_samples = kept * self.recent_samples + num_samples
+        self.recent_compute_s = kept * self.recent_compute_s + compute_s
+        self.recent_exchange_s = kept * self.recent_exchange_s + exchange_s
+
+    def change_state(self, state: str, reason: str, elapsed_s: float) -> None:
+        """Note a new state; an agent that is suspected and then lost was lost once."""
+        if state in ABSENT_STATES and not self.is_absent:
+            self.absences = [*self.absences, (elapsed_s, None)][-MAX_ABSENCES:]
+            self.num_lost += state != "refused"
+        elif state not in ABSENT_STATES and self.is_absent:
+            self.absences[-1] = self.absences[-1][0], elapsed_s
+        self.state, self.reason = state, reason
+        if state in GONE_STATES or state == "ended":
+            self.share = self.memory_bytes = None
+            self.recent_samples = self.recent_compute_s = self.recent_exchange_s = 0.0
+
+    @property
+    def is_absent(self) -> bool:
+        """Whether it is lost, refused or silent."""
+        return self.state in ABSENT_STATES
+
+    @property
+    def is_working(self) -> bool:
+        """Whether it takes part, and has reported work."""
+        return not self.is_absent and self.share != 0 and self.recent_compute_s > 0
+
+    @property
+    def activity(self) -> str:
+        """What it does at present."""
+        if self.is_working or (self.share and not self.is_absent):
+            return "training"
+        return "not used" if self.share == 0 and self.state in PRESENT_STATES else self.state
+
+
+def agent_rows(agents: Mapping[str, AgentRecord]) -> dict[str, dict[str, Any]]:
+    """The present figures of each agent.
+
+    Ideal shares are in proportion to the speed while computing: with them, all finish together.
+
+    >>> fast, slow = AgentRecord(share=32), AgentRecord(share=32)
+    >>> fast.add_work(32, 1.0, 2.0), slow.add_work(32, 3.0, 0.0)
+    (None, None)
+    >>> row = agent_rows({"fast": fast, "slow": slow})["slow"]
+    >>> row["share"], row["ideal_share"], row["is_straggler"]
+    (0.5, 0.25, True)
+    """
+    working = {name: agent for name, agent in agents.items() if agent.is_working}
+    spent_s = {name: a.recent_compute_s + a.recent_exchange_s for name, a in working.items()}
+    waiting = {name: a.recent_exchange_s / spent_s[name] for name, a in working.items()}
+    ideal = _fractions({name: a.recent_samples / a.recent_compute_s for name, a in working.items()})
+    shares = _fractions({name: a.share for name, a in agents.items() if a.share})
+    delay = delays(waiting)
+    return {
+        name: {
+            "state": agent.activity,
+            "reason": agent.reason,
+            "is_absent": agent.is_absent,
+            "per_s": agent.recent_samples / spent_s[name] if name in working else None,
+            "share": shares.get(name),
+            "ideal_share": ideal.get(name),
+            "waiting": waiting.get(name),
+            "is_straggler": delay.get(name, 0.0) >= STRAGGLER_DELAY,
+            "memory_bytes": agent.memory_bytes,
+            "available_bytes": agent.available_bytes,
+            "num_lost": agent.num_lost,
+        }
+        for name, agent in agents.items()
+    }
+
+
+def _fractions(values: Mapping[str, float]) -> dict[str, float]:
+    total = sum(values.values())
+    return {name: value / total for name, value in values.items() if total}

@@ -1,0 +1,145 @@
+"""Answers the browser: the page's files, a stream of changes, the buttons, and metrics.
+
+The files hold nothing of a run and need no token. All else takes it from a header, which pages of
+other sites cannot set; a cookie would also go to every other port of this machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from hmac import compare_digest
+from pathlib import Path
+
+import orjson
+from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import Response, StreamingResponse
+from starlette.routing import Route
+
+from coterie.errors import CoterieError
+from coterie.monitor.dashboard import metrics
+from coterie.monitor.dashboard.catalog import RunCatalog, WatchedRun
+from coterie.runs.requests import REQUESTS, RunRequest, send_request
+
+PAGE_FOLDER = Path(__file__).with_name("page")
+UPDATE_S = 1.0
+FIRST_READ_S = 0.2  # of a long log without an index, before the page shows its beginning
+MEDIA_TYPES = {
+    ".css": "text/css",
+    ".html": "text/html",
+    ".js": "text/javascript",
+    ".json": "application/json",
+    ".svg": "image/svg+xml",
+}
+HEADERS = {
+    "cache-control": "no-store",
+    "content-security-policy": "default-src 'self'; base-uri 'none'; frame-ancestors 'none'",
+    "x-accel-buffering": "no",  # or nginx would hold back the stream
+    "x-content-type-options": "nosniff",
+}
+
+Handler = Callable[[Request], Awaitable[Response]]
+
+
+class Dashboard:
+    """The ASGI application `app` for some runs; `closing` ends its streams after a last update."""
+
+    def __init__(self, catalog: RunCatalog, token: str) -> None:
+        self._catalog, self._authorization = catalog, f"Bearer {token}".encode()
+        self.closing = asyncio.Event()
+        files = {f"/{p.relative_to(PAGE_FOLDER).as_posix()}": p for p in PAGE_FOLDER.rglob("*")}
+        files["/"] = PAGE_FOLDER / "index.html"
+        self.app = Starlette(
+            routes=[
+                Route("/healthz", Response("ok\n", media_type="text/plain")),
+                Route("/metrics", self._with_token(self._metrics)),
+                Route("/api/run", self._with_token(self._run)),
+                Route("/api/stream", self._with_token(self._stream)),
+                *(
+                    Route(f"/api/{r}", self._with_token(partial(self._ask, r)), methods=["POST"])
+                    for r in REQUESTS
+                ),
+                *(Route(url, _file(path)) for url, path in files.items() if path.is_file()),
+            ]
+        )
+
+    def _with_token(self, handler: Handler) -> Handler:
+        async def checked(request: Request) -> Response:
+            given = request.headers.get("authorization", "").encode()
+            if not compare_digest(given, self._authorization):
+                raise HTTPException(
+                    401,
+                    "expected the header Authorization: Bearer TOKEN of this dashboard, found "
+                    + ("another value" if given else "none"),
+                    {"www-authenticate": "Bearer"},
+                )
+            return await handler(request)
+
+        return checked
+
+    async def _metrics(self, request: Request) -> Response:
+        runs = self._catalog.current()
+        for run in runs.values():
+            await run.catch_up()
+        text = metrics.exposition({name: (r.state, r.log.digest) for name, r in runs.items()})
+        return Response(text, headers=HEADERS, media_type=metrics.MEDIA_TYPE)
+
+    async def _named_run(self, request: Request) -> WatchedRun:
+        name = request.query_params.get("run", "")
+        if (run := self._catalog.watch([name]).get(name)) is None:
+            text = f"expected ?run=NAME with a run of this dashboard, found {name!r:.80}"
+            raise HTTPException(404, text, HEADERS)
+        await run.catch_up()
+        return run
+
+    async def _run(self, request: Request) -> Response:
+        body = orjson.dumps(_changes({}, (await self._named_run(request)).sections()))
+        return Response(body, headers=HEADERS, media_type="application/json")
+
+    async def _ask(self, wanted: RunRequest, request: Request) -> Response:
+        run = await self._named_run(request)
+        if run.state != "running":
+            raise HTTPException(409, f"expected a run that is running, found it {run.state}")
+        try:
+            send_request(run.log.folder, wanted)
+        except CoterieError as error:
+            raise HTTPException(403, str(error), HEADERS) from None
+        return Response(status_code=202)
+
+    async def _stream(self, request: Request) -> Response:
+        updates = self._updates(request.query_params.getlist("run"))
+        return StreamingResponse(updates, headers=HEADERS, media_type="text/event-stream")
+
+    async def _updates(self, names: Sequence[str]) -> AsyncIterator[bytes]:
+        """Server-sent events: all sections of the runs, and then those that have changed."""
+        sent: dict[str, dict[str, bytes]] = {}
+        is_last = False
+        while not is_last:
+            is_last = self.closing.is_set()
+            runs = self._catalog.watch(names) or self._catalog.watch(self._catalog.first_names())
+            names, limit_s = list(runs), UPDATE_S if sent else FIRST_READ_S
+            are_read = [await run.catch_up(limit_s / len(runs)) for run in runs.values()]
+            before, sent = sent, {name: run.sections() for name, run in runs.items()}
+            update = {
+                "runs": list(self._catalog.folders()),
+                "shown": [(name, _changes(before.get(name, {}), sent[name])) for name in names],
+                "is_last": is_last,
+            }
+            yield b"data: %b\n\n" % orjson.dumps(update)
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.closing.wait(), UPDATE_S if all(are_read) else 0)
+
+
+def _changes(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> dict[str, orjson.Fragment]:
+    """The sections that differ; null for those that are gone."""
+    parts = dict.fromkeys(old, b"null") | dict(new)
+    return {name: orjson.Fragment(part) for name, part in parts.items() if part != old.get(name)}
+
+
+def _file(path: Path) -> Response:
+    media_type = MEDIA_TYPES.get(path.suffix, "text/plain")
+    return Response(path.read_bytes(), headers=HEADERS, media_type=media_type)

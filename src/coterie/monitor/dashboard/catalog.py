@@ -1,0 +1,90 @@
+"""The runs that a dashboard shows; each is read when somebody first looks at it."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+import orjson
+
+from coterie.monitor.dashboard.index import IndexedLog
+from coterie.monitor.dashboard.view import run_state, sections
+from coterie.runs.event_text import printable
+from coterie.runs.find_run import runs_in
+from coterie.runs.run_lock import find_user
+
+
+class WatchedRun:
+    """A run's log and its sections as JSON, which all who look share."""
+
+    def __init__(self, folder: Path) -> None:
+        self.log = IndexedLog(folder)
+        self.state = self.error = ""
+        self._revision = ""
+        self._sections: dict[str, bytes] = {}
+
+    async def catch_up(self, limit_s: float = math.inf) -> bool:
+        """Read new events for a time, in which other requests go on; whether all are read."""
+        # Asked first, since a run that ends meanwhile would seem cut short.
+        is_in_use = find_user(self.log.folder) is not None
+        until_s, self.error = time.monotonic() + limit_s, ""
+        try:
+            while (has_more := self.log.read_piece()) and time.monotonic() < until_s:
+                await asyncio.sleep(0)
+        except OSError as error:
+            has_more, self.error = False, f"The event log cannot be read: {error.strerror}."
+        self.state = "reading" if has_more else run_state(self.log.digest, is_in_use)
+        return not has_more
+
+    def sections(self) -> dict[str, bytes]:
+        """Each section of the page."""
+        if self._revision != self.log.revision:
+            parts = sections(self.log.digest)
+            self._sections = {name: orjson.dumps(part) for name, part in parts.items()}
+            self._revision = self.log.revision
+        status = {"state": self.state, "read": self.log.fraction_read, "error": self.error}
+        return {"status": orjson.dumps(status), **self._sections}
+
+
+class RunCatalog:
+    """The given runs, or else all in a folder, also those that begin later."""
+
+    def __init__(self, folders: Iterable[Path] = (), runs: Path | None = None) -> None:
+        self._folders, self._runs = list(dict.fromkeys(f.resolve() for f in folders)), runs
+        self._num_compared = max(1, len(self._folders))
+        self._watched: dict[Path, WatchedRun] = {}
+
+    def add(self, folder: Path) -> None:
+        """Show this run first; any thread may call it."""
+        self._folders = list(dict.fromkeys([folder.resolve(), *self._folders]))
+
+    def folders(self) -> dict[str, Path]:
+        """The runs by name; those of equal names by their paths."""
+        if self._runs is not None:
+            with suppress(OSError):  # one was deleted while they were listed
+                self._folders = runs_in(self._runs)
+        named: dict[str, Path] = {}
+        for folder in self._folders:
+            named[printable(folder if folder.name in named else folder.name)] = folder
+        return named
+
+    def first_names(self) -> list[str]:
+        """The runs that a page begins with: all that were given, or the newest."""
+        return list(self.folders())[: self._num_compared]
+
+    def watch(self, names: Iterable[str]) -> dict[str, WatchedRun]:
+        """The runs of these names that there are."""
+        folders = self.folders()
+        wanted = {name: folders[name] for name in names if name in folders}
+        kept = {f: self._watched[f] for f in folders.values() if f in self._watched}
+        self._watched = kept | {f: WatchedRun(f) for f in wanted.values() if f not in kept}
+        return {name: self._watched[folder] for name, folder in wanted.items()}
+
+    def current(self) -> dict[str, WatchedRun]:
+        """The runs that have metrics: the first ones, running ones, and those read before."""
+        active = [n for n, f in self.folders().items() if f in self._watched or find_user(f)]
+        return self.watch([*self.first_names(), *active])

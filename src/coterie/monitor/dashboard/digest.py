@@ -1,0 +1,183 @@
+"""Folds a run's events into all that the page shows; its size does not grow with the log."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from coterie.monitor.curves import Position, scalars
+from coterie.monitor.dashboard.agents import ABSENT_STATES, AgentRecord
+from coterie.monitor.dashboard.decisions import DecisionRecord
+from coterie.monitor.dashboard.series import Series
+from coterie.monitor.dashboard.timeline import Timeline
+from coterie.monitor.knowledge_report import TransferTally
+from coterie.runs.event_text import (
+    Event,
+    describe_event,
+    mapping_of,
+    number_of,
+    numbers_of,
+    text_of,
+)
+
+MAX_CURVES = 200
+MAX_DECISIONS = 100  # the newest, as for notes
+MAX_NOTES = 200
+MAX_NOTE_LETTERS = 1000
+SERVING_REPORT_S = 2.0
+IGNORED_KINDS = frozenset({"block", "books", "committed", "link", "pace"})  # many, or long
+LATEST_KINDS = ("run", "layout", "progress", "checkpoint", "serving", "waiting", "stopped")
+TOTALS = {  # by kind of event: the fields that are summed, and the names of the sums
+    "scores": {"seconds": "evaluation_s"},
+    "checkpoint": {"pause_s": "checkpoint_s"},
+    "serving": {"answered": "answered", "refused": "refused"},
+}
+
+Item = TypeVar("Item")
+
+
+@dataclass(frozen=True)
+class Note:
+    """An event in words, and where the run stood."""
+
+    step: int
+    elapsed_s: float
+    label: str
+    text: str
+
+
+@dataclass
+class Digest:
+    """A run as far as its events were added. A resumed run goes on in the same digest.
+
+    >>> digest = Digest()
+    >>> digest.add({"kind": "agent", "time_s": 0.0, "member": "pi", "state": "lost"})
+    >>> digest.agents["pi"].num_lost, digest.failures[0].label
+    (1, 'lost')
+    """
+
+    position: Position = field(default_factory=Position)
+    latest: dict[str, dict[str, Any]] = field(default_factory=dict)  # events, by kind
+    totals: dict[str, float] = field(default_factory=dict)
+    curves: dict[str, Series] = field(default_factory=dict)
+    agents: dict[str, AgentRecord] = field(default_factory=dict)
+    pauses_s: dict[str, float] = field(default_factory=dict)  # for recovery, by agent
+    timeline: Timeline = field(default_factory=Timeline)
+    decisions: list[DecisionRecord] = field(default_factory=list)
+    transfers: TransferTally = field(default_factory=TransferTally)
+    notes: list[Note] = field(default_factory=list)
+    failures: list[Note] = field(default_factory=list)
+    plans: list[Note] = field(default_factory=list)
+
+    def add(self, event: Event) -> None:
+        """Take in the next event."""
+        kind = event["kind"]
+        if kind == "work":  # most events of a large run
+            self._add_work(event)
+        elif kind not in IGNORED_KINDS:
+            self._begin_again(kind, event)
+            self._advance(event)
+            self._add_figures(kind, event)
+            self._add_change(kind, event)
+            self._add_note(kind, event)
+            self.transfers.add(event)
+
+    def count(self, name: str, amount: float | None = 1) -> None:
+        """Add to one of the totals."""
+        self.totals[name] = self.totals.get(name, 0) + (amount or 0)
+
+    def _agent(self, name: str) -> AgentRecord:
+        return self.agents.get(name) or self.agents.setdefault(name, AgentRecord())
+
+    def _add_work(self, event: Event) -> None:
+        at, name = self.position, str(event["member"])
+        compute_s, exchange_s = abs(event["compute_s"]), abs(event["exchange_s"])
+        since_s = 0.0 if at.time_s is None else max(0.0, event["time_s"] - at.time_s)
+        self._agent(name).add_work(event["num_samples"], compute_s, exchange_s)
+        self.timeline.add(name, at.elapsed_s + since_s, compute_s, exchange_s)
+
+    def _begin_again(self, kind: str, event: Event) -> None:
+        """Let a resumed run have other agents; those of a server are ready before its `run`."""
+        is_resumed = kind in ("run", "agent", "coordinator") and "stopped" in self.latest
+        if is_resumed or (kind == "run" and "url" not in event):
+            self.latest.pop("stopped", None)
+            self.latest.pop("waiting", None)
+            for agent in self.agents.values():
+                agent.change_state("ended", "", self.position.elapsed_s)
+
+    def _advance(self, event: Event) -> None:
+        before, at = self.position, self.position.after(event)
+        self.position = at
+        self.timeline.extend_to(at.elapsed_s)
+        if before.time_s is None and at.time_s is not None and "run" in self.latest:
+            began_s = at.time_s - (at.elapsed_s - before.elapsed_s)
+            self.count("start_s", max(0.0, began_s - self.latest["run"]["time_s"]))
+
+    def _add_figures(self, kind: str, event: Event) -> None:
+        if kind == "serving":
+            self._add_idle_time()
+        if kind in LATEST_KINDS:
+            self.latest[kind] = dict(event)
+        for key, name in TOTALS.get(kind, {}).items():
+            self.count(name, number_of(event, key))
+        for name, value in scalars(event).items():
+            if name in self.curves or len(self.curves) < MAX_CURVES:
+                series = self.curves.setdefault(name, Series())
+                series.add(self.position.step, self.position.elapsed_s, value)
+
+    def _add_idle_time(self) -> None:
+        """A server reports only while requests come; its curve must not bridge the time between."""
+        series, at = self.curves.get("serving/requests_per_s"), self.position
+        if series and at.elapsed_s - (last_s := series.bins[-1].elapsed_s) > 2 * SERVING_REPORT_S:
+            for elapsed_s in (last_s + SERVING_REPORT_S, at.elapsed_s - SERVING_REPORT_S):
+                series.add(at.step, elapsed_s, 0.0)
+
+    def _add_change(self, kind: str, event: Event) -> None:
+        name, elapsed_s = text_of(event, "member"), self.position.elapsed_s
+        match kind:
+            case "agent":
+                state, reason = text_of(event, "state"), text_of(event, "reason")
+                self._agent(name).change_state(state, reason, elapsed_s)
+            case "measured":
+                self._agent(name).available_bytes = number_of(event, "memory_bytes")
+            case "memory" if name in self.agents:
+                self.agents[name].memory_bytes = number_of(event, "used_bytes")
+            case "pause":
+                pause_s = number_of(event, "seconds") or 0.0
+                self.pauses_s[name] = self.pauses_s.get(name, 0.0) + pause_s
+            case "decision" | "homes":
+                self._add_decision(event)
+            case "outcome":
+                named = [d for d in self.decisions if d.number == event.get("decision")]
+                for decision in named[-1:]:
+                    decision.achieved_per_s = number_of(event, "achieved_per_s")
+            case "checkpoint":
+                self.count("checkpoints")
+
+    def _add_decision(self, event: Event) -> None:
+        achieved_per_s = self.decisions[-1].achieved_per_s if self.decisions else None
+        before_per_s = achieved_per_s or number_of(self.latest.get("progress", {}), "per_s")
+        record = DecisionRecord.of(event, self.position.elapsed_s, before_per_s)
+        _append(self.decisions, record, MAX_DECISIONS)
+        self.count("decisions")
+        if shares := numbers_of(mapping_of(event, "chosen"), "shares"):
+            for name in (*self.agents, *shares):
+                self._agent(name).share = shares.get(name, 0)
+
+    def _add_note(self, kind: str, event: Event) -> None:
+        if kind in ("server", "coordinator"):
+            event = {**event, "kind": "agent", "member": kind}
+        if (line := describe_event(event)) is None:
+            return
+        at = self.position
+        note = Note(at.step, at.elapsed_s, line.label, line.text[:MAX_NOTE_LETTERS])
+        _append(self.notes, note, MAX_NOTES)
+        if line.label in ABSENT_STATES or kind in ("error", "coordinator"):
+            _append(self.failures, note, MAX_NOTES)
+        elif kind in ("decision", "homes"):
+            _append(self.plans, note, MAX_DECISIONS)
+
+
+def _append(items: list[Item], item: Item, limit: int) -> None:
+    items.append(item)
+    del items[:-limit]

@@ -1,0 +1,124 @@
+"""Reads an event log piece by piece, and keeps its digest beside it so that it is read once.
+
+The index is a cache: one that is missing, damaged, of another version or of another log is rebuilt,
+and a folder that cannot be written has none.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import secrets
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from typing import BinaryIO
+
+import orjson
+from pydantic import NonNegativeInt, TypeAdapter
+
+from coterie import __version__
+from coterie.monitor.dashboard.digest import IGNORED_KINDS, Digest
+from coterie.runs.find_run import EVENTS_FILE
+
+INDEX_FILE = "events.index"
+VERSION = f"{__version__}/1"  # count up when the same events give another digest
+PIECE_BYTES = 1 << 20  # some hundredths of a second, in which no request is answered
+SAVE_AFTER_BYTES = 1 << 22  # less is read again in no time
+FINGERPRINT_BYTES = 1024
+
+_LINE_START = rb'{"seq": \d+, "time_s": [\d.]+, "kind": '
+_IGNORED_LINE = re.compile(_LINE_START + b'"(?:%b)"' % "|".join(IGNORED_KINDS).encode())
+
+
+@dataclass
+class LogIndex:
+    """The digest of the first `num_bytes` of a log."""
+
+    version: str = VERSION
+    num_bytes: NonNegativeInt = 0
+    fingerprint: str = ""
+    digest: Digest = field(default_factory=Digest)
+
+
+class IndexedLog:
+    """Follows the event log of a run folder."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.fraction_read = 0.0
+        self._index = _load(folder / INDEX_FILE)
+        self._saved_bytes = self._index.num_bytes
+
+    @property
+    def digest(self) -> Digest:
+        """The run as far as it is read."""
+        return self._index.digest
+
+    @property
+    def revision(self) -> str:
+        """A text that changes whenever the digest does."""
+        return f"{self._index.num_bytes}/{self._index.fingerprint}"
+
+    def read_piece(self) -> bool:
+        """Read the next events; whether there are more. Raises OSError without a readable log."""
+        with (self.folder / EVENTS_FILE).open("rb") as file:
+            if _fingerprint(file, self._index.num_bytes) != self._index.fingerprint:
+                self._index, self._saved_bytes = LogIndex(), 0
+            index = self._index
+            file.seek(index.num_bytes)
+            lines = file.readlines(PIECE_BYTES)
+            if lines and not lines[-1].endswith(b"\n"):  # it is being written
+                lines.pop()
+            num_bytes = sum(map(len, lines))
+            fingerprint = _fingerprint(file, index.num_bytes + num_bytes)
+            size_bytes = file.seek(0, 2)
+        _add_lines(index.digest, lines)
+        index.num_bytes, index.fingerprint = index.num_bytes + num_bytes, fingerprint
+        has_more = num_bytes >= PIECE_BYTES and index.num_bytes < size_bytes
+        self.fraction_read = index.num_bytes / size_bytes if has_more else 1.0
+        if not has_more and index.num_bytes - self._saved_bytes >= SAVE_AFTER_BYTES:
+            self._saved_bytes = index.num_bytes
+            _save(index, self.folder / INDEX_FILE)
+        return has_more
+
+
+def _add_lines(digest: Digest, lines: list[bytes]) -> None:
+    for line in lines:
+        if _IGNORED_LINE.match(line):
+            continue
+        try:
+            digest.add(orjson.loads(line))
+        except (ValueError, TypeError, LookupError, AttributeError, ArithmeticError):
+            digest.count("damaged_lines", bool(line.strip()))
+
+
+def _fingerprint(file: BinaryIO, num_bytes: int) -> str:
+    """A hash of what precedes an offset; events have their times, so no other log has the same."""
+    start = file.seek(max(0, num_bytes - FINGERPRINT_BYTES))
+    return hashlib.sha256(file.read(num_bytes - start)).hexdigest()
+
+
+@cache
+def _adapter() -> TypeAdapter[LogIndex]:
+    return TypeAdapter(LogIndex)
+
+
+def _load(path: Path) -> LogIndex:
+    try:
+        data = path.read_bytes()
+        index = _adapter().validate_json(data)
+    except (OSError, ValueError):
+        return LogIndex()
+    return index if index.version == VERSION else LogIndex()
+
+
+def _save(index: LogIndex, path: Path) -> None:
+    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
+    with suppress(OSError):
+        try:
+            temporary.write_bytes(_adapter().dump_json(index))
+            temporary.replace(path)
+        finally:
+            temporary.unlink(missing_ok=True)

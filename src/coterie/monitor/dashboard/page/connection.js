@@ -1,0 +1,67 @@
+// Speaks to the dashboard's server. EventSource cannot send a header, so fetch reads the events.
+
+import { byName } from "./format.js";
+
+const RETRY_MS = 2000;
+
+export const setToken = (token) => sessionStorage.setItem("token", token.trim().replace(/[^!-~]/g, "?"));
+export const hasToken = () => Boolean(sessionStorage.getItem("token"));
+export const runQuery = (names) => new URLSearchParams(names.map((name) => ["run", name]));
+
+/** Move a token from the link to this tab's storage; whether there was one. */
+export function takeTokenFromLink() {
+  const token = location.hash.match(/^#token=(.+)/)?.[1];
+  if (!token) return false;
+  setToken(token);
+  history.replaceState(null, "", location.pathname + location.search);
+  return true;
+}
+
+function request(path, names, options) {
+  const headers = { authorization: `Bearer ${sessionStorage.getItem("token")}` };
+  return fetch(`api/${path}?${runQuery(names)}`, { ...options, headers });
+}
+
+/** Ask a run to "save" or "stop"; why that failed, or an empty text. */
+export async function ask(action, name) {
+  try {
+    const response = await request(action, [name], { method: "POST" });
+    return response.ok ? "" : await response.text();
+  } catch {
+    return "the dashboard does not answer";
+  }
+}
+
+async function* serverEvents(response) {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (;;) {
+    const { value, done } = await reader.read().catch(() => ({ done: true }));
+    if (done) return;
+    const events = (rest + value).split("\n\n");
+    rest = events.pop();
+    yield* events.map((event) => JSON.parse(event.slice("data: ".length)));
+  }
+}
+
+/** Yield how runs change: {link: "open", names, runs}, and {link: "refused" | "closed" | "broken"}. */
+export async function* follow(wanted, signal) {
+  let isClosed = false;
+  while (!signal.aborted) {
+    const response = await request("stream", wanted, { signal }).catch(() => null);
+    if (response?.status === 401) {
+      if (!isClosed) yield { link: "refused" }; // else another command has the port now
+      return;
+    }
+    let [runs, names] = [[], null];
+    for await (const event of response?.ok ? serverEvents(response) : []) {
+      runs = event.shown.map(([name, changes]) => ({ ...runs.find((run) => run.name === name), ...changes, name }));
+      isClosed = event.is_last;
+      const hasNews = `${names}` !== `${event.runs.sort(byName)}` || event.shown.some(([, changes]) => Object.keys(changes).length);
+      [names, wanted] = [event.runs, runs.map((run) => run.name)];
+      if (hasNews && !signal.aborted) yield { link: "open", names, runs };
+    }
+    if (!signal.aborted) yield { link: isClosed ? "closed" : "broken" };
+    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+  }
+}

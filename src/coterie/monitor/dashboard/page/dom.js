@@ -1,0 +1,91 @@
+// Builds and updates elements. Texts only ever become text nodes, so that nothing of a run is markup.
+
+export const BLANK = "–";
+export const $ = (selector) => document.querySelector(selector);
+
+const present = (children) => children.flat(Infinity).filter((child) => child != null && child !== false);
+
+function setAttribute(element, name, value) {
+  if (name === "style") element.style.cssText = value; // the page's policy forbids the attribute
+  else element.setAttribute(name, value);
+}
+
+function filled(element, attributes, children) {
+  for (const [name, value] of Object.entries(attributes)) {
+    if (value != null) setAttribute(element, name, value);
+  }
+  element.append(...present(children));
+  return element;
+}
+
+export const html = (tag, attributes = {}, ...children) => filled(document.createElement(tag), attributes, children);
+export const svg = (tag, attributes = {}, ...children) =>
+  filled(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
+
+/** Give a parent these children, changing only what differs: focus, scrolling and open details stay. */
+export function update(parent, ...children) {
+  const wanted = [...html("div", {}, children).childNodes];
+  const keyOf = (node) => node.dataset?.key;
+  wanted.forEach((node, index) => {
+    const there = parent.childNodes[index];
+    const old = keyOf(node) ? [...parent.children].find((each) => keyOf(each) === keyOf(node)) : there;
+    const kept = old?.nodeName === node.nodeName ? old : node;
+    if (kept !== there) parent.insertBefore(kept, there ?? null);
+    if (!kept.isEqualNode(node)) copy(node, kept);
+  });
+  while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
+}
+
+function copy(source, target) {
+  if (source.nodeType === Node.TEXT_NODE) {
+    target.data = source.data;
+    return;
+  }
+  for (const name of target.getAttributeNames()) {
+    if (name !== "open" && !source.hasAttribute(name)) target.removeAttribute(name);
+  }
+  for (const { name, value } of source.attributes) setAttribute(target, name, value);
+  update(target, [...source.childNodes]);
+}
+
+/** A region that scrolls, also by keyboard. */
+export const scrolling = (label, ...children) =>
+  html("div", { class: "scroll", tabindex: 0, role: "group", "aria-label": label }, children);
+
+/** A table of columns [heading, class, cell of a row]; those without any value are left out. */
+export function table(label, rows, columns, kind) {
+  const shown = columns
+    .map(([heading, style, cell]) => ({ heading, style, cells: rows.map((row) => cell(row) || BLANK) }))
+    .filter(({ cells }) => cells.some((cell) => cell !== BLANK));
+  const line = (_, index) =>
+    html("tr", {}, shown.map(({ heading, style, cells }) =>
+      style === "name"
+        ? html("th", { scope: "row" }, cells[index])
+        : html("td", { class: style, "data-label": heading }, cells[index])));
+  const headings = shown.map(({ heading, style }) => html("th", { scope: "col", class: style }, heading));
+  return rows.length > 0 && scrolling(label,
+    html("table", { class: kind }, html("thead", {}, html("tr", {}, headings)), html("tbody", {}, rows.map(line))));
+}
+
+const TONES = {
+  good: ["running", "done", "training", "healed", "rejoined", "returned"],
+  warn: ["straggler", "suspected", "interrupted", "cut short", "offline", "warning", "fault", "rejected"],
+  bad: ["lost", "refused", "failed", "error"],
+};
+
+export function pill(state, title) {
+  const tone = Object.keys(TONES).find((name) => TONES[name].includes(state)) ?? "muted";
+  return html("span", { class: `pill ${tone}`, title }, state);
+}
+
+export const bar = (fraction, mark) =>
+  html("span", { class: "bar" },
+    html("i", { style: `width: ${100 * Math.min(1, fraction)}%` }),
+    mark != null && html("u", { style: `left: ${100 * mark}%` }));
+
+export const small = (...children) => html("small", {}, children);
+export const legend = (...entries) => html("p", { class: "legend" }, entries);
+export const hint = (text) => html("span", { class: "hint" }, text);
+export const seriesColour = (index) => `--c${index % 8}`;
+export const swatch = (colour, text, value) =>
+  html("span", {}, html("i", { style: `background: var(${colour})` }), text, value && [" ", html("b", {}, value)]);

@@ -1,0 +1,194 @@
+// The content of each section, from a run's figures; false where the run has nothing to show.
+
+import { bar, hint, html, legend, pill, scrolling, small, swatch, table } from "./dom.js";
+import { byName, bytes, counted, duration, finePercent, gain, number, percent, sentence } from "./format.js";
+
+const MANY_AGENTS = 12;
+const STRAGGLER_PERCENT = 25;
+const ACTIVITY_COLOURS = {
+  start: "--idle", training: "--c0", evaluation: "--c3", checkpoints: "--c5", recovery: "--bad",
+  computing: "--c0", synchronising: "--c1", waiting: "--waiting",
+};
+
+const sum = (values) => values.reduce((total, value) => total + value, 0);
+const isRunning = (run) => run.status.state === "running";
+
+const tile = (name, value, note) =>
+  html("div", { class: "card" }, html("dt", {}, name), html("dd", {}, html("b", {}, value), small(note)));
+
+export const summary = (run) => html("dl", { class: "tiles" }, run.summary.url ? servingTiles(run) : learningTiles(run));
+
+function learningTiles(run) {
+  const { fraction, step, epochs, loss, metrics, per_s, eta_s, elapsed_s, saved_step, end_reason, until } = run.summary;
+  const metric = Object.keys(metrics).find((name) => !name.endsWith("test_loss"));
+  const hasSaved = saved_step != null && !run.knowledge.pupils.length; // theirs counts the steps of all tasks
+  const done = run.status.state === "done" ? 1 : fraction;
+  const left = isRunning(run) ? eta_s > 0 && `${duration(Math.ceil(eta_s))} left` : run.status.state === "done" && end_reason;
+  return [
+    tile("Progress", [percent(done), bar(done ?? 0)], [`step ${number(step)}`, hasSaved && `, saved at ${number(saved_step)}`]),
+    tile("Training time", duration(elapsed_s), left),
+    metric && tile(sentence(metric.replaceAll("_", " ")), number(metrics[metric]),
+      until[metric] == null ? "in the latest test" : `goal ${number(until[metric])}`),
+    tile("Loss", number(loss), epochs > 0 && `after ${counted(epochs, "pass", "passes")}`),
+    tile("Speed", number(per_s), "samples per second"),
+    agentsTile(run.agents.filter((agent) => agent.state !== "ended")),
+  ];
+}
+
+function agentsTile(all) {
+  const numLost = sum(all.map((agent) => agent.num_lost));
+  const numSlow = all.filter((agent) => agent.is_straggler).length;
+  return tile("Agents", `${all.filter((agent) => !agent.is_absent).length} of ${all.length}`, [
+    numLost ? html("span", { class: "bad" }, counted(numLost, "failure")) : "no failure",
+    numSlow > 0 && [", ", html("span", { class: "warn" }, counted(numSlow, "straggler"))],
+  ]);
+}
+
+function servingTiles({ summary: { model, version, url, totals }, serving: latest }) {
+  // A server writes nothing while it is idle, so its figures come with their time.
+  const when = latest.time_s ? `at ${new Date(1000 * latest.time_s).toLocaleTimeString()}` : "no request yet";
+  return [
+    tile(`Model ${model}`, `step ${version}`, url),
+    tile("Requests per second", number(latest.per_s), when),
+    tile("Median latency", duration(latest.median_s), latest.p99_s != null && `99% within ${duration(latest.p99_s)}`),
+    tile("Answered", number(totals.answered ?? 0), `${number(totals.refused ?? 0)} refused`),
+    tile("Waiting", number(latest.waiting), when),
+  ];
+}
+
+export function serving(run) {
+  const replicas = new Map(Object.entries(run.serving.replicas ?? {}));
+  const rows = run.agents.map((agent) => ({ ...agent, ...(!agent.is_absent && replicas.get(agent.name)) }));
+  return Boolean(run.summary.url) && [
+    !run.serving.time_s && html("p", { class: "muted" }, "Curves appear with the first requests."),
+    table("Replicas", rows, [
+      ["Process", "name", (row) => row.name],
+      ["State", null, (row) => pill(row.state, row.reason)],
+      ["Requests/s", "number", (row) => number(row.per_s)],
+      ["Open requests", "number", (row) => number(row.open)],
+      ["Time for each", "number", (row) => duration(row.answer_s)],
+    ], "cards"),
+  ];
+}
+
+export function agents(run) {
+  if (run.summary.url) return false;
+  if (!run.agents.length) return html("p", { class: "muted" }, "No agent has joined yet.");
+  const isMany = run.agents.length > MANY_AGENTS;
+  const urgency = (agent) => (isMany ? 2 * agent.is_absent + agent.is_straggler : 0);
+  const rows = run.agents.toSorted((a, b) => urgency(b) - urgency(a) || byName(a.name, b.name));
+  const largest = Math.max(...rows.flatMap((row) => [row.share, row.ideal_share]));
+  const hasHistory = rows.some((row) => row.history.some((value) => value != null));
+  const stateOf = (row) => (row.is_straggler ? "straggler" : row.state === "training" && !isRunning(run) ? "ended" : row.state);
+  const share = ({ share, ideal_share }) =>
+    html("span", { class: "with-bar" },
+      html("span", {}, finePercent(share), ideal_share != null && small(` / ${finePercent(ideal_share)}`)),
+      bar(share / largest, ideal_share && ideal_share / largest));
+  return [
+    table("Agents", rows, [
+      ["Agent", "name", (row) => row.name],
+      ["State", null, (row) => pill(stateOf(row), row.reason)],
+      ["Tasks", "text", (row) => row.tasks.join(", ")],
+      ["Samples/s", "number", (row) => number(row.per_s)],
+      ["Share now / ideal", "share", (row) => row.share && rows.length > 1 && share(row)],
+      ["Waits", "number", (row) => percent(row.waiting)],
+      ["Memory", "number", memory],
+      [`History, ${duration(run.summary.elapsed_s)}`, "wide", (row) => hasHistory && strip(row)],
+    ], isMany ? "cards many" : "cards"),
+    hasHistory && legend(hint(""), swatch("--steady", "keeps pace"), swatch("--waiting", "others wait for it"),
+      swatch("--bad", "lost"), swatch("--track", "no work")),
+  ];
+}
+
+function memory({ memory_bytes, available_bytes }) {
+  const available = available_bytes && `${bytes(available_bytes)} available`;
+  return memory_bytes ? html("span", { title: available }, bytes(memory_bytes)) : available && small(available);
+}
+
+function strip({ history, num_lost }) {
+  const colour = (delay) => {
+    if (delay == null) return "transparent";
+    if (delay < 0) return "var(--bad)";
+    return delay < STRAGGLER_PERCENT ? "var(--steady)" : "var(--waiting)";
+  };
+  const stops = history
+    .map(colour)
+    .flatMap((each, index, all) => (each === all[index + 1] ? [] : `${each} 0 ${(100 * (index + 1)) / all.length}%`));
+  const delay = sum(history.map((value) => Math.max(0, value))) / history.length / 100;
+  const title = `Others waited for it ${percent(delay)} of the time; ${counted(num_lost, "failure")}`;
+  return html("span", { class: "strip", role: "img", title, style: `background-image: linear-gradient(90deg, ${stops})` });
+}
+
+export const marksLegend = () =>
+  legend(["failure", "decision"].map((kind) => html("span", {}, html("i", { class: kind }), kind)),
+    hint("Drag to zoom, double-click to see all"));
+
+export function decisions(run) {
+  const all = run.decisions;
+  const hasSpeeds = all.some((each) => each.predicted_per_s || each.achieved_per_s);
+  return all.length > 0 && [
+    html("div", { class: "columns", "aria-hidden": true }, html("span", {}, "Time"), html("span", {}, "Cause and plan"),
+      hasSpeeds && ["Predicted", "Achieved"].map((text) => html("span", { class: "number" }, text))),
+    scrolling("Decisions", all.toReversed().map((each) => decision(each, hasSpeeds))),
+    legend(hasSpeeds && hint("Samples per second, and the gain over the plan before"),
+      all[0].number > 1 && `coterie explain shows the ${number(all[0].number - 1)} earlier ones`),
+  ];
+}
+
+function decision(made, hasSpeeds) {
+  const [chosen] = made.options;
+  const speed = (label, per_s, change) =>
+    html("span", { class: "number", "data-label": label }, number(per_s), " ",
+      change != null && html("small", { class: change > 0.02 ? "good" : change < -0.02 ? "bad" : null }, gain(change)));
+  const remark = (option) => option.refused || (option.shares !== chosen.shares && option.shares);
+  const verdict = (option) => {
+    if (option === chosen) return html("span", { class: "pill good" }, "chosen");
+    return option.refused ? pill("impossible") : gain(option.goodput_per_s / chosen.goodput_per_s - 1);
+  };
+  return html("details", { "data-key": made.number },
+    html("summary", {},
+      html("span", { class: "muted" }, duration(made.elapsed_s)),
+      html("span", {}, html("b", {}, made.cause), small(chosen?.shares)),
+      hasSpeeds && [speed("Predicted", made.predicted_per_s, made.predicted_gain), speed("Achieved", made.achieved_per_s, made.achieved_gain)]),
+    html("div", { class: "two" },
+      html("ul", { "aria-label": "Reasons" }, made.reasons.map((reason) => html("li", {}, reason))),
+      table("Alternatives", made.options, [
+        ["Alternatives", "text", (option) => [html("code", {}, option.strategy), html("p", {}, small(remark(option)))]],
+        ["Goodput", "number", (option) => !option.refused && number(option.goodput_per_s)],
+        ["Compared", "number", verdict],
+      ])));
+}
+
+function stack(seconds) {
+  const total_s = sum(Object.values(seconds));
+  return html("span", { class: "stack" }, Object.entries(seconds).map(([name, part_s]) =>
+    html("i", { title: `${name} ${duration(part_s)}`, style: `width: ${(100 * part_s) / total_s}%; background: var(${ACTIVITY_COLOURS[name]})` })));
+}
+
+export function time(run) {
+  const { run: whole, agents: byAgent, message_bytes } = run.time;
+  const rows = Object.entries(byAgent).sort(([a], [b]) => byName(a, b));
+  const activities = ["computing", "synchronising", "waiting"];
+  const part = (name) => ([, seconds]) => percent(seconds[name] / sum(Object.values(seconds)));
+  return !run.summary.url && whole.training > 0 && [
+    stack(whole),
+    legend(Object.entries(whole).map(([name, seconds]) => seconds > 0 && swatch(ACTIVITY_COLOURS[name], name, duration(seconds)))),
+    rows.length > 0 && [
+      html("h3", {}, "While training"),
+      table("Time of agents", rows, [
+        ["Agent", "name", ([name]) => name],
+        ["Time", "wide", ([, seconds]) => stack(seconds)],
+        ...activities.map((name) => [sentence(name), name === "waiting" ? "number" : "number optional", part(name)]),
+      ], rows.length > MANY_AGENTS ? "many" : null),
+      legend(activities.map((name) => swatch(ACTIVITY_COLOURS[name], name)),
+        message_bytes > 0 && hint(`${bytes(message_bytes)} per agent and round`)),
+    ],
+  ];
+}
+
+export const events = (run) =>
+  table("Events", run.notes.toReversed(), [
+    ["Time", "number muted", (note) => duration(note.elapsed_s)],
+    ["Kind", null, (note) => pill(note.label)],
+    ["What happened", "text", (note) => note.text],
+  ]);

@@ -1,0 +1,150 @@
+"""Turns a digest into the sections of the page, as plain values."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from coterie.monitor.dashboard.agents import AgentRecord, agent_rows
+from coterie.monitor.dashboard.digest import Digest
+from coterie.monitor.dashboard.series import Series
+from coterie.monitor.run_view import contribution_bytes
+from coterie.runs.event_text import mapping_of, number_of, numbers_of, text_of
+
+STATES = ("running", "done", "interrupted", "failed", "cut short")
+ABSENT = -1  # in the history of an agent
+
+
+def run_state(digest: Digest, is_in_use: bool) -> str:
+    """One of `STATES`, as `coterie runs` names them.
+
+    >>> run_state(Digest(), is_in_use=False)
+    'cut short'
+    """
+    if (stopped := digest.latest.get("stopped")) is None:
+        return "running" if is_in_use else "cut short"
+    if stopped.get("reason") == "interrupted":
+        return "interrupted"
+    return "done" if stopped.get("ok") else "failed"
+
+
+def sections(digest: Digest) -> dict[str, Any]:
+    """All that the page draws of a run, in parts that change independently."""
+    return {
+        "summary": summary(digest),
+        "agents": _agents_with_history(digest),
+        "marks": {"failure": digest.failures, "decision": digest.plans},
+        "decisions": _decisions(digest),
+        "time": _time(digest),
+        "tasks": _tasks(digest),
+        "knowledge": digest.transfers.graph().as_dict(),
+        "serving": digest.latest.get("serving", {}),
+        "notes": digest.notes,
+        **{f"curve:{name}": _columns(series) for name, series in digest.curves.items()},
+    }
+
+
+def summary(digest: Digest) -> dict[str, Any]:
+    """What a run is, and how far."""
+    run, progress = digest.latest.get("run", {}), digest.latest.get("progress", {})
+    waiting = digest.latest.get("waiting", {})
+    return {
+        **{name: text_of(run, name) for name in ("model", "version", "url")},
+        **{name: number_of(progress, name) for name in ("loss", "per_s", "fraction", "eta_s")},
+        "epochs": number_of(progress, "data_epoch"),
+        "until": numbers_of(run, "until"),
+        "strategy": _strategy(digest),
+        "step": number_of(progress, "steps") or digest.position.step,
+        "elapsed_s": digest.position.elapsed_s,
+        "metrics": numbers_of(progress, "metrics")
+        | {name[5:]: each.last for name, each in digest.curves.items() if name[:5] == "eval/"},
+        "saved_step": number_of(digest.latest.get("checkpoint", {}), "step"),
+        "end_reason": text_of(digest.latest.get("stopped", {}), "reason"),
+        "can_save": not (run.get("url") or run.get("simulated")),
+        "waiting": "" if waiting.get("over") else text_of(waiting, "text"),
+        "totals": digest.totals,
+    }
+
+
+def agents(digest: Digest) -> dict[str, dict[str, Any]]:
+    """The present figures of each agent."""
+    rows, tasks = agent_rows(digest.agents), _tasks(digest)
+    for name, row in rows.items():
+        row["tasks"] = [task for task, of in tasks.items() if of.get("agent") == name]
+        if row["tasks"] and not row["is_absent"]:
+            row["state"] = "training"
+        if len(rows) == 1 and row["per_s"] is None and not row["is_absent"]:  # it sends no reports
+            row["per_s"] = number_of(digest.latest.get("progress", {}), "per_s")
+    return rows
+
+
+def _tasks(digest: Digest) -> Mapping[str, Any]:
+    tasks = mapping_of(digest.latest.get("progress", {}), "pupils")
+    return {name: mapping_of(tasks, name) for name in tasks}
+
+
+def _strategy(digest: Digest) -> str:
+    return next((each.strategy for last in digest.decisions[-1:] for each in last.options), "")
+
+
+def _agents_with_history(digest: Digest) -> list[dict[str, Any]]:
+    delays, interval_s = digest.timeline.delays(), digest.timeline.interval_s
+    return [
+        {
+            "name": name,
+            **row,
+            "history": _history(
+                [each.get(name) for each in delays], digest.agents[name], interval_s
+            ),
+        }
+        for name, row in agents(digest).items()
+    ]
+
+
+def _history(delays: list[float | None], agent: AgentRecord, interval_s: float) -> list[int | None]:
+    """For each interval: the percent of it that the agent held up others, `ABSENT`, or None."""
+    history = [None if delay is None else round(100 * delay) for delay in delays]
+    for from_s, until_s in agent.absences:
+        span = slice(
+            int(from_s / interval_s), None if until_s is None else int(until_s / interval_s) + 1
+        )
+        history[span] = [ABSENT] * len(history[span])
+    return history
+
+
+def _decisions(digest: Digest) -> list[dict[str, Any]]:
+    first = int(digest.totals.get("decisions", 0)) - len(digest.decisions) + 1
+    return [
+        {
+            **vars(decision),
+            "number": number,
+            "predicted_gain": decision.gain(decision.predicted_per_s),
+            "achieved_gain": decision.gain(decision.achieved_per_s),
+        }
+        for number, decision in enumerate(digest.decisions, first)
+    ]
+
+
+def _time(digest: Digest) -> dict[str, Any]:
+    breaks_s = {
+        "evaluation": digest.totals.get("evaluation_s", 0.0),
+        "checkpoints": digest.totals.get("checkpoint_s", 0.0),
+        "recovery": max(digest.pauses_s.values(), default=0.0),  # agents pause together
+    }
+    training_s = max(0.0, digest.position.elapsed_s - sum(breaks_s.values()))
+    return {
+        "run": {"start": digest.totals.get("start_s", 0.0), "training": training_s, **breaks_s},
+        "agents": digest.timeline.seconds(),
+        "message_bytes": contribution_bytes(_strategy(digest), digest.latest.get("layout", {})),
+    }
+
+
+def _columns(series: Series) -> dict[str, Any]:
+    """A curve as the chart library takes it, with no more digits than a chart shows."""
+    names = ("mean", "low", "high") if series.values_per_bin > 1 else ("mean",)
+    return {
+        "step": [each.step for each in series.bins],
+        "elapsed_s": [round(each.elapsed_s, 3) for each in series.bins],
+        **{name: [float(f"{getattr(b, name):.5g}") for b in series.bins] for name in names},
+        "last": series.last,
+    }
