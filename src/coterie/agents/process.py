@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 
 from coterie.agents.group.worker import Worker
@@ -116,6 +117,7 @@ def _join_once(
     endpoint, forwarder = settings.endpoint, settings.forwarder_endpoint
     client = ControlClient(endpoint, key, make_identity(name))
     settings.watch.last_contact_s = lambda: client.last_received_s
+    client.memory_bytes = lambda: psutil.Process().memory_info().rss
     transports = None
     try:
         address = address_towards(endpoint)  # the only one that the agent listens on

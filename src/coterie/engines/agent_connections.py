@@ -8,9 +8,17 @@ from typing import Any
 
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.engines.identity_queries import IdentityQueries
+from coterie.engines.memory_events import MemoryEvents
 from coterie.transport.control.channel import ControlServer, name_of_agent
 from coterie.transport.control.encoding import BadMessage
-from coterie.transport.control.messages import Goodbye, Hello, Reconnected, WhoAreYou, WireMessage
+from coterie.transport.control.messages import (
+    Goodbye,
+    Heartbeat,
+    Hello,
+    Reconnected,
+    WhoAreYou,
+    WireMessage,
+)
 
 MAX_LOGGED_REFUSALS = 100  # of a run: strangers must not fill its event log
 
@@ -25,6 +33,7 @@ class AgentConnections:
         self._identities: dict[str, bytes] = {}  # of connections, by agent
         self._names: dict[bytes, str] = {}  # the reverse
         self._identity_queries = IdentityQueries()
+        self._memory = MemoryEvents(log_event)
         self._num_refused = 0
 
     def receive(self) -> Iterator[tuple[str, Any]]:
@@ -41,6 +50,8 @@ class AgentConnections:
                     self._register(identity, hello)
             name = self._names.get(identity)
             if name is not None:
+                if isinstance(message, Heartbeat):
+                    self._memory.record(name, message.memory_bytes)
                 yield name, message
             elif isinstance(message, BadMessage):
                 self._refuse(identity, str(message))
@@ -83,6 +94,7 @@ class AgentConnections:
         elif self._run.is_fenced(hello):
             self._control_server.refuse(identity, "this parameter server was replaced by another")
         else:
+            self._memory.forget(hello.name)
             self._identities[hello.name] = identity
             self._names = {i: n for n, i in self._identities.items()}
 

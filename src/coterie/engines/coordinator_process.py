@@ -43,6 +43,7 @@ from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_log import read
 from coterie.runs.event_text import Event, printable
 from coterie.runs.process_logs import trim_logs
+from coterie.runs.requests import take_request
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
@@ -104,7 +105,7 @@ class CoordinatorProcess:
                 while not self.coordinator.run.is_done:
                     self._control_server.wait(TICK_S, wakeup_socket)
                     drain(wakeup_socket)
-                    self._handle_stop_request()
+                    self._handle_requests()
                     self._receive_messages()
                     self._handle_exits()
                     self.coordinator.tick(time.monotonic())
@@ -151,9 +152,10 @@ class CoordinatorProcess:
         """When a checkpoint was last received or written."""
         return time.monotonic() if self._writer.is_busy else self._last_chunk_s
 
-    def _handle_stop_request(self) -> None:
-        """Stop at the end of the round, if a signal asked for it."""
-        if self._is_stop_requested:
+    def _handle_requests(self) -> None:
+        """Save or stop at the end of the round, if a signal or a request asked for it."""
+        self.coordinator.run.is_save_requested |= take_request(self._run_folder, "save")
+        if self._is_stop_requested or take_request(self._run_folder, "stop"):
             self._is_stop_requested = False
             self.coordinator.stop("interrupted")
 

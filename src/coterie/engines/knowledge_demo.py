@@ -18,6 +18,7 @@ from coterie.engines.in_process.run_files import SeparateTasksRun
 from coterie.errors import TrainingError
 from coterie.runs.event_text import EventCallback
 from coterie.runs.folders import reserve_folder
+from coterie.runs.run_lock import exclusive_use
 
 NUM_AGENTS, LABELS_PER_CLASS, NUM_CLASSES = 5, 5, 10
 STEPS, BATCH, SHARE_EVERY_STEPS = 200, 20, 10
@@ -125,9 +126,11 @@ def _step_cost_s(agent: str, batches: Sequence[int]) -> float:
 def _run_job(job: Job, runs: Path, show: EventCallback) -> dict[str, Any]:
     folder = reserve_folder(runs, job.name)
     names = [f"agent-{number}" for number in range(NUM_AGENTS)]
-    summary, failure = SeparateTasksRun(
-        job, folder, show, names, compute_cost=_step_cost_s
-    ).run_to_end()
+    with exclusive_use(folder):
+        run = SeparateTasksRun(job, folder, show, names, compute_cost=_step_cost_s)
+        summary, failure = run.run_to_end()
+    if run.stop_reason:  # the other runs could not be compared with it
+        raise KeyboardInterrupt
     if failure:
         raise TrainingError(failure)
     return summary

@@ -21,6 +21,7 @@ import psutil
 
 from coterie.errors import CoterieError
 from coterie.runs.event_log import read
+from coterie.runs.requests import drop_requests
 
 try:
     import fcntl
@@ -46,6 +47,7 @@ def exclusive_use(run_folder: Path) -> Iterator[None]:
     path = run_folder / LOCK_FILE
     descriptor = _take(path, run_folder)
     _descriptors[run_folder] = descriptor
+    drop_requests(run_folder)
     try:
         yield
     finally:
@@ -65,11 +67,11 @@ def find_user(run_folder: Path) -> dict[str, Any] | None:
     """The command that uses a run folder: its `pid`, `command` and `since_s`; None if none does."""
     path = run_folder / LOCK_FILE
     try:
-        descriptor = os.open(path, os.O_RDWR)
+        descriptor = os.open(path, os.O_RDONLY)
     except OSError:
         return None
     try:
-        return None if _lock(descriptor, path) else _read_user(path)
+        return None if _lock(descriptor, path, is_shared=True) else _read_user(path)
     finally:
         os.close(descriptor)
 
@@ -106,13 +108,13 @@ def _program() -> str:
     return "coterie" if path.name == "__main__.py" else path.name
 
 
-def _lock(descriptor: int, path: Path) -> bool:
+def _lock(descriptor: int, path: Path, is_shared: bool = False) -> bool:
     """Whether nobody else holds the lock; if so, this descriptor does now."""
     if not HAS_FILE_LOCKS:
         user = _read_user(path)
         return user.get("pid") in (None, os.getpid()) or not psutil.pid_exists(user["pid"])
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
     except BlockingIOError:
         return False
     except OSError:  # a file system without locks

@@ -353,3 +353,14 @@ def test_a_plan_with_one_member_is_saved_at_once(harness):
     result = len(h.messages_of(messages.SendState))
     h.run_until(lambda: h.run.progress.ledger.next_round > h.checkpoints[0].meta["round"] + 3)
     assert len(h.messages_of(messages.SendState)) == result  # and from there on once in a while
+
+
+def test_a_request_brings_one_checkpoint(harness):
+    h = harness(until=ENDLESS, checkpoint_every_s=999.0)
+    h.default_sample_s = 0.01
+    h.connect()
+    h.run_until(lambda: h.now_s > 5.0)
+    assert h.checkpoints == []
+    h.run.is_save_requested = True
+    h.run_until(lambda: h.now_s > 15.0)
+    assert len(h.checkpoints) == 1

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from coterie.engines.in_process.run_files import SeparateTasksRun
+from coterie.runs.requests import send_request
 from tests.engines.in_process.test_separate_tasks import job, knowledge, samples, setup
 
 
@@ -63,3 +64,10 @@ def test_checkpoints_are_logged_while_the_run_continues(tmp_path: Path) -> None:
     kinds = [event["kind"] for event in events]
     last_step = len(kinds) - kinds[::-1].index("progress")
     assert "checkpoint" in kinds[:last_step]
+
+
+def test_a_request_in_the_folder_stops_the_run(tmp_path: Path) -> None:
+    run, events = interrupted(tmp_path, num_signals=0)
+    send_request(tmp_path, "stop")
+    run.run_to_end()
+    assert (events[-1]["reason"], events[-1]["resumable"]) == ("interrupted", True)

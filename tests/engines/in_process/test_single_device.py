@@ -28,6 +28,7 @@ from coterie.planner.explain import describe_decisions, explain
 from coterie.runs import checkpoint
 from coterie.runs.audit import audit
 from coterie.runs.event_log import EventLog, read
+from coterie.runs.requests import send_request
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.sample_order import SampleOrder
@@ -337,3 +338,19 @@ def test_the_state_is_saved_although_the_evaluation_fails(tmp_path: Path) -> Non
         run.train()
     run.fail(str(caught.value))
     assert checkpoint.load(tmp_path).step == 2
+
+
+def test_requests_in_the_folder_save_and_then_stop(tmp_path, monkeypatch):
+    monkeypatch.setattr("coterie.engines.in_process.single_device.PROGRESS_S", 0.0)
+
+    def show(event):
+        if event["kind"] == "progress" and event["steps"] == 3:
+            send_request(tmp_path, "save")
+        if event["kind"] == "checkpoint":
+            send_request(tmp_path, "stop")
+
+    SingleDeviceRun(job({"minutes": 1}, checkpoint_every_s=999), setup(), tmp_path, show).train()
+    events = read(tmp_path / "events.jsonl")
+    assert next(event["step"] for event in events if event["kind"] == "checkpoint") == 3
+    assert next(event["used_bytes"] for event in events if event["kind"] == "memory") > 1e7
+    assert events[-1]["reason"] == "interrupted"

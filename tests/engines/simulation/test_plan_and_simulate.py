@@ -25,6 +25,7 @@ from coterie.planner.explain import explain
 from coterie.runs import checkpoint
 from coterie.runs.audit import audit
 from coterie.runs.event_log import read
+from coterie.runs.requests import send_request
 from coterie.training.learner import ModelLearner
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -199,3 +200,14 @@ def test_more_agents_than_this_memory_holds_are_refused(monkeypatch: pytest.Monk
 def test_a_kill_without_a_name_or_a_second_is_refused(text: str) -> None:
     with pytest.raises(JobError, match="expected --kill NAME@SECONDS"):
         parse_kill(text)
+
+
+def test_a_request_in_the_folder_stops_a_simulation(cluster, tmp_path):
+    def show(event):
+        if event["kind"] == "committed":
+            send_request(tmp_path / "digits", "stop")
+
+    code, figures = simulate(job("until={steps: 200}"), cluster, tmp_path, show)
+    assert code == 130
+    assert figures["steps"] < 200
+    assert Path(figures["checkpoint"]).is_dir()

@@ -126,6 +126,8 @@ def is_save_due(run: Run) -> bool:
     has_news = run.progress.ledger.next_round - 1 > results.last_saved_round
     if results.partial_checkpoint is not None or not has_news:
         return False
+    if run.is_save_requested:
+        return True
     since_s = run.now_s - results.last_saved_s
     if run.job.checkpoint_every_s != "auto":
         return since_s >= run.job.checkpoint_every_s
@@ -146,6 +148,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
     """
     if not is_standby:
         run.results.last_saved_s, run.results.has_shrunk_since_save = run.now_s, False
+        run.is_save_requested = False
     group, after_round = run.membership.group, run.progress.ledger.next_round - 1
     meta = _checkpoint_meta(run, after_round)
     run.results.partial_checkpoint = PartialCheckpoint(

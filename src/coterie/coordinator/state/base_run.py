@@ -23,6 +23,7 @@ class BaseRun:
         self.now_s = self.started_s = self.training_began_s = 0.0
         self.elapsed_before_s = 0.0  # under an earlier coordinator
         self.stop_reason = ""  # why it ends early, with a checkpoint
+        self.is_save_requested = False  # by the user; separate tasks are saved all the time
         self.failure = self.failure_traceback = ""  # the latter of the user's own code
         self.is_model_lost = False  # no living agent holds the trained model
         self.is_auto_resumed = False  # after such a loss, with the agents that return

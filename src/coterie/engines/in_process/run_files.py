@@ -19,6 +19,7 @@ from coterie.monitor.knowledge_report import save_graph
 from coterie.runs import checkpoint
 from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.event_text import EventCallback
+from coterie.runs.requests import take_request
 from coterie.training.learner import LearnerSetup
 
 
@@ -104,4 +105,6 @@ class SeparateTasksRun:
     def _log_event(self, kind: str, **fields: Any) -> dict[str, Any]:
         event = self._log.write(kind, **fields)
         self._show(event)
+        if kind == "progress" and not self.stop_reason and take_request(self._run_folder, "stop"):
+            self.stop()
         return event

@@ -19,6 +19,7 @@ from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.coordinator.user_errors import failure_text
 from coterie.engines.checkpoint_writer import CheckpointWriter
 from coterie.engines.load_code import weights_summary
+from coterie.engines.memory_events import MemoryEvents
 from coterie.engines.processes.signals import call_on_interrupt
 from coterie.errors import CheckpointError, CoterieError
 from coterie.leases import (
@@ -37,6 +38,7 @@ from coterie.runs.best_weights import BEST_FILE, BestScore, known_value
 from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_text import EventCallback
+from coterie.runs.requests import take_request
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.tasks.data_signature import describe_data
 from coterie.training.learner import LearnerSetup, ModelLearner
@@ -75,6 +77,7 @@ class SingleDeviceRun:
         self._log = BufferedEventLog(self.run_folder / "events.jsonl")
         self._writer = CheckpointWriter(self.run_folder, self.job.keep_checkpoints)
         self._last_checkpoint, self._write_error = self.run_folder, ""
+        self._memory = MemoryEvents(self._log_event)
         self._num_samples = 0
         self._steps_of_others = 0  # of a resumed run's other members
         self._resume_fields: dict[str, Any] = {}
@@ -191,7 +194,11 @@ class SingleDeviceRun:
             self._last_progress_s = now_s
             self._log_event("progress", **self._progress_fields(now_s))
             self._log_data_warnings()
-            self._log_best_weights()
+            self._log_checkpoints(wait=False)
+            self._memory.record(AGENT_NAME, psutil.Process().memory_info().rss)
+            self.is_interrupted |= take_request(self.run_folder, "stop")
+            if take_request(self.run_folder, "save"):
+                self._last_save_s = -math.inf
         if now_s - self._last_save_s >= self.save_every_s(now_s) and not self._writer.is_busy:
             self._log_checkpoints()
             self._log_learned(data_epoch)
@@ -273,21 +280,18 @@ class SingleDeviceRun:
         self.save_cost_s = pause_s = self._last_save_s - began_s  # training waited for the copy
         self._writer.add(CheckpointData(self.num_steps, files, meta, pause_s))
 
-    def _log_checkpoints(self) -> Path:
-        """Wait for checkpoints that are being written, and log them; the last one's folder."""
-        for written in self._writer.take_finished(wait=True):
+    def _log_checkpoints(self, wait: bool = True) -> Path:
+        """Log checkpoints and best weights once they are written; the last one's folder."""
+        for written in self._writer.take_finished(wait):
             self._write_error = written.error  # fails the run only if it is the last one's
             if written.error:
                 self._log_event("warning", text=written.error)
             else:
                 self._log_event("checkpoint", **written.event_fields())
                 self._last_checkpoint = written.path
-        self._log_best_weights(wait=True)
-        return self._last_checkpoint
-
-    def _log_best_weights(self, wait: bool = False) -> None:
         for kind, fields in self._writer.take_best_events(wait):
             self._log_event(kind, **fields)
+        return self._last_checkpoint
 
     # -- events -----------------------------------------------------------------------------------
 

@@ -17,8 +17,9 @@ from coterie.config.cluster import Cluster
 from coterie.config.cluster_schema import JobStepCost, PrioritizedJob
 from coterie.config.job import Job, dump_job, parse_job
 from coterie.coordinator.state.checkpoints import CheckpointData
+from coterie.coordinator.state.run_state import Run
 from coterie.engines.checkpoint_writer import CheckpointWriter
-from coterie.engines.processes.child_process import EXIT_DONE
+from coterie.engines.processes.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import EXIT_FAILED, JobError
 from coterie.leases import check_batch
@@ -30,6 +31,8 @@ from coterie.runs.audit import audit
 from coterie.runs.event_log import EventLog, read
 from coterie.runs.event_text import Event, EventCallback
 from coterie.runs.folders import reserve_folder
+from coterie.runs.requests import take_request
+from coterie.runs.run_lock import exclusive_use
 from coterie.sync.parser import parse
 from coterie.sync.transforms import Only
 from coterie.transport.control.messages import SERVER, ProbeSteps
@@ -160,13 +163,15 @@ def simulate(
     world = replace(world, chain=measure_stages(job))
     faults = _faults(kills, cluster, world)
     hidden_kinds = PER_MACHINE_EVENTS if cluster.num_machines > MAX_SHOWN_MACHINES else ()
-    with closing(_SimulatedRunLog(job, runs, show, hidden_kinds)) as run_log, _single_threaded():
+    run_log = _SimulatedRunLog(job, runs, show, hidden_kinds)
+    with closing(run_log), exclusive_use(run_log.folder), _single_threaded():
         run_log.log_event(0.0, {"kind": "run", **_run_fields(job, run_log.folder, world)})
         simulation = ClusterSimulation(
             job, learner.setup, (cluster, world), faults, run_log.on_event
         )
         if failure_rate_factor:
             simulation.enable_failures(failure_rate_factor)
+        run_log.run = simulation.coordinator.run
         result = simulation.run(limit_s=float("inf"))
         checkpoint_fields = run_log.save_last_checkpoint(result.seconds, result.checkpoints)
         summary = {
@@ -177,11 +182,7 @@ def simulate(
         }
         for text in _missed_kills(kills, result.seconds):
             run_log.log_event(result.seconds, {"kind": "warning", "text": text})
-        run = simulation.coordinator.run
-        failure, reason = run.failure, run.failure or run.reached_limit()
-        run_log.log_event(result.seconds, {"kind": "summary", **summary})
-        run_log.log_event(result.seconds, {"kind": "stopped", "reason": reason, "ok": not failure})
-    return (EXIT_FAILED, {**summary, "error": failure}) if failure else (EXIT_DONE, summary)
+        return run_log.finish(result.seconds, simulation.coordinator.run, summary)
 
 
 class _SimulatedRunLog:
@@ -194,11 +195,24 @@ class _SimulatedRunLog:
         self._show, self._hidden_kinds, self._now_s = show, hidden_kinds, 0.0
         self._log = EventLog(self.folder / "events.jsonl", clock=lambda: self._now_s)
         (self.folder / "job.yaml").write_text(dump_job(job))
+        self.run: Run | None = None  # once it can be stopped
 
     def on_event(self, now_s: float, event: Event) -> None:
         """Log an event of the run, except checkpoints: only the last one is written."""
         if event["kind"] != "checkpoint":
             self.log_event(now_s, event)
+        if self.run and event["kind"] == "progress" and take_request(self.folder, "stop"):
+            self.run.stop_reason = "interrupted"
+
+    def finish(self, now_s: float, run: Run, summary: dict[str, Any]) -> tuple[int, dict[str, Any]]:
+        """Log the end; the exit code and the summary."""
+        early_reason = run.failure or run.stop_reason
+        reason = early_reason or run.reached_limit()
+        self.log_event(now_s, {"kind": "summary", **summary})
+        self.log_event(now_s, {"kind": "stopped", "reason": reason, "ok": not early_reason})
+        if run.failure:
+            return EXIT_FAILED, {**summary, "error": run.failure}
+        return EXIT_INTERRUPTED if run.stop_reason else EXIT_DONE, summary
 
     def save_last_checkpoint(
         self, now_s: float, checkpoints: Sequence[CheckpointData]

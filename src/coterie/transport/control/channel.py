@@ -105,6 +105,7 @@ class ControlClient:
         self.disconnect_reason = ""  # why this end gave up the connection, if it did
         self.computing_since_s: float | None = None  # on the monotonic clock, while computing
         self.last_received_s = time.monotonic()
+        self.memory_bytes: Callable[[], int] = lambda: 0  # for heartbeats; 0 discloses nothing
         self._endpoint = endpoint
         self._context = _unbounded_context()
         self._outgoing = self._context.socket(zmq.PUSH)
@@ -183,7 +184,8 @@ class ControlClient:
                 self._receive(dealer.recv_multipart())
             if time.monotonic() >= next_heartbeat_s:
                 next_heartbeat_s = time.monotonic() + HEARTBEAT_S
-                _send_if_connected(dealer, encode(Heartbeat(computing_s=self._computing_s())))
+                beat = Heartbeat(computing_s=self._computing_s(), memory_bytes=self.memory_bytes())
+                _send_if_connected(dealer, encode(beat))
                 self._check_silence()
         was_refused = bool(self.disconnect_reason) and not self._was_accepted
         dealer.close(linger=0 if was_refused else LINGER_MS)

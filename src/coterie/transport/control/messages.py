@@ -1,5 +1,4 @@
 """The messages between agents and the coordinator: typed, validated on arrival, never pickled.
-
 Orders carry the group version that they were given in, so that outdated ones are recognised.
 """
 
@@ -78,6 +77,7 @@ class Heartbeat(WireMessage):
 
     kind: Literal["heartbeat"] = "heartbeat"
     computing_s: NonNegative = 0.0  # how long an agent's current computation has taken so far
+    memory_bytes: Count = 0  # resident in an agent's process
 
 
 class StepProfile(WireMessage):
