@@ -19,6 +19,7 @@ import typer
 
 from coterie import __version__
 from coterie.cli import (
+    dashboard,
     evaluate,
     examples,
     export,
@@ -102,6 +103,7 @@ def coterie(
 for module in (init, examples, train, evaluate, inspect_run, predict, export, plan):
     for command in module.COMMANDS:
         app.command()(command)
+app.command()(dashboard.dashboard)
 app.command()(serve.serve)
 app.command(context_settings=up.CONTEXT_SETTINGS)(up.up)
 app.command(context_settings=run.CONTEXT_SETTINGS)(run.run)

@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from coterie.cli.dashboard import WithDashboard
 from coterie.errors import JobError
 
 KEYS = {"agents": "agents.local", "speeds": "agents.speeds"}  # of options with another name
@@ -32,6 +33,7 @@ class LearnOptions:
     ] = None
     name: Annotated[str | None, typer.Option(help="The run's name.")] = None
     seed: Annotated[int | None, typer.Option(help="Of weights and the order of samples.")] = None
+    dashboard: WithDashboard = False
 
     def overrides(self) -> list[str]:
         """The given options as overrides of keys."""

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coterie.cli.dashboard import WithDashboard, events_to_dashboard
+from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     AsJson,
@@ -99,17 +102,26 @@ def place(
         write_output(placement.as_dict(), list(describe_placement(placement)))
 
 
+@dataclass(frozen=True)
+class SimulateOptions:
+    """Which machines of a simulation fail, and where it is shown."""
+
+    kill: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME@SECONDS", help="Kill a machine at this time; repeatable."),
+    ] = None
+    failures: Annotated[
+        bool, typer.Option("--failures", help="Machines fail as often as the file says.")
+    ] = False
+    dashboard: WithDashboard = False
+
+
+@expand_options(SimulateOptions)
 def simulate(
     path: JobFile,
     cluster: ClusterFile,
     overrides: Overrides = None,
-    kill: Annotated[
-        list[str] | None,
-        typer.Option(metavar="NAME@SECONDS", help="Kill a machine at this time; repeatable."),
-    ] = None,
-    failures: Annotated[
-        bool, typer.Option("--failures", help="Machines fail as often as the file says.")
-    ] = False,
+    options: SimulateOptions = SimulateOptions(),
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
@@ -120,10 +132,13 @@ def simulate(
         from coterie.engines.simulation import plan_and_simulate as planning
 
         job, described = load_job(path, overrides or ()), load_cluster(cluster)
-        kills = tuple(map(planning.parse_kill, kill or ()))
-        with lazy_screen(screen_factory(as_json, as_lines=False)) as show:
+        kills = tuple(map(planning.parse_kill, options.kill or ()))
+        with (
+            lazy_screen(screen_factory(as_json, as_lines=False)) as on_screen,
+            events_to_dashboard(options.dashboard, on_screen, write_output) as show,
+        ):
             exit_code, summary = planning.simulate(
-                job, described, runs, show, kills, 1.0 if failures else 0.0
+                job, described, runs, show, kills, 1.0 if options.failures else 0.0
             )
         exit_with_summary(summary, exit_code, write_output)
 

@@ -84,7 +84,8 @@ def run(
             options.reject_run_options()
             raise typer.Exit(run_plain_python(words))
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        run_job(job, runs, resume_path, screen_factory(as_json, as_lines=False), write_output)
+        open_screen = screen_factory(as_json, as_lines=False)
+        run_job(job, runs, resume_path, open_screen, write_output, options.dashboard)
 
 
 def run_plain_python(arguments: Sequence[str]) -> int:

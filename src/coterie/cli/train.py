@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coterie.cli.dashboard import WithDashboard, events_to_dashboard
 from coterie.cli.invite import with_join_instructions
 from coterie.cli.learn_options import LearnOptions
 from coterie.cli.option_groups import expand_options
@@ -52,6 +53,7 @@ def demo(
     what: Annotated[
         str, typer.Argument(metavar="[knowledge]", help="Show knowledge transfer instead.")
     ] = "",
+    dashboard: WithDashboard = False,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
     as_lines: AsLines = False,
@@ -65,7 +67,10 @@ def demo(
         if what == "knowledge":
             from coterie.engines.knowledge_demo import compare_arms
 
-            with lazy_screen(screen_factory(as_json, as_lines)) as show:
+            with (
+                lazy_screen(screen_factory(as_json, as_lines)) as on_screen,
+                events_to_dashboard(dashboard, on_screen, write_output) as show,
+            ):
                 result = compare_arms(name, runs, show)
             write_output(result.as_dict(), [result.describe()])
             return
@@ -73,7 +78,7 @@ def demo(
             raise JobError(f"expected knowledge, or nothing, after demo, found {what!r}")
         from coterie.engines.demo import job
 
-        run_job(job(name), runs, None, screen_factory(as_json, as_lines), write_output)
+        run_job(job(name), runs, None, screen_factory(as_json, as_lines), write_output, dashboard)
 
 
 @dataclass(frozen=True)
@@ -100,7 +105,14 @@ def train(
         overrides = parse_overrides(options.changed_keys or ())
         job = load_job(path, [*options.overrides(), *overrides])
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        run_job(job, runs, resume_path, screen_factory(as_json, as_lines), write_output)
+        run_job(
+            job,
+            runs,
+            resume_path,
+            screen_factory(as_json, as_lines),
+            write_output,
+            options.dashboard,
+        )
 
 
 @dataclass(frozen=True)
@@ -248,12 +260,16 @@ def run_job(
     resume_path: Path | None,
     open_screen: Callable[[], Screen],
     write_output: WriteOutput,
+    dashboard: bool = False,
 ) -> None:
     """Run a job, show its events, and end with its exit code."""
     from coterie.engines.launch import launch
     from coterie.engines.processes.child_process import EXIT_INTERRUPTED
 
-    with lazy_screen(open_screen) as show:
+    with (
+        lazy_screen(open_screen) as on_screen,
+        events_to_dashboard(dashboard, on_screen, write_output) as show,
+    ):
         result = launch(
             job, runs=runs, resume=resume_path, show=with_join_instructions(job, show, write_output)
         )

@@ -80,7 +80,8 @@ def up(
             _load_job_or_script(path, args or (), all_overrides), options, str(path)
         )
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        run_job(job, runs, resume_path, screen_factory(as_json, as_lines=False), write_output)
+        open_screen = screen_factory(as_json, as_lines=False)
+        run_job(job, runs, resume_path, open_screen, write_output, options.dashboard)
 
 
 def _load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:

@@ -28,6 +28,7 @@ EXTRAS = {  # by package: what pip calls it, and the extra that brings it
     "prometheus_client": ("prometheus-client", "serve"),
     "ray": ("ray", "ray"),
     "sklearn": ("scikit-learn", "demo"),
+    "starlette": ("starlette", "dashboard"),
     "transformers": ("transformers", "libraries"),
     "uvicorn": ("uvicorn", "serve"),
 }
