@@ -116,7 +116,7 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 
 
 MODEL = ("--step", "--model", "--device", "--use")
-LEARN = ("--agents", "--speeds", "--strategy", "--name", "--seed")
+LEARN = ("--agents", "--speeds", "--strategy", "--name", "--seed", "--dashboard")
 
 
 def test_commands_and_their_options_are_frozen() -> None:
@@ -132,7 +132,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "init": ["path", "--task", "--kind", "--set", "--schema", "--json"],
         "evaluate": ["run", "--episodes", "--render", "--seed", "--runs", "--json"],
         "schema": ["file", "--json"],
-        "demo": ["what", "--runs", "--json", "--plain"],
+        "demo": ["what", "--dashboard", "--runs", "--json", "--plain"],
         "examples": ["name", "--to", "--json"],
         "runs": ["--runs", "--json"],
         "train": [
@@ -160,7 +160,8 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--set", "--engine", "--runs", "--json"),
         ],
         "simulate": [
-            *("path", "--cluster", "--set", "--kill", "--failures", "--runs", "--json"),
+            *("path", "--cluster", "--set", "--kill", "--failures", "--dashboard"),
+            *("--runs", "--json"),
         ],
         "join": ["endpoint", "--key", "--name", "--root", "--threads", "--accept-code", "--allow"],
         "up": [
@@ -171,6 +172,10 @@ def test_commands_and_their_options_are_frozen() -> None:
         "explain": ["run", "--runs", "--json"],
         "graph": ["run", "--out", "--runs", "--json"],
         "audit": ["run", "--runs", "--json"],
+        "dashboard": [
+            *("names", "--host", "--port", "--token-file", "--tls-cert", "--tls-key"),
+            *("--runs", "--json"),
+        ],
         "top": ["run", "--once", "--runs", "--json"],
         "logs": ["run", "--agent", "--follow", "--runs", "--json"],
     }
