@@ -10,8 +10,8 @@ import pytest
 from gymnasium import Env, spaces
 from pettingzoo.test.example_envs import generated_agents_parallel_v0
 
-from coterie.errors import JobError, TrainingError
-from coterie.tasks.environments import make_environments, single
+from coterie.errors import CheckpointError, JobError, TrainingError
+from coterie.tasks.environments import make_environments
 
 WHICH = np.arange(2)
 
@@ -51,6 +51,12 @@ class Hanging(Faulty):
         time.sleep(60)
 
 
+class Diverging(Counter):
+    def step(self, action: int) -> Any:
+        observation, *rest = super().step(action)
+        return observation * (np.nan if self.at == 2 else 1), *rest
+
+
 def test_ones_own_environment() -> None:
     environments = make_environments(Counter, 2, seed=0)
     assert environments.spaces.num_actions == 2
@@ -64,12 +70,16 @@ def test_ones_own_environment() -> None:
 
 @pytest.mark.parametrize(
     ("kind", "problem"),
-    [(Faulty, "ValueError: lost connection"), (Hanging, "no answer in 0.05 s")],
+    [
+        (Faulty, "ValueError: lost connection"),
+        (Hanging, "no answer in 0.05 s"),
+        (Diverging, "ValueError: its observation or reward is not finite"),
+    ],
 )
 def test_a_failed_step_is_lost_alone_and_reported(
     monkeypatch: pytest.MonkeyPatch, kind: type[Env], problem: str
 ) -> None:
-    monkeypatch.setattr(single, "STEP_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(Hanging, "timeout_s", 0.05, raising=False)
     environments = make_environments(kind, 2, seed=0)
     environments.reset(WHICH)
     environments.step(np.array([0]), np.array([0]))
@@ -131,3 +141,47 @@ def test_composed_observations_become_one_array() -> None:
 def test_other_things_are_refused(source: Any, message: str) -> None:
     with pytest.raises(JobError, match=message):
         make_environments(source, 1, seed=0)
+
+
+def test_a_simulator_that_does_not_start_again_at_once_gets_another_try() -> None:
+    kinds = iter([Faulty, lambda: 1 / 0, Counter])
+    environments, first = make_environments(lambda: next(kinds)(), 1, seed=0), np.arange(1)
+    environments.reset(first)
+    assert [environments.step(first, first).lost for _ in range(2)] == [(), (0,)]
+    assert environments.reset(first).tolist() == [[0.0]]
+    assert "ZeroDivisionError" in environments.problems[1]
+
+
+def test_environments_that_are_dropped_are_closed() -> None:
+    closed = []
+
+    class Closing(Counter):
+        def close(self) -> None:
+            closed.append(self)
+
+    make_environments(Closing, 2, seed=0)
+    assert len(closed) == 2
+
+
+def test_stored_episodes_go_on_and_so_do_later_ones() -> None:
+    first, second = (make_environments("Pendulum-v1", 2, seed) for seed in (1, 2))
+    actions = np.array([[0.3], [-0.7]], dtype=np.float32)
+    first.reset(WHICH)
+    first.reset(WHICH[:1])
+    first.step(WHICH, actions)
+    second.restore(first.state())
+    assert np.array_equal(first.step(WHICH, actions)[0], second.step(WHICH, actions)[0])
+    assert np.array_equal(first.reset(WHICH), second.reset(WHICH))
+
+
+def test_episodes_that_do_not_repeat_are_noticed() -> None:
+    numbers = iter(range(9))
+
+    class Unseeded(Counter):
+        def reset(self, **_: Any) -> Any:
+            return np.full(1, next(numbers)), {}
+
+    environments = make_environments(Unseeded, 2, seed=0)
+    environments.reset(WHICH)
+    with pytest.raises(CheckpointError, match="led to other observations"):
+        environments.restore(environments.state())

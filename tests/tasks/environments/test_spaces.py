@@ -41,7 +41,9 @@ def test_actions_keep_to_their_bounds(space: Any, number: float, expected: float
     assert space.contains(action)
 
 
-@pytest.mark.parametrize("space", [spaces.MultiBinary(3), spaces.Box(0, 9, (1,), np.int64)])
+@pytest.mark.parametrize("space", [spaces.MultiBinary(13), spaces.Box(0, 9, (1,), np.int64)])
 def test_other_actions_are_refused(space: Any) -> None:
-    with pytest.raises(JobError, match="expected actions that are one choice"):
+    with pytest.raises(
+        JobError, match=r"expected (actions that are|at most 4,096 combinations of) choices"
+    ):
         ActionMap.of(space)

@@ -67,7 +67,7 @@ class Environments(Protocol):
         """Plain values from which the episodes can go on; None if they cannot."""
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned."""
+        """Go on from what `state` returned; CheckpointError if these episodes cannot."""
 
     def close(self) -> None:
         """Free what the environments hold."""

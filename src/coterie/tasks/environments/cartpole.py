@@ -62,7 +62,7 @@ class CartPole:
             HALF_LENGTH * (4.0 / 3.0 - MASS_POLE * np.square(cosine) / TOTAL_MASS)
         )
         acceleration = push - POLE_MOMENT * angle_acceleration * cosine / TOTAL_MASS
-        state_4K = np.stack(
+        state_4K = np.array(
             [
                 x + STEP_S * x_speed,
                 x_speed + STEP_S * acceleration,

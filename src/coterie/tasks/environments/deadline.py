@@ -29,11 +29,17 @@ class Deadline:
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
 
-    def __enter__(self) -> None:
+    def __enter__(self) -> Deadline:
         is_main = threading.current_thread() is threading.main_thread()
         self._is_active = is_main and hasattr(signal, "SIGALRM")
         if self._is_active:
             self._previous = signal.signal(signal.SIGALRM, self._interrupt)
+        self.renew()
+        return self
+
+    def renew(self) -> None:
+        """Count the seconds from now on, which costs far less than another block."""
+        if self._is_active:
             # Again and again: a signal just before the code begins to wait does not wake it.
             signal.setitimer(signal.ITIMER_REAL, self._seconds, self._seconds)
 

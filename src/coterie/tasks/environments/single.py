@@ -7,19 +7,26 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import math
+import weakref
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.errors import JobError, TrainingError, quoted
+from coterie.errors import CheckpointError, JobError, TrainingError, quoted
 from coterie.tasks.environments.base import Indices, Outcome, Spaces
 from coterie.tasks.environments.deadline import Deadline
+from coterie.tasks.environments.episode_log import EpisodeLog
+from coterie.tasks.environments.old_gym import with_gymnasium_calls
 from coterie.tasks.environments.spaces import ActionMap, ObservationMap
 
 MAX_FAILURES = 5  # of one environment without a step between them
-STEP_TIMEOUT_S = 60.0
+MAX_PROBLEMS = 20  # that are reported: each error may have a text of its own
+STEP_TIMEOUT_S = 60.0  # unless the environment has a `timeout_s`
+START_TIMEOUT_S = 600.0
 
 
 class SingleEnvironments:
@@ -32,9 +39,13 @@ class SingleEnvironments:
         self.num = num
         self.problems: Sequence[str] = ()
         self._make, self._seeds = make, np.random.default_rng(seed)
-        self._environments = [make() for _ in range(num)]
+        self._environments: list[Any] = []
+        # Also when these are dropped, or the program ends: simulators are processes of their own.
+        self._close = weakref.finalize(self, _close_all, self._environments, STEP_TIMEOUT_S)
+        self._environments.extend(self._start() for _ in range(num))
         first = self._environments[0]
-        _check_interface(first)
+        inner_timeout_s = getattr(getattr(first, "unwrapped", None), "timeout_s", STEP_TIMEOUT_S)
+        self._timeout_s = float(getattr(first, "timeout_s", inner_timeout_s))
         self._observations = ObservationMap.of(first.observation_space)
         self._actions = ActionMap.of(first.action_space)
         self.spaces = Spaces(
@@ -48,6 +59,13 @@ class SingleEnvironments:
         self._num_failures = [0] * num
         blank = np.zeros(self._observations.shape, self._observations.dtype)
         self._last_observations = [blank] * num
+        self._logs = [EpisodeLog() for _ in range(num)]
+
+    def _start(self) -> Any:
+        with Deadline(START_TIMEOUT_S):
+            environment = self._make()
+        _check_interface(environment)
+        return with_gymnasium_calls(environment)
 
     def reset(self, which: Indices) -> NDArray[Any]:
         """Begin new episodes; their first observations."""
@@ -55,16 +73,27 @@ class SingleEnvironments:
 
     def _reset(self, index: int) -> NDArray[Any]:
         while True:
-            environment = self._environments[index]
-            seed = {} if self._is_seeded[index] else {"seed": int(self._seeds.integers(2**31))}
+            seed = None if self._is_seeded[index] else int(self._seeds.integers(2**31))
             try:
-                with Deadline(STEP_TIMEOUT_S):
-                    observation, _ = environment.reset(**seed)
-                self._is_seeded[index] = True
-                self._last_observations[index] = self._observations(observation)
+                if self._environments[index] is None:
+                    self._environments[index] = self._start()
+                self._begin(index, EpisodeLog.before_reset(self._environments[index], seed))
                 return self._last_observations[index]
             except Exception as error:  # of the user's code
-                self._restart(index, "reset", error)
+                self._discard(index, "reset", error)
+
+    def _begin(self, index: int, log: EpisodeLog) -> None:
+        seed = {} if log.seed is None else {"seed": log.seed}
+        with Deadline(self._timeout_s):
+            observation, _ = self._environments[index].reset(**seed)
+        self._observe(index, observation)
+        self._is_seeded[index], self._logs[index] = True, log
+
+    def _observe(self, index: int, observation: Any, reward: float = 0.0) -> None:
+        array = self._observations(observation)
+        if not (math.isfinite(reward) and np.isfinite(array).all()):
+            raise ValueError("its observation or reward is not finite")
+        self._last_observations[index] = array
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
         """Act in these environments, once in each."""
@@ -72,30 +101,32 @@ class SingleEnvironments:
         terminated_K, truncated_K = np.zeros((2, len(which)), dtype=bool)
         successes: dict[int, bool] = {}
         lost: list[int] = []
-        for at, index in enumerate(which.tolist()):
-            try:
-                with Deadline(STEP_TIMEOUT_S):
-                    given = self._environments[index].step(self._actions(actions[at]))
-                observation, rewards_K[at], terminated_K[at], truncated_K[at], info = given
-                self._last_observations[index] = self._observations(observation)
+        with Deadline(self._timeout_s) as deadline:
+            for at, (index, action) in enumerate(zip(which.tolist(), actions, strict=True)):
+                try:
+                    deadline.renew()
+                    given = self._environments[index].step(self._actions(action))
+                    observation, rewards_K[at], terminated_K[at], truncated_K[at], info = given
+                    self._observe(index, observation, rewards_K[at])
+                except Exception as error:  # of the user's code
+                    self._discard(index, "step", error)
+                    rewards_K[at], terminated_K[at], truncated_K[at] = 0.0, False, True
+                    lost.append(at)
+                    continue
                 self._num_failures[index] = 0
-            except Exception as error:  # of the user's code
-                self._restart(index, "step", error)
-                truncated_K[at] = True
-                lost.append(at)
-                continue
-            if terminated_K[at] or truncated_K[at]:
-                success = info.get("is_success", info.get("success"))
-                successes |= {} if success is None else {at: bool(success)}
-        observations = np.stack([self._last_observations[index] for index in which.tolist()])
+                self._logs[index].add(action)
+                if info and (terminated_K[at] or truncated_K[at]):
+                    success = info.get("is_success", info.get("success"))
+                    successes |= {} if success is None else {at: bool(success)}
+        observations = np.array([self._last_observations[index] for index in which.tolist()])
         return Outcome(observations, rewards_K, terminated_K, truncated_K, successes, tuple(lost))
 
     def image(self, index: int) -> Any:
         """What an environment that was made for it shows."""
         return self._environments[index].render()
 
-    def _restart(self, index: int, call: str, error: Exception) -> None:
-        """Replace an environment that has failed; TrainingError if it always does."""
+    def _discard(self, index: int, call: str, error: Exception) -> None:
+        """Close a failed environment, for `reset` to replace; TrainingError if it always fails."""
         self._num_failures[index] += 1
         if self._num_failures[index] >= MAX_FAILURES:
             raise TrainingError(
@@ -103,30 +134,56 @@ class SingleEnvironments:
                 "in a row; correct the environment"
             ) from error
         text = f"an environment was started again, since its {call} failed: {quoted(error)}"
-        if text not in self.problems:
+        if text not in self.problems and len(self.problems) < MAX_PROBLEMS:
             self.problems = (*self.problems, text)
-        with contextlib.suppress(Exception), Deadline(STEP_TIMEOUT_S):
-            self._environments[index].close()
-        self._environments[index], self._is_seeded[index] = self._make(), False
+        _close_all([self._environments[index]], self._timeout_s)
+        self._environments[index], self._is_seeded[index] = None, False
 
-    def state(self) -> None:
-        """Gymnasium's environments cannot be stored: episodes begin anew after a resume."""
+    def state(self) -> dict[str, Any] | None:
+        """What it takes to play the episodes again up to here; None if that is not known."""
+        if not all(log.is_complete for log in self._logs):
+            return None
+        return {
+            "logs": [log.state() for log in self._logs],
+            "checksums": [zlib.crc32(each.tobytes()) for each in self._last_observations],
+            "seeds": self._seeds.bit_generator.state,
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Nothing is stored."""
+        """Play the episodes again; CheckpointError if they lead somewhere else this time."""
+        self._seeds.bit_generator.state = state["seeds"]
+        for index, checksum in enumerate(state["checksums"]):
+            try:
+                self._play_again(index, EpisodeLog(**state["logs"][index]))
+            except Exception as error:  # of the user's code
+                raise CheckpointError(f"playing them again failed: {quoted(error)}") from error
+            if zlib.crc32(self._last_observations[index].tobytes()) != checksum:
+                raise CheckpointError("the same seed and actions led to other observations")
+
+    def _play_again(self, index: int, log: EpisodeLog) -> None:
+        environment = self._environments[index]
+        log.rewind(environment)
+        self._begin(index, log)
+        for action in np.array(log.actions, dtype=np.float32):
+            with Deadline(self._timeout_s):
+                self._observe(index, environment.step(self._actions(action))[0])
 
     def close(self) -> None:
         """Close all environments."""
-        for environment in self._environments:
-            with contextlib.suppress(Exception), Deadline(STEP_TIMEOUT_S):
-                environment.close()
+        self._close()
+
+
+def _close_all(environments: Sequence[Any], timeout_s: float) -> None:
+    for environment in environments:
+        with contextlib.suppress(Exception), Deadline(timeout_s):
+            environment.close()
 
 
 def _check_interface(environment: Any) -> None:
     if inspect.ismethod(getattr(environment, "observation_space", None)):
         raise JobError(
             "expected an environment for one agent, found one of PettingZoo, for several; "
-            "these cannot be learned yet"
+            "use the algorithm ippo, mappo or self-play"
         )
     needed = ("reset", "step", "observation_space", "action_space")
     if missing := [name for name in needed if not hasattr(environment, name)]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -10,6 +11,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.errors import JobError
+from coterie.tasks.environments.old_gym import as_gymnasium_space
+
+MAX_COMBINATIONS = 4096  # of several choices: a network has an output for each
 
 
 @dataclass(frozen=True)
@@ -30,8 +34,9 @@ class ObservationMap:
         """
         from gymnasium import spaces
 
+        space = as_gymnasium_space(space)
         if isinstance(space, spaces.Box):
-            is_image = space.dtype == np.uint8 and len(space.shape) == 3
+            is_image = space.dtype == np.uint8 and len(space.shape) >= 3
             return cls(tuple(space.shape), np.uint8 if is_image else np.float32, lambda x: x)
         try:
             flat = spaces.flatten_space(space)
@@ -71,23 +76,40 @@ class ActionMap:
         """
         from gymnasium import spaces
 
+        space = as_gymnasium_space(space)
+        if isinstance(space, spaces.MultiBinary):
+            space = spaces.MultiDiscrete(np.full(space.shape, 2), dtype=np.int8)
+        if isinstance(space, spaces.MultiDiscrete):
+            return cls._of_combinations(space)
         if isinstance(space, spaces.Discrete):
             start = int(space.start)
             return cls(int(space.n), 0, True, lambda choice: start + int(choice))
         if not isinstance(space, spaces.Box) or not np.issubdtype(space.dtype, np.floating):
             raise JobError(
-                f"expected actions that are one choice (Discrete) or numbers (Box), found {space}; "
-                "wrap the environment so that it takes one of these"
+                f"expected actions that are choices (Discrete, MultiDiscrete) or numbers (Box), "
+                f"found {space}; wrap the environment so that it takes one of these"
             )
         low, high, shape, dtype = space.low.ravel(), space.high.ravel(), space.shape, space.dtype
         is_bounded = bool(np.isfinite(low).all() and np.isfinite(high).all())
 
         def scale(numbers: NDArray[Any]) -> Any:
             if is_bounded:
-                numbers = low + (np.clip(numbers, -1.0, 1.0) + 1.0) / 2 * (high - low)
-            return np.clip(numbers, low, high).astype(dtype).reshape(shape)
+                numbers = low + (numbers + 1.0) / 2 * (high - low)
+            return np.minimum(np.maximum(numbers, low), high).astype(dtype).reshape(shape)
 
         return cls(0, int(low.size), is_bounded, scale)
+
+    @classmethod
+    def _of_combinations(cls, space: Any) -> ActionMap:
+        """Several choices at once are one choice among their combinations."""
+        sizes = space.nvec.ravel().tolist()
+        if (num := math.prod(sizes)) > MAX_COMBINATIONS:
+            raise JobError(
+                f"expected at most {MAX_COMBINATIONS:,} combinations of choices, found {num:,} in "
+                f"{space}; wrap the environment so that it takes fewer, or numbers"
+            )
+        table = np.indices(sizes, space.dtype).reshape(len(sizes), num).T.reshape(num, *space.shape)
+        return cls(num, 0, True, lambda choice: space.start + table[int(choice)])
 
     def __call__(self, action: NDArray[Any]) -> Any:
         """The action as the environment takes it."""

@@ -1,0 +1,64 @@
+"""Adapts the interface of `gym` before 0.26, which the wrappers of Unity ML-Agents have."""
+
+from __future__ import annotations
+
+import inspect
+from typing import Any
+
+import numpy as np
+
+
+def as_gymnasium_space(space: Any) -> Any:
+    """Gymnasium's equal of a space of `gym`; any other one as it is."""
+    from gymnasium import spaces
+
+    match type(space).__name__ if type(space).__module__.startswith("gym.") else "":
+        case "Box":
+            return spaces.Box(space.low, space.high, space.shape, space.dtype)
+        case "Discrete":
+            return spaces.Discrete(space.n, start=getattr(space, "start", 0))
+        case "MultiDiscrete":
+            return spaces.MultiDiscrete(space.nvec)
+        case "MultiBinary":
+            return spaces.MultiBinary(space.n)
+        case "Tuple":
+            return spaces.Tuple(map(as_gymnasium_space, space.spaces))
+        case "Dict":
+            return spaces.Dict({k: as_gymnasium_space(part) for k, part in space.spaces.items()})
+    return space
+
+
+def with_gymnasium_calls(environment: Any) -> Any:
+    """The environment, adapted if its `reset` takes no seed."""
+    try:
+        inspect.signature(getattr(environment, "unwrapped", environment).reset).bind(seed=0)
+    except TypeError:
+        return OldGymAdapter(environment)
+    except ValueError:  # compiled code shows no signature
+        return environment
+    return environment
+
+
+class OldGymAdapter:
+    """Gymnasium's `reset` and `step` for an environment that has one flag for all ends."""
+
+    np_random = None  # its random numbers are not known
+
+    def __init__(self, environment: Any) -> None:
+        self._environment = environment
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._environment, name)
+
+    def reset(self, seed: int | None = None) -> tuple[Any, dict[str, Any]]:
+        """The first observation of a new episode, and no information."""
+        if seed is not None and callable(getattr(self._environment, "seed", None)):
+            self._environment.seed(seed)
+        return self._environment.reset(), {}
+
+    def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
+        """Observation, reward, terminated, truncated, information."""
+        observation, reward, is_done, info = self._environment.step(action)
+        is_interrupted = np.any(getattr(info.get("step"), "interrupted", False))  # Unity's limit
+        is_cut = bool(is_done and (is_interrupted or info.get("TimeLimit.truncated")))
+        return observation, reward, is_done and not is_cut, is_cut, info
