@@ -26,6 +26,7 @@ def evaluate(
         Path | None, typer.Option(metavar="FILE.gif", help="Record an episode in images.")
     ] = None,
     seed: Annotated[int, typer.Option(min=0, help="Of the episodes.")] = 0,
+    task: Annotated[str, typer.Option(metavar="NAME", help="Which of separate tasks.")] = "",
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
@@ -36,12 +37,13 @@ def evaluate(
         folder = find_run(run, runs)
         from coterie.engines.evaluate import TrainedAgent
 
-        agent = TrainedAgent.of(folder)
+        agent = TrainedAgent.of(folder, task)
         num_images = agent.record(render, seed) if render else 0
         found = agent.test(episodes, seed)
         lines = [
             f"return   {found['return']:.4g} ± {found['spread']:.3g}, over {episodes} episodes",
             f"length   {found['length']:.4g} steps",
+            *(f"{name} {value:.4g}" for name, value in found.items() if "/" in name),
             f"weights  {agent.weights}",
         ]
         if found["success"] is not None:

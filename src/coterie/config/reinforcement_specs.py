@@ -16,19 +16,19 @@ ALGORITHMS = {  # the short names, in place of module:class
     "dqn": "coterie.tasks.reinforcement:DQN",
     "sac": "coterie.tasks.reinforcement:SAC",
 }
-ADAM = "torch.optim:Adam"
+ADAM = "coterie.tasks.reinforcement:Adam"
 _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # of the job's other keys, by algorithm
     ALGORITHMS["ppo"]: {
         "batch": 2048,
-        "optimizer": {"call": ADAM, "with": {"lr": 3e-4, "eps": 1e-5, "fused": True}},
+        "optimizer": {"call": ADAM, "with": {"lr": 3e-4, "eps": 1e-5}},
     },
     ALGORITHMS["dqn"]: {
         "batch": 256,
-        "optimizer": {"call": ADAM, "with": {"lr": 1e-3, "fused": True}},
+        "optimizer": {"call": ADAM, "with": {"lr": 1e-3}},
     },
     ALGORITHMS["sac"]: {
         "batch": 256,
-        "optimizer": {"call": ADAM, "with": {"lr": 1e-3, "fused": True}},
+        "optimizer": {"call": ADAM, "with": {"lr": 1e-3}},
     },
 }
 

@@ -9,15 +9,14 @@ from pathlib import Path
 import safetensors.torch
 from torch import nn
 
-from coterie.config.job import load_job
+from coterie.config.job import Job, load_job
 from coterie.config.reinforcement_specs import ReinforcementSpec
+from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 from coterie.runs import checkpoint
 from coterie.runs.best_weights import best_file
 from coterie.tasks.kinds import from_spec
-from coterie.tasks.reinforcement.base import ReinforcementTask, greedy_policy
-from coterie.tasks.reinforcement.recording import record_episode
-from coterie.tasks.samples import eval_mode
+from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.training.snapshot import MODEL_FILE
 
 
@@ -30,23 +29,24 @@ class TrainedAgent:
     weights: Path
 
     @classmethod
-    def of(cls, folder: Path) -> TrainedAgent:
-        """The agent of a run's folder; JobError for other kinds of runs."""
+    def of(cls, folder: Path, name: str = "") -> TrainedAgent:
+        """The agent of a run's folder, or of one of its tasks; JobError for other kinds of runs."""
         job = load_job(folder / "job.yaml")
-        if not isinstance(job.task, ReinforcementSpec):
-            found = job.task.kind if job.task else "a script"
+        name, spec = _choose_task(job, name)
+        if not isinstance(spec, ReinforcementSpec):
             raise JobError(
-                f"expected a run of kind reinforcement, found {found}; its scores are in "
-                f"{folder / 'events.jsonl'}"
+                f"expected a run of kind reinforcement, found {getattr(spec, 'kind', 'a script')}; "
+                f"its scores are in {folder / 'events.jsonl'}"
             )
-        task = from_spec(job.name, job.task, job.root)
+        task = from_spec(name or job.name, spec, job.root)
         assert isinstance(task, ReinforcementTask)
-        weights = folder / best_file()
+        weights = folder / best_file(name)
         if weights.is_file():
             state = safetensors.torch.load_file(weights)
         else:
             weights = checkpoint.newest_checkpoint(folder) or folder
-            state = safetensors.torch.load(checkpoint.load(folder).files[MODEL_FILE])
+            file = f"{name}/{MODEL_FILE}" if name else MODEL_FILE
+            state = safetensors.torch.load(checkpoint.load(folder).files[file])
         model = task.build()
         model.load_state_dict(state)
         return cls(task, model, weights)
@@ -54,9 +54,21 @@ class TrainedAgent:
     def test(self, num_episodes: int, seed: int) -> Mapping[str, float | None]:
         """Mean return, its spread, the part of successes if known, and the mean length."""
         scores = self.task.play(self.model, num_episodes, seed).scores()
-        return {name: scores.get(name) for name in ("return", "spread", "success", "length")}
+        return {**dict.fromkeys(("return", "spread", "success", "length")), **scores}
 
     def record(self, path: Path, seed: int) -> int:
         """Write the first of these episodes as an animated image; the number of its images."""
-        with eval_mode(self.model):
-            return record_episode(greedy_policy(self.model), self.task.environment, seed, path)
+        return self.task.record(self.model, seed, path)
+
+
+def _choose_task(job: Job, name: str) -> tuple[str, object]:
+    """The task of this name, or the only one; its name is empty unless tasks are separate."""
+    if not isinstance(job.task, SeparateSpec):
+        if name:
+            raise JobError("expected a run of separate tasks, found another; leave --task out")
+        return "", job.task
+    tasks = job.task.tasks
+    name = name or (next(iter(tasks)) if len(tasks) == 1 else "")
+    if name not in tasks:
+        raise JobError(f"expected --task with one of {', '.join(tasks)}, found {name or 'none'}")
+    return name, tasks[name]

@@ -32,3 +32,15 @@ def test_each_environment_plays_its_share() -> None:
     episodes = play_episodes(act, Alternating, num_episodes=20, seed=0)
     assert sorted(episodes.lengths) == [1] * 10 + [9] * 10
     assert episodes.scores() == {"return": 5.0, "spread": 4.0, "length": 5.0, "success": 0.5}
+
+
+def test_an_episode_whose_environment_fails_is_played_again() -> None:
+    errors = [OSError("crashed")]
+
+    class Faulty(Alternating):
+        def step(self, action: int) -> Any:
+            if errors:
+                raise errors.pop()
+            return super().step(action)
+
+    assert play_episodes(lambda _: torch.zeros(1), Faulty, 1, seed=0).returns == [9.0]

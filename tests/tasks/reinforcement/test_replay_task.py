@@ -14,13 +14,14 @@ from coterie.errors import JobError
 @pytest.mark.parametrize("kind", [coterie.DQN, coterie.SAC])
 def test_a_resumed_run_has_its_replay(kind: Any, tmp_path: Any) -> None:
     environment = "CartPole-v1" if kind is coterie.DQN else "Pendulum-v1"
-    task = kind(environment, warmup=32, replay_batch=8, test_episodes=1, num_environments=4)
+    task = kind(
+        environment, warmup=32, replay_size=40, replay_batch=8, test_episodes=1, num_environments=4
+    )
     options = {"runs": tmp_path, "show": lambda event: None, "batch": 16}
     whole = coterie.train(task, until={"steps": 5}, **options).weights()
     half = coterie.train(task, until={"steps": 3}, **options)
     resumed = coterie.train(task, until={"steps": 5}, resume=half.folder, **options).weights()
-    is_repeatable = kind is coterie.DQN  # Gymnasium's environments cannot be stored
-    assert not is_repeatable or all(torch.equal(whole[name], resumed[name]) for name in whole)
+    assert all(torch.equal(whole[name], resumed[name]) for name in whole)
     assert all(torch.isfinite(values).all() for values in resumed.values())
 
 

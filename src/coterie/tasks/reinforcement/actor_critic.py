@@ -46,13 +46,18 @@ class ActorCritic(nn.Module):
         self.is_discrete = spaces.is_discrete
         self.scaled = Scaled(spaces, is_normalised)
         self.returns = Scaled(Spaces(()), is_normalised)  # of discounted rewards
+        self.policy, self.value = self._networks(spaces, source, width)
+        if not self.is_discrete:
+            self.log_deviation = nn.Parameter(torch.zeros(spaces.action_size))
+
+    def _networks(
+        self, spaces: Spaces, source: ModelSource | None, width: int
+    ) -> tuple[nn.Module, nn.Module]:
         num_outputs = spaces.num_actions or spaces.action_size
         bodies = [make_body(source, spaces, width, nn.Tanh) for _ in range(2)]
         size = feature_size(bodies[0], spaces)
-        self.policy = nn.Sequential(bodies[0], head(size, num_outputs, POLICY_GAIN))
-        self.value = nn.Sequential(bodies[1], head(size, 1, gain=1.0))
-        if not self.is_discrete:
-            self.log_deviation = nn.Parameter(torch.zeros(num_outputs))
+        policy = nn.Sequential(bodies[0], head(size, num_outputs, POLICY_GAIN))
+        return policy, nn.Sequential(bodies[1], head(size, 1, gain=1.0))
 
     def forward(self, observations_B: Tensor) -> Tensor:
         """The policy's outputs: logits of choices, or the means of numbers."""

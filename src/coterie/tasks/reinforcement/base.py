@@ -8,6 +8,7 @@ import re
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, fields
+from pathlib import Path
 from typing import Any, ClassVar, Protocol, cast
 
 from torch import Tensor, nn
@@ -17,6 +18,7 @@ from coterie.tasks.collecting import Collector
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
 from coterie.tasks.environments.make import describe
 from coterie.tasks.reinforcement.episodes import Act, Episodes, play_episodes
+from coterie.tasks.reinforcement.recording import record_episode
 from coterie.tasks.reinforcement.threads import suitable_threads
 from coterie.tasks.samples import device_of, eval_mode
 from coterie.types import Batch
@@ -87,6 +89,11 @@ class ReinforcementTask(abc.ABC):
         return environments.spaces
 
     @property
+    def input_shape(self) -> tuple[int, ...]:
+        """Of what the trained model reads for one action; -1 for any size."""
+        return self.spaces.observation_shape
+
+    @property
     def num_train(self) -> int:
         """The steps of an epoch, which agents lease."""
         return self.steps_per_epoch
@@ -119,7 +126,22 @@ class ReinforcementTask(abc.ABC):
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
         """Whole episodes of the actions that the model prefers."""
         with eval_mode(model), suitable_threads(model):
-            return play_episodes(greedy_policy(model), self.environment, num_episodes, seed)
+            return play_episodes(
+                self.policy(model),
+                self.environment,
+                num_episodes,
+                seed,
+                max_environments=self.num_environments,
+            )
+
+    def record(self, model: nn.Module, seed: int, path: Path) -> int:
+        """Write one such episode as a GIF; the number of its images."""
+        with eval_mode(model):
+            return record_episode(self.policy(model), self.environment, seed, path)
+
+    def policy(self, model: nn.Module) -> Act:
+        """How the model acts in a test."""
+        return greedy_policy(model)
 
 
 def greedy_policy(model: nn.Module) -> Act:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import torch
 from torch import nn
 
 from coterie.tasks.hooks import TrainingHooks
@@ -10,7 +11,6 @@ from coterie.tasks.hooks import TrainingHooks
 class GradientClipping(TrainingHooks):
     """Shortens a gradient that is longer than `max_norm`, all parameters together.
 
-    >>> import torch
     >>> model = nn.Linear(1, 1)
     >>> model.weight.grad, model.bias.grad = torch.tensor([[3.0]]), torch.tensor([4.0])
     >>> GradientClipping(model, max_norm=1.0).before_step()
@@ -24,4 +24,8 @@ class GradientClipping(TrainingHooks):
 
     def before_step(self) -> None:
         """The gradient is in the parameters."""
-        nn.utils.clip_grad_norm_(self._parameters, self._max_norm)
+        # As clip_grad_norm_, which spends most of its time on sorting tensors by their device.
+        if gradients := [p.grad for p in self._parameters if p.grad is not None]:
+            norm = float(torch.linalg.vector_norm(torch.stack(torch._foreach_norm(gradients))))
+            if norm > self._max_norm:
+                torch._foreach_mul_(gradients, gradients[0].new_full((), self._max_norm / norm))

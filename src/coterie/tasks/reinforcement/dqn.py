@@ -92,6 +92,9 @@ class DQN(ReplayTask):
     """
 
     width: int = 128
+    updates_per_step: float = 0.125
+    lookahead: int = 5
+    target_rate: float = 0.05
     exploration_steps: int = 5_000  # of each agent, in which random actions become rare
     exploration: float = 0.05  # the part of random actions after these
     double: bool = True  # the network itself chooses what its target estimates

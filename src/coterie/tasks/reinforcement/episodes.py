@@ -8,19 +8,32 @@ from __future__ import annotations
 import statistics
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from coterie.tasks.environments import CartPole, Environments, EnvironmentSource, make_environments
+from coterie.tasks.environments import Environments, EnvironmentSource, make_environments
+from coterie.tasks.environments.make import ARRAY_NATIVE
 
 MAX_EPISODE_STEPS = 20_000  # for environments that have no limit of their own
 MAX_ENVIRONMENTS = 10  # that are made for a test, if they step one by one
+MAX_REPEATS = 3  # of an episode whose environment fails; then it counts as far as it came
 
 Act = Callable[[Tensor], Tensor]
+
+
+@runtime_checkable
+class StatefulAct(Protocol):
+    """A policy that remembers the episodes that it plays."""
+
+    def __call__(self, observations_K: Tensor, /) -> Tensor:
+        """An action for the next observation of each episode."""
+
+    def end_episodes(self, has_ended_K: NDArray[np.bool_], is_left_K: NDArray[np.bool_]) -> None:
+        """Forget episodes that have ended; only the environments that are left play on."""
 
 
 @dataclass
@@ -46,19 +59,26 @@ class Episodes:
         }
 
 
-def play_episodes(act: Act, source: EnvironmentSource, num_episodes: int, seed: int) -> Episodes:
+def play_episodes(
+    act: Act,
+    source: EnvironmentSource,
+    num_episodes: int,
+    seed: int,
+    max_steps: int = MAX_EPISODE_STEPS,
+    max_environments: int = MAX_ENVIRONMENTS,
+) -> Episodes:
     """Play this many episodes.
 
     Each environment plays a fixed number of them: the first ones to end would be short ones.
     """
-    environments = make_environments(source, min(num_episodes, MAX_ENVIRONMENTS), seed)
-    if isinstance(environments, CartPole):  # steps all at once, so the more the better
-        environments = CartPole(num_episodes, seed)
+    steps_at_once = isinstance(source, str) and source in ARRAY_NATIVE  # the more the better
+    num = num_episodes if steps_at_once else min(num_episodes, max_environments)
+    environments = make_environments(source, num, seed)
     try:
         results: list[Episodes] = [Episodes() for _ in range(environments.num)]
         quotas_V = np.full(environments.num, num_episodes // environments.num)
         quotas_V[: num_episodes % environments.num] += 1
-        _play_quotas(act, environments, quotas_V, results)
+        _play_quotas(act, environments, quotas_V, results, max_steps)
     finally:
         environments.close()
     return Episodes(
@@ -69,11 +89,16 @@ def play_episodes(act: Act, source: EnvironmentSource, num_episodes: int, seed: 
 
 
 def _play_quotas(
-    act: Act, environments: Environments, quotas_V: NDArray[Any], results: list[Episodes]
+    act: Act,
+    environments: Environments,
+    quotas_V: NDArray[Any],
+    results: list[Episodes],
+    max_steps: int,
 ) -> None:
     which = np.arange(environments.num)
     observations_K = environments.reset(which)
     returns_V, lengths_V = np.zeros(environments.num), np.zeros(environments.num, dtype=np.int64)
+    repeats_V = np.zeros_like(lengths_V)
     while len(which):
         with torch.no_grad():
             actions_K = act(torch.from_numpy(observations_K)).cpu().numpy()
@@ -81,19 +106,24 @@ def _play_quotas(
         returns_V[which] += outcome.rewards
         lengths_V[which] += 1
         observations_K = outcome.observations
-        ended_K = outcome.terminated | outcome.truncated | (lengths_V[which] >= MAX_EPISODE_STEPS)
+        ended_K = outcome.terminated | outcome.truncated | (lengths_V[which] >= max_steps)
         if not ended_K.any():
             continue
         for at in np.flatnonzero(ended_K).tolist():
             index = int(which[at])
+            if at in outcome.lost and repeats_V[index] < MAX_REPEATS:  # its return is unknown
+                repeats_V[index] += 1
+                continue
+            quotas_V[index], repeats_V[index] = quotas_V[index] - 1, 0
             results[index].returns.append(float(returns_V[index]))
             results[index].lengths.append(int(lengths_V[index]))
             results[index].successes += [outcome.successes[at]] if at in outcome.successes else []
         ended = which[ended_K]
-        quotas_V[ended] -= 1
         returns_V[ended], lengths_V[ended] = 0.0, 0
         begins_anew_K = ended_K & (quotas_V[which] > 0)
         if begins_anew_K.any():
             observations_K[begins_anew_K] = environments.reset(which[begins_anew_K])
         is_left_K = quotas_V[which] > 0
+        if isinstance(act, StatefulAct):
+            act.end_episodes(ended_K, is_left_K)
         which, observations_K = which[is_left_K], observations_K[is_left_K]

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
 from coterie.tasks.environments import Spaces
+from coterie.tasks.reinforcement.cells import OverFrames, is_recurrent
 from coterie.tasks.samples import built, eval_mode
 
 ModelSource = nn.Module | Callable[[], nn.Module]
@@ -104,7 +105,8 @@ def make_body(
 ) -> nn.Module:
     """One's own first layers as they are, or the default ones with orthogonal weights."""
     if model is not None:
-        return built("model", model)
+        own = built("model", model)
+        return OverFrames(own, spaces.observation_shape) if is_recurrent(own) else own
     body = default_body(spaces, width, activation)
     for layer in body.modules():
         initialise(layer, HIDDEN_GAIN)
@@ -134,7 +136,7 @@ def feature_size(body: nn.Module, spaces: Spaces, num_extra: int = 0) -> int:
     found = tuple(features.shape) if isinstance(features, Tensor) else type(features).__name__
     raise JobError(
         f"expected model to return features of shape ({NUM_EXAMPLES}, any), found {found}; "
-        "flatten its output"
+        "flatten its output, or if it is recurrent, write forward(self, observations, state)"
     )
 
 

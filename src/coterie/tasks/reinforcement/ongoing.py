@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
+from coterie.errors import CheckpointError
 from coterie.tasks.environments import Environments, EnvironmentSource, Outcome, make_environments
 
 
@@ -27,6 +28,7 @@ class OngoingEpisodes:
     def __init__(self, source: EnvironmentSource, num: int) -> None:
         self.num = num
         self.observations_V: NDArray[Any] = np.empty(0)
+        self.is_first_V = np.ones(num, dtype=bool)  # whether these begin their episodes
         self._source = source
         self._environments: Environments | None = None
         self._stored: Mapping[str, Any] = {}
@@ -34,18 +36,29 @@ class OngoingEpisodes:
 
     def begin(self) -> None:
         """Make the environments, if there are none; they go on from what was restored."""
-        if self._environments is not None:
-            return
-        # A resumed job may play in another number of environments.
-        has_same_number = len(self._stored.get("observations", ())) == self.num
-        if self._stored.get("episodes") is not None and has_same_number:
-            self._environments = make_environments(self._source, self.num, seed=0)
-            self._environments.restore(self._stored["episodes"])
-            self.observations_V = self._stored["observations"].numpy().copy()
+        if self._environments is not None or self._resume():
             return
         seed = int(torch.randint(2**31, ()))  # of the learner's own random numbers
         self._environments = make_environments(self._source, self.num, seed)
         self.observations_V = self._environments.reset(np.arange(self.num))
+        self.is_first_V[:] = True
+
+    def _resume(self) -> bool:
+        """Whether the stored episodes go on; a resumed job may play another number of them."""
+        stored = self._stored
+        if stored.get("episodes") is None or len(stored["observations"]) != self.num:
+            return False
+        environments = make_environments(self._source, self.num, seed=0)
+        try:
+            environments.restore(stored["episodes"])
+        except CheckpointError as error:
+            environments.close()
+            self._problems.append(f"episodes begin anew: {error}")
+            return False
+        self._environments = environments
+        self.observations_V = stored["observations"].numpy().copy()
+        self.is_first_V[:] = stored.get("is_first", False)
+        return True
 
     def step(self, actions_K: NDArray[Any]) -> Outcome:
         """Act in the first environments, one action in each."""
@@ -53,7 +66,7 @@ class OngoingEpisodes:
         which = np.arange(len(actions_K))
         outcome = self._environments.step(which, actions_K)
         self.observations_V[which] = outcome.observations
-        has_ended_K = outcome.terminated | outcome.truncated
+        self.is_first_V[which] = has_ended_K = outcome.terminated | outcome.truncated
         if has_ended_K.any():
             ended = np.flatnonzero(has_ended_K)
             self.observations_V[ended] = self._environments.reset(ended)
@@ -69,7 +82,11 @@ class OngoingEpisodes:
         if self._environments is None:
             return dict(self._stored)
         observations = torch.from_numpy(self.observations_V.copy())
-        return {"episodes": self._environments.state(), "observations": observations}
+        return {
+            "episodes": self._environments.state(),
+            "observations": observations,
+            "is_first": self.is_first_V.tolist(),
+        }
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Go on from what `state` returned; with new episodes, if it is empty."""

@@ -5,6 +5,7 @@ Legend: N samples.
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
 from typing import cast
 
@@ -13,13 +14,19 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from coterie.errors import JobError
+from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
 from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.reinforcement.cells import is_recurrent
 from coterie.tasks.reinforcement.clipping import GradientClipping
+from coterie.tasks.reinforcement.episodes import Act
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
+from coterie.tasks.reinforcement.recurrent import RecurrentActorCritic, RecurrentPolicy
 from coterie.tasks.reinforcement.segment_collector import SegmentCollector
 from coterie.tasks.reinforcement.segments import Experience, Horizon
+from coterie.tasks.reinforcement.sequence_collector import SequenceCollector
+from coterie.tasks.samples import built
 from coterie.types import Batch
 
 
@@ -42,27 +49,51 @@ class PPO(ReinforcementTask):
     value_weight: float = 0.5  # of the loss of the estimates
     max_gradient_norm: float = 0.5
     normalise: bool | None = None  # observations and rewards; by default with continuous actions
+    sequence_length: int = 16  # steps through which the gradient of a recurrent model goes back
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name in ("passes", "minibatches"):
+        for name in ("passes", "minibatches", "sequence_length"):
             if getattr(self, name) < 1:
                 raise JobError(f"expected {name} of 1 or more, found {getattr(self, name)}")
+
+    @functools.cached_property
+    def is_recurrent(self) -> bool:
+        """Whether the model remembers the episode so far."""
+        with fork_random_state():
+            return self.model is not None and is_recurrent(built("model", self.model))
 
     def build(self) -> ActorCritic:
         """A new policy, and the estimate of its returns."""
         is_normalised = self.normalise
         if is_normalised is None:
             is_normalised = not self.spaces.is_discrete
-        return ActorCritic(self.spaces, self.model, is_normalised, self.width)
+        kind = RecurrentActorCritic if self.is_recurrent else ActorCritic
+        return kind(self.spaces, self.model, is_normalised, self.width)
 
     def collector(self, model: nn.Module) -> SegmentCollector:
         """A new one, with environments of its own."""
         episodes = OngoingEpisodes(self.environment, self.num_environments)
         horizon = Horizon(self.discount, self.trace)
+        if isinstance(model, RecurrentActorCritic):
+            return SequenceCollector(
+                model, episodes, horizon, self.passes, self.minibatches, self.sequence_length
+            )
         return SegmentCollector(
             cast("ActorCritic", model), episodes, horizon, self.passes, self.minibatches
         )
+
+    def policy(self, model: nn.Module) -> Act:
+        """How the model acts in a test."""
+        if isinstance(model, RecurrentActorCritic):
+            return RecurrentPolicy(model)
+        return super().policy(model)
+
+    @property
+    def input_shape(self) -> tuple[int, ...]:
+        """A recurrent model reads all observations of an episode so far."""
+        shape = self.spaces.observation_shape
+        return (-1, *shape) if self.is_recurrent else shape
 
     def hooks(self, model: nn.Module, _progress: Progress) -> TrainingHooks:
         """Clips the norm of the whole gradient."""

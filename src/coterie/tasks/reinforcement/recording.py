@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -23,9 +24,14 @@ MAX_FRAMES = 1_000
 def record_episode(act: Act, source: EnvironmentSource, seed: int, path: Path) -> int:
     """Write one episode as a GIF; the number of its images. JobError if there is nothing to see."""
     require_package("PIL", f"the image {path}")
+    return write_gif(_frames(act, source, seed), path)
+
+
+def write_gif(arrays: Iterable[Any], path: Path) -> int:
+    """Write images as a GIF; their number."""
     from PIL import Image
 
-    frames = [Image.fromarray(frame) for frame in _frames(act, source, seed)]
+    frames = [Image.fromarray(array) for array in arrays]
     try:
         frames[0].save(
             path, "GIF", save_all=True, append_images=frames[1:], duration=FRAME_MS, loop=0
@@ -47,7 +53,9 @@ def _frames(act: Act, source: EnvironmentSource, seed: int) -> list[Any]:
         while not has_ended and len(frames) < MAX_FRAMES:
             with torch.no_grad():
                 actions = act(torch.from_numpy(observations)).cpu().numpy()
-            observations, _, terminated, truncated, *_ = environments.step(which, actions)
+            observations, _, terminated, truncated, _, lost = environments.step(which, actions)
+            if lost:
+                raise JobError(f"expected a whole episode, found that {environments.problems[0]}")
             has_ended = bool(terminated[0] or truncated[0])
             frames.append(environments.image(0))
         environments.close()

@@ -5,7 +5,7 @@ Legend: N samples, V environments.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -24,7 +24,7 @@ class Transitions(NamedTuple):
     actions_N: Tensor
     rewards_N: Tensor
     next_observations_N: Tensor  # of the same episode, also where it ended
-    goes_on_N: Tensor  # 0.0 where nothing can follow, 1.0 elsewhere
+    goes_on_N: Tensor  # 0.0 where nothing can follow, else the discount of further steps
     weights_N: Tensor  # of each sample in the loss
     errors_N: Tensor  # the loss writes here how wrong the estimates were
 
@@ -33,7 +33,8 @@ class Replay:
     """The newest `size` steps; with `priority`, surprising ones are drawn more often.
 
     This is prioritised replay (Schaul et al. 2016): the probability of a step is proportional to
-    its error to the power of `priority`, and 0 draws all alike.
+    its error to the power of `priority`, and 0 draws all alike. A step is drawn together with those
+    that followed it, `lookahead` in all, so that rewards reach earlier estimates sooner.
 
     >>> replay = Replay(size=2, priority=0.0)
     >>> for reward in range(3):
@@ -43,12 +44,17 @@ class Replay:
     (2, [1.0, 2.0])
     """
 
-    def __init__(self, size: int, priority: float) -> None:
+    def __init__(
+        self, size: int, priority: float, lookahead: int = 1, discount: float = 1.0
+    ) -> None:
+        self._lookahead, self._discount = lookahead, discount
         self._size, self._priority = size, priority
         self._columns: list[NDArray[Any]] = []  # made by the first step, whose shapes it has
         self._num_added = 0
         self._priorities = np.zeros(size, dtype=np.float64)
         self._highest = 1.0  # of new steps, since nothing is known of them
+        self._gaps = np.zeros(size, dtype=np.int64)  # to the next step of the episode; 0 if none
+        self._newest: dict[int, int] = {}  # by environment, the number of its episode's last step
 
     def __len__(self) -> int:
         return min(self._num_added, self._size)
@@ -63,7 +69,26 @@ class Replay:
         for column, values_V in zip(self._columns, given, strict=True):
             column[positions] = values_V
         self._priorities[positions] = self._highest
+        self._gaps[positions] = 0
         self._num_added += len(positions)
+
+    def link(self, environments: Sequence[int]) -> None:
+        """The steps that were added last continue the episodes of these environments."""
+        for number, environment in enumerate(environments, self._num_added - len(environments)):
+            previous = self._newest.get(environment)
+            if previous is not None and previous >= self._num_added - self._size:
+                self._gaps[previous % self._size] = number - previous
+            self._newest[environment] = number
+
+    def end_episodes(self, environments: Iterable[int]) -> None:
+        """The next steps of these environments follow no earlier ones."""
+        for environment in environments:
+            self._newest.pop(environment, None)
+
+    def newest(self, num: int) -> list[NDArray[Any]]:
+        """The columns of the last steps; the fifth one is 0 where nothing can follow, else 1."""
+        positions = np.arange(self._num_added - min(num, len(self)), self._num_added) % self._size
+        return [column[positions] for column in self._columns]
 
     def draw(self, num: int) -> tuple[NDArray[np.intp], Transitions]:
         """Some steps, and their positions."""
@@ -78,9 +103,21 @@ class Replay:
         else:
             positions = torch.randint(num_known, (num,)).numpy()
             weights_N = np.ones(num, dtype=np.float32)
-        chosen = [torch.from_numpy(column[positions]) for column in self._columns]
+        chosen = [torch.from_numpy(column) for column in self._look_ahead(positions)]
         chosen += [torch.from_numpy(weights_N), torch.zeros(num)]
         return positions, Transitions(*chosen)
+
+    def _look_ahead(self, first_N: NDArray[np.intp]) -> tuple[NDArray[Any], ...]:
+        """These steps and the following ones as one, with the discounted sum of their rewards."""
+        observations, actions, rewards, next_observations, goes_on = self._columns
+        last_N, sums_N, factors_N = first_N, rewards[first_N], np.ones(len(first_N), np.float32)
+        for _ in range(self._lookahead - 1):
+            gaps_N = self._gaps[last_N]
+            last_N, has_next_N = (last_N + gaps_N) % self._size, gaps_N > 0
+            factors_N[has_next_N] *= self._discount
+            sums_N += has_next_N * factors_N * rewards[last_N]
+        ends = next_observations[last_N], factors_N * goes_on[last_N]
+        return observations[first_N], actions[first_N], sums_N, *ends
 
     def set_errors(self, positions: NDArray[np.intp], errors_N: Tensor) -> None:
         """Draw these steps the more often, the more wrong the estimates were."""
@@ -97,18 +134,24 @@ class Replay:
             "priorities": torch.from_numpy(self._priorities[:num].copy()),
             "num_added": self._num_added,
             "highest": self._highest,
+            "gaps": torch.from_numpy(self._gaps[:num].copy()),
+            "ages": [(key, self._num_added - number) for key, number in self._newest.items()],
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Go on from what `state` returned; of more steps than this one keeps, from the newest."""
         columns = [column.numpy() for column in state["columns"]]
         priorities = state["priorities"].numpy()
-        # From the oldest step on: sizes may differ.
-        order = np.roll(np.arange(len(priorities)), -(state["num_added"] % max(1, len(priorities))))
-        order = order[-self._size :]
-        self._columns, self._num_added = [], len(order)
+        order = np.arange(len(priorities))
+        self._columns, self._num_added = [], state["num_added"]
+        if len(order) != self._size:  # from the oldest step on
+            order = np.roll(order, -self._num_added)[-self._size :]
+            self._num_added = len(order)
         for column in columns:
             self._columns.append(np.zeros((self._size, *column.shape[1:]), column.dtype))
             self._columns[-1][: len(order)] = column[order]
         self._priorities[: len(order)] = priorities[order]
         self._highest = state["highest"]
+        self._gaps[: len(order)] = state["gaps"].numpy()[order] if "gaps" in state else 0
+        ages = state.get("ages", ())
+        self._newest = {key: self._num_added - age for key, age in ages if age <= len(order)}

@@ -75,7 +75,7 @@ class ReplayCollector:
         updates: Updates,
     ) -> None:
         self._model, self._explorer = model, explorer
-        self._episodes, self._replay = episodes, replay
+        self._episodes, self.replay = episodes, replay
         self._exploration, self._updates = exploration, updates
         self._num_steps = 0
         self._num_due = 0.0  # updates, of which a part may be left over
@@ -88,7 +88,7 @@ class ReplayCollector:
                 num_acting = min(num_samples, self._episodes.num)
                 self._step(num_acting)
                 num_samples -= num_acting
-                if self._num_steps < self._exploration.warmup:
+                if self._num_steps < self._exploration.warmup or not self.replay:
                     continue
                 self._num_due += num_acting * self._updates.per_step
                 while self._num_due >= 1:
@@ -98,6 +98,7 @@ class ReplayCollector:
     def _step(self, num_acting: int) -> None:
         episodes = self._episodes
         episodes.begin()
+        self.replay.end_episodes(np.flatnonzero(episodes.is_first_V).tolist())
         before_V = episodes.observations_V[:num_acting].copy()
         randomness = self._exploration.at(self._num_steps)
         with torch.no_grad():
@@ -108,15 +109,16 @@ class ReplayCollector:
         is_known_V[list(outcome.lost)] = False
         columns = (before_V, actions_V, outcome.rewards, outcome.observations, outcome.terminated)
         if is_known_V.any():
-            self._replay.add(*(column[is_known_V] for column in columns))
+            self.replay.add(*(column[is_known_V] for column in columns))
+            self.replay.link(np.flatnonzero(is_known_V).tolist())
         self._num_steps += num_acting
 
     def _draw(self) -> Iterator[Batch]:
         num, device = self._updates.num_samples, device_of(self._model)
-        positions, drawn = self._replay.draw(num)
+        positions, drawn = self.replay.draw(num)
         data = Transitions(*(values_N.to(device) for values_N in drawn))
         yield Batch(data, num)
-        self._replay.set_errors(positions, data.errors_N)
+        self.replay.set_errors(positions, data.errors_N)
         self._explorer.follow(self._updates.target_rate)
 
     def example(self) -> Batch:
@@ -129,7 +131,7 @@ class ReplayCollector:
         """The replay, and the episodes under way."""
         return {
             **self._episodes.state(),
-            "replay": self._replay.state(),
+            "replay": self.replay.state(),
             "num_steps": self._num_steps,
             "num_due": self._num_due,
         }
@@ -137,7 +139,7 @@ class ReplayCollector:
     def restore(self, state: Mapping[str, Any]) -> None:
         """Go on from what `state` returned."""
         self._episodes.restore(state)
-        self._replay.restore(state["replay"])
+        self.replay.restore(state["replay"])
         self._num_steps, self._num_due = state["num_steps"], state["num_due"]
 
     def restart(self) -> None:

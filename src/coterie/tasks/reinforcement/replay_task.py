@@ -28,12 +28,13 @@ class ReplayTask(ReinforcementTask, abc.ABC):
     warmup: int = 1_000  # random steps of each agent before it learns
     updates_per_step: float = 0.5
     replay_batch: int = 64  # steps of each update
+    lookahead: int = 1  # steps whose rewards count before the estimate does (n-step returns)
     target_rate: float = 0.01  # by which the target's parameters follow in each update
     priority: float = 0.0  # how much more often surprising steps are drawn; 0 for all alike
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name in ("replay_size", "warmup", "replay_batch"):
+        for name in ("replay_size", "warmup", "replay_batch", "lookahead"):
             if getattr(self, name) < 1:
                 raise JobError(f"expected {name} of 1 or more, found {getattr(self, name)}")
         for name in ("updates_per_step", "target_rate"):
@@ -52,7 +53,7 @@ class ReplayTask(ReinforcementTask, abc.ABC):
             model,
             cast("Explorer", model),
             OngoingEpisodes(self.environment, self.num_environments),
-            Replay(self.replay_size, self.priority),
+            Replay(self.replay_size, self.priority, self.lookahead, self.discount),
             self.schedule(),
             Updates(self.updates_per_step, self.replay_batch, self.target_rate),
         )

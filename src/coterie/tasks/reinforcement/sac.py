@@ -6,6 +6,8 @@ Legend: B observations, N samples, A numbers of an action.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import cast
 
@@ -31,6 +33,17 @@ def _layers(num_inputs: int, width: int, num_outputs: int) -> nn.Sequential:
         *(nn.Linear(num_inputs, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU()),
         nn.Linear(width, num_outputs),
     )
+
+
+@contextmanager
+def _frozen(network: nn.Module) -> Iterator[None]:
+    """What is computed within the block brings these parameters no gradient."""
+    trained = [p.requires_grad_(False) for p in network.parameters() if p.requires_grad]
+    try:
+        yield
+    finally:
+        for parameter in trained:
+            parameter.requires_grad_(True)
 
 
 class Policy(nn.Module):
@@ -158,12 +171,12 @@ class SAC(ReplayTask):
             next_N = next_N - temperature * next_logs_N
             wanted_N = data.rewards_N + self.discount * data.goes_on_N * next_N
         estimates = agent.critics(data.observations_N, data.actions_N)
-        critic_loss = sum(F.mse_loss(values_N, wanted_N) for values_N in estimates)
+        first_N, second_N = (values_N - wanted_N for values_N in estimates)
+        data.errors_N.copy_(first_N.detach())
+        critic_loss: Tensor = (data.weights_N * (first_N.square() + second_N.square())).mean()
         actions_NA, logs_N = agent.policy.draw(data.observations_N)
-        frozen = {name: p.detach() for name, p in agent.critics.named_parameters()}
-        promised = torch.func.functional_call(
-            agent.critics, frozen, (data.observations_N, actions_NA)
-        )
+        with _frozen(agent.critics):
+            promised = agent.critics(data.observations_N, actions_NA)
         policy_loss = (temperature * logs_N - torch.minimum(*promised)).mean()
         surplus = actions_NA.shape[1] - logs_N.detach().mean()  # of entropy over −A
         temperature_loss = agent.log_temperature * surplus

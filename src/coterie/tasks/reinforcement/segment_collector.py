@@ -29,6 +29,17 @@ NUM_EXAMPLES = 16  # steps, to try a model
 MIN_MINIBATCH = 8  # steps: agents with small shares would otherwise learn from single ones
 
 
+def minibatches(experience: Experience, num_passes: int, num_minibatches: int) -> Iterator[Batch]:
+    """Each step once in each pass, in a new order, with advantages normalised by minibatch."""
+    num, device = len(experience.advantages_N), experience.advantages_N.device
+    num_parts = min(num_minibatches, max(1, num // MIN_MINIBATCH))
+    for _ in range(num_passes if num > 1 else 0):
+        order_N = torch.randperm(num, device=device)
+        parts = (each.index_select(0, order_N).tensor_split(num_parts) for each in experience)
+        for chosen in map(Experience._make, zip(*parts, strict=True)):
+            yield Batch(chosen.with_normal_advantages(), len(chosen.advantages_N))
+
+
 class SegmentCollector:
     """Steps of the policy as it is, in minibatches."""
 
@@ -51,29 +62,27 @@ class SegmentCollector:
             yield from self._minibatches(num_samples)
 
     def _minibatches(self, num_samples: int) -> Iterator[Batch]:
-        experience = self._play(num_samples)
-        num, device = len(experience.advantages_N), experience.advantages_N.device
-        num_parts = min(self._num_minibatches, max(1, num // MIN_MINIBATCH)) if num > 1 else 0
-        if num_parts == 1:
-            whole = Batch(experience.with_normal_advantages(), num)
-            yield from (whole for _ in range(self._num_passes))
-            return
-        for _ in range(self._num_passes if num_parts else 0):
-            for part in torch.randperm(num, device=device).tensor_split(num_parts):
-                chosen = Experience(*(values_N[part] for values_N in experience))
-                yield Batch(chosen.with_normal_advantages(), len(part))
+        return minibatches(self._play(num_samples), self._num_passes, self._num_minibatches)
 
     def example(self) -> Batch:
         """A few steps, to try the loss on."""
         experience = self._play(NUM_EXAMPLES)
         return Batch(experience, len(experience.advantages_N))
 
-    @torch.no_grad()
     def _play(self, num_samples: int) -> Experience:
+        """The steps that count."""
+        experience, segment = self._play_segment(num_samples)
+        if segment.is_valid_TV.all():
+            return experience
+        is_valid_N = _tensor(segment.is_valid_TV.reshape(-1), experience.actions_N)
+        return Experience(*(values_N[is_valid_N] for values_N in experience))
+
+    @torch.no_grad()
+    def _play_segment(self, num_samples: int) -> tuple[Experience, Segment]:
         model = self._model
-        segment = play(model, self._episodes, num_samples)
+        segment = play(model, self._episodes, num_samples, self._inputs)
         num_steps, num = segment.rewards_TV.shape
-        next_V = self._scaled(self._episodes.observations_V)
+        next_V = self._inputs(self._scaled(self._episodes.observations_V), num_acting=0)
         scaled_N = torch.cat([*segment.observations, next_V])
         actions_N = torch.cat(segment.actions)
         values_TV = model.values(scaled_N).reshape(num_steps + 1, num).cpu().numpy()
@@ -90,10 +99,15 @@ class SegmentCollector:
             _tensor(advantages_TV.reshape(-1), logs_N),
             _tensor((advantages_TV + values_TV[:-1]).reshape(-1), logs_N),
         )
-        if segment.is_valid_TV.all():
-            return experience
-        is_valid_N = _tensor(segment.is_valid_TV.reshape(-1), logs_N)
-        return Experience(*(values_N[is_valid_N] for values_N in experience))
+        return experience, segment
+
+    def _inputs(self, scaled_V: Tensor, num_acting: int) -> Tensor:
+        """What the networks read before the first `num_acting` environments step."""
+        return scaled_V
+
+    def _last_inputs(self, scaled_K: Tensor, before: Iterator[Tensor]) -> Tensor:
+        """What they read at the end of episodes, after these inputs."""
+        return scaled_K
 
     def _scaled(self, observations_V: np.ndarray[Any, Any]) -> Tensor:
         like = next(self._model.parameters())
@@ -113,6 +127,8 @@ class SegmentCollector:
         if not (cut := segment.cut_episodes):
             return
         last_K = self._scaled(np.stack([each.last_observation for each in cut]))
+        before = (segment.observations[each.step][each.environment] for each in cut)
+        last_K = self._last_inputs(last_K, before)
         for each, value in zip(cut, self._model.values(last_K).tolist(), strict=True):
             segment.rewards_TV[each.step, each.environment] += self._horizon.discount * value
 

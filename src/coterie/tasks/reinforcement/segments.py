@@ -5,6 +5,7 @@ Legend: T steps, V environments, N samples.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -31,13 +32,13 @@ class Experience(NamedTuple):
     def with_normal_advantages(self) -> Experience:
         """The same with advantages of mean 0 and deviation 1, whatever the scale of rewards.
 
-        >>> zeros = torch.zeros(3)
-        >>> given = Experience(zeros, zeros, zeros, torch.tensor([1.0, 2.0, 3.0]), zeros)
+        >>> zeros = torch.zeros(2)
+        >>> given = Experience(zeros, zeros, zeros, torch.tensor([1.0, 5.0]), zeros)
         >>> given.with_normal_advantages().advantages_N
-        tensor([-1.,  0.,  1.])
+        tensor([-1.,  1.])
         """
-        centred_N = self.advantages_N - self.advantages_N.mean()
-        return self._replace(advantages_N=centred_N / (self.advantages_N.std() + 1e-8))
+        normal_N = torch.layer_norm(self.advantages_N, self.advantages_N.shape, eps=1e-16)
+        return self._replace(advantages_N=normal_N)
 
 
 class CutEpisode(NamedTuple):
@@ -60,7 +61,7 @@ class Segment:
         self.has_ended_TV = np.zeros(shape, dtype=bool)
         self.is_valid_TV = np.zeros(shape, dtype=bool)
         self.raw_observations: list[NDArray[Any]] = []  # one (V, ...) a step
-        self.observations: list[Tensor] = []  # the same scaled
+        self.observations: list[Tensor] = []  # the same as the networks read them
         self.actions: list[Tensor] = []
         self.cut_episodes: list[CutEpisode] = []
 
@@ -70,6 +71,8 @@ class Segment:
         self.rewards_TV[step, acting] = outcome.rewards
         self.has_ended_TV[step, acting] = outcome.terminated | outcome.truncated
         self.is_valid_TV[step, acting] = True
+        if not outcome.truncated.any():  # as lost steps are, too
+            return
         self.is_valid_TV[step, list(outcome.lost)] = False
         for index in np.flatnonzero(outcome.truncated & ~outcome.terminated).tolist():
             self.cut_episodes.append(CutEpisode(step, index, outcome.observations[index]))
@@ -83,10 +86,17 @@ class Horizon:
     trace: float  # λ of generalised advantages (Schulman et al. 2016): 0 trusts the estimates alone
 
 
-def play(model: ActorCritic, episodes: OngoingEpisodes, num_samples: int) -> Segment:
+@torch.no_grad()
+def play(
+    model: ActorCritic,
+    episodes: OngoingEpisodes,
+    num_samples: int,
+    inputs_of: Callable[[Tensor, int], Tensor],
+) -> Segment:
     """Take this many steps over all environments.
 
-    In the last step, only as many environments act as are needed.
+    In the last step, only as many environments act as are needed. `inputs_of` makes what the
+    networks read of scaled observations, and is told that number.
     """
     episodes.begin()
     num = episodes.num
@@ -94,13 +104,12 @@ def play(model: ActorCritic, episodes: OngoingEpisodes, num_samples: int) -> Seg
     device = device_of(model)
     for step in range(len(segment.rewards_TV)):
         raw_V = episodes.observations_V.copy()
-        with torch.no_grad():
-            scaled_V = model.scaled(torch.from_numpy(raw_V).to(device))
-            actions_V = model.draw(scaled_V)
         num_acting = min(num, num_samples - step * num)
+        inputs_V = inputs_of(model.scaled(torch.from_numpy(raw_V).to(device)), num_acting)
+        actions_V = model.draw(inputs_V)
         outcome = episodes.step(actions_V[:num_acting].cpu().numpy())
         segment.raw_observations.append(raw_V)
-        segment.observations.append(scaled_V)
+        segment.observations.append(inputs_V)
         segment.actions.append(actions_V)
         segment.add(step, outcome)
     return segment

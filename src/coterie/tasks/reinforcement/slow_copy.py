@@ -22,11 +22,14 @@ class SlowCopy(nn.Module):
     def __init__(self, network: nn.Module) -> None:
         super().__init__()
         self.network = copy.deepcopy(network).requires_grad_(False)
+        self._has_buffers = bool(list(network.buffers()))  # looking for them takes long
 
     @torch.no_grad()
     def follow(self, network: nn.Module, rate: float) -> None:
         """Move each parameter by this part of the way; buffers are copied."""
         own, other = list[Tensor](self.network.parameters()), list[Tensor](network.parameters())
         torch._foreach_lerp_(own, other, rate)
+        if not self._has_buffers:
+            return
         for buffer, value in zip(self.network.buffers(), network.buffers(), strict=True):
             buffer.copy_(value)

@@ -1,0 +1,32 @@
+"""The lean optimizer and clipping equal torch's."""
+
+from __future__ import annotations
+
+import copy
+
+import torch
+from torch import nn
+
+from coterie.tasks.reinforcement import Adam
+from coterie.tasks.reinforcement.clipping import GradientClipping
+
+
+def test_steps_equal_torchs_also_from_its_state() -> None:
+    torch.manual_seed(0)
+    model = nn.Linear(3, 2)
+    model.unused = nn.Parameter(torch.ones(1))
+    twin, settings = copy.deepcopy(model), {"lr": 0.1, "eps": 1e-2, "weight_decay": 0.1}
+    ours = Adam(model.parameters(), **settings)
+    theirs = torch.optim.Adam(twin.parameters(), **settings)
+    for step, max_norm in enumerate([0.1, 100.0] * 3):
+        inputs = torch.randn(5, 3)
+        for network, optimizer in ((model, ours), (twin, theirs)):
+            optimizer.zero_grad()
+            network(inputs).square().mean().backward()
+        GradientClipping(model, max_norm).before_step()
+        nn.utils.clip_grad_norm_(twin.parameters(), max_norm)
+        ours.step()
+        theirs.step()
+        if step == 3:
+            ours.load_state_dict(copy.deepcopy(theirs.state_dict()))
+    torch.testing.assert_close(model.state_dict(), twin.state_dict())
