@@ -130,7 +130,7 @@ def test_commands_and_their_options_are_frozen() -> None:
     }
     assert shown == {
         "init": ["path", "--task", "--kind", "--set", "--schema", "--json"],
-        "evaluate": ["run", "--episodes", "--render", "--seed", "--runs", "--json"],
+        "evaluate": ["run", "--episodes", "--render", "--seed", "--task", "--runs", "--json"],
         "schema": ["file", "--json"],
         "demo": ["what", "--runs", "--json", "--plain"],
         "examples": ["name", "--to", "--json"],

@@ -120,7 +120,7 @@ def _describe_inputs(task: IndexedTask) -> tuple[InputTensor, ...]:
     if isinstance(task, ReinforcementTask):
         spaces = task.spaces
         datatype = "UINT8" if spaces.observation_dtype is np.uint8 else "FP32"
-        return (InputTensor(name=INPUT, datatype=datatype, shape=spaces.observation_shape),)
+        return (InputTensor(name=INPUT, datatype=datatype, shape=task.input_shape),)
     with fork_random_state():
         samples = [
             _named_inputs(task, task.fetch([index]).data)

@@ -181,7 +181,7 @@ def _build_reinforcement(name: str, spec: ReinforcementSpec, root: str) -> Reinf
     if isinstance(task, ReinforcementTask):
         return dataclasses.replace(task, name=name)
     raise JobError(
-        f"expected algorithm to be ppo, dqn, sac or a subclass of ReinforcementTask, found "
+        f"expected algorithm to be ppo, dqn, sac or a subclass of Algorithm, found "
         f"{type(task).__name__}; name a class of coterie.tasks.reinforcement, or one of yours"
     )
 
