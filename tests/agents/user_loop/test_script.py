@@ -136,6 +136,36 @@ def _one_thread() -> Any:
     torch.set_num_threads(before)
 
 
+ROLLOUTS = """
+import torch, coterie
+me, model = coterie.join(), torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+for number, num_steps in me.rollouts(model, optimizer, 2, 8):
+    for _ in range(3):
+        optimizer.zero_grad()
+        (5 * model.weight.sum()).backward()
+        torch.nn.utils.clip_grad_value_(model.parameters(), 1.0)
+        optimizer.step()
+    me.print(number, num_steps, model.weight.item())
+"""
+
+
+def test_rollouts_have_the_leased_steps_and_the_script_steps_itself(tmp_path: Path) -> None:
+    local = {"strategy": "chain(Every(1), Reduce(), Outer(1.0))", "shares": {"agent-0": 8}}
+    whole = block(1).model_copy(update=local)
+    part = block(2, 1).model_copy(update={**local, "spans": ((0, 3),)})
+    orders = Orders(MEMBERSHIP, offer_epoch(0), whole, offer_epoch(1), part, offer_epoch(2), STOP)
+    assert run(tmp_path, ROLLOUTS, orders) == "the script ended"
+    assert orders.sent[0].needs_closure
+    assert [line for line in orders.kinds() if " " in line] == ["0 8 -3.0", "1 3 -6.0"]
+
+
+def test_rollouts_alone_have_all_steps(capsys: pytest.CaptureFixture[str]) -> None:
+    exec(ROLLOUTS, {})
+    assert capsys.readouterr().out.splitlines() == ["0 8 -3.0", "1 8 -6.0"]
+
+
 def test_a_script_learns_its_batches_and_the_worker_stays_to_the_end(tmp_path: Path) -> None:
     orders = Orders(
         MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), block(3, 1), offer_epoch(2), STOP

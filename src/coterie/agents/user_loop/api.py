@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from coterie.agents.user_loop.best_weights import SingleScores, as_numbers
@@ -22,6 +23,7 @@ from coterie.agents.user_loop.gradient_accumulation import wrap_for_accumulation
 from coterie.agents.user_loop.gradient_clipping import clip_norm
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
+from coterie.agents.user_loop.rollouts import step_loader
 from coterie.agents.user_loop.wrappers import DeviceLoader, PreparedObjects
 from coterie.errors import CheckpointError, JobError
 from coterie.machine.torch_device import best_device
@@ -124,6 +126,17 @@ class ScriptAgent(ABC):
     @abstractmethod
     def passes(self, num: int) -> Iterator[int]:
         """The numbers of `num` epochs, from the current one of the other agents."""
+
+    def rollouts(
+        self, model: nn.Module, optimizer: Optimizer, num: int, num_steps: int
+    ) -> Iterator[tuple[int, int]]:
+        """In place of `prepare`: the number of each rollout, and this agent's part of its steps.
+
+        The script takes these steps in its environments, and learns from them with its own
+        optimizer. Between two rollouts, the agents' parameters are averaged.
+        """
+        self.things = PreparedObjects.of((model, optimizer, step_loader(num_steps)))
+        return ((number, num_steps) for number in range(num))
 
     def print(self, *words: object, sep: str = " ", end: str = "\n", flush: bool = True) -> None:
         """Print a line on one agent alone; it is always flushed."""

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from coterie.agents.profiling.tensors import tensors_in
 from coterie.agents.user_loop.multi_optimizer import Several
 from coterie.agents.user_loop.prefetch import fetch_batch
+from coterie.agents.user_loop.rollouts import SteppedByScript
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.machine.torch_device import best_device
 from coterie.tasks.samples import MapStyle, to_device
@@ -92,6 +93,8 @@ def similar_optimizer(
     """
     if isinstance(optimizer, Several):
         return Several([similar_optimizer(part, originals, copies) for part in optimizer.parts])
+    if isinstance(optimizer, SteppedByScript):
+        return similar_optimizer(optimizer._inner, originals, copies)
     copy_of = {id(original): each for original, each in zip(originals, copies, strict=True)}
     own_ids = [id(p) for group in optimizer.param_groups for p in group["params"]]
     own_copies = [copy_of[key] for key in own_ids if key in copy_of]
@@ -109,11 +112,12 @@ def setup_from_script(
 ) -> LearnerSetup:
     """The setup for a learner with a script's loop, and for the copies that are measured."""
     originals = [p for p in prepared.uncompiled_model.parameters() if p.requires_grad]
+    is_placed = isinstance(prepared.optimizer, SteppedByScript)  # with tensors of the script
     return LearnerSetup(
         task=DryRunTask(name, prepared),
         optimizer=partial(similar_optimizer, prepared.optimizer, originals),
         scheduler_every="step",
-        device=best_device(),
+        device=str(originals[0].device) if is_placed else best_device(),
         seed=seed,
         user_loop=user_loop,
     )

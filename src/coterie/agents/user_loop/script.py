@@ -14,6 +14,7 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.agents.group.worker import Worker
@@ -27,6 +28,7 @@ from coterie.agents.user_loop.gradient_clipping import take_over_clipping
 from coterie.agents.user_loop.handoff import EndRequest, LoopRequest
 from coterie.agents.user_loop.loop import ScriptLoop
 from coterie.agents.user_loop.prints import ScriptPrints
+from coterie.agents.user_loop.rollouts import SteppedByScript, step_loader
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
 from coterie.agents.user_loop.script_calls import follow_script
 from coterie.agents.user_loop.wrappers import (
@@ -85,6 +87,7 @@ class GroupAgent(ScriptAgent):
         self._num_threads = torch.get_num_threads()
         self._num_agreed: dict[int, int] = {}  # calls of `agree` before the last, by epoch
         self._schedules = SharedSchedules()
+        self._optimizers: dict[int, Optimizer] = {}  # as the script holds them
         self._scores = GroupScores(context.job.best, context.execute)
 
     @property
@@ -135,6 +138,20 @@ class GroupAgent(ScriptAgent):
             if self.should_stop:
                 return
             yield number
+
+    def rollouts(
+        self, model: nn.Module, optimizer: Optimizer, num: int, num_steps: int
+    ) -> Iterator[tuple[int, int]]:
+        super().rollouts(model, optimizer, num, num_steps)  # refuses what it refuses alone
+        self.things = PreparedObjects(model, SteppedByScript(optimizer), step_loader(num_steps))
+        self._loop = loop = ScriptLoop(model, self.things.optimizer, num_steps)
+        follow_script(loop.seen_loss.note)
+        for number in self.passes(num):
+            loop.enter_epoch(self._start_worker)
+            while (steps := loop.next_batch()) is not None:
+                yield number, len(steps)
+                loop.step()
+            loop.is_in_epoch = False
 
     def _report_scores(self, model: nn.Module, metrics: dict[str, float]) -> None:
         counts = (0, 0, 0)
