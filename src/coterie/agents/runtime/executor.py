@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
+import psutil
 from torch import Tensor
 
 from coterie.agents.runtime import effects
@@ -19,6 +20,7 @@ from coterie.transport.control.dial import dial
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import (
     Membership,
+    RoundReport,
     RunFailed,
     WireMessage,
 )
@@ -141,6 +143,7 @@ class AgentEffectExecutor:
         rest_s: Callable[[float], float],
     ) -> None:
         self._name, self._client, self._transports, self._rest_s = name, client, transports, rest_s
+        self._reported_cpu_s = time.process_time()
 
     def __call__(self, effect: effects.Effect) -> Any:
         """Carry out an effect; raises Aborted where a collective is aborted."""
@@ -148,7 +151,7 @@ class AgentEffectExecutor:
             case effects.Now():
                 return device_time_s()
             case effects.SendMessage(message):
-                return self._client.send(message)
+                return self._client.send(self._with_usage(message))
             case effects.SendInBackground(make_messages):
                 return self._send_in_background(make_messages)
             case effects.ReceiveMessage():
@@ -168,6 +171,14 @@ class AgentEffectExecutor:
         if self._client.inbox.has_urgent():
             raise Aborted("a new membership was announced")
         return self._communicate(effect)
+
+    def _with_usage(self, message: WireMessage) -> WireMessage:
+        """A report with what this process has used; other messages as they are."""
+        if not isinstance(message, RoundReport):
+            return message
+        before_s, self._reported_cpu_s = self._reported_cpu_s, time.process_time()
+        cpu_s, memory_bytes = self._reported_cpu_s - before_s, psutil.Process().memory_info().rss
+        return message.model_copy(update={"usage": (cpu_s, memory_bytes)})
 
     def _communicate(self, effect: effects.Effect) -> Any:
         match effect:

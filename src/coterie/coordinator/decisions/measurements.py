@@ -51,7 +51,8 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
     times_s = (report.compute_s, report.exchange_s)
     if report.num_steps > 0 and report.compute_s > 0 and all(map(math.isfinite, times_s)):
         work_fields = {"last_round", "num_samples", "num_steps", "compute_s", "exchange_s"}
-        run.outbox.log_event("work", member=name, **report.model_dump(include=work_fields))
+        usage = dict(zip(("cpu_s", "memory_bytes"), report.usage or (), strict=False))
+        run.outbox.log_event("work", member=name, **report.model_dump(include=work_fields), **usage)
         # Most of a report's steps came before the change of cores that it reports.
         if not update_core_grant(run, name, report.cores):
             _record_timings(run, name, report)

@@ -141,11 +141,11 @@ class RoundReport(WireMessage):
     regroup_gap_s: NonNegative = 0.0  # between the commits before and after a change of membership
     # of the last round: |own|², |agreed|², own·agreed, own samples, their fraction of all weight
     norms: tuple[float, float, float, float, float] | None = None
-    # (samples, steps, seconds) of the latest stretches of computing
-    compute_timings: tuple[tuple[Count, Count, NonNegative], ...] = ()
+    compute_timings: tuple[tuple[Count, Count, NonNegative], ...] = ()  # latest (samples, steps, s)
     cores: NonNegative | None = None  # cores at full clock that the machine grants now, if known
     digest: int | None = None  # of the agreed state after the last round, if requested
     edits_gradients: bool = False  # whether the user's own loop changes gradients before a step
+    usage: tuple[NonNegative, Count] | None = None  # CPU seconds since the last report; bytes held
 
 
 class Reconnected(WireMessage):
