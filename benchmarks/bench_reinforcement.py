@@ -1,11 +1,10 @@
-"""CPU seconds until PPO solves CartPole-v1: ours and Stable-Baselines3's, seed by seed in turn.
+"""Steps and CPU seconds until an environment is solved: ours and peers, seed by seed in turn.
 
-Solved is a mean return of 475 over 10 episodes without exploration, tested every 2,048 steps; 100
-fresh episodes check it. Each run is a process of its own on one thread.
+    python benchmarks/bench_reinforcement.py cartpole|lander|pendulum [--arms coterie sb3 ...]
 
-    python benchmarks/bench_reinforcement.py [--seeds 5] [--sb3 PYTHON]
-
-`--sb3` names the Python of an environment with stable-baselines3 and gymnasium.
+The rule is in reinforcement_rule.py. Each run is a process of its own on one thread. The arm
+`command` is `coterie train` with the example's job, which tests by itself. Peers have to be
+installed. With `--results FILE`, runs that are in the file are not made again.
 """
 
 from __future__ import annotations
@@ -16,81 +15,105 @@ import os
 import resource
 import subprocess
 import sys
+import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
 from typing import Any
 
+from reinforcement_rule import GOALS, Race
+
 HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parent / "src"))
-JOB = HERE.parent / "examples" / "17_reinforcement" / "cartpole.yaml"
+EXAMPLES = HERE.parent / "examples" / "17_reinforcement"
+ARMS = ("coterie", "command", "dqn", "sb3", "rlox")
+FIGURES = ("steps", "learning_cpu_s", "steps_per_cpu_s", "process_cpu_s", "return")
 
 
-def learn(seed: int) -> None:
-    """Train by the job file of the example, with the rule of the race."""
+def learn(arm: str) -> None:
+    """Train by the job file of the example, or DQN with its defaults, until the rule ends it."""
+    import gymnasium
     import torch
-    from cartpole_rule import EVERY_STEPS, Race
 
-    from coterie.config.job import load_job
+    from coterie.config.job import Job, load_job
     from coterie.training.job_setup import setup_from_job
     from coterie.training.learner import ModelLearner
 
-    torch.set_num_threads(1)
-    job = load_job(JOB, [f"seed={seed}"])
-    learner = ModelLearner(setup_from_job(job, "cpu"))
-    race, num_steps, is_over = Race(seed), 0, False
-    model: Any = learner.model
-    while not is_over:
-        for _ in range(EVERY_STEPS // job.batch):
-            learner.step(range(job.batch))
-        num_steps += EVERY_STEPS
-        with torch.no_grad():
-            is_over = race.is_solved(
-                num_steps, lambda given: model.greedy(torch.from_numpy(given)).numpy()
-            )
+    race = Race()
+    job = load_job(EXAMPLES / f"{race.task}.yaml", [f"seed={race.seed}"])
+    if arm == "dqn":
+        task = {"kind": "reinforcement", "environment": race.goal.environment, "algorithm": arm}
+        job = Job.model_validate({"name": arm, "task": task, "until": job.until, "seed": job.seed})
+    learner: Any = ModelLearner(setup_from_job(job, "cpu"))
+    scale = getattr(gymnasium.make(race.goal.environment).action_space, "high", 1)
+
+    @torch.no_grad()
+    def act(observations: Any) -> Any:
+        return scale * learner.model.greedy(torch.from_numpy(observations)).numpy()
+
+    race.start()
+    while True:
+        learner.step(range(job.batch))
+        race.check(learner.num_steps * job.batch, act)
 
 
-def run(command: list[str]) -> dict[str, Any]:
-    """The result that a process prints, with the CPU seconds of the whole process."""
+def run(arm: str, task: str, seed: int) -> dict[str, Any]:
+    """The result of one run, with the CPU seconds of its whole process."""
+    if arm == "command":
+        with tempfile.TemporaryDirectory() as runs:
+            options = ["--runs", runs, "--set", f"seed={seed}", "--json"]
+            found = run_module("coterie.cli", "train", str(EXAMPLES / f"{task}.yaml"), *options)
+        steps = found["steps"] * sum(found["shares"].values())
+        return {"steps": steps, "process_cpu_s": found["process_cpu_s"], **found["metrics"]}
+    if arm in ("coterie", "dqn"):
+        found = run_module("bench_reinforcement", "--learn", arm, task, str(seed))
+    else:
+        found = run_module(f"peers.rl_{arm}", task, str(seed))
+    return {**found, "steps_per_cpu_s": found["steps"] / found["learning_cpu_s"]}
 
-    def children_s() -> float:
-        usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-        return usage.ru_utime + usage.ru_stime
 
-    before_s = children_s()
-    environment = {**os.environ, "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(command, capture_output=True, text=True, env=environment, check=False)
+def run_module(*words: str) -> dict[str, Any]:
+    """What a process prints last, and its CPU seconds."""
+    before_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    command, variables = [sys.executable, "-m", *words], {**os.environ, "OMP_NUM_THREADS": "1"}
+    done = subprocess.run(command, capture_output=True, text=True, env=variables, cwd=HERE)
     if done.returncode:
         raise SystemExit(done.stderr[-2000:])
-    return {**json.loads(done.stdout.splitlines()[-1]), "process_cpu_s": children_s() - before_s}
+    cpu_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before_s
+    return {**json.loads(done.stdout.splitlines()[-1]), "process_cpu_s": cpu_s}
+
+
+def spread(values: Sequence[float]) -> str:
+    """The median, the least and the most."""
+    if not values:
+        return ""
+    three = median(values), min(values), max(values)
+    return "{} ({} to {})".format(*(f"{x:,.0f}" if abs(x) >= 100 else f"{x:.3g}" for x in three))
 
 
 def main() -> None:
-    """Run all arms in turn, and print each result and the medians."""
+    """Run all arms in turn, and print each result and a table."""
     parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("task", choices=GOALS)
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=["coterie"])
     parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--sb3", metavar="PYTHON", default="")
-    parser.add_argument("--learn", type=int, help=argparse.SUPPRESS)
+    parser.add_argument("--results", type=Path, metavar="FILE")
     options = parser.parse_args()
-    if options.learn is not None:
-        learn(options.learn)
-        return
-    arms = {"coterie": [sys.executable, __file__, "--learn"]}
-    if options.sb3:
-        arms["stable-baselines3"] = [options.sb3, str(HERE / "peers" / "sb3_cartpole.py")]
-    results: dict[str, list[dict[str, Any]]] = {name: [] for name in arms}
+    task, path = options.task, options.results
+    results = json.loads(path.read_text()) if path and path.exists() else {}
     for seed in range(options.seeds):
-        for name, command in arms.items():
-            results[name].append(run([*command, str(seed)]))
-            print(json.dumps({"arm": name, "seed": seed, **results[name][-1]}), flush=True)
-    for name, found in results.items():
-        figures = {key: median(each[key] for each in found) for key in found[0]}
-        per_s = median(each["steps"] / each["learning_cpu_s"] for each in found)
-        print(
-            f"{name:<18} {figures['learning_cpu_s']:6.2f} CPU s of learning, "
-            f"{figures['process_cpu_s']:6.2f} of the whole process, {figures['steps']:,.0f} steps, "
-            f"{per_s:,.0f} steps per CPU s, return {figures['fresh_return']:.0f} on fresh episodes"
-        )
+        for arm in options.arms:
+            if (key := f"{task} {arm} {seed}") not in results:
+                results[key] = {**run(arm, task, seed), "load": os.getloadavg()[0]}
+                print(key, json.dumps(results[key]), file=sys.stderr, flush=True)
+                if path:
+                    path.write_text(json.dumps(results, indent=1) + "\n")
+    print("| arm | solved |", " | ".join(FIGURES), "|\n" + "|---" * (2 + len(FIGURES)) + "|")
+    for arm in options.arms:
+        runs = [results[f"{task} {arm} {seed}"] for seed in range(options.seeds)]
+        num_solved = sum(each["return"] >= GOALS[task].mean_return for each in runs)
+        cells = (spread([each[name] for each in runs if name in each]) for name in FIGURES)
+        print(f"| {arm} | {num_solved} of {len(runs)} |", " | ".join(cells), "|")
 
 
 if __name__ == "__main__":
-    main()
+    learn(sys.argv[2]) if sys.argv[1:2] == ["--learn"] else main()
