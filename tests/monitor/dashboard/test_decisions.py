@@ -16,3 +16,9 @@ def test_gains_are_relative_to_the_plan_before():
     assert first["achieved_gain"] is None
     assert (second["predicted_gain"], second["achieved_gain"]) == (1.0, 0.5)
     assert [option.goodput_per_s for option in second["options"][1:]] == [2, 1, None]
+
+
+def test_the_present_plan_has_the_recent_speed_once_it_has_settled():
+    events = list(unequal_run())
+    early, late = (sections(digest_of(*part))["decisions"][0] for part in (events[:8], events))
+    assert (early["achieved_per_s"], late["achieved_per_s"]) == (None, 64)

@@ -95,6 +95,17 @@ def test_updates_leave_focus_and_open_details_and_texts_stay_texts(page, url, tm
     chart.press("ArrowRight")
     see(page, "figure", "Training loss2 s 0.5")
 
+    area = chart.locator(".u-over")
+    left, middle, right = (
+        {"x": x * area.bounding_box()["width"], "y": 50} for x in (0.02, 0.55, 0.9)
+    )
+    area.drag_to(area, source_position=middle, target_position=right)
+    area.hover(position=left)
+    see(page, "figure", "Training loss6 s")
+    area.dblclick()
+    area.hover(position=left)
+    see(page, "figure", "Training loss1 s")
+
 
 def test_a_phone_asks_for_the_token_and_shows_a_server_in_both_themes(page, url, tmp_path):
     replicas = {"replica-0": {"per_s": 412, "open": 3, "answer_s": 0.01}}

@@ -39,6 +39,10 @@ class Timeline:
 
     def add(self, name: str, end_s: float, compute_s: float, exchange_s: float) -> None:
         """Spread an agent's report evenly over the intervals that it covers."""
+        within_s = end_s - (len(self.intervals) - 1) * self.interval_s
+        if compute_s + exchange_s <= within_s < self.interval_s:  # nearly all of a long run
+            _add(self.intervals[-1], name, compute_s, exchange_s)
+            return
         self.extend_to(end_s)
         first = int(max(0.0, end_s - compute_s - exchange_s) / self.interval_s)
         covered = self.intervals[first : int(end_s / self.interval_s) + 1]

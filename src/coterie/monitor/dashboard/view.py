@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from coterie.monitor.dashboard.agents import AgentRecord, agent_rows
@@ -12,6 +13,7 @@ from coterie.monitor.run_view import contribution_bytes
 from coterie.runs.event_text import mapping_of, number_of, numbers_of, text_of
 
 STATES = ("running", "done", "interrupted", "failed", "cut short")
+SETTLED_S = 10.0  # after a decision, from when on the recent speed is taken for its plan's
 ABSENT = -1  # in the history of an agent
 
 
@@ -113,6 +115,11 @@ def _history(delays: list[float | None], agent: AgentRecord, interval_s: float) 
 
 
 def _decisions(digest: Digest) -> list[dict[str, Any]]:
+    decisions = list(digest.decisions)
+    for last in decisions[-1:]:  # an outcome is logged only when its plan ends
+        if last.achieved_per_s is None and digest.position.elapsed_s >= last.elapsed_s + SETTLED_S:
+            per_s = number_of(digest.latest.get("progress", {}), "per_s")
+            decisions[-1] = replace(last, achieved_per_s=per_s)
     first = int(digest.totals.get("decisions", 0)) - len(digest.decisions) + 1
     return [
         {
@@ -121,7 +128,7 @@ def _decisions(digest: Digest) -> list[dict[str, Any]]:
             "predicted_gain": decision.gain(decision.predicted_per_s),
             "achieved_gain": decision.gain(decision.achieved_per_s),
         }
-        for number, decision in enumerate(digest.decisions, first)
+        for number, decision in enumerate(decisions, first)
     ]
 
 

@@ -6,6 +6,7 @@ import { duration, number, short } from "./format.js";
 const HEIGHT_PX = 200;
 const NEAR_PX = 6; // of the cursor to a mark
 const MAX_LABELS = 12;
+const MAX_FAILURE_LINES = 4; // more would hide the curves
 const TICKS = {
   elapsed_s: [0.01, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800].concat(
     [1, 2, 6, 12, 24, 48, 120, 240, 1200, 12000].map((hours) => 3600 * hours)),
@@ -123,7 +124,7 @@ class Chart {
     ctx.fillStyle = ctx.strokeStyle = cssValue("--bad");
     for (const x of places("failure")) {
       ctx.fill(new Path2D(`M${x} 0l-4.5 -8h9z`));
-      if (this.marks.failure.length <= MAX_LABELS) ctx.stroke(new Path2D(`M${x} 0v${height}`));
+      if (this.marks.failure.length <= MAX_FAILURE_LINES) ctx.stroke(new Path2D(`M${x} 0v${height}`));
     }
     ctx.strokeStyle = cssValue("--good");
     if (this.spec.goal != null) ctx.stroke(new Path2D(`M0 ${plot.valToPos(this.spec.goal, "y")}h${width}`));

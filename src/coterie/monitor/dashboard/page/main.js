@@ -86,7 +86,7 @@ function drawSections(run) {
     agents: sections.agents(run),
     learning: charts.length > 0 && sections.marksLegend(),
     knowledge: knowledge(run, state.task),
-    decisions: sections.decisions(run),
+    decisions: sections.decisions(run, [...document.querySelectorAll("details[open]")].map((each) => each.dataset.key)),
     time: sections.time(run),
     events: sections.events(run),
   };
@@ -169,6 +169,7 @@ $("#knowledge").onkeydown = (event) => {
   event.preventDefault();
   $("#sections").onclick(event);
 };
+$("#decisions").addEventListener("toggle", () => change({}), { capture: true });
 prefersDark.onchange = () => change({ theme: localStorage.getItem("theme") ?? systemTheme() });
 window.onpopstate = () => {
   if (takeTokenFromLink() || query !== location.search) connect();

@@ -123,23 +123,23 @@ export const marksLegend = () =>
   legend(["failure", "decision"].map((kind) => html("span", {}, html("i", { class: kind }), kind)),
     hint("Drag to zoom, double-click to see all"));
 
-export function decisions(run) {
+export function decisions(run, openKeys) {
   const all = run.decisions;
   const hasSpeeds = all.some((each) => each.predicted_per_s || each.achieved_per_s);
   return all.length > 0 && [
     html("div", { class: "columns", "aria-hidden": true }, html("span", {}, "Time"), html("span", {}, "Cause and plan"),
       hasSpeeds && ["Predicted", "Achieved"].map((text) => html("span", { class: "number" }, text))),
-    scrolling("Decisions", all.toReversed().map((each) => decision(each, hasSpeeds))),
+    scrolling("Decisions", all.toReversed().map((each) => decision(each, hasSpeeds, openKeys.includes(`${each.number}`)))),
     legend(hasSpeeds && hint("Samples per second, and the gain over the plan before"),
       all[0].number > 1 && `coterie explain shows the ${number(all[0].number - 1)} earlier ones`),
   ];
 }
 
-function decision(made, hasSpeeds) {
+function decision(made, hasSpeeds, isOpen) {
   const [chosen] = made.options;
   const speed = (label, per_s, change) =>
     html("span", { class: "number", "data-label": label }, number(per_s), " ",
-      change != null && html("small", { class: change > 0.02 ? "good" : change < -0.02 ? "bad" : null }, gain(change)));
+      html("small", { class: change > 0.02 ? "good" : change < -0.02 ? "bad" : null }, change != null && gain(change)));
   const remark = (option) => option.refused || (option.shares !== chosen.shares && option.shares);
   const verdict = (option) => {
     if (option === chosen) return html("span", { class: "pill good" }, "chosen");
@@ -150,7 +150,7 @@ function decision(made, hasSpeeds) {
       html("span", { class: "muted" }, duration(made.elapsed_s)),
       html("span", {}, html("b", {}, made.cause), small(chosen?.shares)),
       hasSpeeds && [speed("Predicted", made.predicted_per_s, made.predicted_gain), speed("Achieved", made.achieved_per_s, made.achieved_gain)]),
-    html("div", { class: "two" },
+    isOpen && html("div", { class: "two" },
       html("ul", { "aria-label": "Reasons" }, made.reasons.map((reason) => html("li", {}, reason))),
       table("Alternatives", made.options, [
         ["Alternatives", "text", (option) => [html("code", {}, option.strategy), html("p", {}, small(remark(option)))]],
