@@ -97,7 +97,7 @@ def test_updates_leave_focus_and_open_details_and_texts_stay_texts(page, url, tm
 
     area = chart.locator(".u-over")
     left, middle, right = (
-        {"x": x * area.bounding_box()["width"], "y": 50} for x in (0.02, 0.55, 0.9)
+        {"x": x * area.bounding_box()["width"], "y": 50} for x in (0.02, 0.5, 0.9)
     )
     area.drag_to(area, source_position=middle, target_position=right)
     area.hover(position=left)

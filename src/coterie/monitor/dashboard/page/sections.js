@@ -48,7 +48,7 @@ function servingTiles({ summary: { model, version, url, totals }, serving: lates
   // A server writes nothing while it is idle, so its figures come with their time.
   const when = latest.time_s ? `at ${new Date(1000 * latest.time_s).toLocaleTimeString()}` : "no request yet";
   return [
-    tile(`Model ${model}`, `step ${version}`, url),
+    tile(`Model ${model}`, `step ${latest.version ?? version}`, url),
     tile("Requests per second", number(latest.per_s), when),
     tile("Median latency", duration(latest.median_s), latest.p99_s != null && `99% within ${duration(latest.p99_s)}`),
     tile("Answered", number(totals.answered ?? 0), `${number(totals.refused ?? 0)} refused`),
