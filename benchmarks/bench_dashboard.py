@@ -107,9 +107,11 @@ def open_run(browser: Browser, folder: Path) -> dict[str, float]:
 
 def main(num_events: int = 1_000_000, num_turns: int = 3) -> None:
     """Open a short run, and a long one without and with its index, in turns."""
+    if (chromium := shutil.which("chromium")) is None:
+        print("skipped: expected chromium on PATH, found none; install it")
+        return
     with tempfile.TemporaryDirectory() as runs, sync_playwright() as playwright:
         short, long = write_run(Path(runs, "a"), 5000), write_run(Path(runs, "b"), num_events)
-        chromium = shutil.which("chromium")
         browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
         arms, turns = {"short log": short, "without index": long, "with index": long}, []
         for _ in range(num_turns):

@@ -33,7 +33,7 @@ def unequal_run():
     yield event("decision", 5.0, number=1, cause="first plan", chosen=chosen, reasons=["Because."])
     for step in range(1, 11):
         yield from (work("fast", 5.0 + step, 0.3), work("slow", 5.0 + step, 0.9))
-        yield event("progress", 5.0 + step, steps=step, loss=1 / step, per_s=64.0)
+        yield event("progress", 5.0 + step, steps=step, round=step, loss=1 / step, per_s=64.0)
 
 
 def digest_of(*events):

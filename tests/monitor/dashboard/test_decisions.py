@@ -19,6 +19,6 @@ def test_gains_are_relative_to_the_plan_before():
 
 
 def test_the_present_plan_has_the_recent_speed_once_it_has_settled():
-    events = list(unequal_run())
-    early, late = (sections(digest_of(*part))["decisions"][0] for part in (events[:8], events))
+    events = [*unequal_run(), event("progress", 25, round=20, per_s=64)]
+    early, late = (sections(digest_of(*part))["decisions"][0] for part in (events[:-1], events))
     assert (early["achieved_per_s"], late["achieved_per_s"]) == (None, 64)

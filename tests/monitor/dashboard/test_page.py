@@ -143,7 +143,7 @@ def test_the_buttons_save_and_stop_a_real_run_which_is_shown_afterwards(page, de
     saved = desk.await_event(lambda each: each["kind"] == "checkpoint")
     see(page, "#message", f"Saved step {saved['step']:,}.")
     page.click("#stop")
-    page.click("#confirm")
+    page.press("#confirm", "Enter")
     done = desk.finish(run)
     assert (done.code, done.err, desk.events()[-1]["resumable"]) == (130, "", True)
     see(page, "#notice", "coterie dashboard small")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from coterie.monitor.curves import Position
+from coterie.planner.cost.throughput import NUM_RECENT_REPORTS
 from coterie.runs.event_text import (
     Event,
     join_some,
@@ -15,6 +17,7 @@ from coterie.runs.event_text import (
 )
 
 MAX_ALTERNATIVES = 8
+SETTLED_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -44,6 +47,7 @@ class DecisionRecord:
 
     number: float | None  # by which outcomes name it; a resumed run repeats numbers
     elapsed_s: float
+    round: float
     cause: str
     reasons: list[str]
     options: list[OptionRecord]  # the chosen one, then the best of the others
@@ -52,7 +56,7 @@ class DecisionRecord:
     achieved_per_s: float | None = None
 
     @classmethod
-    def of(cls, event: Event, elapsed_s: float, before_per_s: float | None) -> DecisionRecord:
+    def of(cls, event: Event, at: Position, before_per_s: float | None) -> DecisionRecord:
         """The record of a plan for one model, or of a placement of separate tasks."""
         chosen = mapping_of(event, "chosen")
         others = sorted(
@@ -61,7 +65,8 @@ class DecisionRecord:
         )
         return cls(
             number_of(event, "number"),
-            elapsed_s,
+            at.elapsed_s,
+            at.round,
             text_of(event, "cause"),
             texts_of(event, "reasons") or [text_of(event, "text")],
             [OptionRecord.of(each) for each in (chosen, *others[:MAX_ALTERNATIVES]) if each],
@@ -69,10 +74,15 @@ class DecisionRecord:
             number_of(chosen, "throughput_per_s"),
         )
 
+    def has_settled(self, at: Position) -> bool:
+        """Whether the run's recent speed is that of this plan, and no longer of the one before."""
+        has_rounds = at.round >= self.round + NUM_RECENT_REPORTS
+        return has_rounds and at.elapsed_s >= self.elapsed_s + SETTLED_S
+
     def gain(self, per_s: float | None) -> float | None:
         """How much faster a speed is than what the plan before achieved.
 
-        >>> DecisionRecord.of({}, 0.0, before_per_s=80.0).gain(100.0)
+        >>> DecisionRecord.of({}, Position(), before_per_s=80.0).gain(100.0)
         0.25
         """
         return per_s / self.before_per_s - 1 if per_s and self.before_per_s else None

@@ -157,7 +157,7 @@ class Digest:
     def _add_decision(self, event: Event) -> None:
         achieved_per_s = self.decisions[-1].achieved_per_s if self.decisions else None
         before_per_s = achieved_per_s or number_of(self.latest.get("progress", {}), "per_s")
-        record = DecisionRecord.of(event, self.position.elapsed_s, before_per_s)
+        record = DecisionRecord.of(event, self.position, before_per_s)
         _append(self.decisions, record, MAX_DECISIONS)
         self.count("decisions")
         if shares := numbers_of(mapping_of(event, "chosen"), "shares"):

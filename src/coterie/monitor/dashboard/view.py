@@ -13,7 +13,6 @@ from coterie.monitor.run_view import contribution_bytes
 from coterie.runs.event_text import mapping_of, number_of, numbers_of, text_of
 
 STATES = ("running", "done", "interrupted", "failed", "cut short")
-SETTLED_S = 10.0  # after a decision, from when on the recent speed is taken for its plan's
 ABSENT = -1  # in the history of an agent
 
 
@@ -117,7 +116,7 @@ def _history(delays: list[float | None], agent: AgentRecord, interval_s: float) 
 def _decisions(digest: Digest) -> list[dict[str, Any]]:
     decisions = list(digest.decisions)
     for last in decisions[-1:]:  # an outcome is logged only when its plan ends
-        if last.achieved_per_s is None and digest.position.elapsed_s >= last.elapsed_s + SETTLED_S:
+        if last.achieved_per_s is None and last.has_settled(digest.position):
             per_s = number_of(digest.latest.get("progress", {}), "per_s")
             decisions[-1] = replace(last, achieved_per_s=per_s)
     first = int(digest.totals.get("decisions", 0)) - len(digest.decisions) + 1

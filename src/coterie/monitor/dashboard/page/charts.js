@@ -15,6 +15,12 @@ const TICKS = {
 
 const cssValue = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 
+/** Times in one unit, which is as large as their distance allows. */
+function timeLabels(_, ticks) {
+  const [unit_s, unit] = [[3600, "h"], [60, "min"]].find(([size]) => ticks.every((tick) => tick % (size / 2) === 0)) ?? [1, "s"];
+  return ticks.map((tick) => `${Number((tick / unit_s).toFixed(2))} ${unit}`);
+}
+
 class Chart {
   constructor(title) {
     this.place = small();
@@ -75,7 +81,7 @@ class Chart {
     const edge = { width: 0, spanGaps: true, points: { show: false } };
     return {
       ...this.size(),
-      padding: [12, 16, 0, 0],
+      padding: [12, 20, 0, 0],
       legend: { show: false },
       cursor: { y: false },
       scales: {
@@ -101,7 +107,7 @@ class Chart {
   axes() {
     const common = { stroke: cssValue("--muted"), font: `11px ${cssValue("font-family")}`, ticks: { show: false } };
     const labels = (format) => (_, ticks) => ticks.map((tick) => (tick == null ? "" : format(tick)));
-    const x = { size: 26, space: 56, incrs: TICKS[this.axis], values: labels(this.axis === "step" ? short : duration) };
+    const x = { size: 26, space: 56, incrs: TICKS[this.axis], values: this.axis === "step" ? labels(short) : timeLabels };
     const y = {
       size: (_, texts) => 12 + 7 * Math.max(2, ...(texts ?? []).map((text) => text.length)),
       values: labels(this.spec.format === number ? short : this.spec.format),

@@ -6,7 +6,7 @@ import { duration, number, sentence } from "./format.js";
 const KNOWN = new Map([
   ["train/loss", { title: "Training loss", rank: 1 }],
   ["system/samples_per_s", { title: "Samples per second", rank: 4, fromZero: true }],
-  ["system/ideal_samples_per_s", { title: "Samples per second", label: "ideal", rank: 5, isReference: true }],
+  ["system/ideal_samples_per_s", { title: "Samples per second", label: "sum of agents alone", rank: 5, isReference: true }],
   ["serving/requests_per_s", { title: "Requests per second", rank: 1, fromZero: true }],
   ["serving/median_s", { title: "Latency", label: "median", rank: 2, fromZero: true, format: duration }],
   ["serving/p99_s", { title: "Latency", label: "99th percentile", rank: 3 }],
@@ -18,10 +18,10 @@ function placeOf(name, run) {
   if (KNOWN.has(name)) return KNOWN.get(name);
   const [group, ...parts] = name.split("/");
   const numPoints = (curve) => run[`curve:${curve}`]?.step.length ?? 0;
-  if (name === "train/epoch_loss") {
+  if (name === "train/epoch_loss" || name === "train/round_loss") {
     // Losses are sampled twice a second, which says little of a short run.
     const isBetter = numPoints("train/loss") < Math.min(10, numPoints(name));
-    return isBetter ? { ...KNOWN.get("train/loss"), label: "mean of a pass" } : null;
+    return isBetter ? { ...KNOWN.get("train/loss"), label: name.includes("epoch") ? "by pass" : "by round" } : null;
   }
   if (group === "system" || group === "agents") return null;
   const goal = group === "eval" ? run.summary.until[parts.join("/")] : null;
