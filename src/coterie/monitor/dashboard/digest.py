@@ -121,6 +121,8 @@ class Digest:
         for key, name in TOTALS.get(kind, {}).items():
             self.count(name, number_of(event, key))
         for name, value in scalars(event).items():
+            if name.startswith("agents/"):  # not drawn, and so many that others would find no room
+                continue
             if name in self.curves or len(self.curves) < MAX_CURVES:
                 series = self.curves.setdefault(name, Series())
                 series.add(self.position.step, self.position.elapsed_s, value)
