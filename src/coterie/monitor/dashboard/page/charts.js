@@ -6,6 +6,7 @@ import { duration, number, short } from "./format.js";
 const HEIGHT_PX = 200;
 const NEAR_PX = 6; // of the cursor to a mark
 const MAX_LABELS = 12;
+const MAX_FAILURE_LINES = 4; // more would hide the curves
 const TICKS = {
   elapsed_s: [0.01, 0.1, 0.2, 0.5, 1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800].concat(
     [1, 2, 6, 12, 24, 48, 120, 240, 1200, 12000].map((hours) => 3600 * hours)),
@@ -13,6 +14,12 @@ const TICKS = {
 };
 
 const cssValue = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
+
+/** Times in one unit, which is as large as their distance allows. */
+function timeLabels(_, ticks) {
+  const [unit_s, unit] = [[3600, "h"], [60, "min"]].find(([size]) => ticks.every((tick) => tick % (size / 2) === 0)) ?? [1, "s"];
+  return ticks.map((tick) => `${Number((tick / unit_s).toFixed(2))} ${unit}`);
+}
 
 class Chart {
   constructor(title) {
@@ -74,7 +81,7 @@ class Chart {
     const edge = { width: 0, spanGaps: true, points: { show: false } };
     return {
       ...this.size(),
-      padding: [12, 16, 0, 0],
+      padding: [12, 20, 0, 0],
       legend: { show: false },
       cursor: { y: false },
       scales: {
@@ -100,7 +107,7 @@ class Chart {
   axes() {
     const common = { stroke: cssValue("--muted"), font: `11px ${cssValue("font-family")}`, ticks: { show: false } };
     const labels = (format) => (_, ticks) => ticks.map((tick) => (tick == null ? "" : format(tick)));
-    const x = { size: 26, space: 56, incrs: TICKS[this.axis], values: labels(this.axis === "step" ? short : duration) };
+    const x = { size: 26, space: 56, incrs: TICKS[this.axis], values: this.axis === "step" ? labels(short) : timeLabels };
     const y = {
       size: (_, texts) => 12 + 7 * Math.max(2, ...(texts ?? []).map((text) => text.length)),
       values: labels(this.spec.format === number ? short : this.spec.format),
@@ -123,7 +130,7 @@ class Chart {
     ctx.fillStyle = ctx.strokeStyle = cssValue("--bad");
     for (const x of places("failure")) {
       ctx.fill(new Path2D(`M${x} 0l-4.5 -8h9z`));
-      if (this.marks.failure.length <= MAX_LABELS) ctx.stroke(new Path2D(`M${x} 0v${height}`));
+      if (this.marks.failure.length <= MAX_FAILURE_LINES) ctx.stroke(new Path2D(`M${x} 0v${height}`));
     }
     ctx.strokeStyle = cssValue("--good");
     if (this.spec.goal != null) ctx.stroke(new Path2D(`M0 ${plot.valToPos(this.spec.goal, "y")}h${width}`));
