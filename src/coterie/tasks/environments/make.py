@@ -4,18 +4,52 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any
 
 from coterie.config.installed import require_package
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.tasks.environments.base import Environments
 from coterie.tasks.environments.cartpole import CartPole
+from coterie.tasks.environments.games import Players
+from coterie.tasks.environments.native import ArrayNative, Crossings, Grids, JobShop, Spread
+from coterie.tasks.environments.native.grids import GRIDS
 from coterie.tasks.environments.single import SingleEnvironments
 
 EnvironmentSource = str | Callable[[], Any]
 
-ARRAY_NATIVE: dict[str, Callable[[int, int], Environments]] = {"CartPole-v1": CartPole}
+OWN: dict[str, Callable[[int, int], Environments]] = {  # which Gymnasium does not have
+    "Crossings-v0": Crossings,
+    "JobShop-v0": JobShop,
+    "Spread-v0": Spread,
+}
+ARRAY_NATIVE: dict[str, Callable[[int, int], Environments]] = {
+    "CartPole-v1": CartPole,
+    **{name: functools.partial(Grids, name=name) for name in GRIDS},
+    **OWN,
+}
+
+
+@dataclass(frozen=True)
+class Game:
+    """The source of a game of several players, as that of an environment: see `games`."""
+
+    source: EnvironmentSource
+
+    def __call__(self, **options: Any) -> Any:
+        """One game, with Gymnasium's interface."""
+        from coterie.tasks.environments.joint import JointEnvironment
+
+        return JointEnvironment(make_single(self.source, **options))
+
+    def players(self) -> Players:
+        """What each player perceives and may do; JobError if this is no game."""
+        with _explaining_errors(self):
+            game: Any = make_environments(self, 1, seed=0) if is_array_native(self) else self()
+            game.close()
+        return dict(game.players)
 
 
 def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environments:
@@ -26,11 +60,45 @@ def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environ
     >>> type(make_environments("CartPole-v1", 2, seed=0)).__name__
     'CartPole'
     """
-    if isinstance(source, str) and source in ARRAY_NATIVE:
-        return ARRAY_NATIVE[source](num, seed)
-    require_package("gymnasium", f"the environment {describe(source)}")
+    with _explaining_errors(source):
+        if (native := _array_native(source)) is None:
+            return SingleEnvironments(functools.partial(make_single, source), num, seed)
+        environments = native(num, seed)
+    is_game, name = hasattr(environments, "players"), describe(source)
+    if is_game and not isinstance(source, Game):
+        raise JobError(
+            f"expected an environment for one agent, found {name}, for several; use the algorithm "
+            "ippo or mappo"
+        )
+    if isinstance(source, Game) and not is_game:
+        raise JobError(f"expected a game of several players, found {name}, for one; use ppo")
+    return environments
+
+
+def is_array_native(source: EnvironmentSource) -> bool:
+    """Whether all copies step at once, so that many cost little more than one.
+
+    >>> is_array_native(functools.partial(Spread, num_players=5)), is_array_native("Acrobot-v1")
+    (True, False)
+    """
+    return _array_native(source) is not None
+
+
+def _array_native(source: EnvironmentSource) -> Callable[..., Environments] | None:
+    if isinstance(source, Game):
+        return _array_native(source.source)
+    if isinstance(source, str):
+        return ARRAY_NATIVE.get(source)
+    function = source.func if isinstance(source, functools.partial) else source
+    return source if isinstance(function, type) and issubclass(function, ArrayNative) else None
+
+
+@contextmanager
+def _explaining_errors(source: EnvironmentSource) -> Iterator[None]:
+    if not is_array_native(source):
+        require_package("gymnasium", f"the environment {describe(source)}")
     try:
-        return SingleEnvironments(functools.partial(make_single, source), num, seed)
+        yield
     except CoterieError:
         raise
     except Exception as error:  # of the user's code, or of a package that it needs
@@ -42,6 +110,11 @@ def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environ
 
 def make_single(source: EnvironmentSource, **options: Any) -> Any:
     """One environment with Gymnasium's interface; a function gets the options that it takes."""
+    if source in OWN if isinstance(source, str) else is_array_native(source):
+        raise JobError(
+            f"expected an environment that draws images, found {describe(source)}, which is "
+            "array-native and does not; evaluate it without --render"
+        )
     if isinstance(source, str):
         import gymnasium
 
@@ -61,5 +134,7 @@ def describe(source: EnvironmentSource) -> str:
     """
     if isinstance(source, str):
         return source
+    if isinstance(source, Game):
+        return describe(source.source)
     function = source.func if isinstance(source, functools.partial) else source
     return str(getattr(function, "__name__", type(function).__name__))
