@@ -70,9 +70,9 @@ class TurnCalls(ParallelCalls):
         game, reports = self.game, {}
         game.step(actions[game.agent_selection])
         for name in game.agents:
-            seen = self._observe(name) if game.truncations[name] else (None, None)
+            seen = self._observe(name)[0] if game.truncations[name] else None
             ends = (game.terminations[name], game.truncations[name])
-            reports[name] = Report(*seen, False, game.rewards[name], *ends)
+            reports[name] = Report(seen, None, False, game.rewards[name], *ends)
         while game.agents:
             name = game.agent_selection
             if not (game.terminations[name] or game.truncations[name]):

@@ -19,9 +19,9 @@ def ahead(lane, distance=1):
     return (row + distance * down, column + distance * right), (down, right)
 
 
-def move(cars, old_phases, phases):
+def move(cars, others, old_phases, phases):
     """The lanes of the cars that wait, and of those that drive."""
-    occupied, passed, waiting, driving = Counter(cars), Counter(), [], []
+    occupied, passed, waiting, driving = Counter(cars + others), Counter(), [], []
     for lane in cars:
         at, is_east_west = PLACES.index(lane[0]), lane[1][1] != 0
         is_green = old_phases[at] == phases[at] == is_east_west
@@ -37,20 +37,23 @@ def move(cars, old_phases, phases):
 def test_all_counts_and_rewards_equal_those_of_single_cars():
     town, which = Crossings(2, 0, rows=2, columns=3, cars_per_hour=900), np.array([1])
     town.reset(which)
-    random, cars, phases, fullest = np.random.default_rng(0), [], np.zeros(6, dtype=int), 0
+    waiting, near, middle, driving = [], [], [], []
+    random, phases, fullest = np.random.default_rng(0), np.zeros(6, dtype=int), 0
     for step in range(120):
         old_phases, phases = phases, phases ^ (random.random(6) < 0.1)
         outcome = town.step(which, phases[None])
-        waiting, driving = move(cars, old_phases, phases)
-        for lane, num in zip(itertools.product(PLACES, HEADINGS), town.driving_VL[1], strict=True):
+        arrived, near, middle = near, middle, driving
+        waiting, driving = move(waiting + arrived, near + middle, old_phases, phases)
+        newest = town.driving_VDL[1, -1]
+        for lane, num in zip(itertools.product(PLACES, HEADINGS), newest, strict=True):
             driving += [lane] * num if ahead(lane, -1)[0] not in PLACES else []  # they enter
-        cars = waiting + driving
-        counts = [(Counter(waiting), 0), (Counter(driving), 0), (Counter(cars), 1)]
+        counts = [(Counter(cars), 0) for cars in (waiting, near, middle, driving)]
+        counts.append((Counter(waiting + near + middle + driving), 1))
         for place, row, phase in zip(PLACES, outcome.observations[0], phases, strict=True):
             seen = [count[ahead((place, h), far)] for count, far in counts for h in HEADINGS]
             assert row[FIRST_SEEN:-2].tolist() == [*seen, phase]
             assert row[REWARD] == np.float32(-sum(seen[:4]) / 12)
-            fullest = max(fullest, *seen[8:])
+            fullest = max(fullest, *seen[-4:])
         assert outcome.truncated[0] == (step == 119)
     assert fullest == 20
 
@@ -59,4 +62,4 @@ def test_as_many_cars_enter_as_the_demand_says():
     town, which = Crossings(4000, 0, rows=1, columns=1, cars_per_hour=720), np.arange(4000)
     town.reset(which)
     town.step(which, np.zeros((4000, 1)))
-    assert abs(town.driving_VL.mean() - 1.0) < 0.03
+    assert abs(town.driving_VDL[:, -1].mean() - 1.0) < 0.03

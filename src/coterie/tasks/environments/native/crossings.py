@@ -1,6 +1,7 @@
 """A grid of signal-controlled crossings, as queues of cars that drive straight on.
 
-Legend: V games, K those that are addressed, P crossings, L lanes (four into each crossing).
+Legend: V games, K those that are addressed, P crossings, L lanes (four into each crossing),
+D steps until driving cars reach the next one.
 """
 
 from __future__ import annotations
@@ -19,22 +20,23 @@ from coterie.tasks.environments.native.base import ArrayNative, check_counts
 STEP_S = 5.0
 HEADINGS = ((1, 0), (-1, 0), (0, 1), (0, -1))  # south, north, east, west, as (row, column)
 FLOW = 3  # cars that pass a green light in a step
-CAPACITY = 20  # cars on a lane between two crossings
+CAPACITY = 20  # cars on a lane between two crossings, of 150 m
+DRIVING_STEPS = 3  # along a lane, at 36 km/h
 
 
 class Crossings(ArrayNative):
     """Each signal gives green to north and south (0), or to east and west (1).
 
-    No car passes in the step in which a signal changes. A car that passes drives for a step, then
-    joins the next queue. A signal sees, for each heading, the cars that wait, those that approach
-    and those on the lane ahead, then its own phase. Its reward is minus the minutes that cars wait
-    there. Each episode draws the demand of each road into the grid, from 0 to twice the mean.
+    No car passes in the step in which a signal changes. A signal sees, for each heading, the cars
+    that wait, those that arrive in each of the next steps and those on the lane ahead, then its own
+    phase. Its reward is minus the minutes that cars wait there. Each episode draws the demand of
+    each road into the grid, from 0 to twice the mean.
 
     >>> list(Crossings(1, seed=0, rows=1, columns=2).players)
     ['signal_0_0', 'signal_0_1']
     """
 
-    stored = ("waiting_VL", "driving_VL", "demand_VL", "phases_VP", "num_steps_V")
+    stored = ("waiting_VL", "driving_VDL", "demand_VL", "phases_VP", "num_steps_V")
 
     def __init__(
         self,
@@ -50,7 +52,7 @@ class Crossings(ArrayNative):
         if not cars_per_hour >= 0:
             raise JobError(f"expected cars_per_hour of 0 or more, found {cars_per_hour}")
         places = list(itertools.product(range(rows), range(columns)))
-        spaces = Spaces((3 * len(HEADINGS) + 1,), num_actions=2)
+        spaces = Spaces(((2 + DRIVING_STEPS) * len(HEADINGS) + 1,), num_actions=2)
         self.players = {f"signal_{row}_{column}": spaces for row, column in places}
         self.spaces = joint_spaces(self.players)
         lanes = {lane: at for at, lane in enumerate(itertools.product(places, HEADINGS))}
@@ -60,14 +62,15 @@ class Crossings(ArrayNative):
         )
         self._phases_L = np.tile([0, 0, 1, 1], len(places))
         self._mean_demand, self._max_steps = cars_per_hour * STEP_S / 3600, max_steps
-        self.waiting_VL, self.driving_VL = np.zeros((2, num, len(lanes)), dtype=np.intp)
+        self.waiting_VL = np.zeros((num, len(lanes)), dtype=np.intp)
+        self.driving_VDL = np.zeros((num, DRIVING_STEPS, len(lanes)), dtype=np.intp)
         self.demand_VL = np.zeros((num, len(lanes)))
         self.phases_VP = np.zeros((num, len(places)), dtype=np.intp)
         self.num_steps_V = np.zeros(num, dtype=np.intp)
 
     def reset(self, which: Indices) -> NDArray[np.float32]:
         """Begin with empty roads and a new demand."""
-        self.waiting_VL[which] = self.driving_VL[which] = 0
+        self.waiting_VL[which] = self.driving_VDL[which] = 0
         self.phases_VP[which] = self.num_steps_V[which] = 0
         drawn_KL = self.random.uniform(0, 2 * self._mean_demand, self.demand_VL[which].shape)
         self.demand_VL[which] = drawn_KL * (self._behind_L < 0)
@@ -78,21 +81,25 @@ class Crossings(ArrayNative):
         phases_KP = actions.astype(np.intp)
         green_KP = np.where(phases_KP == self.phases_VP[which], phases_KP, -1)
         is_green_KL = green_KP.repeat(len(HEADINGS), axis=1) == self._phases_L
-        cars_KL = self.waiting_VL[which] + self.driving_VL[which]
-        room_KL = CAPACITY - _of_lanes(cars_KL, self._ahead_L)
+        cars_KL = self.waiting_VL[which] + self.driving_VDL[which, 0]
+        room_KL = CAPACITY - self._cars_ahead(which)
         passing_KL = np.minimum(cars_KL, np.minimum(FLOW * is_green_KL, room_KL))
         entering_KL = self.random.poisson(self.demand_VL[which])
         self.waiting_VL[which] = cars_KL - passing_KL
-        self.driving_VL[which] = _of_lanes(passing_KL, self._behind_L) + entering_KL
+        self.driving_VDL[which, :-1] = self.driving_VDL[which, 1:]
+        self.driving_VDL[which, -1] = _of_lanes(passing_KL, self._behind_L) + entering_KL
         self.phases_VP[which] = phases_KP
         self.num_steps_V[which] += 1
         waiting_KP = self.waiting_VL[which].reshape(*phases_KP.shape, -1).sum(2)
         is_over_K = self.num_steps_V[which] >= self._max_steps
         return timed_outcome(self._table(which), -waiting_KP * STEP_S / 60, is_over_K)
 
+    def _cars_ahead(self, which: Indices) -> NDArray[Any]:
+        return _of_lanes(self.waiting_VL[which] + self.driving_VDL[which].sum(1), self._ahead_L)
+
     def _table(self, which: Indices) -> NDArray[np.float32]:
-        waiting_KL, driving_KL = self.waiting_VL[which], self.driving_VL[which]
-        counts = (waiting_KL, driving_KL, _of_lanes(waiting_KL + driving_KL, self._ahead_L))
+        driving_DKL = self.driving_VDL[which].swapaxes(0, 1)
+        counts = (self.waiting_VL[which], *driving_DKL, self._cars_ahead(which))
         parts = [each.reshape(len(which), -1, len(HEADINGS)) for each in counts]
         parts.append(self.phases_VP[which][..., None])
         return table_of(np.concatenate(parts, axis=2), self.spaces)

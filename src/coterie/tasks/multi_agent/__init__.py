@@ -1,0 +1,7 @@
+"""Reinforcement learning for games of several players."""
+
+from __future__ import annotations
+
+from coterie.tasks.multi_agent.algorithms import IPPO, MAPPO, SelfPlay
+
+__all__ = ["IPPO", "MAPPO", "SelfPlay"]

@@ -1,0 +1,90 @@
+"""Runs of games: they learn, go on where they were stopped, and are evaluated."""
+
+from __future__ import annotations
+
+import functools
+import runpy
+from pathlib import Path
+
+import pytest
+import torch
+
+import coterie
+from coterie.engines.evaluate import TrainedAgent
+from coterie.errors import JobError
+from coterie.tasks.kinds import validate_task
+from coterie.tasks.reinforcement import Adam
+from tests.support.small_games import Nim, Signs
+
+QUICK = {"minibatches": 2, "width": 16}
+EXAMPLES = Path(__file__).parents[3] / "examples"
+
+
+def train(folder, task, steps, batch=128, **options):
+    options = {"runs": folder, "show": lambda event: None, **options}
+    return coterie.train(task, functools.partial(Adam, lr=0.01), batch, {"steps": steps}, **options)
+
+
+def test_players_of_different_kinds_learn_and_are_evaluated(tmp_path):
+    result = train(tmp_path, coterie.MAPPO(Signs, **QUICK), 6)
+    agent = TrainedAgent.of(Path(result.folder))
+    scores = agent.test(20, seed=0)
+    assert scores["picker/return"] == 1.5  # 0.75 at random
+    assert scores["dial/return"] > 1.6  # 1 at random
+    assert agent.record(tmp_path / "signs.gif", seed=0) == 3
+
+
+@pytest.mark.parametrize(("policies", "is_best"), [("independent", True), ("kind", False)])
+def test_only_independent_policies_answer_one_observation_differently(tmp_path, policies, is_best):
+    task = coterie.IPPO(functools.partial(Signs, is_opposed=True), policies=policies, **QUICK)
+    assert (train(tmp_path, task, 3).summary["metrics"]["picker/return"] == 1.5) == is_best
+
+
+def test_self_play_finds_the_winning_moves(tmp_path):
+    task = coterie.SelfPlay(Nim, **QUICK)
+    result, model, game = train(tmp_path, task, 10, batch=256), task.build(), Nim()
+    model.load_state_dict(result.weights())
+    for stones in (1, 2, 4, 5, 7):
+        game.stones = stones
+        assert model.act(game, {"player_0": game.observe("player_0")}) == {"player_0": stones % 3}
+    scores = result.summary["metrics"]
+    assert scores["success"] == pytest.approx(1 - scores["defeats"])
+    assert scores["success"] > 0.7
+
+
+@pytest.mark.parametrize(("kind", "game"), [("MAPPO", "Spread-v0"), ("SelfPlay", Nim)])
+def test_a_resumed_run_equals_an_uninterrupted_one(tmp_path, kind, game):
+    task = getattr(coterie, kind)(game, test_episodes=2, **QUICK)
+    whole, part = train(tmp_path, task, 4, batch=43), train(tmp_path, task, 2, batch=43)
+    resumed = train(tmp_path, task, 4, batch=43, resume=part.folder)
+    torch.testing.assert_close(resumed.weights(), whole.weights(), rtol=0, atol=0)
+
+
+def test_a_game_that_crashes_is_restarted_and_reported(tmp_path):
+    task, events = coterie.IPPO(functools.partial(Signs, failure_rate=0.05), **QUICK), []
+    result = train(tmp_path, task, 3, show=events.append)
+    assert result.summary["metrics"]["picker/return"] == 1.5
+    assert any("has crashed" in e["text"] for e in events if e["kind"] == "warning")
+
+
+@pytest.mark.parametrize(
+    ("kind", "environment", "settings", "message"),
+    [
+        ("PPO", "Spread-v0", {}, "use the algorithm ippo"),
+        ("IPPO", "CartPole-v1", {}, "use ppo"),
+        ("IPPO", "Pendulum-v1", {}, "use ppo"),
+        ("IPPO", Signs, {"policies": "shared"}, "others of dial than of picker_0"),
+        ("IPPO", Signs, {"policies": "own"}, "kind, shared, independent"),
+        ("IPPO", Signs, {"policies": ["wolf*"]}, "matches none"),
+        ("SelfPlay", "Spread-v0", {}, "two players, or two kinds"),
+    ],
+)
+def test_what_does_not_fit_is_refused_before_a_run(kind, environment, settings, message):
+    with pytest.raises(JobError, match=message):
+        validate_task(getattr(coterie, kind)(environment, **settings))
+
+
+def test_the_signals_of_the_example_beat_fixed_times(tmp_path):
+    main = runpy.run_path(str(EXAMPLES / "21_applications" / "traffic_signals.py"))["main"]
+    minutes = main(is_small=True, runs=tmp_path, show=lambda event: None)
+    assert minutes["learned"] < minutes["fixed time"]
