@@ -12,13 +12,21 @@ from typing import Annotated, Any, Literal
 from pydantic import Field, field_validator, model_validator
 
 from coterie.config.fields import CallableRef, JobSection, Positive
+from coterie.config.reinforcement_specs import ALGORITHMS, ReinforcementSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 
 AUTO_EVERY_STEPS = 10
 CODECS = ("fp16", "bf16", "int8", "int4", "topk")
+ACTING_METHODS = {  # with those of our algorithms that can use them
+    "transitions": ("dqn", "sac", "q-learning", "sarsa"),
+    "tables": ("q-learning", "sarsa"),
+    "policies": ("ppo", "dqn", "sac"),
+}
 
-TransferMethodName = Literal["parameters", "prototypes", "labels", "hints", "samples"]
+TransferMethodName = Literal[
+    "parameters", "prototypes", "labels", "hints", "samples", "transitions", "tables", "policies"
+]
 StrengthByPattern = Annotated[dict[str, Annotated[float, Field(strict=True)]], Field(min_length=1)]
 
 
@@ -33,7 +41,8 @@ class KnowledgeSettings(JobSection):
         "parameters"
     )
     """The transfer method: parameters for equal models; prototypes, labels or hints for different
-    ones; samples if tasks share classes and may see each other's data."""
+    ones; samples if tasks share classes and may see each other's data. Tasks that act share
+    parameters, transitions, tables or policies."""
     every: Literal["auto"] | Annotated[int, Field(strict=True, ge=1)] = "auto"
     """Steps of a learner between two updates; auto is 10, or more if updates would otherwise take
     more than a tenth of its time."""
@@ -43,8 +52,8 @@ class KnowledgeSettings(JobSection):
     """Which tasks exchange updates: all, none, lists of tasks, or auto, which groups tasks whose
     models do well on each other's samples."""
     gate: Literal["held-out", "open"] = "held-out"
-    """The acceptance test: held-out accepts only updates that do no harm on held-out samples, open
-    accepts all."""
+    """The acceptance test: held-out accepts only updates that do no harm on held-out samples or
+    to the returns of test episodes, open accepts all."""
     held_out: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
     """The fraction of each task's training samples that is held out to test updates."""
     codec: Annotated[str, Field(pattern=rf"^({'|'.join(CODECS)})$")] | None = None
@@ -55,6 +64,8 @@ class KnowledgeSettings(JobSection):
     """How strongly updates act: the step towards the mean of parameters (1 is all the way), or the
     weight of an additional loss. For parameters also a step for each pattern of their names, of
     which the first match counts, or learned: per layer what is best on held-out samples."""
+    max_bytes: Annotated[int, Field(strict=True, ge=1024)] = 900_000
+    """Of an update of transitions, tables or policies; what surprised most is sent first."""
     max_age_s: Positive = 60.0
     """Seconds after which an update expires."""
     pool: CallableRef | None = None
@@ -87,17 +98,6 @@ class KnowledgeSettings(JobSection):
         if isinstance(self.groups, str):
             return (tuple(students),) if self.groups == "all" else ()
         return tuple(tuple(n for n, task in students.items() if task in g) for g in self.groups)
-
-    @field_validator("currency", mode="before")
-    @classmethod
-    def _check_transfer_method(cls, currency: object) -> object:
-        if "transitions" in (currency if isinstance(currency, list) else [currency]):
-            raise JobError(
-                "expected a transfer method for tasks with samples, found transitions, which is "
-                "for reinforcement learning; use samples, or coterie.knowledge.Transitions in "
-                "Python"
-            )
-        return currency
 
     @field_validator("strength")
     @classmethod
@@ -161,6 +161,45 @@ def check_separate(
                 f"expected in knowledge.groups names of tasks ({', '.join(spec.tasks)}), found "
                 f"{name!r}; name one of these"
             )
+    if sharing is not None:
+        _check_methods_suit(spec, sharing)
+
+
+def _check_methods_suit(spec: SeparateSpec, sharing: KnowledgeSettings) -> None:
+    """Raise JobError for a transfer method that no task can use, and for settings that harm it."""
+    acting = [task for task in spec.tasks.values() if isinstance(task, ReinforcementSpec)]
+    if acting and sharing.groups == "auto":
+        raise JobError(
+            "expected tasks with samples for groups: auto, found one that acts; name the groups"
+        )
+    for method in sharing.transfer_methods:
+        if method in ACTING_METHODS:
+            _check_acting_method(method, acting, sharing.codec)
+        elif method != "parameters" and len(acting) == len(spec.tasks):
+            raise JobError(
+                f"expected a transfer method for tasks that act, found {method}; use "
+                f"{', '.join(ACTING_METHODS)} or parameters"
+            )
+
+
+def _check_acting_method(
+    method: str, tasks: Sequence[ReinforcementSpec], codec: str | None
+) -> None:
+    if not tasks:
+        raise JobError(
+            f"expected a transfer method for tasks with samples, found {method}, which is for "
+            "reinforcement learning; use samples or parameters"
+        )
+    unfit = {call: name for name, call in ALGORITHMS.items() if name not in ACTING_METHODS[method]}
+    if all(task.algorithm.call in unfit for task in tasks):
+        found = unfit[tasks[0].algorithm.call]
+        usable = [each for each, names in ACTING_METHODS.items() if found in names]
+        raise JobError(
+            f"expected one of {', '.join(ACTING_METHODS[method])} to share {method}, found "
+            f"{found}; share {' or '.join([*usable, 'parameters'])}"
+        )
+    if codec:  # error feedback would add what one row lost to another
+        raise JobError(f"expected no codec for {method}, found {codec}; lower max_bytes instead")
 
 
 def check_zero_priority(spec: SeparateSpec, until: Collection[str]) -> None:

@@ -15,6 +15,11 @@ ALGORITHMS = {  # the short names, in place of module:class
     "ppo": "coterie.tasks.reinforcement:PPO",
     "dqn": "coterie.tasks.reinforcement:DQN",
     "sac": "coterie.tasks.reinforcement:SAC",
+    "q-learning": "coterie.tasks.reinforcement.table_task:QLearning",
+    "sarsa": "coterie.tasks.reinforcement.table_task:SARSA",
+    "ippo": "coterie.tasks.multi_agent:IPPO",
+    "mappo": "coterie.tasks.multi_agent:MAPPO",
+    "self-play": "coterie.tasks.multi_agent:SelfPlay",
 }
 ADAM = "coterie.tasks.reinforcement:Adam"
 _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # of the job's other keys, by algorithm
@@ -29,6 +34,14 @@ _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # of the job's other keys, by al
     ALGORITHMS["sac"]: {
         "batch": 256,
         "optimizer": {"call": ADAM, "with": {"lr": 1e-3}},
+    },
+    **{ALGORITHMS[name]: {"batch": 200, "optimizer": ADAM} for name in ("q-learning", "sarsa")},
+    **{
+        ALGORITHMS[name]: {
+            "batch": 2048,
+            "optimizer": {"call": ADAM, "with": {"lr": 2e-3, "eps": 1e-5}},
+        }
+        for name in ("ippo", "mappo", "self-play")
     },
 }
 
@@ -64,7 +77,8 @@ def _full_name(call: str) -> str:
         known = ", ".join(ALGORITHMS)
         raise JobError(f"expected {known} or module:class, found {quoted_value(call)}")
     is_ours = module.partition(".")[0] in ("", "coterie")
-    return ALGORITHMS.get(name.lower(), call) if is_ours else call
+    by_class = {full.rpartition(":")[2]: full for full in ALGORITHMS.values()}
+    return ALGORITHMS.get(name.lower(), by_class.get(name, call)) if is_ours else call
 
 
 class ReinforcementSpec(JobSection):
@@ -82,7 +96,8 @@ class ReinforcementSpec(JobSection):
     environment: CallableRef | str
     """A name of Gymnasium's such as CartPole-v1, or () -> gymnasium.Env."""
     algorithm: AlgorithmRef = AlgorithmRef(call=ALGORITHMS["ppo"])
-    """ppo, dqn or sac, or {call: ppo, with: {discount: 0.98}} with its settings."""
+    """ppo, dqn, sac, q-learning, sarsa; for games ippo, mappo, self-play; or
+    {call: ppo, with: {discount: 0.98}} with its settings."""
     model: CallableRef | None = None
     """() -> torch.nn.Module from observations to features, one row each; by default chosen by the
     shape of observations."""
@@ -113,6 +128,8 @@ def with_learning_defaults(job: Mapping[str, Any]) -> Mapping[str, Any]:
     2048
     """
     task = job.get("task")
+    if isinstance(task, Mapping) and isinstance(task.get("tasks"), Mapping):
+        task = next(iter(task["tasks"].values()), None)  # of separate tasks, the first one's
     if isinstance(task, ReinforcementSpec):
         call = task.algorithm.call
     elif isinstance(task, Mapping) and task.get("kind") == "reinforcement":

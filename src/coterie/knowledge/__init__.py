@@ -27,8 +27,10 @@ if TYPE_CHECKING:
         UpdateRejected,
         UpdateStoreFailed,
     )
+    from coterie.knowledge.policy_distillation import PolicyDistillation
     from coterie.knowledge.prototype_sharing import PrototypeSharing
     from coterie.knowledge.student import AuxiliaryLoss, Student, StudentBatch
+    from coterie.knowledge.table_fusion import TableFusion
     from coterie.knowledge.task_affinity import cross_loss, cross_loss_row, look_ahead
     from coterie.knowledge.teacher_trust import TeacherTrust
     from coterie.knowledge.toy_student import EpisodicMethod, LinearMethod, ToyStudent, ToyTask
@@ -63,12 +65,14 @@ __all__ = [
     "Packing",
     "ParameterChange",
     "ParameterFusion",
+    "PolicyDistillation",
     "PrototypeSharing",
     "ReceivedUpdates",
     "SampleSharing",
     "SharedInputs",
     "Student",
     "StudentBatch",
+    "TableFusion",
     "TeacherTrust",
     "ToyStudent",
     "ToyTask",
@@ -122,6 +126,8 @@ _MODULES = {
     "KnowledgeExchange": "coterie.knowledge.exchange",
     "AuxiliaryLoss": "coterie.knowledge.student",
     "TransitionSharing": "coterie.knowledge.experience_sharing",
+    "TableFusion": "coterie.knowledge.table_fusion",
+    "PolicyDistillation": "coterie.knowledge.policy_distillation",
     "TeacherTrust": "coterie.knowledge.teacher_trust",
     "AcceptanceResult": "coterie.knowledge.acceptance",
     "cross_loss": "coterie.knowledge.task_affinity",

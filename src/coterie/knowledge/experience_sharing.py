@@ -14,6 +14,7 @@ from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
+from coterie.knowledge.rows import check_rows, update_of_rows
 from coterie.knowledge.student import Student, StudentBatch
 from coterie.knowledge.transfer_method import ExperienceChange, LossChange, measure_evidence
 
@@ -132,6 +133,7 @@ class TransitionSharing:
     lasts_steps: int = 0
     rehearsal_steps: int = 5
     name: str = "transitions"
+    max_bytes: int | None = None  # of an update
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
         """The teacher's transitions of the highest priority."""
@@ -141,32 +143,11 @@ class TransitionSharing:
                 f"expected {teacher.name} to have transitions with a {PRIORITY}, found none"
             )
         num = min(self.most, max(1, round(self.part * len(arrays[PRIORITY]))))
-        return KnowledgeUpdate(
-            teacher.name,
-            teacher.task,
-            self.name,
-            teacher.num_steps,
-            select_top_priority(arrays, num),
-            measure_evidence(teacher),
-        )
+        return update_of_rows(teacher, self.name, select_top_priority(arrays, num), self.max_bytes)
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Reject transitions that differ in shape from the student's own."""
-        own_arrays, received_arrays = _as_replay_student(pupil).transitions(), lesson.arrays
-        for name in sorted({*own_arrays, *received_arrays}):
-            own, received = (
-                (tuple(arrays[name].shape[1:]), arrays[name].dtype) if name in arrays else "none"
-                for arrays in (own_arrays, received_arrays)
-            )
-            if own != received:
-                raise KnowledgeUpdateError(
-                    f"expected transitions shaped as those of {pupil.name}, found {name} of "
-                    f"{received}, not {own}, from {lesson.teacher}"
-                )
-        if len({len(array) for array in received_arrays.values()}) > 1:
-            raise KnowledgeUpdateError(
-                f"expected arrays of equal length, found others from {lesson.teacher}"
-            )
+        check_rows(lesson, pupil, _as_replay_student(pupil).transitions())
 
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student

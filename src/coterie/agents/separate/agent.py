@@ -19,7 +19,8 @@ from coterie.agents.separate.affinity_probe import (
     can_teach,
 )
 from coterie.agents.separate.learner_slot import LearnerSlot, Messages
-from coterie.agents.separate.task_learner import StudentSettings, TaskStudent
+from coterie.agents.separate.make_student import make_student
+from coterie.agents.separate.task_learner import TaskStudent
 from coterie.agents.separate.transfer_settings import (
     MeteredUpdateStore,
     make_exchange_rules,
@@ -199,8 +200,7 @@ class SeparateAgent:
     def _make_slot(self, name: str, files: Mapping[str, bytes]) -> LearnerSlot:
         """A learner that starts, or resumes from its files."""
         sharing = self.job.knowledge
-        is_judged = sharing is not None and sharing.gate == "held-out"
-        student = self._make_student(name, sharing.held_out if sharing and is_judged else 0.0)
+        student = self._make_student(name, sharing)
         if files:
             student.resume(files)
         slot = LearnerSlot(
@@ -219,15 +219,12 @@ class SeparateAgent:
             )
         return slot
 
-    def _make_student(self, name: str, held_out: float) -> TaskStudent:
-        task, job = self.spec.students[name], self.job
-        classes = tuple(self.spec.tasks[task].classes or ())
-        settings = StudentSettings(name, task, job.batch, job.seed, held_out, classes)
-        return TaskStudent(self._task_setup(task), settings)
+    def _make_student(self, name: str, sharing: KnowledgeSettings | None) -> TaskStudent:
+        return make_student(self.job, name, self._task_setup(self.spec.students[name]), sharing)
 
     def _make_peer(self, study: KnowledgeExchange, name: str) -> TaskStudent | None:
         """Another learner, untrained, to load its model into; None if its updates do not fit."""
-        peer = self._make_student(name, held_out=0.0)
+        peer = self._make_student(name, sharing=None)
         return peer if can_teach(peer, study.pupil, [*study.currencies.values()]) else None
 
     def _make_study(self, student: TaskStudent) -> KnowledgeExchange:
@@ -281,7 +278,7 @@ class SeparateAgent:
         slot.training_s += stepped_s - began_s
         slot.sharing_s += now_s - stepped_s
         slot.weighted_time_s += (now_s - began_s) / max(slot.priority, 1e-9)
-        for message in messages:
+        for message in (*messages, *slot.warning_messages()):
             yield effects.SendMessage(message)
         yield from self._report_progress(slot)
 

@@ -13,7 +13,7 @@ from coterie.knowledge.exchange import KnowledgeExchange
 from coterie.runs.best_weights import BestScore, best_file
 from coterie.training.serialization import tensor_parts
 from coterie.transport.control.file_chunks import split_file
-from coterie.transport.control.messages import WireMessage
+from coterie.transport.control.messages import DataWarning, WireMessage
 from coterie.transport.control.task_messages import LearnerProgress, StateSent
 
 Messages = list[WireMessage]
@@ -65,6 +65,11 @@ class LearnerSlot:
             published_bytes=dict(student.published_bytes),
             received_bytes=dict(student.received_bytes),
         )
+
+    def warning_messages(self) -> Messages:
+        """New problems of its data or environments."""
+        student = self.student
+        return [DataWarning(text=f"{student.task}: {t}") for t in student.remarks.new_remarks()]
 
     def state_messages(self) -> Messages:
         """Its state in chunks, and the message that it is complete."""

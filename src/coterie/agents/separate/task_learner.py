@@ -31,9 +31,11 @@ from coterie.agents.separate.task_adapter import (
 )
 from coterie.errors import CheckpointError, KnowledgeUpdateError
 from coterie.knowledge.student import AuxiliaryLoss, StudentBatch
+from coterie.tasks.base import IndexedTask
 from coterie.tasks.samples import device_of, eval_mode, to_device
 from coterie.training.finite_loss import finite_value
 from coterie.training.learner import LearnerSetup, ModelLearner
+from coterie.training.remarks import Remarks
 from coterie.training.sample_order import SampleOrder
 from coterie.training.serialization import copy_to_cpu, pack_state, tensor_parts, unpack_state
 from coterie.training.snapshot import MODEL_FILE
@@ -57,6 +59,8 @@ class StudentSettings:
     seed: int = 0
     held_out_fraction: float = 0.0  # of its training samples, for acceptance tests
     class_names: tuple[str, ...] = ()  # common to all learners; by default its task's own
+    plays_tests: bool = False  # of a learner that acts: whether it measures returns for updates
+    num_recent: int = 0  # and of how many steps of the environment its updates tell
 
 
 class TaskStudent:
@@ -64,8 +68,8 @@ class TaskStudent:
 
     def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
         name_seed = zlib.crc32(settings.student.encode())
-        self._adapter = adapter_for(setup.task, settings.held_out_fraction, name_seed)
         self.settings = settings
+        self._adapter = self._make_adapter(setup.task, name_seed)
         self._learner = _StudentLearner(replace(setup, task=self._adapter.task, seed=settings.seed))
         self._learner.random_state.seed(settings.seed, settings.student)
         self._train_indices = self._adapter.train_indices
@@ -75,6 +79,10 @@ class TaskStudent:
         self.published_bytes: dict[str, int] = {}  # by transfer method
         self.received_bytes: dict[str, int] = {}
         self._learner.set_student(self, self._adapter)
+        self.remarks = Remarks(self._learner)
+
+    def _make_adapter(self, task: IndexedTask, seed: int) -> TaskAdapter:
+        return adapter_for(task, self.settings.held_out_fraction, seed)
 
     @property
     def name(self) -> str:
@@ -274,6 +282,12 @@ class _StudentLearner(ModelLearner):
     def set_student(self, student: TaskStudent, adapter: TaskAdapter) -> None:
         """Set what auxiliary losses are called with."""
         self._student, self._adapter = student, adapter
+
+    def update(self, batch: Batch) -> None:
+        """Step the optimizer on a batch that counts as none of the learner's steps."""
+        self._compute_gradient(batch)
+        self._finish_gradient()
+        self.optimizer.step()
 
     def _compute_gradient(self, batch: Batch) -> float:
         if not self.auxiliary_losses:

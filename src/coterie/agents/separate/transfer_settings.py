@@ -12,10 +12,12 @@ from coterie.errors import JobError, KnowledgeUpdateError
 from coterie.knowledge.acceptance import AcceptAll, AcceptanceTest
 from coterie.knowledge.distillation import FeatureDistillation, LabelDistillation, SharedInputs
 from coterie.knowledge.exchange import ExchangeSettings
-from coterie.knowledge.experience_sharing import SampleSharing
+from coterie.knowledge.experience_sharing import SampleSharing, TransitionSharing
 from coterie.knowledge.fusion import AlphaPolicy, LearnedAlpha, ParameterFusion
 from coterie.knowledge.knowledge_update import Packing
+from coterie.knowledge.policy_distillation import PolicyDistillation
 from coterie.knowledge.prototype_sharing import PrototypeSharing
+from coterie.knowledge.table_fusion import TableFusion
 from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import ReceivedUpdates, UpdateStore
 from coterie.sync.codecs import Bf16, Codec, Fp16, Int4, Int8, TopK
@@ -53,6 +55,11 @@ def _make_transfer_method(
         return PrototypeSharing(weight=sharing.loss_weight)
     if name == "samples":
         return SampleSharing(weight=sharing.loss_weight)
+    if name == "transitions":
+        limit = sharing.max_bytes
+        return TransitionSharing(part=1.0, most=limit, rehearsal_steps=0, max_bytes=limit)
+    if name in ("tables", "policies"):
+        return (TableFusion if name == "tables" else PolicyDistillation)(sharing.max_bytes)
     assert pool is not None
     return (LabelDistillation if name == "labels" else FeatureDistillation)(
         pool, weight=sharing.loss_weight

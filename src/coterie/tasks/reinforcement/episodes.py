@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from coterie.tasks.environments import Environments, EnvironmentSource, make_environments
-from coterie.tasks.environments.make import ARRAY_NATIVE
+from coterie.tasks.environments.make import is_array_native
 
 MAX_EPISODE_STEPS = 20_000  # for environments that have no limit of their own
 MAX_ENVIRONMENTS = 10  # that are made for a test, if they step one by one
@@ -71,7 +71,7 @@ def play_episodes(
 
     Each environment plays a fixed number of them: the first ones to end would be short ones.
     """
-    steps_at_once = isinstance(source, str) and source in ARRAY_NATIVE  # the more the better
+    steps_at_once = is_array_native(source)  # the more the better
     num = num_episodes if steps_at_once else min(num_episodes, max_environments)
     environments = make_environments(source, num, seed)
     try:

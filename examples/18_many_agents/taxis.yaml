@@ -1,0 +1,23 @@
+# Four taxis, two of them in the rain, learn alone and share their tables where returns do not fall:
+#
+#   coterie train examples/18_many_agents/taxis.yaml
+#   coterie explain taxis
+#   coterie evaluate taxis --task rainy
+
+name: taxis
+
+task:
+  kind: separate
+  tasks:
+    dry: {kind: reinforcement, environment: Taxi-v4, algorithm: q-learning, agents: 2}
+    rainy:
+      kind: reinforcement
+      environment: {call: coterie.tasks.environments.native:Grids, with: {name: Taxi-v4, is_rainy: true}}
+      algorithm: q-learning
+      agents: 2
+
+knowledge: {currency: tables, every: 2}
+
+batch: 200  # steps of the environment in one step of a learner
+until: {steps: 200}
+agents: 2

@@ -1,0 +1,168 @@
+"""Learners that act by a network, which share their policy and, with a replay, their transitions.
+
+Legend of shape suffixes: K observations, B a batch of them, A choices or numbers of an action,
+T transitions.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from typing import Any, cast
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from coterie.agents.separate.acting.student import ActingStudent
+from coterie.agents.separate.task_learner import StudentSettings
+from coterie.errors import KnowledgeUpdateError
+from coterie.knowledge.experience_sharing import PRIORITY
+from coterie.tasks.reinforcement import DQN, Adam
+from coterie.tasks.reinforcement.episodes import Episodes, play_episodes
+from coterie.tasks.reinforcement.replay import Transitions
+from coterie.tasks.reinforcement.replay_collector import ReplayCollector
+from coterie.tasks.reinforcement.replay_task import ReplayTask
+from coterie.tasks.samples import device_of, eval_mode
+from coterie.training.learner import LearnerSetup
+from coterie.types import Batch
+
+MAX_DEMONSTRATIONS = 1024
+NUM_IMITATION_STEPS = 200
+IMITATION_RATE = 3e-3
+IMITATION_BATCH = 128
+VALUE_TEMPERATURE = 0.05  # values of choices lie far closer together than logits do
+NUM_TRIAL_UPDATES = 8  # on received transitions, so that a test can show their effect
+COLUMNS = ("observations", "actions", "rewards", "next_observations", "goes_on")
+
+
+class NetworkStudent(ActingStudent):
+    """Of PPO without memory, DQN and SAC."""
+
+    def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
+        super().__init__(setup, settings)
+        self._seen_K = torch.zeros(0)  # in its last test
+
+    def _play(self, seed: int) -> Episodes:
+        task, policy = self._task, self._task.policy(self.model)
+        seen: list[Tensor] = []
+        random, num_calls = torch.Generator().manual_seed(seed), 0
+
+        def act(observations_B: Tensor) -> Tensor:  # keeps a uniform sample of the steps
+            nonlocal num_calls
+            num_calls, size = num_calls + 1, 1 + MAX_DEMONSTRATIONS // task.num_environments
+            is_full = len(seen) >= size
+            at = int(torch.randint(num_calls, (), generator=random)) if is_full else len(seen)
+            if at < size:
+                seen[at : at + 1] = [observations_B.clone()]
+            return policy(observations_B)
+
+        with eval_mode(self.model):
+            episodes = play_episodes(
+                act,
+                task.environment,
+                task.test_episodes,
+                seed,
+                max_environments=task.num_environments,
+            )
+        seen_K = torch.cat(seen)
+        self._seen_K = seen_K[torch.randperm(len(seen_K), generator=random)[:MAX_DEMONSTRATIONS]]
+        return episodes
+
+    def demonstrations(self) -> Mapping[str, Tensor]:
+        """Observations of a test, with the probabilities of its choices or with its numbers."""
+        self.held_out()
+        with eval_mode(self.model):
+            outputs_KA = self._outputs(self._seen_K)
+        spaces = self._task.spaces
+        if spaces.is_discrete:
+            outputs_KA = outputs_KA.softmax(1)
+        elif spaces.is_bounded:
+            outputs_KA = outputs_KA.clamp(-1, 1)
+        return {"observations": self._seen_K, "actions": outputs_KA.cpu()}
+
+    def imitate(self, demonstrations: Mapping[str, Tensor]) -> Tensor:
+        """The parameters that it would have after learning these; it stays as it is."""
+        seen_K, wanted_KA = demonstrations["observations"], demonstrations["actions"]
+        criterion = F.cross_entropy if self._task.spaces.is_discrete else F.mse_loss
+        weights, random = self.weights(), torch.Generator().manual_seed(self.num_steps)
+        optimizer = Adam([p for p in self.model.parameters() if p.requires_grad], IMITATION_RATE)
+        shape = (NUM_IMITATION_STEPS, IMITATION_BATCH)
+        try:
+            for drawn_B in torch.randint(len(seen_K), shape, generator=random):
+                optimizer.zero_grad()
+                outputs_BA = self._outputs(seen_K[drawn_B])
+                torch.autograd.backward(criterion(outputs_BA, wanted_KA[drawn_B].to(outputs_BA)))
+                optimizer.step()
+            return self.vector()
+        finally:
+            self.model.load_state_dict(weights)
+
+    def _outputs(self, observations_B: Tensor) -> Tensor:
+        outputs_BA: Tensor = self.model(observations_B.to(device_of(self.model)))
+        return outputs_BA / VALUE_TEMPERATURE if isinstance(self._task, DQN) else outputs_BA
+
+
+class OffPolicyStudent(NetworkStudent):
+    """Of DQN and SAC; transitions enter the replay only when they have passed their test."""
+
+    def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
+        super().__init__(setup, settings)
+        self._replay = cast("ReplayCollector", self._learner.collector).replay
+        self._received: tuple[list[Tensor], ...] = ()
+        self._own_since = 0  # its steps when those of others last entered the replay
+        self._transitions: dict[str, Tensor] = {}
+
+    def step(self) -> float:
+        for *columns, goes_on_T in self._received:
+            self._replay.add(*(column.numpy() for column in columns), goes_on_T.numpy() == 0)
+            self._own_since = self.num_samples_seen
+        self._received, self._transitions = (), {}
+        return super().step()
+
+    def transitions(self) -> Mapping[str, Tensor]:
+        """Its own recent steps, with the size of their errors."""
+        if not self._transitions:
+            num = min(self.settings.num_recent, self.num_samples_seen - self._own_since)
+            columns = [torch.from_numpy(column) for column in self._replay.newest(num)]
+            batch = self._batch(columns)
+            with eval_mode(self.model), self._learner.random_state:
+                self._task.loss(self.model, batch)
+            self._transitions = dict(zip(COLUMNS, columns, strict=True))
+            self._transitions[PRIORITY] = batch.data.errors_N.abs().cpu()
+        return self._transitions
+
+    def absorb(self, transitions: Mapping[str, Tensor]) -> None:
+        """Keep them for the replay; before a test, learn from them beside its own."""
+        actions_T, num_choices = transitions["actions"], self._task.spaces.num_actions
+        if num_choices and ((actions_T < 0) | (actions_T >= num_choices)).any():
+            raise KnowledgeUpdateError(f"expected choices below {num_choices}, found others")
+        columns = [transitions[name] for name in COLUMNS]
+        kept = self.snapshot()
+        try:
+            with self._learner.random_state:
+                for _ in range(NUM_TRIAL_UPDATES if self.settings.plays_tests else 0):
+                    self._update(columns)
+        except Exception:
+            self.restore(kept)
+            raise
+        self._received = (*self._received, columns)
+
+    def _update(self, received: list[Tensor]) -> None:
+        num = cast("ReplayTask", self._task).replay_batch
+        drawn_B, (_, own) = torch.randint(len(received[0]), (num,)), self._replay.draw(num)
+        mixed = [torch.cat([a[drawn_B], b]) for a, b in zip(received, own, strict=False)]
+        self._learner.update(self._batch(mixed))
+
+    def _batch(self, columns: list[Tensor]) -> Batch:
+        num, device = len(columns[0]), device_of(self.model)
+        parts = (*columns, torch.ones(num), torch.zeros(num))
+        return Batch(Transitions(*(part.to(device) for part in parts)), num)
+
+    def snapshot(self) -> object:
+        return self.weights(), copy.deepcopy(self._learner.optimizer.state_dict()), self._received
+
+    def restore(self, kept: Any) -> None:
+        weights, optimizer_state, self._received = kept
+        self.model.load_state_dict(weights)
+        self._learner.optimizer.load_state_dict(copy.deepcopy(optimizer_state))

@@ -1,0 +1,105 @@
+"""A learner that acts: knowledge updates are tested on the returns of episodes.
+
+Legend of shape suffixes: E test episodes.
+"""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import replace
+from typing import Any, NoReturn
+
+import torch
+from torch import Tensor, nn
+
+from coterie.agents.separate.task_adapter import TaskAdapter
+from coterie.agents.separate.task_learner import StudentSettings, TaskStudent
+from coterie.errors import KnowledgeUpdateError
+from coterie.tasks.base import IndexedTask
+from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.reinforcement.episodes import Episodes
+from coterie.training.learner import LearnerSetup
+
+
+class _StepsAdapter:
+    """A task with numbered steps in place of samples; the whole model is its trunk."""
+
+    def __init__(self, task: IndexedTask) -> None:
+        self.task, self.train_indices = task, range(task.num_train)
+
+    def head_name(self, model: nn.Module) -> str:
+        return ""
+
+    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+        raise KnowledgeUpdateError(
+            f"expected a task with samples, found {self.task.name}, which acts; share "
+            "transitions, tables, policies or parameters"
+        )
+
+    hook_features = split_batch = examples = logits = loss = _refuse
+    held_out_utility = class_names = _refuse
+
+
+class ActingStudent(TaskStudent):
+    """Learns in its own environments; any algorithm can share its parameters."""
+
+    def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
+        own_limits = {k.removeprefix(f"{settings.task}/"): v for k, v in setup.until.items()}
+        until = {name: limit for name, limit in own_limits.items() if "/" not in name}
+        super().__init__(replace(setup, until=until), settings)
+        assert isinstance(setup.task, ReinforcementTask)
+        self._task = setup.task
+        self.num_test_steps = 0  # of the environment, for knowledge updates
+        self._returns: dict[int, Tensor] = {}  # since its last step, by a checksum of the policy
+
+    def _make_adapter(self, task: IndexedTask, seed: int) -> TaskAdapter:
+        return _StepsAdapter(task)
+
+    @property
+    def basis(self) -> str:
+        """What its teachers need to have in common with it."""
+        spaces = self._task.spaces
+        actions = "choices" if spaces.is_discrete else "numbers as an action"
+        num = spaces.num_actions or spaces.action_size
+        return f"observations {spaces.observation_shape} and {num} {actions}"
+
+    def step(self) -> float:
+        self._returns = {}
+        return super().step()
+
+    def held_out(self) -> Tensor:
+        """The returns of test episodes, (E,), which begin alike until its next step."""
+        if not self.settings.plays_tests:
+            return torch.zeros(0)
+        if (key := zlib.crc32(self._policy_values().numpy().tobytes())) not in self._returns:
+            seed = zlib.crc32(repr((self.settings.seed, self.name, self.num_steps)).encode())
+            episodes = self._play(seed)
+            self.num_test_steps += sum(episodes.lengths)
+            self._returns[key] = torch.tensor(episodes.returns)
+        return self._returns[key]
+
+    def _policy_values(self) -> Tensor:
+        """All that decides how it acts in a test, of what updates may change."""
+        return self.vector()
+
+    def _play(self, seed: int) -> Episodes:
+        return self._task.play(self.model, self._task.test_episodes, seed)
+
+    def score(self) -> dict[str, float]:
+        """Those of the task, and what the tests of updates have cost."""
+        cost = {"test_steps": float(self.num_test_steps)} if self.settings.plays_tests else {}
+        return {**super().score(), **cost}
+
+    def snapshot(self) -> object:
+        """All that an update changes: it is tested without a step, so episodes just go on."""
+        return self.vector()
+
+    def restore(self, kept: Any) -> None:
+        self.place(kept)
+
+    def _state(self) -> dict[str, Any]:
+        return {**super()._state(), "num_test_steps": self.num_test_steps}
+
+    def _load_state(self, state: dict[str, Any]) -> None:
+        super()._load_state(state)
+        self.num_test_steps = state["num_test_steps"]

@@ -1,0 +1,129 @@
+"""Acts by a table of values, and corrects it after each step.
+
+Legend: S states, A choices, E entries (S × A), B observations.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor, nn
+
+from coterie.tasks.reinforcement.walks import GridWalk, Step, Walk
+from coterie.types import Batch
+
+NUM_EXAMPLES = 16  # steps, to try a model
+
+
+class Table(nn.Module):
+    """The return that each choice promises in each state."""
+
+    def __init__(self, num_states: int, num_choices: int) -> None:
+        super().__init__()
+        self.values = nn.Parameter(torch.zeros(num_states, num_choices))
+
+    def forward(self, observations_BS: Tensor) -> Tensor:
+        """The values of all choices, for observations with a 1 at the state."""
+        return self.values[observations_BS.argmax(1)]
+
+    def greedy(self, observations_BS: Tensor) -> Tensor:
+        """The choices of the highest value."""
+        return self.forward(observations_BS).argmax(1)
+
+
+@dataclass(frozen=True)
+class TableRule:
+    """How a table is corrected."""
+
+    rate: float
+    discount: float
+    exploration: float
+    is_on_policy: bool  # whether later choices are expected to explore
+
+
+class TableCollector:
+    """Learns while it collects: a batch holds only the errors, to be reported as the loss."""
+
+    def __init__(self, table: Table, walk: Walk | GridWalk, rule: TableRule) -> None:
+        self._table, self._walk, self._rule = table, walk, rule
+        self.visits_SA = np.zeros(table.values.shape, dtype=np.int64)  # steps behind each value
+        self.recent: deque[Step] = deque(maxlen=0)  # its own newest steps, for whoever shares them
+        self.remarks = walk.remarks
+
+    def collect(self, num_samples: int) -> Iterator[Batch]:
+        """Take as many steps, and learn from each."""
+        with self._values() as values_E:
+            errors = self._correct(values_E, self._steps(values_E, num_samples), self.visits_SA)
+        if errors:
+            yield Batch(np.array(errors), len(errors))
+
+    def _steps(self, values_E: Any, num_steps: int) -> Iterator[Step]:
+        walk, exploration, num = self._walk, self._rule.exploration, self.visits_SA.shape[1]
+        for explores, picks, draw in zip(*torch.rand(3, num_steps).tolist(), strict=True):
+            state = walk.position()
+            choice = int(picks * num)
+            if explores >= exploration:
+                values_A = values_E[state * num : (state + 1) * num].tolist()
+                choice = values_A.index(best := max(values_A))
+                for _ in range(int(picks * values_A.count(best))):  # any of equal ones
+                    choice = values_A.index(best, choice + 1)
+            if step := walk.move(state, choice, draw):
+                self.recent.append(step)
+                yield step
+
+    def learn(self, steps: Iterable[Step]) -> None:
+        """Correct the table by steps of others, once by each."""
+        with self._values() as values_E:
+            self._correct(values_E, steps, self.visits_SA)
+
+    def errors(self, steps: Iterable[Step]) -> list[float]:
+        """The errors that learning these steps again would meet: a repeated one teaches less."""
+        values_E = self._table.values.detach().cpu().numpy().flatten().data
+        return self._correct(values_E, steps, self.visits_SA.copy())
+
+    def _correct(
+        self, values_E: Any, steps: Iterable[Step], visits_SA: NDArray[Any]
+    ) -> list[float]:
+        """Move each value towards what its step brought and promises; the errors."""
+        rule, num, visits_E, errors = self._rule, visits_SA.shape[1], visits_SA.ravel().data, []
+        for state, choice, reward, reached, is_over in steps:
+            next_A, at = values_E[reached * num : (reached + 1) * num], state * num + choice
+            promised = max(next_A)
+            if rule.is_on_policy:
+                promised += rule.exploration * (sum(next_A) / num - promised)
+            error = (reward if is_over else reward + rule.discount * promised) - values_E[at]
+            values_E[at] += rule.rate * error
+            visits_E[at] += 1
+            errors.append(error)
+        return errors
+
+    @contextmanager
+    def _values(self) -> Iterator[memoryview]:
+        """The flat table to write in, wherever it lies; single numbers are slow in arrays."""
+        values_SA = self._table.values.detach().cpu()
+        yield values_SA.numpy().ravel().data
+        self._table.values.detach().copy_(values_SA)
+
+    def example(self) -> Batch:
+        """A few steps, to try the loss on."""
+        return next(self.collect(NUM_EXAMPLES))
+
+    def state(self) -> dict[str, Any]:
+        """The visits, and the episodes under way."""
+        return {**self._walk.state(), "visits": torch.from_numpy(self.visits_SA.copy())}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Go on from what `state` returned."""
+        self._walk.restore(state)
+        self.visits_SA = state["visits"].numpy().copy()
+
+    def restart(self) -> None:
+        """Go on with new episodes."""
+        self._walk.restore({})

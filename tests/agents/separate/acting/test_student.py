@@ -1,0 +1,46 @@
+"""Runs of separate tasks that act."""
+
+from __future__ import annotations
+
+import functools
+
+import pytest
+
+import coterie
+from coterie.errors import JobError
+from tests.support.small_games import Signs
+
+
+def train(folder, tasks, until, **options):
+    return coterie.train(tasks, until=until, runs=folder, **{"show": lambda _: None, **options})
+
+
+def test_learners_who_share_find_the_way_in_steps_that_are_too_few_alone(tmp_path):
+    tasks = [coterie.QLearning("CliffWalking-v1", name=name) for name in "abcd"]
+    sharing = {"currency": "transitions", "every": 1, "gate": "open"}
+    alone = train(tmp_path, tasks, {"steps": 18})
+    shared = train(tmp_path, tasks, {"steps": 18, "a/return": 0}, knowledge=sharing)
+    assert shared.summary["metrics"]["return"] > alone.summary["metrics"]["return"]
+
+
+def test_games_share_parameters_and_report_their_crashes(tmp_path):
+    game, events = functools.partial(Signs, failure_rate=0.05), []
+    tasks = [coterie.IPPO(game, name=name, passes=1, test_episodes=2) for name in "ab"]
+    sharing = {"every": 1, "gate": "open"}
+    result = train(tmp_path, tasks, {"steps": 3}, batch=32, knowledge=sharing, show=events.append)
+    assert result.summary["lessons_taken"] > 0
+    assert any("a: an environment" in e["text"] for e in events if e["kind"] == "warning")
+
+
+@pytest.mark.parametrize(
+    ("knowledge", "message"),
+    [
+        ({"currency": "tables"}, "found ppo; share policies or parameters"),
+        ({"currency": "prototypes"}, "for tasks that act, found prototypes"),
+        ({"currency": "policies", "codec": "int8"}, "lower max_bytes"),
+        ({"groups": "auto"}, "name the groups"),
+    ],
+)
+def test_settings_that_do_not_suit_are_refused(learner, knowledge, message):
+    with pytest.raises(JobError, match=message):
+        learner("ann", "CartPole-v1", "ppo", knowledge)

@@ -1,0 +1,71 @@
+"""Learners with tables teach one another, where returns do not fall."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+import torch
+
+from coterie.knowledge import KnowledgeUpdate
+
+CLIFF = ("CliffWalking-v1", "q-learning")
+METHODS = ["tables", "transitions"]
+
+
+def lake(row):
+    options = {"name": "FrozenLake-v1", "desc": [row], "is_slippery": False}
+    return {"call": "coterie.tasks.environments.native:Grids", "with": options}, "q-learning"
+
+
+def test_a_beginner_takes_the_table_of_an_expert_who_keeps_it(learner):
+    expert = learner("ann", *CLIFF, {"currency": "tables"}, steps=15, rate=1.0)
+    beginner = learner("bob", *CLIFF, {"currency": "tables"})
+    assert beginner.pupil.score()["return"] <= -200
+    expert.learn(beginner.teach()[0])
+    beginner.learn(expert.teach()[0])
+    assert beginner.pupil.score()["return"] == expert.pupil.score()["return"] == -13
+
+
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.parametrize("gate", ["held-out", "open"])
+def test_the_test_keeps_out_what_holds_only_in_the_mirrored_world(learner, method, gate):
+    teacher = learner("ann", *lake("GFSFH"), {"currency": method}, steps=10, exploration=1.0)
+    student = learner("bob", *lake("HFSFG"), {"currency": method, "gate": gate})
+    before = student.pupil.snapshot()
+    (event,) = student.learn(teacher.teach()[0])
+    assert student.pupil.score()["return"] == (gate == "held-out")
+    assert (student.pupil.num_test_steps > 0) == (gate == "held-out")
+    if gate == "held-out":
+        assert "would change by -1" in event.reason
+        assert all(map(torch.equal, before, student.pupil.snapshot()))
+
+
+def test_under_a_limit_the_transitions_of_the_highest_error_are_sent(learner):
+    teacher = learner("ann", *CLIFF, {"currency": "transitions", "max_bytes": 1400})
+    (data,), _ = teacher.teach()
+    sent = KnowledgeUpdate.from_bytes(data).arrays["priority"]
+    assert 1300 < len(data) <= 1400
+    assert torch.equal(sent, teacher.pupil.transitions()["priority"].topk(len(sent)).values)
+
+
+@pytest.mark.parametrize(("method", "column"), [("tables", "entries"), ("transitions", "states")])
+def test_updates_of_other_tables_change_nothing(learner, method, column):
+    sharing = {"currency": method, "gate": "open"}
+    student = learner("bob", *CLIFF, sharing)
+    before = student.pupil.vector()
+    (event,) = student.learn(learner("ann", *lake("SFG"), sharing).teach()[0])
+    assert "found those of observations (3,) and 4 choices" in event.reason
+    update = KnowledgeUpdate.from_bytes(learner("cid", *CLIFF, sharing).teach()[0][0])
+    wrong = replace(update, arrays={**update.arrays, column: update.arrays[column] + 1000})
+    assert "found others" in student.learn([wrong.to_bytes()])[0].reason
+    assert torch.equal(before, student.pupil.vector())
+
+
+def test_a_learner_goes_on_from_its_files(learner):
+    first, second = (learner("ann", *CLIFF, {"currency": "tables"}, n).pupil for n in (2, 0))
+    first.held_out()
+    second.resume(first.files())
+    assert first.step() == second.step()
+    assert all(map(torch.equal, first.snapshot(), second.snapshot()))
+    assert first.num_test_steps == second.num_test_steps
