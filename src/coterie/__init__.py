@@ -43,18 +43,23 @@ if TYPE_CHECKING:
     from coterie.tasks.contrastive import Contrastive
     from coterie.tasks.keras import KerasNet
     from coterie.tasks.lightning import Lightning
+    from coterie.tasks.multi_agent import IPPO, MAPPO, SelfPlay
     from coterie.tasks.multitask import MultiTask
     from coterie.tasks.outputs import own_loss
     from coterie.tasks.passes import Streamed, Transformed
     from coterie.tasks.prototypes import Prototypes
     from coterie.tasks.reinforcement import DQN, PPO, SAC
+    from coterie.tasks.reinforcement.table_task import SARSA, QLearning
     from coterie.tasks.supervised import Supervised
     from coterie.tasks.tables import Table
 
 __all__ = [
     "DQN",
+    "IPPO",
+    "MAPPO",
     "PPO",
     "SAC",
+    "SARSA",
     "Aborted",
     "Autoencoder",
     "CheckpointError",
@@ -81,7 +86,9 @@ __all__ = [
     "Outer",
     "PerCentre",
     "Prototypes",
+    "QLearning",
     "Reduce",
+    "SelfPlay",
     "StrategyError",
     "Streamed",
     "Supervised",
@@ -111,6 +118,11 @@ _MODULES = {
     "DQN": "coterie.tasks.reinforcement",
     "PPO": "coterie.tasks.reinforcement",
     "SAC": "coterie.tasks.reinforcement",
+    "IPPO": "coterie.tasks.multi_agent",
+    "MAPPO": "coterie.tasks.multi_agent",
+    "SelfPlay": "coterie.tasks.multi_agent",
+    "QLearning": "coterie.tasks.reinforcement.table_task",
+    "SARSA": "coterie.tasks.reinforcement.table_task",
     "Autoencoder": "coterie.tasks.autoencoder",
     "Clip": "coterie.sync.transforms",
     "Clusters": "coterie.tasks.clusters",

@@ -288,9 +288,20 @@ class SeparatePrototypes(_SeparateTaskSection, PrototypesSpec):
     """
 
 
+class SeparateReinforcement(_SeparateTaskSection, ReinforcementSpec):
+    """A separate task that acts in an environment of its own."""
+
+
+def _separate_kind(found: Any) -> str:
+    kind = found.get("kind") if isinstance(found, Mapping) else getattr(found, "kind", None)
+    return "reinforcement" if kind == "reinforcement" else _head_kind(found)
+
+
 SeparateTaskSpec = Annotated[
-    Annotated[SeparateTask, Tag("supervised")] | Annotated[SeparatePrototypes, Tag("prototypes")],
-    Discriminator(_head_kind),
+    Annotated[SeparateTask, Tag("supervised")]
+    | Annotated[SeparatePrototypes, Tag("prototypes")]
+    | Annotated[SeparateReinforcement, Tag("reinforcement")],
+    Discriminator(_separate_kind),
 ]
 
 
@@ -305,7 +316,7 @@ class SeparateSpec(JobSection):
     kind: Literal["separate"] = "separate"
     """What kind of task: separate if each of `tasks` has its own model."""
     tasks: Annotated[dict[str, SeparateTaskSpec], Field(min_length=1)]
-    """Tasks by name, with the keys of a supervised task or of kind prototypes."""
+    """Tasks by name, with the keys of a supervised task, or of kind prototypes or reinforcement."""
 
     @field_validator("tasks")
     @classmethod

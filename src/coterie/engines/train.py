@@ -34,6 +34,7 @@ from coterie.tasks.kinds import check_stop_conditions, validate_task
 from coterie.tasks.multitask import MultiTask
 from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.references import instantiate
+from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.weighing import GradientConflictRule, LossWeighting
 from coterie.training.learner import LearnerSetup
@@ -164,7 +165,7 @@ def _check_tasks(task: NamedTask | Sequence[NamedTask]) -> list[NamedTask]:
         each for each in tasks if len(tasks) > 1 and not isinstance(each, SEPARATE_TASK_TYPES)
     ]:
         raise JobError(
-            "expected supervised tasks or prototypes as separate tasks, found "
+            "expected supervised tasks, prototypes or tasks that act as separate tasks, found "
             f"{type(unsupported[0]).__name__} among several; give it alone, or a MultiTask of them"
         )
     return tasks
@@ -245,7 +246,7 @@ def _check_importable(section: Mapping[str, Any]) -> None:
     )
 
 
-SEPARATE_TASK_TYPES = (Supervised, Prototypes)
+SEPARATE_TASK_TYPES = (Supervised, Prototypes, ReinforcementTask)
 
 
 def _task_spec(task: NamedTask) -> dict[str, Any]:

@@ -20,6 +20,7 @@ TORCH_MODULES = ("torch.nn", "torch.optim")
 COTERIE_MODULES = (
     *("coterie.tasks.clusters", "coterie.tasks.digits", "coterie.tasks.lightning"),
     *("coterie.tasks.outputs", "coterie.tasks.reinforcement"),
+    *("coterie.tasks.environments.native", "coterie.tasks.multi_agent"),
     *("coterie.tasks.views", "coterie.tasks.weighing"),
 )
 EVERY_MODULE = "*"

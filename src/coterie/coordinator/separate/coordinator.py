@@ -124,7 +124,7 @@ class SeparateCoordinator:
                 self._remove_agent(name, reason)
             case messages.ScriptOutput():
                 run.outbox.log_event("said", member=name, text=message.text)
-            case messages.Rejection():
+            case messages.Rejection() | messages.DataWarning():
                 run.outbox.log_problem(message)
             case messages.Goodbye(reason=reason):
                 self._remove_agent(name, reason or "it left")
