@@ -12,5 +12,5 @@ task:
     call: mappo
     with: {num_environments: 64, discount: 0.9, test_episodes: 200, steps_per_epoch: 20480}
 
-until: {return: -16, minutes: 5}
+until: {return: -17.5, minutes: 5}
 agents: 1

@@ -13,11 +13,11 @@ task:
     rainy:
       kind: reinforcement
       environment: {call: coterie.tasks.environments.native:Grids, with: {name: Taxi-v4, is_rainy: true}}
-      algorithm: q-learning
+      algorithm: {call: q-learning, with: {test_episodes: 200}}  # returns vary more
       agents: 2
 
 knowledge: {currency: tables, every: 2}
 
 batch: 200  # steps of the environment in one step of a learner
-until: {steps: 200}
+until: {return: 4, minutes: 3}  # the mean of all
 agents: 2

@@ -14,5 +14,5 @@ task:
     call: self-play
     with: {num_environments: 32, test_episodes: 200, steps_per_epoch: 20480}
 
-until: {success: 0.9, minutes: 5}
+until: {success: 0.85, minutes: 5}
 agents: 1

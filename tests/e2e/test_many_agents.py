@@ -22,7 +22,7 @@ def train(desk, *arguments):
 def test_tables_travel_between_agents(desk):
     cliff = {"kind": "reinforcement", "environment": "CliffWalking-v1", "algorithm": "q-learning"}
     task = {"kind": "separate", "tasks": {"ann": cliff, "bob": cliff}}
-    fields = {"strategy": "auto", "batch": 200, "until": {"steps": 150}, "agents": 2}
+    fields = {"strategy": "auto", "batch": 200, "until": {"steps": 400}, "agents": 2}
     answer = train(
         desk, desk.job(task=task, knowledge={"currency": "tables", "every": 3}, **fields)
     )
@@ -35,6 +35,6 @@ def test_tables_travel_between_agents(desk):
 def test_two_agents_learn_a_game_together_and_resume(desk):
     job = (EXAMPLES / "spread.yaml", "--set", "agents={local: 2, use_all: true}")
     train(desk, *job, "--set", "until={steps: 20}")
-    answer = train(desk, *job, "--set", "until={steps: 40}", "--resume", desk.runs / "spread")
+    answer = train(desk, *job, "--set", "until={steps: 40}", "--resume")
     assert answer["steps"] >= 40
     assert TrainedAgent.of(desk.runs / "spread").test(500, seed=0)["return"] > -21

@@ -8,6 +8,7 @@ import pytest
 
 import coterie
 from coterie.errors import JobError
+from coterie.knowledge import MemoryUpdateStore
 from tests.support.small_games import Signs
 
 
@@ -15,19 +16,23 @@ def train(folder, tasks, until, **options):
     return coterie.train(tasks, until=until, runs=folder, **{"show": lambda _: None, **options})
 
 
-def test_learners_who_share_find_the_way_in_steps_that_are_too_few_alone(tmp_path):
-    tasks = [coterie.QLearning("CliffWalking-v1", name=name) for name in "abcd"]
-    sharing = {"currency": "transitions", "every": 1, "gate": "open"}
-    alone = train(tmp_path, tasks, {"steps": 18})
-    shared = train(tmp_path, tasks, {"steps": 18, "a/return": 0}, knowledge=sharing)
-    assert shared.summary["metrics"]["return"] > alone.summary["metrics"]["return"]
+def test_learners_who_share_find_the_way_in_steps_that_are_too_few_alone(learner):
+    sharing, store = {"currency": "transitions", "every": 1, "gate": "open"}, MemoryUpdateStore()
+    alone, *group = (learner(name, "CliffWalking-v1", "q-learning", sharing) for name in "abcde")
+    for _ in range(14):
+        alone.pupil.step()
+        for exchange in group:
+            exchange.meet(store)
+            exchange.pupil.step()
+    assert [exchange.pupil.score()["return"] for exchange in group] == [-13] * 4
+    assert alone.pupil.score()["return"] <= -200
 
 
 def test_games_share_parameters_and_report_their_crashes(tmp_path):
     game, events = functools.partial(Signs, failure_rate=0.05), []
     tasks = [coterie.IPPO(game, name=name, passes=1, test_episodes=2) for name in "ab"]
     sharing = {"every": 1, "gate": "open"}
-    result = train(tmp_path, tasks, {"steps": 3}, batch=32, knowledge=sharing, show=events.append)
+    result = train(tmp_path, tasks, {"steps": 3, "a/return": 9}, batch=32, knowledge=sharing, show=events.append)
     assert result.summary["lessons_taken"] > 0
     assert any("a: an environment" in e["text"] for e in events if e["kind"] == "warning")
 
