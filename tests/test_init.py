@@ -18,8 +18,11 @@ from coterie import errors
 SRC = Path(coterie.__file__).parents[1]
 PUBLIC = [
     "DQN",
+    "IPPO",
+    "MAPPO",
     "PPO",
     "SAC",
+    "SARSA",
     "Aborted",
     "Autoencoder",
     "CheckpointError",
@@ -46,7 +49,9 @@ PUBLIC = [
     "Outer",
     "PerCentre",
     "Prototypes",
+    "QLearning",
     "Reduce",
+    "SelfPlay",
     "StrategyError",
     "Streamed",
     "Supervised",
