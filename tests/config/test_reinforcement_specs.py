@@ -38,7 +38,8 @@ def test_a_job_is_written_and_read_again() -> None:
         (
             {"algorithm": "a2c"},
             {"return": 1},
-            "expected ppo, dqn, sac or module:class, found 'a2c'",
+            "expected ppo, dqn, sac, q-learning, sarsa, ippo, mappo, self-play "
+            "or module:class, found 'a2c'",
         ),
         ({"environment": 3}, {"return": 1}, "expected 'module:function' or"),
         ({}, {"accuracy": 1}, "accuracy"),

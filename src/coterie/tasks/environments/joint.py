@@ -14,8 +14,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.errors import JobError
-from coterie.tasks.environments import games
 from coterie.tasks.environments.base import Spaces
+from coterie.tasks.environments.games import (
+    ACTING,
+    FIRST_SEEN,
+    REWARD,
+    forbidden_columns,
+    joint_spaces,
+    kind_of,
+    seen_columns,
+)
 from coterie.tasks.environments.old_gym import as_gymnasium_space
 from coterie.tasks.environments.pettingzoo_calls import Report, Reports, calls_of, without_mask
 from coterie.tasks.environments.spaces import ActionMap, ObservationMap
@@ -46,14 +54,14 @@ class Seat:
 
     def write(self, row_W: NDArray[Any], report: Report) -> None:
         """Put a report into the player's row."""
-        row_W[games.ACTING] = report.is_acting
-        row_W[games.REWARD : games.FIRST_SEEN] += report.reward, report.terminated, report.truncated
+        row_W[ACTING] = report.is_acting
+        row_W[REWARD:FIRST_SEEN] += report.reward, report.terminated, report.truncated
         if report.observation is not None:
-            row_W[games.seen_columns(self.spaces)] = self._seen(report.observation).ravel()
+            row_W[seen_columns(self.spaces)] = self._seen(report.observation).ravel()
         is_allowed = True if report.is_allowed is None else report.is_allowed
         if isinstance(is_allowed, list | tuple) and np.ndim(is_allowed[0]):  # several choices
             is_allowed = functools.reduce(np.logical_and.outer, is_allowed)
-        row_W[games.forbidden_columns(self.spaces)] = np.logical_not(is_allowed).ravel()
+        row_W[forbidden_columns(self.spaces)] = np.logical_not(is_allowed).ravel()
 
 
 class JointEnvironment(gymnasium.Env[Any, Any]):
@@ -65,7 +73,7 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
         if not self._seats:
             raise JobError("expected a game with players, found no possible_agents; name them")
         self.players = {str(seat.player): seat.spaces for seat in self._seats}
-        joint = games.joint_spaces(self.players)
+        joint = joint_spaces(self.players)
         self.observation_space = gymnasium.spaces.Box(-np.inf, np.inf, joint.observation_shape)
         self.action_space = gymnasium.spaces.Box(-np.inf, np.inf, (joint.action_size,))
         self._table_PW = np.zeros(joint.observation_shape, dtype=np.float32)
@@ -82,15 +90,15 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
 
     def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
         actions_PX = action.reshape(len(self._seats), -1)
-        acting = np.flatnonzero(self._table_PW[:, games.ACTING]).tolist()
+        acting = np.flatnonzero(self._table_PW[:, ACTING]).tolist()
         reports, is_over = self._calls.step(
             {self._seats[row].player: self._seats[row].action(actions_PX[row]) for row in acting}
         )
         table_PW = self._table(reports)
-        return table_PW, float(table_PW[:, games.REWARD].mean()), is_over, False, {}
+        return table_PW, float(table_PW[:, REWARD].mean()), is_over, False, {}
 
     def _table(self, reports: Reports) -> NDArray[np.float32]:
-        self._table_PW[:, : games.FIRST_SEEN] = 0.0
+        self._table_PW[:, :FIRST_SEEN] = 0.0
         for player in sorted(reports, key=lambda name: name not in self._rows):
             row = self._rows[player] if player in self._rows else self._free_row(player)
             report = reports[player]
@@ -103,9 +111,9 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
 
     def _free_row(self, player: Any) -> int:
         """The row of one of its kind who has left: Unity gives players who return new names."""
-        kind = games.kind_of(str(player))
+        kind = kind_of(str(player))
         for row, seat in enumerate(self._seats):
-            if row not in self._taken_rows and games.kind_of(str(seat.player)) == kind:
+            if row not in self._taken_rows and kind_of(str(seat.player)) == kind:
                 self._rows[player], seat.player = self._rows.pop(seat.player), player
                 return row
         raise ValueError(f"{player} is one more than the possible_agents at the start")

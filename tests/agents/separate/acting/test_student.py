@@ -32,7 +32,14 @@ def test_games_share_parameters_and_report_their_crashes(tmp_path):
     game, events = functools.partial(Signs, failure_rate=0.05), []
     tasks = [coterie.IPPO(game, name=name, passes=1, test_episodes=2) for name in "ab"]
     sharing = {"every": 1, "gate": "open"}
-    result = train(tmp_path, tasks, {"steps": 3, "a/return": 9}, batch=32, knowledge=sharing, show=events.append)
+    result = train(
+        tmp_path,
+        tasks,
+        {"steps": 3, "a/return": 9},
+        batch=32,
+        knowledge=sharing,
+        show=events.append,
+    )
     assert result.summary["lessons_taken"] > 0
     assert any("a: an environment" in e["text"] for e in events if e["kind"] == "warning")
 
