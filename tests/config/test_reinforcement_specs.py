@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from coterie.agents.welcome import describe_work
+from coterie.config.agent_template import write_agent_job
 from coterie.config.job import parse_job
 from coterie.errors import JobError
 
@@ -48,3 +49,8 @@ def test_a_job_is_written_and_read_again() -> None:
 def test_faults_are_named(task: dict[str, Any], until: dict[str, float], message: str) -> None:
     with pytest.raises(JobError, match=message):
         parse(task, until=until)
+
+
+def test_init_takes_a_name_of_gymnasiums(tmp_path) -> None:
+    job, module = write_agent_job(tmp_path / "lander.yaml", "LunarLander-v3", [], "")
+    assert (job.task.environment, job.until, module) == ("LunarLander-v3", {"minutes": 5}, None)

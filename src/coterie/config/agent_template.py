@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -63,7 +64,10 @@ def write_agent_job(
         "until": {"return": 475, "minutes": 5},
     }
     values = dict(with_learning_defaults(values))  # shown, so that they can be changed
-    if not task:
+    if is_name := re.fullmatch(r"[\w/.-]+-v\d+", task):  # of Gymnasium's
+        values["task"]["environment"] = task
+        values["until"] = values["until"] if task == CARTPOLE else {"minutes": 5}
+    if is_name or not task:
         return write_values(path, values, overrides, schema), None
     module, name = parse_task_option(task, ENVIRONMENT)
     is_missing = names_in_module(path.parent, module) is None and not is_installed(module)

@@ -59,8 +59,8 @@ def probe_steps(
             measure = partial(_measure_saved, scratch, indices)
             saved[size] = yield effects.Compute(measure, (size,))
         began_s = now_s = yield effects.Now()
-        num_steps = 0
-        while num_steps < MIN_STEPS or (num_steps < MAX_STEPS and now_s - began_s < probe.seconds):
+        num_steps, min_steps = 0, 1 if learner.collector else MIN_STEPS  # it is a mean of many
+        while num_steps < min_steps or (num_steps < MAX_STEPS and now_s - began_s < probe.seconds):
             step_at_s = yield effects.Now()
             yield effects.Compute(lambda i=indices: scratch.step(i), (size,))  # type: ignore[misc]
             now_s = yield effects.Now()
