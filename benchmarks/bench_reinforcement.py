@@ -16,6 +16,7 @@ import resource
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from statistics import median
@@ -26,7 +27,7 @@ from reinforcement_rule import GOALS, Race
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parent / "examples" / "17_reinforcement"
 ARMS = ("coterie", "command", "dqn", "sb3", "rlox")
-FIGURES = ("steps", "learning_cpu_s", "steps_per_cpu_s", "process_cpu_s", "return")
+FIGURES = ("steps", "learning_cpu_s", "steps_per_cpu_s", "process_cpu_s", "process_s", "return")
 
 
 def learn(arm: str) -> None:
@@ -63,7 +64,10 @@ def run(arm: str, task: str, seed: int) -> dict[str, Any]:
             options = ["--runs", runs, "--set", f"seed={seed}", "--json"]
             found = run_module("coterie.cli", "train", str(EXAMPLES / f"{task}.yaml"), *options)
         steps = found["steps"] * sum(found["shares"].values())
-        return {"steps": steps, "process_cpu_s": found["process_cpu_s"], **found["metrics"]}
+        return {key: found[key] for key in ("process_cpu_s", "process_s")} | {
+            "steps": steps,
+            "return": found["metrics"]["return"],
+        }
     if arm in ("coterie", "dqn"):
         found = run_module("bench_reinforcement", "--learn", arm, task, str(seed))
     else:
@@ -72,14 +76,15 @@ def run(arm: str, task: str, seed: int) -> dict[str, Any]:
 
 
 def run_module(*words: str) -> dict[str, Any]:
-    """What a process prints last, and its CPU seconds."""
-    before_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    """What a process prints last, and its seconds of the CPU and the clock."""
+    began_s, before_s = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     command, variables = [sys.executable, "-m", *words], {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, capture_output=True, text=True, env=variables, cwd=HERE)
     if done.returncode:
         raise SystemExit(done.stderr[-2000:])
     cpu_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before_s
-    return {**json.loads(done.stdout.splitlines()[-1]), "process_cpu_s": cpu_s}
+    costs = {"process_cpu_s": cpu_s, "process_s": time.monotonic() - began_s}
+    return {**json.loads(done.stdout.splitlines()[-1]), **costs}
 
 
 def spread(values: Sequence[float]) -> str:
@@ -93,7 +98,7 @@ def spread(values: Sequence[float]) -> str:
 def main() -> None:
     """Run all arms in turn, and print each result and a table."""
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("task", choices=GOALS)
+    parser.add_argument("task", nargs="?", choices=GOALS, default="cartpole")
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=["coterie"])
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--results", type=Path, metavar="FILE")

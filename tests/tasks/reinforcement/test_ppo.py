@@ -74,6 +74,8 @@ def test_failures_of_an_environment_are_in_the_log(tmp_path: Path) -> None:
     [
         ({"environment": 3}, "expected environment to be a name"),
         ({"passes": 0}, "expected passes of 1 or more, found 0"),
+        ({"passes": 2.5}, "expected a whole number as passes, found 2.5"),
+        ({"trace": "0,9"}, "expected a trace from 0 to 1, found '0,9'"),
         ({"discount": 1.5}, "expected a discount from 0 to 1, found 1.5"),
     ],
 )

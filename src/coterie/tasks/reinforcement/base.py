@@ -8,6 +8,7 @@ import re
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, fields
+from numbers import Real
 from pathlib import Path
 from typing import Any, ClassVar, Protocol, cast
 
@@ -59,13 +60,27 @@ class ReinforcementTask(abc.ABC):
                 "expected environment to be a name, such as CartPole-v1, or a function that "
                 f"returns one, found a {type(self.environment).__name__}; give its class"
             )
-        for name in ("num_environments", "steps_per_epoch", "test_episodes", "width"):
-            if getattr(self, name) < 1:
-                raise JobError(f"expected {name} of 1 or more, found {getattr(self, name)}")
-        if not 0 <= self.discount <= 1:
-            raise JobError(f"expected a discount from 0 to 1, found {self.discount}")
+        self._check_counts("num_environments", "steps_per_epoch", "test_episodes", "width")
+        self._check_fractions("discount")
         name = self.name or re.sub(r"[^\w-]", "-", describe(self.environment))
         object.__setattr__(self, "name", name)
+
+    def _check_counts(self, *names: str) -> None:
+        self._check(names, lambda value: value >= 1, "{} of 1 or more")
+        self._check(names, lambda value: value % 1 == 0, "a whole number as {}")
+        for name in names:  # 1e6 is a float
+            object.__setattr__(self, name, int(getattr(self, name)))
+
+    def _check_fractions(self, *names: str) -> None:
+        self._check(names, lambda value: 0 <= value <= 1, "a {} from 0 to 1")
+
+    def _check_positive(self, *names: str) -> None:
+        self._check(names, lambda value: value > 0, "{} above 0")
+
+    def _check(self, names: Sequence[str], fits: Callable[[Any], bool], expected: str) -> None:
+        for name in names:
+            if not isinstance(value := getattr(self, name), Real) or not fits(value):
+                raise JobError(f"expected {expected.format(name)}, found {value!r}")
 
     @property
     def args(self) -> Mapping[str, Any]:

@@ -65,7 +65,7 @@ class Cell(nn.Module):
             for column, shape, dim in zip(columns, self._shapes, self._batch_dims, strict=True)
         )
         features_B, state = self._step(observations_B, parts[0] if self._is_single else parts)
-        rows = [part.reshape(len(part), -1) for part in self._batch_first(state)]
+        rows = [part.reshape(part.shape[0], -1) for part in self._batch_first(state)]
         return features_B, torch.cat(rows, dim=1)
 
     def after(self, observations_BT: Tensor) -> Tensor:

@@ -21,6 +21,7 @@ from coterie.tasks.samples import built, eval_mode
 ModelSource = nn.Module | Callable[[], nn.Module]
 
 HIDDEN_GAIN = math.sqrt(2)
+MIN_IMAGE_SIDE = 36  # of which the convolutions leave one pixel
 NUM_EXAMPLES = 2  # observations, to find the size of features
 
 
@@ -77,6 +78,16 @@ class ChannelsFirst(nn.Module):
         return images.movedim(-1, 1)
 
 
+def _is_image(spaces: Spaces) -> bool:
+    """Boards of games and grids have three dimensions too, but are too small for convolutions.
+
+    >>> _is_image(Spaces((84, 84, 3))), _is_image(Spaces((7, 7, 3)))
+    (True, False)
+    """
+    sides = sorted(spaces.observation_shape)
+    return len(sides) == 3 and sides[1] >= MIN_IMAGE_SIDE
+
+
 def default_body(spaces: Spaces, width: int, activation: type[nn.Module]) -> nn.Module:
     """Two hidden layers for numbers; for images the convolutions of Mnih et al. (2015).
 
@@ -84,7 +95,7 @@ def default_body(spaces: Spaces, width: int, activation: type[nn.Module]) -> nn.
     torch.Size([3, 64])
     """
     shape = spaces.observation_shape
-    if len(shape) != 3:
+    if not _is_image(spaces):
         sizes = (math.prod(shape), width, width)
         layers = [(nn.Linear(a, b), activation()) for a, b in itertools.pairwise(sizes)]
         return nn.Sequential(nn.Flatten(), *(part for layer in layers for part in layer))
@@ -115,7 +126,7 @@ def make_body(
 
 def make_features(model: ModelSource | None, spaces: Spaces) -> nn.Module:
     """One's own first layers, convolutions for images, or numbers as they are."""
-    if model is None and len(spaces.observation_shape) != 3:
+    if model is None and not _is_image(spaces):
         return nn.Flatten()
     return make_body(model, spaces, 0, nn.ReLU)
 

@@ -13,7 +13,6 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
@@ -53,9 +52,9 @@ class PPO(ReinforcementTask):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name in ("passes", "minibatches", "sequence_length"):
-            if getattr(self, name) < 1:
-                raise JobError(f"expected {name} of 1 or more, found {getattr(self, name)}")
+        self._check_counts("passes", "minibatches", "sequence_length")
+        self._check_fractions("trace")
+        self._check_positive("clip", "max_gradient_norm")
 
     @functools.cached_property
     def is_recurrent(self) -> bool:

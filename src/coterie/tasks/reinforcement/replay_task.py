@@ -8,7 +8,6 @@ from typing import cast
 
 from torch import nn
 
-from coterie.errors import JobError
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.replay import Replay
@@ -34,14 +33,9 @@ class ReplayTask(ReinforcementTask, abc.ABC):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name in ("replay_size", "warmup", "replay_batch", "lookahead"):
-            if getattr(self, name) < 1:
-                raise JobError(f"expected {name} of 1 or more, found {getattr(self, name)}")
-        for name in ("updates_per_step", "target_rate"):
-            if not getattr(self, name) > 0:
-                raise JobError(f"expected {name} above 0, found {getattr(self, name)}")
-        if not 0 <= self.priority <= 1:
-            raise JobError(f"expected a priority from 0 to 1, found {self.priority}")
+        self._check_counts("replay_size", "warmup", "replay_batch", "lookahead")
+        self._check_positive("updates_per_step", "target_rate")
+        self._check_fractions("priority", "target_rate")
 
     @abc.abstractmethod
     def schedule(self) -> Exploration:

@@ -155,6 +155,11 @@ class SAC(ReplayTask):
                 "expected numbers as actions for sac, found choices in "
                 f"{describe(self.environment)}; use dqn or ppo"
             )
+        if not self.spaces.is_bounded:
+            raise JobError(
+                f"expected actions with bounds for sac, found none in {describe(self.environment)}; "
+                "give its action_space bounds, or use ppo"
+            )
         return SoftActorCritic(self.spaces, self.model, self.width)
 
     def schedule(self) -> Exploration:
