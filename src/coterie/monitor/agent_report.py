@@ -24,7 +24,7 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
     {'return': 9.5, 'environment_steps': 50, 'seconds': 2.5, 'wanted_return': 9.0}
     """
     report: dict[str, float] = {}
-    work: list[Event] = []
+    usage: list[Event] = []
     wanted, num_steps, epoch_size, began_s = None, 0, 0, 0.0
     for event in events:
         match event["kind"]:
@@ -41,10 +41,10 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
                     total = max(num_steps, int(number_of(event, "epochs") or 0) * epoch_size)
                     seconds = event["time_s"] - began_s
                     report = {RETURN: found, "environment_steps": total, "seconds": seconds}
-            case "work" if number_of(event, "cpu_s") and number_of(event, "memory_bytes"):
-                work.append(event)
+            case "work" | "memory":
+                usage.append(event)
             case "summary" if report:
-                report |= _costs(event) or _costs_of_agents(work)
+                report |= _costs(event) or _costs_of_agents(usage)
     return report | ({"wanted_return": wanted} if report and wanted is not None else {})
 
 
@@ -53,16 +53,19 @@ def _costs(summary: Event) -> dict[str, Any]:
     return {name: found for name in names if (found := number_of(summary, name)) is not None}
 
 
-def _costs_of_agents(work: list[Event]) -> dict[str, Any]:
+def _costs_of_agents(usage: list[Event]) -> dict[str, Any]:
     """The same by the reports of several agents.
 
-    >>> _costs_of_agents([{"num_samples": n, "cpu_s": 2, "memory_bytes": n} for n in (30, 10)])
-    {'steps_per_cpu_s': 10.0, 'memory_bytes': 30}
+    >>> _costs_of_agents([{"num_samples": n, "cpu_s": 2} for n in (30, 10)] + [{"used_bytes": 7.0}])
+    {'steps_per_cpu_s': 10.0, 'memory_bytes': 7.0}
     """
-    if not work:
+    steps, cpu_s, used_bytes = (
+        [number_of(event, name) or 0.0 for event in usage]
+        for name in ("num_samples", "cpu_s", "used_bytes")
+    )
+    if not any(cpu_s):
         return {}
-    per_s = sum(each["num_samples"] for each in work) / sum(each["cpu_s"] for each in work)
-    return {"steps_per_cpu_s": per_s, "memory_bytes": max(each["memory_bytes"] for each in work)}
+    return {"steps_per_cpu_s": sum(steps) / sum(cpu_s), "memory_bytes": max(used_bytes)}
 
 
 def describe_learning(report: dict[str, float]) -> list[str]:

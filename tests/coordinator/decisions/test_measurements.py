@@ -11,6 +11,7 @@ from itertools import pairwise
 import pytest
 
 from coterie.coordinator.decisions.measurements import (
+    awaits_more_jumps,
     has_sudden_change,
     update_estimates,
     update_sync_cost,
@@ -48,6 +49,16 @@ def test_agreeing_reports_change_an_estimate_at_once(harness):
     assert has_sudden_change(h.run)
     update_estimates(h.run)
     assert h.run.membership.members["a"].device.step_s(8) == pytest.approx(0.1)
+
+
+def test_a_script_is_planned_anew_once_all_its_first_estimates_are_corrected(harness):
+    h = harness(until=ENDLESS).run_until_training()
+    h.run.job = h.run.job.model_copy(update={"script": object()})
+    for name in "aba":
+        feed(h, name, 0.5)
+    assert awaits_more_jumps(h.run)
+    feed(h, "b", 0.5)
+    assert not awaits_more_jumps(h.run)
 
 
 def test_half_the_cores_halve_the_estimated_speed_until_steps_differ(harness):

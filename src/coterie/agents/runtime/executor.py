@@ -9,7 +9,6 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
-import psutil
 from torch import Tensor
 
 from coterie.agents.runtime import effects
@@ -151,7 +150,7 @@ class AgentEffectExecutor:
             case effects.Now():
                 return device_time_s()
             case effects.SendMessage(message):
-                return self._client.send(self._with_usage(message))
+                return self._client.send(self._with_cpu_time(message))
             case effects.SendInBackground(make_messages):
                 return self._send_in_background(make_messages)
             case effects.ReceiveMessage():
@@ -172,13 +171,12 @@ class AgentEffectExecutor:
             raise Aborted("a new membership was announced")
         return self._communicate(effect)
 
-    def _with_usage(self, message: WireMessage) -> WireMessage:
-        """A report with what this process has used; other messages as they are."""
+    def _with_cpu_time(self, message: WireMessage) -> WireMessage:
+        """A report with the CPU seconds of this process; other messages as they are."""
         if not isinstance(message, RoundReport):
             return message
         before_s, self._reported_cpu_s = self._reported_cpu_s, time.process_time()
-        cpu_s, memory_bytes = self._reported_cpu_s - before_s, psutil.Process().memory_info().rss
-        return message.model_copy(update={"usage": (cpu_s, memory_bytes)})
+        return message.model_copy(update={"cpu_s": self._reported_cpu_s - before_s})
 
     def _communicate(self, effect: effects.Effect) -> Any:
         match effect:

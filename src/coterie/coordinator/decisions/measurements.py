@@ -51,8 +51,8 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
     times_s = (report.compute_s, report.exchange_s)
     if report.num_steps > 0 and report.compute_s > 0 and all(map(math.isfinite, times_s)):
         work_fields = {"last_round", "num_samples", "num_steps", "compute_s", "exchange_s"}
-        usage = dict(zip(("cpu_s", "memory_bytes"), report.usage or (), strict=False))
-        run.outbox.log_event("work", member=name, **report.model_dump(include=work_fields), **usage)
+        work_fields |= set() if report.cpu_s is None else {"cpu_s"}
+        run.outbox.log_event("work", member=name, **report.model_dump(include=work_fields))
         # Most of a report's steps came before the change of cores that it reports.
         if not update_core_grant(run, name, report.cores):
             _record_timings(run, name, report)
@@ -177,6 +177,22 @@ def has_sudden_change(run: Run) -> bool:
         measurements.has_new_core_grant
         or bool(_jumped_members(run.membership, measurements))
         or _changed_sync_s(run) is not None
+    )
+
+
+def awaits_more_jumps(run: Run) -> bool:
+    """Whether a member has just jumped, and another one is about to report the same.
+
+    The first estimates of a script are made up, so all of them jump in the same round. A plan on
+    the first of these reports would take the work away from its sender.
+    """
+    if run.job.script is None:
+        return False
+    members, timings = run.membership.members, run.measurements.member_timings
+    jumped = _jumped_members(run.membership, run.measurements)
+    others = (timings.keys() & members.keys()) - jumped
+    return any(timings[name].num_reports < MIN_REPORTS for name in jumped) and any(
+        members[name].device and is_last_an_outlier(members[name], timings[name]) for name in others
     )
 
 

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from coterie.coordinator.decisions.measurements import (
+    awaits_more_jumps,
     has_sudden_change,
     max_prediction_error,
     update_estimates,
@@ -234,7 +235,7 @@ def replan_if_better(run: Run) -> bool:
     if planning.plan is None:
         return False
     is_early = run.now_s < planning.last_replan_check_s + REPLAN_INTERVAL_S
-    if is_early and not has_sudden_change(run):
+    if (is_early and not has_sudden_change(run)) or awaits_more_jumps(run):
         return False
     if cause := update_trust(run):
         decide_plan(run, cause)

@@ -145,7 +145,7 @@ class RoundReport(WireMessage):
     cores: NonNegative | None = None  # cores at full clock that the machine grants now, if known
     digest: int | None = None  # of the agreed state after the last round, if requested
     edits_gradients: bool = False  # whether the user's own loop changes gradients before a step
-    usage: tuple[NonNegative, Count] | None = None  # CPU seconds since the last report; bytes held
+    cpu_s: NonNegative | None = None  # of the agent's process, since its report before
 
 
 class Reconnected(WireMessage):
