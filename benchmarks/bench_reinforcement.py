@@ -79,9 +79,9 @@ def run_module(*words: str) -> dict[str, Any]:
     """What a process prints last, and its seconds of the CPU and the clock."""
     began_s, before_s = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     command, variables = [sys.executable, "-m", *words], {**os.environ, "OMP_NUM_THREADS": "1"}
-    done = subprocess.run(command, capture_output=True, text=True, env=variables, cwd=HERE)
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=variables, cwd=HERE)
     if done.returncode:
-        raise SystemExit(done.stderr[-2000:])
+        raise SystemExit(done.returncode)
     cpu_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before_s
     costs = {"process_cpu_s": cpu_s, "process_s": time.monotonic() - began_s}
     return {**json.loads(done.stdout.splitlines()[-1]), **costs}

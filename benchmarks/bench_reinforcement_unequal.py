@@ -24,7 +24,7 @@ from coterie.runs.event_log import read
 JOB = EXAMPLES / "acrobot.yaml"
 NUM_COMPARED = 4  # passes whose returns are shown
 ARMS: dict[str, dict[str, Any]] = {
-    "three": {"until": {"epochs": 10.0}, "drill": Drill(kill="agent-1", at=0.32)},
+    "three": {"until": {"epochs": 6.0}, "drill": Drill(kill="agent-1", at=0.52)},
     "one": {"until": {"epochs": float(NUM_COMPARED)}, "agents": Agents(local=1)},
 }
 

@@ -31,7 +31,7 @@ class Goal(NamedTuple):
 
 GOALS = {
     "cartpole": Goal("CartPole-v1", 475, 2048, 100_000),
-    "lander": Goal("LunarLander-v3", 200, 32_768, 393_216),
+    "lander": Goal("LunarLander-v3", 200, 16_384, 393_216),
     "pendulum": Goal("Pendulum-v1", -157, 2048, 20_000),  # SAC in RL Baselines3 Zoo's benchmark
 }
 
@@ -76,6 +76,7 @@ class Race:
         found = mean_return(goal.environment, act, NUM_TEST, seed)
         if found >= goal.mean_return:
             found = mean_return(goal.environment, act, NUM_FRESH, seed + NUM_TEST)
+        print(f"{found:.0f}", end=" ", file=sys.stderr, flush=True)
         if found >= goal.mean_return or num_steps >= goal.max_steps:
             result = {"steps": num_steps, "learning_cpu_s": self._learning_s, "return": found}
             print(json.dumps(result))

@@ -61,6 +61,6 @@ seen, has_ended = torch.tensor(envs.reset(seed=0)[0]), torch.zeros(ENVIRONMENTS,
 for rollout, steps in coterie.join().rollouts(agent, optimizer, ROLLOUTS, STEPS):
     data, seen, has_ended = play(seen, has_ended, steps)
     for _ in range(6):
-        for part in torch.randperm(len(data[0])).tensor_split(4):
+        for part in torch.randperm(len(data[0])).tensor_split(1 + len(data[0]) // 512):
             learn(*(column[part] for column in data))
     print(f"rollout {rollout}: {steps} steps, {steps * ENVIRONMENTS - len(data[0])} episodes ended")

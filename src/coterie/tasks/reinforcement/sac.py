@@ -157,7 +157,7 @@ class SAC(ReplayTask):
             )
         if not self.spaces.is_bounded:
             raise JobError(
-                f"expected actions with bounds for sac, found none in {describe(self.environment)}; "
+                f"expected bounded actions for sac, found none in {describe(self.environment)}; "
                 "give its action_space bounds, or use ppo"
             )
         return SoftActorCritic(self.spaces, self.model, self.width)
