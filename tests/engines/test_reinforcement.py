@@ -20,13 +20,13 @@ EPOCH, BATCH = 256, 64
 PACE_S = {"a": 1e-4, "b": 2e-4, "c": 4e-4}  # of a step
 
 
-def run(task: Any, faults: tuple[Fault, ...] = (), strategy: str = "auto") -> SimulationResult:
+def run(task: Any, faults: tuple[Fault, ...] = (), **keys: Any) -> SimulationResult:
     job = Job(
         name="s",
         task={"kind": "reinforcement", "environment": "CartPole-v1"},
         batch=BATCH,
         until={"epochs": 6.0},
-        strategy=strategy,
+        **keys,
         agents={"local": 0, "remote": 3, "use_all": True},
     )
     devices = tuple(Device(name, 1e-3, pace_s, 10**6) for name, pace_s in PACE_S.items())
@@ -52,3 +52,13 @@ def test_gradients_alone_cannot_be_shared() -> None:
     task = coterie.PPO("CartPole-v1", steps_per_epoch=EPOCH, test_episodes=2, width=8)
     [text] = [e["text"] for e in run(task, strategy="all-reduce").events if e["kind"] == "error"]
     assert "expected a strategy with local steps, such as local-sgd(8)" in text
+
+
+def test_a_deterministic_run_does_not_depend_on_speeds() -> None:
+    sizes = {"num_environments": 32, "passes": 1, "minibatches": 1, "test_episodes": 1, "width": 8}
+    task = coterie.PPO("CartPole-v1", steps_per_epoch=BATCH, **sizes)
+    first, second = (
+        run(task, faults, strategy="local-sgd(1)", deterministic=True).workers["a"].learner.vector()
+        for faults in ((), (Fault("a", 0.0, kind="slow", factor=9.0),))
+    )
+    assert torch.equal(first, second)

@@ -185,3 +185,13 @@ def test_episodes_that_do_not_repeat_are_noticed() -> None:
     environments.reset(WHICH)
     with pytest.raises(CheckpointError, match="led to other observations"):
         environments.restore(environments.state())
+
+
+def test_a_reset_without_a_seed_is_accepted() -> None:
+    class Plain(Counter):
+        def reset(self) -> Any:
+            return super().reset()
+
+    environments = make_environments(Plain, 2, seed=0)
+    environments.reset(WHICH)
+    assert environments.step(WHICH, WHICH).rewards.tolist() == [0.5, 0.5]

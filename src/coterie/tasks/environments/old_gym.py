@@ -51,14 +51,19 @@ class OldGymAdapter:
         return getattr(self._environment, name)
 
     def reset(self, seed: int | None = None) -> tuple[Any, dict[str, Any]]:
-        """The first observation of a new episode, and no information."""
+        """The first observation of a new episode, and information."""
         if seed is not None and callable(getattr(self._environment, "seed", None)):
             self._environment.seed(seed)
-        return self._environment.reset(), {}
+        match given := self._environment.reset():
+            case (observation, dict(info)):  # one of Gymnasium's that only lacks the seed
+                return observation, info
+        return given, {}
 
     def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
         """Observation, reward, terminated, truncated, information."""
-        observation, reward, is_done, info = self._environment.step(action)
+        observation, reward, is_done, *truncated, info = self._environment.step(action)
+        if truncated:
+            return observation, reward, is_done, truncated[0], info
         is_interrupted = np.any(getattr(info.get("step"), "interrupted", False))  # Unity's limit
         is_cut = bool(is_done and (is_interrupted or info.get("TimeLimit.truncated")))
         return observation, reward, is_done and not is_cut, is_cut, info
