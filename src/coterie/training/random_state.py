@@ -177,4 +177,5 @@ def repeatable(is_enabled: bool) -> Iterator[None]:
     try:
         yield
     finally:
-        torch.use_deterministic_algorithms(was_enabled)
+        if torch.are_deterministic_algorithms_enabled() != was_enabled:  # it imports the compiler
+            torch.use_deterministic_algorithms(was_enabled)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import copy
+import subprocess
+import sys
 
+import pytest
 import torch
 from torch import nn
 
@@ -30,3 +33,13 @@ def test_steps_equal_torchs_also_from_its_state() -> None:
         if step == 3:
             ours.load_state_dict(copy.deepcopy(theirs.state_dict()))
     torch.testing.assert_close(model.state_dict(), twin.state_dict())
+
+
+@pytest.mark.processes
+def test_a_run_does_not_import_torchs_compiler(tmp_path) -> None:
+    program = (
+        "import sys, coterie;"
+        "coterie.train(coterie.PPO('CartPole-v1'), batch=16, until={'steps': 1});"
+        "assert 'torch._dynamo' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
