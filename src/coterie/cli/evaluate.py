@@ -35,7 +35,7 @@ def evaluate(
         if render is not None and render.suffix.lower() != ".gif":
             raise JobError(f"--render: expected a file that ends in .gif, found {render}")
         folder = find_run(run, runs)
-        from coterie.engines.evaluate import TrainedAgent
+        from coterie.engines.evaluate import USUAL_SCORES, TrainedAgent
 
         agent = TrainedAgent.of(folder, task)
         num_images = agent.record(render, seed) if render else 0
@@ -43,7 +43,7 @@ def evaluate(
         lines = [
             f"return   {found['return']:.4g} ± {found['spread']:.3g}, over {episodes} episodes",
             f"length   {found['length']:.4g} steps",
-            *(f"{name} {value:.4g}" for name, value in found.items() if "/" in name),
+            *(f"{name:<8} {found[name]:.4g}" for name in found if name not in USUAL_SCORES),
             f"weights  {agent.weights}",
         ]
         if found["success"] is not None:

@@ -19,6 +19,8 @@ from coterie.tasks.kinds import from_spec
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.training.snapshot import MODEL_FILE
 
+USUAL_SCORES = ("return", "spread", "success", "length")
+
 
 @dataclass(frozen=True)
 class TrainedAgent:
@@ -54,7 +56,7 @@ class TrainedAgent:
     def test(self, num_episodes: int, seed: int) -> Mapping[str, float | None]:
         """Mean return, its spread, the part of successes if known, and the mean length."""
         scores = self.task.play(self.model, num_episodes, seed).scores()
-        return {**dict.fromkeys(("return", "spread", "success", "length")), **scores}
+        return {**dict.fromkeys(USUAL_SCORES), **scores}
 
     def record(self, path: Path, seed: int) -> int:
         """Write the first of these episodes as an animated image; the number of its images."""
