@@ -18,6 +18,7 @@ EXTRAS = {  # by package: what pip calls it, and the extra that brings it
     "PIL": ("pillow", "images"),
     "confluent_kafka": ("confluent-kafka", "kafka"),
     "datasets": ("datasets", "libraries"),
+    "fastapi": ("fastapi", "ray"),
     "gymnasium": ("gymnasium", "rl"),
     "httptools": ("httptools", "serve"),
     "keras": ("keras", "libraries"),
