@@ -6,7 +6,9 @@ Its coordinator is killed, and with it Ray: the agent continues and is adopted.
 from __future__ import annotations
 
 import os
+import signal
 import tempfile
+import time
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -16,6 +18,7 @@ import psutil
 import pytest
 
 from coterie.runs.audit import audit
+from tests.support.served_run import infer, make_run, save_weights
 
 pytestmark = [
     pytest.mark.processes,
@@ -66,6 +69,7 @@ def home(desk: Any, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A home folder without a token, and no environment variables of a cluster."""
     home = Path(desk.folder, "home")
     home.mkdir()
+    (home / "ray_bootstrap_config.yaml").write_text("{}")  # or Ray asks which cloud this is
     monkeypatch.setenv("HOME", str(home))
     monkeypatch.setenv("TMPDIR", str(desk.folder))  # what agents say stays there
     for name in [name for name in os.environ if name.startswith("RAY_")]:
@@ -110,4 +114,22 @@ def test_rows_of_parquet_are_learned_once_although_the_coordinator_dies(
     assert finished.answer["epochs"] >= 2
     assert finished.answer["metrics"]["accuracy"] > 0.5  # rows and answers belong together
     assert audit(desk.events()).is_exact
+    assert not desk.await_empty()
+
+
+def test_ray_serve_answers_with_the_newest_weights(desk: Any, home: Path) -> None:
+    run = make_run(desk.runs)
+    ray = ("--engine", "ray", "--ray-address", "local", "--ship")
+    server = desk.start("serve", "double", *ray, "--port", 0, "--runs", desk.runs)
+    url = next(line for line in server.stdout if "answers at" in line).split()[5].rstrip(";")
+    assert infer(url) == [2, 4]
+    save_weights(run, 3)
+    while infer(url) != [3, 6]:
+        time.sleep(0.1)
+    figures = desk.await_event(lambda e: e["kind"] == "serving", "serve-double")
+    assert (figures["answered"] > 0, len(figures["replicas"])) == (True, 1)
+
+    server.send_signal(signal.SIGTERM)
+    finished = desk.finish(server)
+    assert finished.code == 0, finished.err
     assert not desk.await_empty()

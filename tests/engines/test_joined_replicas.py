@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.agents.welcome import make_hello, receive_welcome
-from coterie.engines.joined_replicas import ReplicaAdmission, make_welcome
+from coterie.engines.joined_replicas import Invitation, ReplicaAdmission
 from coterie.errors import JobError, JoinError
 from coterie.serving.source import Source
 from coterie.transport.control.channel import ControlClient, check_join_key, make_identity
@@ -50,4 +50,4 @@ def test_another_key_is_refused(admission):
 def test_weights_alone_cannot_be_shared(tmp_path):
     source = Source(tmp_path / "net.safetensors", "net")
     with pytest.raises(JobError, match="expected the run of a job file"):
-        make_welcome(source, "net", {}, "", ships_code=False)
+        Invitation("127.0.0.1:0", source, "best", {}, False, print)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -40,9 +40,15 @@ class ModelOptions:
         ),
     ] = None
 
+    @property
+    def use_keys(self) -> dict[str, Any]:
+        """What --use sets."""
+        from coterie.config.overrides import with_overrides
+
+        return with_overrides({}, self.use or (), "--use")
+
     def open_model(self, source: str, runs: Path) -> OpenedModel:
         """The trained model that answers raw input."""
-        from coterie.config.overrides import with_overrides
         from coterie.serving.open import open_model
 
         return open_model(
@@ -50,6 +56,6 @@ class ModelOptions:
             self.step,
             model=self.model or None,
             device=self.device or None,
-            use=with_overrides({}, self.use or (), "--use"),
+            use=self.use_keys,
             runs=runs,
         )

@@ -19,8 +19,11 @@ from coterie.cli.output import (
     command_output,
 )
 from coterie.cli.serve_options import ServeOptions, ServeSession
+from coterie.cli.serve_replicas import serve_with_replicas
+from coterie.cli.serve_stages import serve_in_stages
 
 if TYPE_CHECKING:
+    from coterie.serving import source as sources
     from coterie.serving.http.access import Access
     from coterie.serving.http.app import ServingApp
 
@@ -38,6 +41,7 @@ def serve(
     with command_output(as_json) as write_output:
         from coterie.config.installed import require_package
 
+        options.check()
         for package in PACKAGES:
             require_package(package, "coterie serve")
         from coterie.serving import source as sources
@@ -50,16 +54,21 @@ def serve(
         found = sources.Source.find(source, runs)
         with ServingLog.open(runs, options.name or found.name) as log:
             session = ServeSession(source, runs, options, access, endpoint, log, write_output)
-            if options.stages > 1:
-                from coterie.cli.serve_stages import serve_in_stages
+            _serve(session, found)
 
-                serve_in_stages(session, found)
-            elif options.replicas > 1 or options.listen:
-                from coterie.cli.serve_replicas import serve_with_replicas
 
-                serve_with_replicas(session, found)
-            else:
-                _serve_alone(session)
+def _serve(session: ServeSession, source: sources.Source) -> None:
+    options = session.options
+    if options.engine == "ray":
+        from coterie.cli.serve_ray import serve_on_ray
+
+        serve_on_ray(session, source)
+    elif options.num_stages != 1:
+        serve_in_stages(session, source)
+    elif options.replicas > 1 or options.listen:
+        serve_with_replicas(session, source)
+    else:
+        _serve_alone(session)
 
 
 def _serve_alone(session: ServeSession) -> None:

@@ -11,6 +11,7 @@ import typer
 
 from coterie.cli.model_options import ModelOptions
 from coterie.cli.output import WriteOutput
+from coterie.errors import JobError
 
 if TYPE_CHECKING:
     from coterie.serving.http.access import Access
@@ -19,7 +20,8 @@ if TYPE_CHECKING:
     from coterie.serving.open import OpenedModel
     from coterie.serving.serving_log import ServingLog
 
-OWN_PROCESSES = ("replica-", "stage-")  # begin the names of this machine's; their start is no news
+OWN_REPLICAS = "replica-"  # begins the names of this machine's; their start is no news
+MAX_STAGES = 10  # that the planner considers
 
 
 @dataclass(frozen=True)
@@ -54,11 +56,41 @@ class ServeOptions(ModelOptions):
         str, typer.Option(metavar="HOST:PORT", help="Where machines connect that join, to answer.")
     ] = ""
     stages: Annotated[
-        int, typer.Option(metavar="N", min=1, help="Processes that share the model's layers.")
-    ] = 1
+        str, typer.Option(metavar="N|auto", help="Processes or machines that share the layers.")
+    ] = "1"
     ship: Annotated[
         bool, typer.Option("--ship", help="Send the job's code to machines with --accept-code.")
     ] = False
+    engine: Annotated[
+        str, typer.Option(metavar="local|ray", help="What runs the replicas; ray is Ray Serve.")
+    ] = "local"
+    ray_address: Annotated[
+        str, typer.Option(metavar="HOST:PORT", help="Of the Ray cluster; local starts one here.")
+    ] = ""
+
+    def check(self) -> None:
+        """Raise JobError for options that do not go together."""
+        if self.engine not in ("local", "ray"):
+            raise JobError(f"expected local or ray for --engine, found {self.engine!r}; correct it")
+        if (self.num_stages != 1 or self.listen) and self.engine == "ray":
+            raise JobError(
+                "expected neither --stages nor --listen beside --engine ray, whose nodes hold the "
+                "whole model, found one; leave it out, or --engine"
+            )
+        if self.ray_address and self.engine != "ray":
+            raise JobError("expected --engine ray beside --ray-address, found none; add it")
+
+    @property
+    def num_stages(self) -> int | None:
+        """Among how many the layers are shared; None leaves it to measured times."""
+        if self.stages == "auto":
+            return None
+        if not self.stages.isdecimal() or not 1 <= int(self.stages) <= MAX_STAGES:
+            raise JobError(
+                f"expected auto or a number from 1 to {MAX_STAGES} for --stages, found "
+                f"{self.stages!r}; correct it"
+            )
+        return int(self.stages)
 
     @property
     def limits(self) -> Limits:
@@ -100,5 +132,5 @@ class ServeSession:
     def tell(self, name: str, state: str, reason: str) -> None:
         """Say that a process that answers has come or gone."""
         self.log.write("agent", member=name, state=state, reason=reason)
-        if state != "ready" or not name.startswith(OWN_PROCESSES):
+        if state != "ready" or not name.startswith(OWN_REPLICAS):
             print(f"{name} {state}{reason and f': {reason}'}", file=sys.stderr, flush=True)

@@ -17,7 +17,7 @@ from coterie.serving.replicas.model_files import ModelFiles
 from coterie.serving.source import Source
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
-from coterie.transport.control.keys import CoordinatorKeys
+from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Goodbye, Hello, Welcome, WhoAreYou
 from coterie.transport.data.calls import CallLost, CallServer
 
@@ -26,28 +26,49 @@ _LOGGER = logging.getLogger("coterie.serving")
 POLL_S = 1.0
 
 
-def make_welcome(
-    source: Source, model: str, limits: Mapping[str, Any], address: str, ships_code: bool
-) -> Welcome:
-    """What machines that join are told: the run's job, and whom to answer.
+@dataclass(frozen=True)
+class Invitation:
+    """Lets other machines join; `on_open` gets the address and the key that they need.
 
     Raises JobError for a model that no job describes.
     """
-    if source.job is None or source.job.script is not None:
-        raise JobError(
-            "expected the run of a job file, from which other machines build the model, found "
-            f"{source.path}; leave out --listen"
-        )
-    code = read_sources(source.job)
-    offer = {
-        "kind": "serving",
-        "run": source.job.model_dump(by_alias=True, mode="json"),
-        "model": model,
-        "limits": dict(limits),
-        "address": address,
-    }
-    shipped = check_shippable(code) if ships_code else {}
-    return Welcome(job=offer, code_digests=digests(code), source_files=shipped)
+
+    listen: str
+    source: Source
+    step: str
+    limits: Mapping[str, Any]
+    ships_code: bool
+    on_open: Callable[[str, JoinKey], object]
+    has_stages: bool = False
+
+    def __post_init__(self) -> None:
+        if self.source.spec is None:
+            raise JobError(
+                "expected the run of a job file, from which other machines build the model, found "
+                f"{self.source.path}; leave out --listen"
+            )
+
+    def open(
+        self, keys: CoordinatorKeys, model: str, address: str, is_taken: Callable[[str], bool]
+    ) -> ReplicaAdmission:
+        """Admit machines, which are told the run's job and answer the calls of `address`."""
+        assert self.source.job is not None
+        job = self.source.job.model_copy(update={"root": self.source.root})
+        code = read_sources(job)
+        offer = {
+            "kind": "serving",
+            "run": job.model_dump(by_alias=True, mode="json"),
+            "task": self.source.task,
+            "model": model,
+            "limits": dict(self.limits),
+            "address": address,
+            "has_stages": self.has_stages,
+        }
+        shipped = check_shippable(code) if self.ships_code else {}
+        welcome = Welcome(job=offer, code_digests=digests(code), source_files=shipped)
+        admission = ReplicaAdmission(self.listen, keys, welcome, address, is_taken)
+        self.on_open(admission.endpoint, keys.join_key)
+        return admission
 
 
 class ReplicaAdmission:

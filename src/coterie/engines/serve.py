@@ -4,32 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
 import orjson
 
-from coterie.engines.joined_replicas import ReplicaAdmission, WeightsSender, make_welcome
+from coterie.engines.joined_replicas import Invitation, WeightsSender
 from coterie.engines.processes.replica_processes import ReplicaProcesses, share_machine
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.source import Source
 from coterie.transport.control.admission import Admission
-from coterie.transport.control.keys import CoordinatorKeys, JoinKey
+from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.data.calls import Buffers, CallServer
-
-
-@dataclass(frozen=True)
-class Invitation:
-    """Lets other machines join; `on_open` gets the address and the key that they need."""
-
-    listen: str
-    source: Source
-    step: str
-    limits: Mapping[str, Any]
-    ships_code: bool
-    on_open: Callable[[str, JoinKey], object]
 
 
 @dataclass(frozen=True)
@@ -108,23 +95,14 @@ class _Members:
         """Let other machines join as long as the context lasts; then all are told to end."""
         async with AsyncExitStack() as stack:
             if invitation is not None:
-                admission = self._open_admission(invitation, model)
+                source, step = invitation.source, invitation.step
+                self._sender = WeightsSender(source, step, self.server, self._on_joined)
+                is_taken = self.pool.routing.loads.__contains__
+                admission = invitation.open(self.keys, model, self.server.address, is_taken)
                 stack.push_async_callback(asyncio.to_thread, admission.close)
-                assert self._sender is not None
                 await stack.enter_async_context(self._sender.watching())
             stack.push_async_callback(self.close)
             yield
-
-    def _open_admission(self, invitation: Invitation, model: str) -> ReplicaAdmission:
-        source, limits = invitation.source, invitation.limits
-        address = self.server.address
-        welcome = make_welcome(source, model, limits, address, invitation.ships_code)
-        self._sender = WeightsSender(source, invitation.step, self.server, self._on_joined)
-        admission = ReplicaAdmission(
-            invitation.listen, self.keys, welcome, address, self.pool.routing.loads.__contains__
-        )
-        invitation.on_open(admission.endpoint, self.keys.join_key)
-        return admission
 
     def _on_ready(self, name: str, about: Buffers) -> None:
         described = orjson.loads(about[0])

@@ -1,72 +1,92 @@
-"""Serves a model whose layers are shared by several processes, each with a device of its own."""
+"""Serves a model whose layers are shared by processes of this machine, and machines that join."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 import os
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
 
+from coterie.engines.joined_replicas import Invitation
 from coterie.engines.processes.replica_processes import ReplicaProcesses, share_machine
+from coterie.engines.serve_pipelines import PipelineKeeper, StageSettings
+from coterie.serving.replacing import NewerModels
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.stages.staged_model import StagedModel
-from coterie.serving.torch_model import TorchModel
+from coterie.serving.stages.remote_stage import RemoteStage
+from coterie.serving.stages.weights import MappedWeights
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.data.calls import Buffers, CallServer
-
-RESTART_S = 60.0  # for which requests wait until a stage that has ended is back
+from coterie.transport.data.calls import CallServer
 
 
 @dataclass(frozen=True)
 class StageService:
-    """Opens a model in stages; `on_change` gets a stage's name, its new state and why."""
+    """Opens a pool of pipelines; its callbacks are those of `ReplicaService`."""
 
-    name: str  # of the model
-    outline: TorchModel
-    command: Sequence[str]  # it gets the stage's name and number, and ends in `run_child_stage`
-    num: int
+    command: Sequence[str]  # it gets the name of a process, which answers with a `StageWorker`
+    settings: StageSettings
+    newer: NewerModels[MappedWeights]
+    on_first: Callable[[str, str], object]
     on_change: Callable[[str, str, str], object]
+    invitation: Invitation | None = None
 
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[tuple[StagedModel, list[ReplicaPool]]]:
-        """The model once all stages have loaded; JobError if one cannot."""
-        key, is_whole = CoordinatorKeys.make().join_key, asyncio.Event()
+    async def open(self) -> AsyncIterator[ReplicaPool]:
+        """A pool that answers, or waits for machines to join; JobError if it never can."""
+        keys, weights = CoordinatorKeys.make(), self.newer.open_newest()
+        keeper, loop = (
+            PipelineKeeper(self.settings, weights, self.on_change),
+            asyncio.get_running_loop(),
+        )
+        model, own_names = self.settings.outline.model.name, self.settings.own_names
+        keeping = asyncio.create_task(keeper.keep())
 
-        def join(name: str, about: Buffers) -> None:
-            pools[json.loads(bytes(about[0]))["stage"]].join(name)
-            self.on_change(name, "ready", "")
-            if all(pool.routing.loads for pool in pools):
-                is_whole.set()
+        def on_gone(name: str) -> None:
+            keeper.leave(name)
+            if name not in own_names and not keeping.cancelling():
+                self.on_change(name, "lost", "its connection has closed")
 
-        def leave(name: str) -> None:
-            for pool in pools:
-                pool.leave(name)
+        server: CallServer = CallServer(
+            Admission(frozenset([keys.join_key.agent_public])),
+            lambda name, _: keeper.join(RemoteStage(name, server.call)),
+            on_gone,
+        )
+        async with AsyncExitStack() as admitting, AsyncExitStack() as stack:
+            stack.push_async_callback(server.close)  # while the port still forwards its goodbye
+            running = await stack.enter_async_context(
+                self._processes(server, keys, keeper).running()
+            )
+            stack.callback(keeping.cancel)
+            await _until(keeper.has_begun, keeping, running)
+            self.on_first(model, weights.version)
+            if self.invitation is not None:
+                admission = self.invitation.open(
+                    keys, model, server.address, lambda name: name in {*own_names, *keeper.stages}
+                )
+                admitting.push_async_callback(asyncio.to_thread, admission.close)
+            with self.newer.replacing(
+                weights, lambda new: loop.call_soon_threadsafe(keeper.use, new)
+            ):
+                yield keeper.pool
 
+    def _processes(
+        self, server: CallServer, keys: CoordinatorKeys, keeper: PipelineKeeper
+    ) -> ReplicaProcesses:
         def on_exit(name: str, what: str) -> None:
             server.forget(name)
             self.on_change(name, "lost", what)
 
-        server = CallServer(Admission(frozenset([key.agent_public])), join, leave)
-        pools = [ReplicaPool(server.call, RESTART_S) for _ in range(self.num)]
-        secret = f"{os.getpid()} {server.address} {key.text()}\n".encode()
-        commands = {f"stage-{i}": [*self.command, f"stage-{i}", str(i)] for i in range(self.num)}
-        processes = ReplicaProcesses(share_machine(commands, secret), on_exit, is_whole.is_set)
-        try:
-            async with processes.running() as keeping:
-                waiting = asyncio.create_task(is_whole.wait())
-                either: list[asyncio.Future[Any]] = [waiting, keeping]
-                await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-                if keeping.done():
-                    waiting.cancel()
-                    keeping.result()
-                stages = tuple(pool.ask for pool in pools)
-                yield (
-                    StagedModel(self.name, self.outline, stages, asyncio.get_running_loop()),
-                    pools,
-                )
-        finally:
-            await server.close()
+        secret = f"{os.getpid()} {server.address} {keys.join_key.text()}\n".encode()
+        commands = {name: [*self.command, name] for name in self.settings.own_names}
+        return ReplicaProcesses(share_machine(commands, secret), on_exit, keeper.has_begun.is_set)
+
+
+async def _until(event: asyncio.Event, *failing: asyncio.Future[Any]) -> None:
+    """Wait for an event, or raise what one of the others raises before."""
+    waiting = asyncio.create_task(event.wait())
+    done, _ = await asyncio.wait([waiting, *failing], return_when=asyncio.FIRST_COMPLETED)
+    waiting.cancel()
+    for each in done:
+        each.result()

@@ -76,6 +76,12 @@ def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signat
 
 def load_weights(module: nn.Module, weights: Weights) -> nn.Module:
     """The module with these weights, in evaluation mode; CheckpointError if they do not fit."""
+    module.load_state_dict(fitting_weights(module, weights))
+    return module.eval()
+
+
+def fitting_weights(module: nn.Module, weights: Weights) -> Weights:
+    """The weights under the module's names for them; CheckpointError if they do not fit."""
     own_state = module.state_dict()
     fitting = [weights, *(_without_prefix(weights, prefix) for prefix in WRAPPER_PREFIXES)]
     found = next((each for each in fitting if not find_difference(own_state, each)), None)
@@ -84,8 +90,7 @@ def load_weights(module: nn.Module, weights: Weights) -> nn.Module:
             f"{find_difference(own_state, weights)}: these are the weights of another model than "
             f"{type(module).__name__}; name the one that was trained, as module:callable"
         )
-    module.load_state_dict(found)
-    return module.eval()
+    return found
 
 
 def _build_network(spec: MultiSpec, root: str, weights: Weights) -> nn.Module:

@@ -20,8 +20,8 @@ from coterie.machine.torch_device import best_device, fork_random_state
 from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.signature import Signature
-from coterie.runs.stored_weights import BEST
-from coterie.serving.build_model import build_from_job, load_weights, read_weights
+from coterie.runs.stored_weights import BEST, StoredWeights
+from coterie.serving.build_model import Weights, build_from_job, load_weights, read_weights
 from coterie.serving.huggingface import load_folder
 from coterie.serving.source import Source
 from coterie.tasks.kinds import model_source
@@ -76,18 +76,10 @@ def load_trained(
     if source.is_huggingface and model is None:
         module = _move(load_folder(source.path), device)
         return TrainedModel(module, source.newest_version(), source, Signature())
-    for attempt in range(MAX_TRIES):
-        stored = source.weights(step)
-        try:
-            weights = read_weights(stored.path)
-            break
-        except FileNotFoundError:
-            if attempt == MAX_TRIES - 1:
-                raise
-    _say_once(stored.note)
+    stored, weights = read_stored(source, step)
     signature = source.signature() or Signature()
     if model is not None:
-        module = load_weights(_built_by_user(model, source), weights)
+        module = load_weights(built_by_user(model, source), weights)
     elif source.spec is None or _is_anonymous(source.spec):
         raise JobError(
             f"expected a model for the weights in {source.path}, found no name of one; name the "
@@ -97,6 +89,20 @@ def load_trained(
         module = build_from_job(source.spec, source.root, weights, signature)
     module = _move(module, device)
     return TrainedModel(module, stored.version, source, signature, stored.metrics)
+
+
+def read_stored(source: Source, step: str | int) -> tuple[StoredWeights, Weights]:
+    """The file of a step's weights, and its tensors."""
+    for attempt in range(MAX_TRIES):
+        stored = source.weights(step)
+        try:
+            weights = read_weights(stored.path)
+            break
+        except FileNotFoundError:
+            if attempt == MAX_TRIES - 1:
+                raise
+    _say_once(stored.note)
+    return stored, weights
 
 
 def _move(module: nn.Module, device: str | None) -> nn.Module:
@@ -116,7 +122,7 @@ def _is_anonymous(spec: AnySpec) -> bool:
     return model is not None and model.call.startswith(f"{THIS_PROCESS}:")
 
 
-def _built_by_user(model: ModelSource, source: Source) -> nn.Module:
+def built_by_user(model: ModelSource, source: Source) -> nn.Module:
     """What the user gives as the model; a module is filled, not copied."""
     if isinstance(model, nn.Module):
         return model

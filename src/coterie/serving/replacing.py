@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from threading import Event, Thread
+from typing import Generic, Protocol, TypeVar
 
 from coterie.errors import quoted
-from coterie.serving.model import ServedModel
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -17,15 +17,26 @@ CHECK_S = 1.0
 MAX_CHECK_S = 60.0  # while a version cannot be opened
 
 
+class Versioned(Protocol):
+    """A model, or its weights."""
+
+    @property
+    def version(self) -> str:
+        """The step of the weights."""
+
+
+Model = TypeVar("Model", bound=Versioned)
+
+
 @dataclass(frozen=True)
-class NewerModels:
+class NewerModels(Generic[Model]):
     """Finds and opens newer versions of a model."""
 
     newest_version: Callable[[], str]  # cheap; empty if there is none
-    open_newest: Callable[[], ServedModel]
+    open_newest: Callable[[], Model]
 
     @contextmanager
-    def replacing(self, model: ServedModel, use: Callable[[ServedModel], None]) -> Iterator[None]:
+    def replacing(self, model: Model, use: Callable[[Model], object]) -> Iterator[None]:
         """Call `use` in a thread with each newer model, as long as the context lasts."""
         is_ended = Event()
         # A daemon, because nobody waits for a model that is being opened when the server ends.
@@ -38,7 +49,7 @@ class NewerModels:
             is_ended.set()
 
     def replace(
-        self, version: str, use: Callable[[ServedModel], None], wait: Callable[[float], bool]
+        self, version: str, use: Callable[[Model], object], wait: Callable[[float], bool]
     ) -> None:
         """Call `use` with each newer model until `wait`, which gets seconds, returns True."""
         check_s = CHECK_S

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -56,26 +56,51 @@ class ServingLog:
             except CoterieError as error:
                 _LOGGER.warning("%s", error)
 
-    @contextmanager
-    def reporting(self, figures: ServingFigures, replicas: Replicas = dict) -> Iterator[None]:
-        """Write figures every two seconds in which requests come, as long as the context lasts."""
-        is_ended, report = threading.Event(), ServingReport(FiguresReport(figures), replicas)
+    def reporting(
+        self, figures: ServingFigures, replicas: Replicas = dict
+    ) -> AbstractContextManager[None]:
+        """Write figures as long as the context lasts."""
+        return reporting(lambda fields: self.write("serving", **fields), figures, replicas)
 
-        def run() -> None:
-            before_s = time.monotonic()
-            while not is_ended.wait(REPORT_S):
-                now_s = time.monotonic()
-                if fields := report.fields(now_s - before_s):
-                    self.write("serving", **fields)
-                before_s = now_s
 
-        thread = threading.Thread(target=run, name="figures", daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            is_ended.set()
-            thread.join()
+@contextmanager
+def reporting(
+    write: Callable[[dict[str, Any]], object], figures: ServingFigures, replicas: Replicas = dict
+) -> Iterator[None]:
+    """Pass on figures every two seconds in which requests come, as long as the context lasts."""
+    is_ended, report = threading.Event(), ServingReport(FiguresReport(figures), replicas)
+
+    def run() -> None:
+        before_s = time.monotonic()
+        while not is_ended.wait(REPORT_S):
+            now_s = time.monotonic()
+            if fields := report.fields(now_s - before_s):
+                write(fields)
+            before_s = now_s
+
+    thread = threading.Thread(target=run, name="figures", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_ended.set()
+        thread.join()
+
+
+def merge_reports(reports: Mapping[str, Sequence[Mapping[str, Any]]]) -> dict[str, Any]:
+    """One event of what replicas have reported by themselves; its times are the slowest one's."""
+    every = [fields for each in reports.values() for fields in each]
+    newest = {name: each[-1] for name, each in reports.items()}
+    counts = ("answered", "refused", "overloaded", "batches", "rows")
+    merged = {key: sum(each[key] for each in every) for key in counts}
+    merged |= {key: sum(each[key] for each in newest.values()) for key in ("per_s", "waiting")}
+    merged |= {key: max(each[key] or 0 for each in every) or None for key in ("median_s", "p99_s")}
+    replicas = {
+        name: {"per_s": each["per_s"], "open": each["waiting"], "answer_s": each["median_s"]}
+        for name, each in newest.items()
+    }
+    batch = merged["rows"] / merged["batches"] if merged["batches"] else None
+    return {**merged, "batch": batch, "replicas": replicas}
 
 
 def _free_folder(runs: Path, name: str) -> Path:

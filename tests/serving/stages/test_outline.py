@@ -1,4 +1,4 @@
-"""Where a model is cut for its stages."""
+"""Where a model can be cut."""
 
 from __future__ import annotations
 
@@ -6,14 +6,32 @@ import pytest
 from torch import nn
 
 from coterie.errors import JobError
-from coterie.serving.stages.outline import choose_cuts
+from coterie.serving.source import Source
+from coterie.serving.stages.outline import Outline
 
 
-def test_cuts_share_the_weights_evenly():
-    module = nn.Sequential(*(nn.Linear(16, 16) for _ in range(9)))
-    assert choose_cuts(module, 3) == ("3", "6")
+def outline_of(make, folder):
+    return Outline.open(Source(folder / "net.safetensors", "net"), make)
 
 
-def test_more_stages_than_layers_are_refused():
+def test_layers_know_what_they_hold_and_pass_on_also_frozen_ones(tmp_path):
+    def make():
+        return nn.Sequential(nn.Linear(6, 4).requires_grad_(False), nn.ReLU(), nn.Linear(4, 2))
+
+    outline = outline_of(make, tmp_path)
+    found = [(layer.name, layer.num_bytes, layer.sent_bytes) for layer in outline.chain]
+    assert (outline.in_bytes, found) == (24, [("0", 112, 16), ("2", 40, 8)])
+
+
+def test_layers_that_share_weights_stay_together(tmp_path):
+    def make():
+        layers = [nn.Linear(4, 4) for _ in range(4)]
+        layers[2].weight = layers[1].weight
+        return nn.Sequential(*layers)
+
+    assert [layer.name for layer in outline_of(make, tmp_path).chain] == ["0", "1", "3"]
+
+
+def test_more_stages_than_layers_are_refused(tmp_path):
     with pytest.raises(JobError, match="at least 2 layers for as many stages, found 1"):
-        choose_cuts(nn.Linear(6, 3), 2)
+        outline_of(lambda: nn.Linear(6, 3), tmp_path).check_stages(2)

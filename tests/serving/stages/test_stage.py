@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import threading
+from functools import partial
 from importlib import import_module
 
 import numpy as np
@@ -14,9 +14,11 @@ from safetensors.torch import save_file
 
 from coterie.serving.open import open_model
 from coterie.serving.source import Source
-from coterie.serving.stages.outline import choose_cuts, open_outline, split_outline
-from coterie.serving.stages.stage import StageWorker, open_stage
+from coterie.serving.stages.outline import Outline, build_untrained
+from coterie.serving.stages.remote_stage import RemoteStage
+from coterie.serving.stages.stage import StageWorker
 from coterie.serving.stages.staged_model import StagedModel
+from coterie.serving.stages.weights import MappedWeights
 
 NETS = """
 import torch
@@ -75,32 +77,32 @@ def saved_run(tmp_path, monkeypatch):
     return save
 
 
-def answer_in_stages(outline, modules, inputs):
-    loop = asyncio.new_event_loop()
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    workers = [StageWorker(module, module is modules[-1]) for module in modules]
-    model = StagedModel("x", outline, tuple(worker.answer for worker in workers), loop)
-    try:
-        return model.predict(inputs)
-    finally:
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
+async def answer_in_stages(source, outline, workers, inputs):
+    weights = MappedWeights.open(source, "best", outline.model.module)
+    names = [layer.name for layer in outline.chain]
+    stages = [RemoteStage(name, lambda name, f: workers[name].answer(f)) for name in workers]
+    for index, (stage, layers) in enumerate(zip(stages, [names[:1], names[1:]], strict=True)):
+        *_, layers_s = await stage.measure_layers(outline)
+        assert [seconds > 0 for seconds in layers_s] == [True] * len(names)
+        await stage.store(weights.parts(n for each in layers for n in outline.weight_names[each]))
+        await stage.load(outline, names[1:2], index)
+    model = StagedModel("x", outline.model, [s.run for s in stages], asyncio.get_running_loop())
+    return await asyncio.to_thread(model.predict, inputs)
 
 
 @pytest.mark.slow  # torch loads what it needs for tensors without memory
 @pytest.mark.parametrize("name", ["chain", "Shifted"])
-def test_stages_answer_as_the_whole_model(saved_run, name):
+def test_stages_answer_as_the_whole_model(saved_run, name, monkeypatch):
+    monkeypatch.setattr("coterie.serving.stages.stage.MEASURE_S", 0.0)
+    monkeypatch.setattr("coterie.serving.stages.weights.PART_BYTES", 100)
     source = saved_run(name)
-    outline = open_outline(source, "best", "")
-    assert all(parameter.is_meta for parameter in outline.module.parameters())
-    cuts = choose_cuts(outline.module, 2)
-    assert len(split_outline(outline, cuts)) == 2
-    modules = [open_stage(source, "best", "", cuts, index, "cpu") for index in range(2)]
-    sizes = [sum(p.numel() for p in module.parameters()) for module in modules]
+    outline = Outline.open(source)
+    assert all(parameter.is_meta for parameter in outline.model.module.parameters())
+    workers = {name: StageWorker(partial(build_untrained, source, ""), "cpu") for name in "ab"}
+    inputs = {"input": np.random.default_rng(0).random((5, 6), np.float32)}
+    answered = asyncio.run(answer_in_stages(source, outline, workers, inputs))
+    sizes = [sum(p.numel() for p in worker.module.parameters()) for worker in workers.values()]
     whole = open_model(source.path, device="cpu")
     assert sum(sizes) == sum(p.numel() for p in whole.module.parameters())
     assert min(sizes) > 0
-    inputs = {"input": np.random.default_rng(0).random((5, 6), np.float32)}
-    answered = answer_in_stages(outline, modules, inputs)
     np.testing.assert_allclose(answered["output"], whole.predict(inputs)["output"], rtol=1e-5)

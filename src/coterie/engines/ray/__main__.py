@@ -1,4 +1,4 @@
-"""Starts agents on the nodes of a Ray cluster. The only file that imports Ray.
+"""Starts agents on the nodes of a Ray cluster.
 
 It runs as a process of its own, `python -m coterie.engines.ray place RUN ENDPOINT PID`, since a
 client of Ray ends with its cluster and the coordinator must not. On each node an actor starts an

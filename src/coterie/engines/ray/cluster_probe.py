@@ -109,7 +109,7 @@ def local_cpus() -> int:
     return max(1, math.ceil(granted_cores()))
 
 
-def find_cluster(address: str, env: Mapping[str, str]) -> str:
+def find_cluster(address: str, env: Mapping[str, str], option: str = "engine.address") -> str:
     """The address of the cluster that is meant; raises JobError where there is none.
 
     >>> find_cluster("auto", {"RAY_ADDRESS": "192.0.2.7:6379"})
@@ -126,8 +126,8 @@ def find_cluster(address: str, env: Mapping[str, str]) -> str:
         except OSError:
             raise JobError(
                 "expected a Ray cluster that this machine is a node of, found none; join it with "
-                "ray start --address=HOST:PORT, name it with engine.address, or set "
-                "engine.address=local to start one here"
+                f"ray start --address=HOST:PORT, name it with {option}, or set "
+                f"{option}=local to start one here"
             ) from None
     return Engine(kind="ray", address=found).address
 
@@ -164,7 +164,7 @@ def check_listening(address: str) -> None:
         socket.create_connection((host, int(port)), DIAL_TIMEOUT_S).close()
     except OSError as error:
         raise JoinError(
-            f"expected a Ray head at {address}, found none there ({error}); check engine.address "
+            f"expected a Ray head at {address}, found none there ({error}); check the address "
             "and that the cluster runs: ray start --head prints its address"
         ) from error
 

@@ -67,6 +67,11 @@ class ServingApp:
         self.model = model
         self._routes = self._all_routes(model)
 
+    def close(self) -> None:
+        """End the model's thread, after the requests that wait."""
+        if "_batcher" in vars(self):
+            self._batcher.close()
+
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Answer a request."""
         if scope["type"] != "http":
@@ -76,6 +81,8 @@ class ServingApp:
 
     async def _answer(self, scope: Message, receive: Receive) -> Answer:
         path, headers = scope["path"], dict(scope["headers"])
+        if prefix := scope.get("root_path"):  # under which a proxy serves the application
+            path = path.removeprefix(prefix.rstrip("/")) or "/"
         if path not in OPEN_PATHS:
             self.access.check(headers)
         methods = self._routes.get(path) or self._routes.get(path.rstrip("/"))
@@ -102,8 +109,6 @@ class ServingApp:
         except Overloaded as error:
             retry_after = b"%d" % error.retry_after_s
             raise Refusal(503, str(error), [(b"retry-after", retry_after)]) from None
-        except Refusal:  # of a model that asks others
-            raise
         except CoterieError as error:
             raise Refusal(400, str(error)) from None
         except Exception as error:
@@ -157,10 +162,8 @@ class ServingApp:
 
     async def _live(self, receive: Receive, send: Send) -> None:
         """Begin and end with the server."""
-        while True:
-            message = await receive()
-            if message["type"] == "lifespan.shutdown" and "_batcher" in vars(self):
-                self._batcher.close()
-            await send({"type": f"{message['type']}.complete"})
-            if message["type"] == "lifespan.shutdown":
-                return
+        await receive()
+        await send({"type": "lifespan.startup.complete"})
+        await receive()
+        self.close()
+        await send({"type": "lifespan.shutdown.complete"})

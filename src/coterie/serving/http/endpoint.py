@@ -30,6 +30,8 @@ class Endpoint:
     """
 
     sock: socket.socket
+    host: str
+    port: int
     certificate: Path | None = None
     key: Path | None = None
 
@@ -41,15 +43,16 @@ class Endpoint:
         if certificate or key:
             _check_certificate(certificate, key)
         _allow_many_connections()
-        return cls(_bind(host, port), certificate, key)
+        sock = _bind(host, port)
+        host, port = sock.getsockname()[:2]
+        return cls(sock, host, port, certificate, key)
 
     @property
     def url(self) -> str:
         """The address as clients on this machine type it."""
-        host, port = self.sock.getsockname()[:2]
-        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
         scheme = "https" if self.certificate else "http"
-        return f"{scheme}://{f'[{host}]' if ':' in host else host}:{port}"
+        return f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.port}"
 
 
 def _allow_many_connections() -> None:

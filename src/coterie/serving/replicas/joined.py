@@ -7,15 +7,21 @@ import json
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import yaml
 
+from coterie.config.job import parse_job
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.model import ServedModel
+from coterie.serving.open import open_model
 from coterie.serving.replicas.model_files import LOAD, ModelFiles
 from coterie.serving.replicas.replica import answer
+from coterie.serving.source import Source
+from coterie.serving.stages.outline import build_untrained
+from coterie.serving.stages.stage import StageWorker
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.data.calls import CallAnswerer
 
@@ -50,19 +56,22 @@ def run_joined_replica(
 
     Returns why it ended; raises JoinError if the server is lost.
     """
-    with tempfile.TemporaryDirectory(prefix="coterie-") as folder:
-
-        def open_files(files: ModelFiles) -> ServedModel:
-            from coterie.serving.open import open_model
-
-            run = Path(folder, str(offer["model"]))
-            run.mkdir(exist_ok=True)
-            job = {**offer["run"], "root": str(root.resolve())}
-            (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
-            opened = open_model(files.write(run))
-            return replace(opened, name=offer["model"], version=files.version)
-
-        replica = JoinedReplica(open_files, Limits(**offer["limits"]))
-        answerer = CallAnswerer(offer["address"], key, name, [ABOUT], forwarder)
-        asyncio.run(answerer.run(replica.answer))
+    job = {**offer["run"], "root": str(root.resolve())}
+    worker: StageWorker | JoinedReplica
+    if offer["has_stages"]:
+        source = Source(root / "job.yaml", offer["model"], parse_job(job), task=offer["task"])
+        worker = StageWorker(partial(build_untrained, source, ""))
+    else:
+        worker = JoinedReplica(partial(open_sent, job, offer["model"]), Limits(**offer["limits"]))
+    asyncio.run(CallAnswerer(offer["address"], key, name, [ABOUT], forwarder).run(worker.answer))
     return "the server has ended"
+
+
+def open_sent(job: Mapping[str, Any], name: str, files: ModelFiles, **options: Any) -> ServedModel:
+    """The model of a run on another machine; `options` are those of `open_model`."""
+    with tempfile.TemporaryDirectory(prefix="coterie-") as folder:
+        run = Path(folder, "runs", "sent")  # code is looked for beside runs: no shared folder
+        run.mkdir(parents=True)
+        (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
+        opened = open_model(files.write(run), **options)
+    return replace(opened, name=name, version=files.version)

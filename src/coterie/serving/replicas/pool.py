@@ -26,7 +26,7 @@ class ReplicaPool:
     ) -> None:
         self.routing = Routing()
         self.num_retries = 0
-        self._call, self._max_wait_s = call, max_wait_s
+        self._call, self.max_wait_s = call, max_wait_s
         self._has_any = asyncio.Event()
 
     def join(self, name: str) -> None:
@@ -76,13 +76,13 @@ class ReplicaPool:
         if (name := self.routing.choose(time.monotonic(), lost)) is not None:
             return name
         try:
-            async with asyncio.timeout(self._max_wait_s):
+            async with asyncio.timeout(self.max_wait_s):
                 while (name := self.routing.choose(time.monotonic(), lost)) is None:
                     await self._has_any.wait()
         except TimeoutError:
             raise Refusal(
                 503,
-                f"expected a replica within {self._max_wait_s:g} s, found none; try again in 1 s",
+                f"expected a replica within {self.max_wait_s:g} s, found none; try again in 1 s",
                 [(b"retry-after", b"1")],
             ) from None
         return name

@@ -1,87 +1,144 @@
-"""A trained model without its weights: what it reads and returns, and where to cut it."""
+"""A trained model without its weights: what it reads and returns, and where it can be cut."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from coterie.agents.profiling.layer_costs import layer_names
-from coterie.config.fields import CallableRef
 from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
-from coterie.planner.partition.pipeline_split import quickest_split
 from coterie.runs.signature import Signature
-from coterie.serving.load import TrainedModel
+from coterie.serving.load import TrainedModel, built_by_user
 from coterie.serving.made_up_inputs import make_up_inputs
 from coterie.serving.open import describe_model
 from coterie.serving.preprocessing import arrange_inputs
 from coterie.serving.source import Source
-from coterie.serving.torch_model import TorchModel
+from coterie.serving.torch_model import TorchModel, name_outputs
+from coterie.tasks.data_signature import INPUT
 from coterie.tasks.kinds import model_source
 from coterie.tasks.samples import built
-from coterie.training.pipeline_stages import Stage, split_model
-from coterie.world import Device, Layer, Link, World
+from coterie.training.pipeline_stages import split_model
+from coterie.world import Layer
 
 NO_MEMORY, IN_MEMORY = "meta", "cpu"  # devices of torch
 
 
-def open_outline(source: Source, step: str, model: str, device: str = NO_MEMORY) -> TorchModel:
-    """A run's model as it is made, without trained weights; `model` makes it if no job does."""
-    spec = source.spec
-    if model:
-        ref = CallableRef(call=model)
-    elif isinstance(spec, TaskSpec | SeparateTask):
-        ref = spec.model
-    else:
-        raise JobError(
-            f"expected a model of one task to split, found {source.path}; serve it whole, without "
-            "--stages"
+@dataclass(frozen=True)
+class Outline:
+    """A model that takes no memory, and its layers, which are not timed yet."""
+
+    model: TorchModel
+    chain: tuple[Layer, ...]
+    weight_names: Mapping[str, tuple[str, ...]]  # by layer
+    in_bytes: int  # of a sample
+
+    @classmethod
+    def open(cls, source: Source, model: str = "", use: Mapping[str, Any] | None = None) -> Outline:
+        """That of a source; JobError for a model that cannot be served in stages."""
+        module = build_untrained(source, model, NO_MEMORY)
+        opened = describe_model(
+            TrainedModel(module, "", source, source.signature() or Signature()), use
         )
+        if not isinstance(opened, TorchModel) or [i.name for i in opened.signature.inputs] != [
+            INPUT
+        ]:
+            raise JobError(
+                f"expected a model with one input to split, found {type(module).__name__}; serve "
+                "it whole, without --stages"
+            )
+        names, stored = _layers(module, opened.signature), module.state_dict()
+        passes = list(pass_sample(module, opened.signature, names[1:]))
+        chain, weight_names = [], {}
+        for name, (layer, _, outputs) in zip(names, passes, strict=True):
+            weight_names[name] = tuple(key for key in layer.state_dict() if key in stored)
+            sent_bytes = sum(each.nbytes for each in name_outputs(outputs).values())
+            chain.append(Layer(name, 0.0, held_bytes(layer), 0.0, sent_bytes))
+        return cls(opened, tuple(chain), weight_names, passes[0][1][0].nbytes)
+
+    def check_stages(self, num: int) -> None:
+        """Raise JobError if the model has fewer layers."""
+        if len(self.chain) < num:
+            raise JobError(
+                f"expected a model of at least {num} layers for as many stages, found "
+                f"{len(self.chain)} that torch can trace and that share no weights; choose fewer "
+                "--stages"
+            )
+
+
+def build_untrained(source: Source, model: str, device: str) -> nn.Module:
+    """A run's model as it is made; `model` makes it if no job does."""
     with fork_random_state(), torch.device(device):
-        module = built("model", model_source(ref, source.root)).eval()
-    stored, signature = source.weights(step), source.signature() or Signature()
-    opened = describe_model(TrainedModel(module, stored.version, source, signature, stored.metrics))
-    if not isinstance(opened, TorchModel) or len(opened.signature.inputs) != 1:
-        raise JobError(
-            f"expected a model with one input to split, found {type(module).__name__}; serve it "
-            "whole, without --stages"
-        )
-    return opened
-
-
-def choose_cuts(module: nn.Module, num_stages: int) -> tuple[str, ...]:
-    """The modules that begin later stages, such that their weights are shared evenly.
-
-    >>> layers = [nn.Linear(4, 4), nn.ReLU(), nn.Linear(4, 4), nn.Linear(4, 8)]
-    >>> choose_cuts(nn.Sequential(*layers), 2)
-    ('3',)
-    """
-    names = layer_names(module)
-    if len(names) < num_stages:
-        raise JobError(
-            f"expected a model of at least {num_stages} layers for as many stages, found "
-            f"{max(1, len(names))}; choose fewer --stages"
-        )
-    num_bytes = [_num_bytes(module.get_submodule(name)) for name in names]
-    layers = tuple(
-        Layer(name, float(num), num, 0.0, 0.0) for name, num in zip(names, num_bytes, strict=True)
+        if model:
+            return built_by_user(model, source).eval()
+        if isinstance(source.spec, TaskSpec | SeparateTask):
+            return built("model", model_source(source.spec.model, source.root)).eval()
+    raise JobError(
+        f"expected the run of one task, or weights with --model, to split, found {source.path}; "
+        "serve it whole, without --stages"
     )
-    devices = tuple(Device(f"{number:03}", 0.0, 1.0) for number in range(num_stages))
-    links = tuple(
-        Link(a.name, b.name, 0.0, 1.0) for a in devices for b in devices if a.name < b.name
-    )
-    world = World(devices, links, num_stages, 1, chain=layers)
-    return quickest_split(world, num_stages, min_stages=num_stages).cuts
 
 
-def split_outline(model: TorchModel, cuts: Sequence[str]) -> tuple[Stage, ...]:
+def cut_model(module: nn.Module, signature: Signature, cuts: Sequence[str]) -> list[nn.Module]:
     """The stages of a model that begin at these modules; JobError if it cannot be cut there."""
-    example = arrange_inputs(make_up_inputs(model.module, model.signature, 2))
-    return split_model(model.module, cuts, example)
+    example = arrange_inputs(make_up_inputs(module, signature, 2))
+    # Only modules that can learn count as layers, and none learns here.
+    return [stage.module for stage in split_model(_unfrozen(module), cuts, example)]
 
 
-def _num_bytes(module: nn.Module) -> int:
-    return sum(values.nbytes for values in module.state_dict().values())
+def pass_sample(
+    module: nn.Module, signature: Signature, cuts: Sequence[str]
+) -> Iterator[tuple[nn.Module, Sequence[Tensor], Any]]:
+    """Each stage of a model without memory, with what it reads and returns for one sample."""
+    inputs = (make_up_inputs(module, signature, 1)[INPUT].to(NO_MEMORY),)
+    for stage in cut_model(module, signature, cuts):
+        with torch.no_grad():
+            outputs = stage(*inputs)
+        yield stage, inputs, outputs
+        inputs = outputs
+
+
+def named_tensors(module: nn.Module) -> dict[str, Tensor]:
+    """All tensors, also those that are neither parameters nor in the file of weights."""
+    others = {
+        f"{prefix}.{name}".lstrip("."): value
+        for prefix, part in module.named_modules()
+        for name, value in vars(part).items()
+        if isinstance(value, Tensor)
+    }
+    return {**dict(module.named_parameters()), **dict(module.named_buffers()), **others}
+
+
+def held_bytes(module: nn.Module) -> int:
+    """The memory that a module takes once it is loaded.
+
+    >>> held_bytes(nn.Linear(4, 2, device=NO_MEMORY))
+    40
+    """
+    return sum(each.nbytes for each in named_tensors(module).values())
+
+
+def _layers(module: nn.Module, signature: Signature) -> list[str]:
+    """The first module, and those before which the model can be cut."""
+    first, *others = layer_names(_unfrozen(module)) or (type(module).__name__,)
+    with suppress(JobError):
+        cut_model(module, signature, others)
+        return [first, *others]
+    cuts: list[str] = []
+    for name in others:
+        with suppress(JobError):
+            cut_model(module, signature, [*cuts, name])
+            cuts.append(name)
+    return [first, *cuts]
+
+
+def _unfrozen(module: nn.Module) -> nn.Module:
+    for parameter in module.parameters():
+        parameter.requires_grad_(parameter.is_floating_point())
+    return module

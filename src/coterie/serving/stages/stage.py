@@ -1,93 +1,140 @@
-"""The process of one stage: it holds the weights of its layers only."""
+"""A machine that computes some layers for a server: it gets the weights of those only."""
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
-from collections.abc import Iterator, Sequence
+import tempfile
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
 from typing import Any
 
+import safetensors.torch
 import torch
-from safetensors import safe_open
-from torch import Tensor, nn
+from torch import Tensor, fx, nn
 
-from coterie.errors import CheckpointError
-from coterie.machine.torch_device import best_device
-from coterie.serving.replicas.replica import read_parent
-from coterie.serving.source import Source
-from coterie.serving.stages.outline import IN_MEMORY, NO_MEMORY, open_outline, split_outline
+from coterie.errors import quoted
+from coterie.machine.resources import MEMORY_FRACTION
+from coterie.machine.torch_device import best_device, device_id, device_time_s, free_bytes
+from coterie.runs.signature import Signature
+from coterie.serving.replicas.wire import Frames
+from coterie.serving.stages.outline import (
+    IN_MEMORY,
+    NO_MEMORY,
+    cut_model,
+    held_bytes,
+    named_tensors,
+    pass_sample,
+)
 from coterie.serving.stages.tensors import pack_tensors, unpack_tensors
 from coterie.serving.torch_model import name_outputs
-from coterie.tasks.samples import device_of
-from coterie.transport.data.calls import CallAnswerer
+
+PING, MEASURE, CLEAR, STORE, LOAD, RUN = b"PING", b"MEASURE", b"CLEAR", b"STORE", b"LOAD", b"RUN"
+MEASURE_S = 0.5  # of all layers together: several periods of a container's CPU quota
 
 
-def open_stage(
-    source: Source, step: str, model: str, cuts: Sequence[str], index: int, device: str = ""
-) -> nn.Module:
-    """A stage with its trained weights; the others take no memory, if the model allows that."""
-    weights = source.weights(step).path
-    for place in (NO_MEMORY, IN_MEMORY):
-        outline = open_outline(source, step, model, place)
-        module = split_outline(outline, cuts)[index].module
-        _load_own(module, weights)
-        if not any(tensor.is_meta for tensor in _tensors_of(module)):
-            break
-    return module.eval().to(device or best_device())
-
-
-@dataclass
 class StageWorker:
-    """Computes a stage on the tensors of each call, one after another."""
+    """Does what a server asks, one call after another; `build` makes the model on a device.
 
-    module: nn.Module
-    is_last: bool
-    _thread: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(1))
+    Weights wait on disk while those before them answer, so the device never holds both.
+    """
 
-    async def answer(self, frames: Sequence[Any]) -> Sequence[Any]:
-        """The outputs for some tensors, as the next stage takes them."""
-        return await asyncio.get_running_loop().run_in_executor(self._thread, self._run, frames)
+    def __init__(self, build: Callable[[str], nn.Module], device: str = "") -> None:
+        self.module: nn.Module = nn.Identity()
+        self._build, self._device = build, device or best_device()
+        self._file = tempfile.TemporaryFile()  # noqa: SIM115, it lasts as long as the process
+        self._stored_bytes: list[int] = []  # of each part in the file
+        self._thread = ThreadPoolExecutor(1)
+        self._commands: dict[bytes, Callable[..., Frames | None]] = {
+            PING: lambda _: None,
+            MEASURE: self._measure,
+            CLEAR: self._clear,
+            STORE: self._store,
+            LOAD: self._load,
+            RUN: self._run,
+        }
 
-    def _run(self, frames: Sequence[Any]) -> Sequence[Any]:
-        device = device_of(self.module)
-        inputs = [tensor.to(device) for tensor in unpack_tensors(frames).values()]
+    async def answer(self, frames: Frames) -> Frames:
+        """For a command and its arguments: why it failed, or an empty frame and its results."""
+        command, loop = self._commands[bytes(frames[0])], asyncio.get_running_loop()
+        try:
+            return [b"", *(await loop.run_in_executor(self._thread, command, *frames[1:]) or ())]
+        except Exception as error:  # of the user's model, a full disk or a full device
+            return [quoted(error).encode()]
+
+    def _measure(self, order: Any) -> Frames:
+        self._unload()
+        signature, cuts, _ = _read_order(order)
+        passes = list(pass_sample(self._build(NO_MEMORY), signature, cuts))
+        device = torch.device(self._device)
+        if device.type == "cuda" and device.index is not None:
+            torch.cuda.set_device(device)
+        free = free_bytes(device.type)
+        layers_s = [
+            _time_layer(layer, inputs, self._device, MEASURE_S / len(passes))
+            if held_bytes(layer) <= MEMORY_FRACTION * free
+            else 0.0
+            for layer, inputs, _ in passes
+        ]
+        return [json.dumps([device_id(self._device), free, layers_s]).encode()]
+
+    def _clear(self) -> None:
+        self._file.seek(0)
+        self._file.truncate()
+        self._stored_bytes.clear()
+
+    def _store(self, part: Any) -> None:
+        self._stored_bytes.append(self._file.write(part))
+
+    def _load(self, order: Any) -> None:
+        """Other stages take no memory, unless this has tensors that only building it gives."""
+        self._unload()
+        signature, cuts, index = _read_order(order)
+        for place in (NO_MEMORY, IN_MEMORY):
+            module = cut_model(self._build(place), signature, cuts)[index]
+            self._file.seek(0)
+            for num_bytes in self._stored_bytes:
+                weights = safetensors.torch.load(self._file.read(num_bytes))
+                module.load_state_dict(weights, strict=False, assign=True)
+            if not any(tensor.is_meta for tensor in named_tensors(module).values()):
+                break
+        self.module = module.eval().to(self._device)
+        self._clear()
+
+    def _unload(self) -> None:
+        was_traced, self.module = isinstance(self.module, fx.GraphModule), nn.Identity()
+        if was_traced:  # it refers to itself
+            gc.collect()
+
+    def _run(self, *frames: Any) -> Frames:
+        inputs = [tensor.to(self._device) for tensor in unpack_tensors(frames).values()]
         with torch.inference_mode():
-            outputs = self.module(*inputs)
-            if self.is_last:
-                return pack_tensors(name_outputs(outputs))
-            return pack_tensors({str(index): each for index, each in enumerate(outputs)})
+            return pack_tensors(name_outputs(self.module(*inputs)))
 
 
-def run_child_stage(module: nn.Module, index: int, num_stages: int, name: str) -> None:
-    """Answer for the process that has started this one, until it ends."""
-    address, key = read_parent()
-
-    async def run() -> None:
-        about = json.dumps({"stage": index}).encode()
-        worker = StageWorker(module, index == num_stages - 1)
-        await CallAnswerer(address, key, name, [about]).run(worker.answer)
-
-    asyncio.run(run())
+def write_order(signature: Signature, cuts: Sequence[str], index: int = 0) -> bytes:
+    """Tells a worker what the model reads, where to cut it, and which stage to take."""
+    return json.dumps([signature.model_dump(mode="json"), list(cuts), index]).encode()
 
 
-def _load_own(module: nn.Module, path: Any) -> None:
-    """Load a stage's weights from the file of all."""
-    own = module.state_dict()
-    with safe_open(path, framework="pt") as file:
-        missing = own.keys() - set(file.keys())
-        if missing:
-            raise CheckpointError(
-                f"expected {', '.join(sorted(missing)[:3])} in {path}, found others; these are the "
-                "weights of another model"
-            )
-        module.load_state_dict({name: file.get_tensor(name) for name in own}, assign=True)
+def _read_order(order: Any) -> tuple[Signature, list[str], int]:
+    signature, cuts, index = json.loads(bytes(order))
+    return Signature.model_validate(signature), cuts, index
 
 
-def _tensors_of(module: nn.Module) -> Iterator[Tensor]:
-    """All tensors, also those that are neither parameters nor in the file of weights."""
-    yield from module.parameters()
-    yield from module.buffers()
-    for part in module.modules():
-        yield from (value for value in vars(part).values() if isinstance(value, Tensor))
+def _time_layer(layer: nn.Module, inputs: Sequence[Tensor], device: str, seconds: float) -> float:
+    """The mean time of a layer without memory, with made-up weights and inputs on a device."""
+
+    def make_up(like: Tensor) -> Tensor:
+        return torch.full_like(like, 0.01 if like.is_floating_point() else 0, device=device)
+
+    weights = {name: make_up(each) for name, each in named_tensors(layer).items()}
+    given, num = tuple(map(make_up, inputs)), 0
+    with torch.inference_mode():
+        torch.func.functional_call(layer, weights, given)
+        start_s = device_time_s()
+        while not num or device_time_s() < start_s + seconds:
+            torch.func.functional_call(layer, weights, given)
+            num += 1
+    return (device_time_s() - start_s) / num

@@ -1,0 +1,182 @@
+"""Decides which of a server's machines compute which layers, by what was measured on them.
+
+Machines connect to the server only, so what one stage passes to the next crosses both their links.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from itertools import combinations
+
+from coterie.capacity.serving_plan import plan_serving
+from coterie.config.cluster import Cluster
+from coterie.config.cluster_schema import ClusterLinks, MachineSpec, PairLinkSpec, RequestStream
+from coterie.errors import JobError
+from coterie.machine.resources import MEMORY_FRACTION
+from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR, quickest_split
+from coterie.runs.event_text import format_duration
+from coterie.world import Device, Layer, Link, World
+
+
+@dataclass(frozen=True)
+class MeasuredMachine:
+    """A machine, and its link to the server."""
+
+    name: str
+    free_bytes: float
+    layers_s: tuple[float, ...]  # for one sample; 0 for a layer that it cannot hold
+    latency_s: float
+    bytes_per_s: float
+
+    def describe(self) -> str:
+        """What was measured.
+
+        >>> MeasuredMachine("pi", 2e9, (0.25, 0.0), 0.02, 1e6).describe()
+        '2,000 MB free, 250 ms for 1 of 2 layers, 8 Mbit/s, 20.0 ms away'
+        """
+        return (
+            f"{self.free_bytes / 1e6:,.0f} MB free, {format_duration(sum(self.layers_s))} for "
+            f"{sum(map(bool, self.layers_s))} of {len(self.layers_s)} layers, "
+            f"{8e-6 * self.bytes_per_s:,.0f} Mbit/s, {format_duration(self.latency_s)} away"
+        )
+
+
+@dataclass(frozen=True)
+class PipelinePlan:
+    """Machines that hold the model together, in the order of their stages; or one with all."""
+
+    machines: tuple[str, ...]
+    stages: tuple[tuple[str, ...], ...]  # the layers of each
+    reason: str = field(default="", compare=False)
+
+    @property
+    def name(self) -> str:
+        """What it is called among replicas."""
+        return "+".join(self.machines)
+
+    def describe(self) -> str:
+        """Which machine computes what, and why.
+
+        >>> PipelinePlan(("pi", "pc"), (("0",), ("2", "4")), "2 stages were asked for").describe()
+        "pi from '0' on, pc from '2' on; 2 stages were asked for"
+        """
+        parts = [f"{m} from {s[0]!r} on" for m, s in zip(self.machines, self.stages, strict=True)]
+        return f"{', '.join(parts) if len(parts) > 1 else 'the whole model'}; {self.reason}"
+
+
+def plan_pipelines(
+    machines: Sequence[MeasuredMachine],
+    chain: Sequence[Layer],
+    in_bytes: float,
+    num_stages: int | None,
+) -> list[PipelinePlan]:
+    """The best pipeline, the best of the other machines, and so on; JobError if there is none.
+
+    Without `num_stages` the model is split where `plan --serve` would split it.
+    """
+    left = sorted(machines, key=lambda machine: machine.name)
+    if len(left) < (num_stages or 1):
+        raise JobError(f"expected {num_stages or 1} or more machines, found {len(left)}")
+    layers_s = min((each.layers_s for each in left), key=lambda times_s: times_s.count(0))
+    timed = [replace(layer, per_sample_s=s) for layer, s in zip(chain, layers_s, strict=True)]
+    plans: list[PipelinePlan] = []
+    while len(left) >= (num_stages or 1) and all(layers_s):
+        plan = _in_stages(left, timed, num_stages) if num_stages else _best(left, timed, in_bytes)
+        if plan is None:
+            break
+        plans.append(plan)
+        left = [each for each in left if each.name not in plan.machines]
+    if not plans:
+        sizes = ", ".join(f"{MEMORY_FRACTION * m.free_bytes / 1e6:,.0f} on {m.name}" for m in left)
+        raise JobError(
+            f"expected memory for the model's {sum(each.num_bytes for each in chain) / 1e6:,.0f} "
+            f"MB in whole layers, found {sizes}"
+        )
+    return plans
+
+
+def _in_stages(
+    machines: Sequence[MeasuredMachine], chain: Sequence[Layer], num: int
+) -> PipelinePlan | None:
+    """The quickest pipeline of the fastest machines, or of those with most memory."""
+    fastest = sorted(machines, key=lambda each: _model_s(each, chain) + 2 * each.latency_s)[:num]
+    largest = sorted(machines, key=lambda each: -each.free_bytes)[:num]
+    for chosen in (fastest, largest):
+        devices = tuple(Device(each.name, 0.0, _model_s(each, chain)) for each in chosen)
+        # The planner counts several values for each parameter, and hand-overs in both directions.
+        memory = {m.name: TRAINING_MEMORY_FACTOR * MEMORY_FRACTION * m.free_bytes for m in chosen}
+        links = tuple(Link(k.a, k.b, k.latency_s / 2, 2 * k.bytes_per_s) for k in _links(chosen))
+        world = World(devices, links, num, 1, chain=tuple(chain))
+        try:
+            found = quickest_split(world, num, memory, min_stages=num)
+        except JobError:
+            continue
+        return PipelinePlan(found.devices, found.stages, f"{num} stages were asked for")
+    return None
+
+
+def _best(
+    machines: Sequence[MeasuredMachine], chain: Sequence[Layer], in_bytes: float
+) -> PipelinePlan | None:
+    """The machine or the machines that answer a request soonest."""
+    model_bytes = sum(layer.num_bytes for layer in chain)
+    try:
+        plan = plan_serving(_as_cluster(machines, chain, in_bytes), model_bytes, chain)
+    except JobError:
+        return None
+    whole, split = plan.whole, plan.split
+    if split is not None and plan.is_split:
+        other = format_duration(whole.expected_s) if whole else "it fits on none of them"
+        return PipelinePlan(
+            tuple(stage.kind for stage in split.stages),
+            tuple(stage.layers for stage in split.stages),
+            f"predicted {format_duration(split.expected_s)} a request, whole {other}",
+        )
+    assert whole is not None
+    other = f", split {format_duration(split.expected_s)}" if split else ""
+    return PipelinePlan(
+        (max(whole.fractions, key=whole.fractions.__getitem__),),
+        (tuple(layer.name for layer in chain),),
+        f"predicted {format_duration(whole.expected_s)} a request{other}",
+    )
+
+
+def _as_cluster(
+    machines: Sequence[MeasuredMachine], chain: Sequence[Layer], in_bytes: float
+) -> Cluster:
+    """The cluster file that describes the machines; requests come from the server."""
+    seconds = {each.name: _model_s(each, chain) for each in machines}
+    server = next(name for n in range(len(seconds) + 1) if (name := f"server{n}") not in seconds)
+    links = [
+        *_links(machines),
+        *(Link(server, m.name, m.latency_s, m.bytes_per_s) for m in machines),
+    ]
+    between = [
+        PairLinkSpec(a=k.a, b=k.b, mbit_per_s=8e-6 * k.bytes_per_s, latency_ms=1e3 * k.latency_s)
+        for k in links
+    ]
+    kinds = [MachineSpec(name=m.name, memory_gb=max(1, m.free_bytes) / 1e9) for m in machines]
+    requests = RequestStream(
+        asked_by=server, per_s=0, seconds=seconds, in_bytes=in_bytes, out_bytes=chain[-1].sent_bytes
+    )
+    return Cluster(
+        machines=[MachineSpec(name=server), *kinds],
+        links=ClusterLinks(between=between),
+        requests=requests,
+    )
+
+
+def _links(machines: Sequence[MeasuredMachine]) -> list[Link]:
+    return [
+        Link(a.name, b.name, a.latency_s + b.latency_s, 1 / (1 / a.bytes_per_s + 1 / b.bytes_per_s))
+        for a, b in combinations(machines, 2)
+    ]
+
+
+def _model_s(machine: MeasuredMachine, chain: Sequence[Layer]) -> float:
+    """A machine's time for the whole model, judged by the layers that it can hold."""
+    all_s = [layer.per_sample_s for layer in chain]
+    held_s = math.fsum(s for s, own_s in zip(all_s, machine.layers_s, strict=True) if own_s)
+    return math.fsum(all_s) * (math.fsum(machine.layers_s) / held_s if held_s else 1.0)

@@ -1,0 +1,129 @@
+"""Deploys a trained model through Ray Serve, which places, watches and restarts its replicas.
+
+`coterie.engines.ray.serve_app:build` is the `import_path` in a file of Ray Serve or of KubeRay.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from typing import Any
+
+import ray
+from ray import serve
+from ray.exceptions import RayError
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from coterie.config.validation import validate
+from coterie.engines.ray.__main__ import connect
+from coterie.engines.ray.actor_errors import failure_reason
+from coterie.engines.ray.placement import CPU, GPU
+from coterie.engines.ray.serve_replica import AskHost, RunHost, ServeArguments, open_replica
+from coterie.errors import JobError, JoinError
+from coterie.serving.http.access import Access
+from coterie.serving.http.app import ServingApp
+
+DEPLOYMENT = "model"  # under which files of Ray Serve set replicas and their resources
+MAX_ONGOING = 1024  # of a replica, and again in a proxy's queue; Ray's 5 would allow no batches
+LOGGING = {"enable_access_log": False, "log_level": "WARNING"}
+
+
+def build(args: Mapping[str, Any]) -> Any:
+    """The application of Ray Serve; `args` has the keys of `ServeArguments`."""
+    arguments = validate(ServeArguments, dict(args), "args", "args", "correct them")
+    if not arguments.token_file:
+        raise JobError(
+            "expected token_file in args, since other machines reach Ray Serve, found none; name "
+            "a file on the nodes that holds the token for clients"
+        )
+    return _deployment(arguments).bind()
+
+
+@contextmanager
+def connected(address: str, http_options: Mapping[str, Any]) -> Iterator[None]:
+    """Run Ray Serve on a cluster as long as the context lasts; JobError if it runs already."""
+    try:
+        connect(address)
+        logging.getLogger("ray.serve").disabled = True
+        if (status := serve.status()).proxies or status.applications:
+            # It would keep its address, whatever was asked for, and others may depend on it.
+            raise JobError(
+                f"expected to start Ray Serve at {address}, found it running; end it with: serve "
+                f"shutdown, or add {__name__}:build to its applications"
+            )
+        with ExitStack() as stack:
+            stack.callback(serve.shutdown)
+            serve.start(http_options=dict(http_options), logging_config=LOGGING)
+            yield
+    except (RayError, ConnectionError, TimeoutError) as error:
+        raise JoinError(
+            f"expected Ray Serve at {address}, found: {failure_reason(error)}; see ray status"
+        ) from None
+    finally:
+        ray.shutdown()
+
+
+@contextmanager
+def deployed(
+    arguments: ServeArguments, access: Access, host: RunHost, num_replicas: int
+) -> Iterator[AskHost]:
+    """Let replicas answer as long as the context lasts; they finish what they have accepted."""
+    resources = _resources(arguments.device, num_replicas)
+    here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
+    placed = ray.remote(RunHost).options(num_cpus=0, scheduling_strategy=here, max_restarts=-1)
+    ask_host = partial(_ask, placed.remote(host.source, host.step, host.ships_code))
+    deployment = _deployment(arguments, access, ask_host).options(
+        num_replicas=num_replicas, ray_actor_options=resources, max_constructor_retry_count=1
+    )
+    try:
+        serve.run(deployment.bind(), name=arguments.name)
+    except RuntimeError as error:
+        reason = re.sub(r"^coterie\.errors\.\w+: ", "", failure_reason(error))
+        raise JobError(f"a replica on Ray could not open the model: {reason}") from None
+    yield ask_host
+    serve.delete(arguments.name)
+
+
+def _resources(device: str, num_replicas: int) -> dict[str, int]:
+    """What a replica reserves: a CPU, and a GPU if there are any. Ray would wait without a word."""
+    free = ray.available_resources()
+    needed = [CPU, GPU] if free.get(GPU) and device != "cpu" else [CPU]
+    for kind in needed:
+        if free.get(kind, 0) < num_replicas:
+            raise JobError(
+                f"expected a free {kind} for each of {num_replicas} replicas on the Ray cluster, "
+                f"found {free.get(kind, 0):g}; add nodes, or choose fewer --replicas"
+            )
+    return {"num_cpus": 1, "num_gpus": int(GPU in needed)}
+
+
+def _deployment(
+    arguments: ServeArguments, access: Access | None = None, ask_host: AskHost | None = None
+) -> Any:
+    stack = ExitStack()  # each replica gets a copy, together with its class
+
+    def open_app() -> ServingApp:
+        name = serve.get_replica_context().replica_id.unique_id
+        replica = open_replica(arguments, access or arguments.access(), ask_host, name)
+        return stack.enter_context(replica)
+
+    class Replica:
+        """Ray Serve calls `__del__` after the last answer."""
+
+        def __del__(self) -> None:
+            stack.close()
+
+    return serve.deployment(
+        serve.ingress(open_app)(Replica),
+        name=DEPLOYMENT,
+        max_ongoing_requests=MAX_ONGOING,
+        max_queued_requests=MAX_ONGOING,
+        logging_config=LOGGING,
+    )
+
+
+def _ask(actor: Any, method: str, *arguments: Any) -> Any:
+    return ray.get(getattr(actor, method).options(max_task_retries=1).remote(*arguments))

@@ -1,0 +1,129 @@
+"""What a replica of Ray Serve runs: the application of `coterie serve`. Ray is not imported."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pydantic import BaseModel, ConfigDict, NonNegativeFloat, PositiveInt
+
+from coterie.config.user_code import check_shippable, read_sources, write_sources
+from coterie.errors import JobError
+from coterie.serving.http.access import Access
+from coterie.serving.http.app import Limits, ServingApp
+from coterie.serving.replacing import NewerModels
+from coterie.serving.replicas.model_files import ModelFiles
+from coterie.serving.serving_log import reporting
+from coterie.serving.source import Source
+
+if TYPE_CHECKING:
+    from coterie.serving.model import ServedModel
+
+AskHost = Callable[..., Any]  # calls a method of a `RunHost` by name
+
+
+class ServeArguments(BaseModel):
+    """The `args` of an application in a file of Ray Serve: options of `coterie serve`."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, coerce_numbers_to_str=True)
+
+    source: str  # a path on the nodes
+    token_file: str = ""
+    name: str = ""
+    step: str = "best"
+    model: str = ""
+    device: str = ""
+    use: dict[str, Any] = {}
+    max_batch: PositiveInt = Limits.max_batch
+    max_body_mb: PositiveInt = Limits.max_body_bytes >> 20
+    max_wait_s: NonNegativeFloat = Limits.max_wait_s
+
+    def access(self) -> Access:
+        """What clients need. The file is not made: each node would make another token."""
+        if not Path(self.token_file).is_file():
+            raise JobError(
+                f"expected a file with the clients' token on every node, found {self.token_file!r} "
+                "missing; name it as token_file in args"
+            )
+        return Access.choose("", Path(self.token_file))
+
+
+@dataclass
+class RunHost:
+    """Stays on the node of the command: gives replicas its run, and takes their figures."""
+
+    source: Source
+    step: str
+    ships_code: bool
+    _reports: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
+
+    def describe(self) -> tuple[dict[str, Any], dict[str, str]] | None:
+        """The job, and its code if that is shipped; None where nodes open the source themselves."""
+        if (job := self.source.job) is None:
+            return None
+        code = check_shippable(read_sources(job)) if self.ships_code else {}
+        return job.model_dump(by_alias=True, mode="json"), code
+
+    def newest_version(self) -> str:
+        """That of `files`; cheap."""
+        return self.source.newest_version(self.step)
+
+    def files(self) -> ModelFiles:
+        """The weights as they are now."""
+        found = ModelFiles.read(self.source, self.step)
+        return replace(found, files={name: bytes(each) for name, each in found.files.items()})
+
+    def report(self, replica: str, fields: dict[str, Any]) -> None:
+        """Keep what a replica has done."""
+        self._reports.setdefault(replica, []).append(fields)
+
+    def take_reports(self) -> dict[str, list[dict[str, Any]]]:
+        """What each has reported since the last call."""
+        taken, self._reports = self._reports, {}
+        return taken
+
+
+@contextmanager
+def open_replica(
+    arguments: ServeArguments, access: Access, ask_host: AskHost | None = None, name: str = ""
+) -> Iterator[ServingApp]:
+    """The application of a replica, with newer weights as soon as there are."""
+    limits = Limits(arguments.max_batch, arguments.max_wait_s, arguments.max_body_mb << 20)
+    with ExitStack() as stack:
+        newer = _models(arguments, ask_host, stack)
+        app = ServingApp(newer.open_newest(), limits, access)
+        stack.enter_context(newer.replacing(app.model, app.replace_model))
+        if ask_host is not None:
+            stack.enter_context(reporting(partial(ask_host, "report", name), app.figures))
+        yield app
+
+
+def _models(
+    arguments: ServeArguments, ask_host: AskHost | None, stack: ExitStack
+) -> NewerModels[ServedModel]:
+    from coterie.serving.open import newest_version, open_model  # only replicas load torch
+    from coterie.serving.replicas.joined import open_sent
+
+    options: dict[str, Any] = {
+        key: getattr(arguments, key) or None for key in ("model", "device", "use")
+    }
+    if ask_host is not None and (described := ask_host("describe")):
+        job, code = described
+        if code:
+            job["root"] = stack.enter_context(tempfile.TemporaryDirectory(prefix="coterie-"))
+            write_sources(code, Path(job["root"]))
+        return NewerModels(
+            partial(ask_host, "newest_version"),
+            lambda: open_sent(job, arguments.name, ask_host("files"), **options),
+        )
+
+    def open_newest() -> ServedModel:
+        opened = open_model(arguments.source, arguments.step, **options)
+        return replace(opened, name=arguments.name or opened.name)
+
+    return NewerModels(partial(newest_version, arguments.source, arguments.step), open_newest)

@@ -1,0 +1,166 @@
+"""Keeps a model in stages on the machines that are there: measures them, plans, and loads."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from dataclasses import dataclass, field, replace
+
+from coterie.capacity.serving_pipelines import MeasuredMachine, PipelinePlan, plan_pipelines
+from coterie.errors import JobError
+from coterie.serving.http.app import Limits
+from coterie.serving.replicas.pool import ReplicaPool
+from coterie.serving.stages.outline import Outline
+from coterie.serving.stages.pipeline import Pipeline
+from coterie.serving.stages.remote_stage import RemoteStage, StageFailed
+from coterie.serving.stages.weights import MappedWeights
+from coterie.transport.data.calls import CallLost
+
+_LOGGER = logging.getLogger("coterie.serving")
+
+RESTART_S = 60.0  # for which requests wait until the layers of a lost stage are loaded again
+
+
+@dataclass(frozen=True)
+class StageSettings:
+    """What is to be served, and by whom."""
+
+    outline: Outline
+    num_stages: int | None  # None: as measured times advise
+    own_names: Collection[str]  # of this machine's processes
+    can_grow: bool  # whether other machines may join
+    limits: Limits = field(default_factory=Limits)
+
+
+class PipelineKeeper:
+    """Turns machines into the replicas of a pool; `on_change` gets a name, its state and why."""
+
+    def __init__(
+        self,
+        settings: StageSettings,
+        weights: MappedWeights,
+        on_change: Callable[[str, str, str], object],
+    ) -> None:
+        self.pool = ReplicaPool(lambda name, frames: self._running[name][1].call(frames), 0.0)
+        self.stages: dict[str, RemoteStage] = {}
+        self.has_begun = asyncio.Event()  # it answers, or waits for other machines
+        self._settings, self._weights, self._on_change = settings, weights, on_change
+        self._measured: dict[str, MeasuredMachine] = {}
+        self._own_devices: dict[str, str] = {}
+        self._running: dict[str, tuple[PipelinePlan, Pipeline]] = {}
+        self._is_changed = asyncio.Event()
+        self._lack = ""  # why no pipeline is possible, as it was said last
+
+    def join(self, stage: RemoteStage) -> None:
+        """A machine has connected."""
+        self.stages[stage.name] = stage
+        self._is_changed.set()
+
+    def leave(self, name: str) -> None:
+        """A machine is gone: its pipeline gets no more requests."""
+        if (stage := self.stages.pop(name, None)) is not None:
+            stage.is_lost = True
+        if name not in self._settings.own_names:  # those come back as they were
+            self._measured.pop(name, None)
+        for plan, pipeline in self._running.values():
+            if pipeline.lost:
+                self.pool.leave(plan.name)
+        self._is_changed.set()
+
+    def use(self, weights: MappedWeights) -> None:
+        """Answer with other weights, one pipeline after another."""
+        self._weights = weights
+        self._is_changed.set()
+
+    async def keep(self) -> None:
+        """Follow each change; JobError if this machine cannot begin."""
+        while await self._is_changed.wait():
+            self._is_changed.clear()
+            try:
+                await self._follow()
+            except CallLost:
+                continue  # its loss is the next change
+            except StageFailed as error:
+                if not self.has_begun.is_set():
+                    raise JobError(f"expected a stage to load, found {error}") from None
+                self.leave(error.name)
+                self._on_change(error.name, "lost", f"{error}; it is not used until it joins again")
+
+    async def _follow(self) -> None:
+        if not self.has_begun.is_set() and self.stages.keys() < set(self._settings.own_names):
+            return
+        stages, machines = dict(self.stages), []
+        for stage in stages.values():  # one at a time: they may share cores and links
+            machines.append(self._measured.get(stage.name) or await self._measure(stage))
+        plans = await self._plan([self._share_memory(each) for each in machines])
+        for plan in plans:
+            await self._start(plan, [stages[name] for name in plan.machines])
+        await self._finish(lambda plan: plan not in plans)
+        self.has_begun.set()
+
+    async def _measure(self, stage: RemoteStage) -> MeasuredMachine:
+        device, free_bytes, layers_s = await stage.measure_layers(self._settings.outline)
+        machine = MeasuredMachine(stage.name, free_bytes, layers_s, *await stage.measure_link())
+        self._measured[stage.name] = machine
+        if stage.name in self._settings.own_names:
+            self._own_devices[stage.name] = device
+        else:
+            self._on_change(stage.name, "joined", machine.describe())
+        return machine
+
+    def _share_memory(self, machine: MeasuredMachine) -> MeasuredMachine:
+        num = list(self._own_devices.values()).count(self._own_devices.get(machine.name, ""))
+        return replace(machine, free_bytes=machine.free_bytes / max(1, num))
+
+    async def _plan(self, machines: list[MeasuredMachine]) -> list[PipelinePlan]:
+        settings, outline = self._settings, self._settings.outline
+        said, self._lack = self._lack, ""
+        try:
+            return await asyncio.to_thread(
+                plan_pipelines, machines, outline.chain, outline.in_bytes, settings.num_stages
+            )
+        except JobError as error:
+            if not settings.can_grow and not self.has_begun.is_set():
+                raise JobError(f"{error}; let other machines join, with --listen") from None
+            self._lack = str(error)
+            if settings.can_grow and self._lack != said:
+                _LOGGER.warning("%s; the model answers when another machine has joined", error)
+            return []
+
+    async def _start(self, plan: PipelinePlan, stages: list[RemoteStage]) -> None:
+        """Let the machines of a plan answer with the newest weights, unless they do."""
+        outline, weights = self._settings.outline, self._weights
+        versions = [p.version for same, p in self._running.values() if same == plan and not p.lost]
+        if weights.version in versions:
+            return
+        await _together(
+            stage.store(weights.parts(n for layer in layers for n in outline.weight_names[layer]))
+            for stage, layers in zip(stages, plan.stages, strict=True)
+        )
+        await self._finish(lambda other: not set(other.machines).isdisjoint(plan.machines))
+        cuts = [layers[0] for layers in plan.stages[1:]]
+        await _together(stage.load(outline, cuts, index) for index, stage in enumerate(stages))
+        model = replace(outline.model, version=weights.version)
+        pipeline = Pipeline(model, stages, self._settings.limits)
+        if pipeline.lost:
+            return
+        self._running[plan.name] = plan, pipeline
+        self.pool.max_wait_s = RESTART_S
+        self.pool.join(plan.name)
+        if not versions:
+            self._on_change(plan.name, "ready", plan.describe())
+
+    async def _finish(self, is_over: Callable[[PipelinePlan], bool]) -> None:
+        for plan, pipeline in list(self._running.values()):
+            if is_over(plan):
+                self.pool.leave(plan.name)
+                await pipeline.finish()
+                del self._running[plan.name]
+
+
+async def _together(calls: Iterable[Awaitable[None]]) -> None:
+    """Wait for all, also where one fails: the next plan must find no call of this one."""
+    for result in await asyncio.gather(*calls, return_exceptions=True):
+        if result is not None:
+            raise result

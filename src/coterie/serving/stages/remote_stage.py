@@ -1,0 +1,78 @@
+"""What a server asks of a machine that computes some layers."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from coterie.serving.replicas.wire import Frames
+from coterie.serving.stages.outline import Outline
+from coterie.serving.stages.stage import CLEAR, LOAD, MEASURE, PING, RUN, STORE, write_order
+from coterie.transport.data.calls import CallLost
+
+NUM_PINGS = 5
+PROBE_BYTES = (1 << 16, 1 << 19, 1 << 22)  # the next is sent if one was too quick to be timed
+MIN_PROBE_S = 0.2
+
+
+class StageFailed(Exception):
+    """A machine could not do what it was asked."""
+
+    def __init__(self, name: str, reason: str) -> None:
+        super().__init__(f"{reason} on {name}")
+        self.name = name
+
+
+@dataclass
+class RemoteStage:
+    """One connection of a `StageWorker`; its methods raise CallLost and StageFailed."""
+
+    name: str
+    call: Callable[[str, Frames], Awaitable[Frames]]
+    is_lost: bool = False  # a worker of this name that connects later holds other layers, or none
+
+    async def measure_layers(self, outline: Outline) -> tuple[str, int, tuple[float, ...]]:
+        """Its device, the free bytes there, and its seconds for each layer that it can hold."""
+        cuts = [layer.name for layer in outline.chain[1:]]
+        (found,) = await self._ask(MEASURE, write_order(outline.model.signature, cuts))
+        device, free_bytes, layers_s = json.loads(bytes(found))
+        return device, free_bytes, tuple(layers_s)
+
+    async def measure_link(self) -> tuple[float, float]:
+        """The latency in seconds, and the bytes a second to it."""
+        round_trip_s = min([await self._ping_s(0) for _ in range(NUM_PINGS)])
+        for num_bytes in PROBE_BYTES:
+            if (seconds := await self._ping_s(num_bytes)) > round_trip_s + MIN_PROBE_S:
+                break
+        return round_trip_s / 2, num_bytes / max(seconds - round_trip_s, seconds / 100)
+
+    async def store(self, parts: Iterator[bytes]) -> None:
+        """Send weights, while it goes on answering with those that it has."""
+        await self._ask(CLEAR)
+        while part := await asyncio.to_thread(next, parts, b""):
+            await self._ask(STORE, part)
+
+    async def load(self, outline: Outline, cuts: Sequence[str], index: int) -> None:
+        """Let it become a stage, with the weights that were sent."""
+        await self._ask(LOAD, write_order(outline.model.signature, cuts, index))
+
+    async def run(self, tensors: Frames) -> Frames:
+        """The outputs of its layers."""
+        return await self._ask(RUN, *tensors)
+
+    async def _ping_s(self, num_bytes: int) -> float:
+        start_s = time.perf_counter()
+        await self._ask(PING, bytes(num_bytes))
+        return time.perf_counter() - start_s
+
+    async def _ask(self, *frames: Any) -> Frames:
+        if self.is_lost:
+            raise CallLost(self.name, was_sent=False)
+        failure, *results = await self.call(self.name, frames)
+        if len(failure):
+            raise StageFailed(self.name, bytes(failure).decode(errors="replace"))
+        return results
