@@ -1,0 +1,18 @@
+"""What machines that join could not follow is refused."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.cli.serve_options import ServeOptions
+from coterie.cli.serve_replicas import serve_with_replicas
+from coterie.errors import JobError
+
+
+@pytest.mark.parametrize(("name", "value"), [("model", "nets:other"), ("use", ["classes=[a,b]"])])
+def test_options_that_would_reach_this_machine_only(name, value):
+    options = ServeOptions(listen="127.0.0.1:0", **{name: value})
+    with pytest.raises(JobError, match=f"no --{name} beside --listen"):
+        serve_with_replicas(SimpleNamespace(options=options, source="digits", runs="runs"), None)
