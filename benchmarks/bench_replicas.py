@@ -67,11 +67,11 @@ class ArmRouting(Routing):
 
     arm = "routed"
 
-    def choose(self, now_s: float, avoid: Any = ()) -> str | None:
+    def choose(self, avoid: Any = ()) -> str | None:
         """The replica for the next request."""
         if self.arm == "random":
             return random.choice(list(self.loads))
-        return self.arm if self.arm in self.loads else super().choose(now_s, avoid)
+        return self.arm if self.arm in self.loads else super().choose(avoid)
 
 
 async def ask_for(pool: ReplicaPool, seconds: float) -> tuple[float, float]:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
+from coterie.planner.placement.offloading import ServingSite, offload
 from coterie.serving.replicas.routing import Routing
 
 MAX_BATCH = 64
@@ -59,7 +60,7 @@ def answers_per_s(machines, choose, num_clients=32, seconds=20.0, warm_s=2.0, ro
 
 
 def least_expected(routing, now_s):
-    return routing.choose(now_s)
+    return routing.choose()
 
 
 @pytest.mark.parametrize("num_clients", [8, 32])
@@ -87,7 +88,7 @@ def test_a_replica_that_becomes_slower_gets_less():
 
     def choose(routing, now_s):
         machines["a"].speed = 1.0 if now_s < 5 else 0.1
-        return routing.choose(now_s)
+        return routing.choose()
 
     answers_per_s(machines, choose, seconds=20.0, routing=routing)
     assert routing.loads["a"].num_open < routing.loads["b"].num_open / 4
@@ -102,7 +103,7 @@ def test_an_idle_replica_that_was_slow_once_is_tried_again():
         routing.loads[name].end(seconds, was_answered=True)
     chosen = []
     for now_s in range(2, 60):
-        chosen.append(routing.choose(now_s))
+        chosen.append(routing.choose())
         routing.loads[chosen[-1]].begin(now_s)
         routing.loads[chosen[-1]].end(now_s + 0.1, was_answered=True)
     assert chosen[0] == "b"
@@ -111,10 +112,55 @@ def test_an_idle_replica_that_was_slow_once_is_tried_again():
 
 def test_others_are_preferred_to_one_that_was_lost():
     routing = Routing()
-    assert routing.choose(0.0) is None
+    assert routing.choose() is None
     routing.join("a")
-    assert routing.choose(0.0, avoid={"a"}) == "a"
+    assert routing.choose(avoid={"a"}) == "a"
     routing.join("b")
-    assert routing.choose(0.0, avoid={"a"}) == "b"
+    assert routing.choose(avoid={"a"}) == "b"
     routing.leave("b")
-    assert routing.choose(0.0) == "a"
+    assert routing.choose() == "a"
+
+
+def test_a_single_client_reaches_a_faster_machine_that_joins_later():
+    routing, now_s, chosen = Routing(), 0.0, []
+    routing.join("device")
+    for number in range(20):
+        if number == 5:
+            routing.join("cloud")
+        chosen.append(name := routing.choose())
+        routing.loads[name].begin(now_s)
+        now_s += {"device": 0.9, "cloud": 0.1}[name]
+        routing.loads[name].end(now_s, was_answered=True)
+    assert set(chosen[5:]) == {"cloud"}
+
+
+def mean_time_s(sites, per_s, choose):
+    """Of requests that come at random; a site answers one after another, behind its link."""
+    routing, chance, by_name = Routing(), random.Random(0), {site.name: site for site in sites}
+    for name in by_name:
+        routing.join(name)
+    now_s, ends, times_s, free_s = 0.0, [], [], dict.fromkeys(by_name, 0.0)
+    for _ in range(3000):
+        now_s += chance.expovariate(per_s)
+        while ends and ends[0][0] < now_s:
+            end_s, name = heapq.heappop(ends)
+            routing.loads[name].end(end_s, was_answered=True)
+        site = by_name[name := choose(routing, now_s)]
+        routing.loads[name].begin(now_s)
+        free_s[name] = max(free_s[name], now_s) + chance.uniform(0.8, 1.2) / site.served_per_s
+        heapq.heappush(ends, (free_s[name] + site.transfer_s, name))
+        times_s.append(free_s[name] + site.transfer_s - now_s)
+    return sum(times_s) / len(times_s)
+
+
+@pytest.mark.parametrize("per_s", [0.05, 1, 16, 50])
+@pytest.mark.parametrize("cloud_s", [0.01, 0.1, 0.5, 2.0])
+def test_offloading_by_measured_times_is_as_quick_as_the_plan(per_s, cloud_s):
+    sites = [
+        ServingSite("device", 1.1),
+        ServingSite("edge", 8, 0.03),
+        ServingSite("cloud", 50, cloud_s),
+    ]
+    parts, chance = offload(sites, per_s).fractions, random.Random(1)
+    planned_s = mean_time_s(sites, per_s, lambda *_: chance.choices([*parts], parts.values())[0])
+    assert mean_time_s(sites, per_s, least_expected) / planned_s < 1.1

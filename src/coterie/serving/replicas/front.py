@@ -81,7 +81,9 @@ class FrontApp:
             kept.append((b"content-encoding", compression))
         try:
             request = Request(scope["method"], path, kept, body)
-            answer = answer_from_frames(await self.pool.ask(request.frames()))
+            answer = answer_from_frames(
+                await self.pool.ask(request.frames(), request.was_predicted)
+            )
         finally:
             self._bodies.release(body)
         if answer.status != 200:

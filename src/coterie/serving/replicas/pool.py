@@ -46,13 +46,16 @@ class ReplicaPool:
             name: {
                 "answered": load.num_answered,
                 "open": load.num_open,
-                "answer_s": load.answer_s(time.monotonic()),
+                "answer_s": load.answer_s,
             }
             for name, load in list(self.routing.loads.items())
         }
 
-    async def ask(self, request: Frames) -> Frames:
-        """The answer of the replica that is expected to be first; Refusal if there is none."""
+    async def ask(self, request: Frames, is_timed: Callable[[Frames], bool] = bool) -> Frames:
+        """The answer of the replica that is expected to be first; Refusal if there is none.
+
+        `is_timed` tells whether an answer shows the speed of its replica.
+        """
         lost: list[str] = []
         while len(lost) < MAX_LOST:
             name = await self._choose(lost)
@@ -60,7 +63,7 @@ class ReplicaPool:
             load.begin(time.monotonic())
             try:
                 answer = await self._call(name, request)
-                was_answered = True
+                was_answered = is_timed(answer)
                 return answer
             except CallLost as error:
                 if error.was_sent:
@@ -73,11 +76,11 @@ class ReplicaPool:
         )
 
     async def _choose(self, lost: Collection[str]) -> str:
-        if (name := self.routing.choose(time.monotonic(), lost)) is not None:
+        if (name := self.routing.choose(lost)) is not None:
             return name
         try:
             async with asyncio.timeout(self.max_wait_s):
-                while (name := self.routing.choose(time.monotonic(), lost)) is None:
+                while (name := self.routing.choose(lost)) is None:
                     await self._has_any.wait()
         except TimeoutError:
             raise Refusal(

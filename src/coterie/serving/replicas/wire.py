@@ -30,6 +30,15 @@ class Request(NamedTuple):
         """
         return _packed([self.method.encode()], self.headers), self.path.encode(), self.body
 
+    def was_predicted(self, answer: Frames) -> bool:
+        """Whether the model has computed an answer: descriptions and refusals take no time.
+
+        >>> request = Request("POST", "/v2/models/digits/infer", [])
+        >>> [request.was_predicted(answer_frames(Answer(b"", status=s))) for s in (200, 400)]
+        [True, False]
+        """
+        return self.path.endswith(("/infer", ":predict")) and bytes(answer[0][:3]) == b"200"
+
     @classmethod
     def from_frames(cls, frames: Frames) -> Request:
         """The request in what has come."""
