@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import tracemalloc
 import zlib
 
 import pytest
@@ -61,3 +62,14 @@ def test_a_client_that_leaves_midway_leaves_nothing_behind():
     with pytest.raises(ClientLeft):
         read(reader, [b"ab", b"cd"], is_whole=False)
     assert reader.held_bytes == 0
+
+
+def test_a_body_without_length_takes_no_memory_until_it_is_known_to_fit():
+    reader, chunk = BodyReader(16 << 20, 1 << 30), bytes(range(256)) * 256
+    tracemalloc.start()
+    with pytest.raises(EarlyRefusal):
+        read(reader, [chunk] * 300)
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak_bytes < 4 << 20
+    assert read(reader, [chunk] * 40) == chunk * 40

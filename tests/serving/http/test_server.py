@@ -5,50 +5,25 @@ from __future__ import annotations
 import http.client
 import re
 import socket
-import threading
-from contextlib import contextmanager
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from coterie.serving.http import connections
 from coterie.serving.http import server as server_module
-from coterie.serving.http.app import Limits, ServingApp
-from coterie.serving.http.endpoint import Endpoint
-from coterie.serving.http.server import Server
+from coterie.serving.http.app import Limits
 from coterie.serving.model import TensorSpec
 from tests.support.asgi import SumModel
+from tests.support.http_server import BODY, PREDICT, Waiting, serving, status
 
 PAGE = Path(__file__).parents[3] / "docs" / "serving.md"
-PREDICT, BODY = "/v1/models/sums:predict", b'{"instances": [[1, 2, 3]]}'
 
 
 @pytest.fixture(autouse=True)
 def _impatient(monkeypatch):
     monkeypatch.setattr(server_module, "HAND_OVER_S", 0)
     monkeypatch.setattr(server_module, "CHECK_S", 0.01)
-
-
-@contextmanager
-def serving(model, limits=None):
-    """The port of a server in a thread, and the server; it has ended with the context."""
-    endpoint, has_started = Endpoint.open("127.0.0.1", 0), threading.Event()
-    port = endpoint.sock.getsockname()[1]
-    server = Server(ServingApp(model, limits), endpoint, has_started.set)
-    thread = threading.Thread(target=server.run)
-    thread.start()
-    try:
-        assert has_started.wait(60)
-        yield port, server
-    finally:
-        server.should_exit = True
-        thread.join()
-
-
-def status(port, path):
-    client = http.client.HTTPConnection("127.0.0.1", port)
-    client.request("GET", path)
-    return client.getresponse().status
 
 
 class Digits(SumModel):
@@ -74,21 +49,14 @@ def test_the_clients_of_the_manual_get_answers():
 def test_requests_that_have_come_are_answered_before_the_server_ends(monkeypatch):
     monkeypatch.setattr(server_module, "HAND_OVER_S", 1)
 
-    class Waiting(SumModel):
-        def predict(self, inputs):
-            has_begun.set()
-            assert may_end.wait(60)
-            return super().predict(inputs)
-
-    has_begun, may_end = threading.Event(), threading.Event()
-    with serving(Waiting()) as (port, server):
+    with serving(model := Waiting()) as (port, server):
         client = http.client.HTTPConnection("127.0.0.1", port)
         client.request("POST", PREDICT, BODY)
-        assert has_begun.wait(60)
+        assert model.has_begun.wait(60)
         server.should_exit = True
         while status(port, "/v2/health/ready") == 200:
             pass
-        may_end.set()
+        model.may_end.set()
         response = client.getresponse()
         assert (response.status, response.headers["connection"]) == (200, "close")
 
@@ -113,7 +81,7 @@ def test_a_client_that_falls_silent_is_sent_away_and_others_stay(monkeypatch):
 
 
 def test_clients_that_have_just_connected_are_answered_although_the_server_ends(monkeypatch):
-    monkeypatch.setattr(server_module, "FIRST_REQUEST_S", 60)
+    monkeypatch.setattr(connections, "FIRST_REQUEST_S", 60)
     with serving(SumModel()) as (port, server):
         clients = [http.client.HTTPConnection("127.0.0.1", port) for _ in range(8)]
         for client in clients:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import tempfile
 import zlib
 from collections.abc import Awaitable, Callable, Mapping, MutableMapping
 from dataclasses import dataclass
@@ -13,6 +14,7 @@ Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Body = bytes | bytearray
 
+MAX_UNSTATED_BYTES = 1 << 20  # in memory, of a body without a length; more waits on disk
 COMPRESSIONS = (b"gzip", b"deflate")
 ANY_HEADER = 32 + zlib.MAX_WBITS  # of gzip or zlib, as the first bytes say
 
@@ -43,7 +45,7 @@ class BodyReader:
             raise ClientLeft
         body: Body = message.get("body", b"")
         if message.get("more_body", False):
-            body = await self._read_rest(body, receive)
+            body = await self._read_rest(body, receive, has_length=length.isdigit())
         if (compression := headers.get(b"content-encoding")) is not None:
             body = self._decompress(body, compression)
         if self.held_bytes > self.max_held_bytes:
@@ -55,25 +57,42 @@ class BodyReader:
         """Count a body as no longer held."""
         self.held_bytes -= len(body)
 
-    async def _read_rest(self, start: Body, receive: Receive) -> Body:
-        body, is_whole = bytearray(start), False
-        self.held_bytes += len(body)
+    async def _read_rest(self, start: Body, receive: Receive, has_length: bool) -> Body:
+        if has_length:
+            body = bytearray()
+            await self._copy(start, receive, body.extend)
+            return body
+        try:  # it may turn out too large
+            with tempfile.SpooledTemporaryFile(MAX_UNSTATED_BYTES) as file:
+                await self._copy(start, receive, file.write)
+                file.seek(0)
+                return file.read()
+        except OSError as error:
+            raise EarlyRefusal(
+                411,
+                f"expected room in $TMPDIR for a body of unknown length, found {error.strerror}; "
+                "send its Content-Length",
+            ) from None
+
+    async def _copy(self, chunk: Body, receive: Receive, write: Callable[[Body], object]) -> None:
+        num_bytes, is_whole = 0, False
         try:
-            while not is_whole:
+            while True:
+                num_bytes += len(chunk)
+                self.held_bytes += len(chunk)
+                if num_bytes > self.max_bytes:
+                    raise self._too_large("more", Refusal if is_whole else EarlyRefusal)
+                write(chunk)
+                if is_whole:
+                    return
                 if self.held_bytes > self.max_held_bytes:
                     raise self._too_much_held(EarlyRefusal)
                 message = await receive()
                 if message["type"] == "http.disconnect":
                     raise ClientLeft
-                chunk = message.get("body", b"")
-                body += chunk
-                self.held_bytes += len(chunk)
-                is_whole = not message.get("more_body", False)
-                if len(body) > self.max_bytes:
-                    raise self._too_large("more", Refusal if is_whole else EarlyRefusal)
+                chunk, is_whole = message.get("body", b""), not message.get("more_body", False)
         finally:
-            self.held_bytes -= len(body)
-        return body
+            self.held_bytes -= num_bytes
 
     def _decompress(self, body: Body, compression: bytes) -> Body:
         if compression == b"identity":

@@ -11,59 +11,31 @@ from contextlib import contextmanager, suppress
 from typing import Any, Protocol
 
 import uvicorn
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from uvicorn.server import HANDLED_SIGNALS
 
-from coterie.serving.http.answer import Send
+from coterie.serving.figures import ServingFigures
+from coterie.serving.http.answer import Send, refusal_answer, send_answer
 from coterie.serving.http.body import Message, Receive
+from coterie.serving.http.connections import MAX_TURN_WAIT_S, Connection, Turns
 from coterie.serving.http.endpoint import Endpoint
+from coterie.serving.http.refusal import Refusal
 
 # Longer than proxies keep idle connections (60 s), so that they never use one that is closed.
 MAX_SILENCE_S = 65
 MAX_SILENCE_AT_END_S = 5
 CHECK_S = 1.0
 HAND_OVER_S = 1  # in which clients learn that the server ends, while it still answers them
-FIRST_REQUEST_S = 0.2  # in which clients that have just connected send their request
-BACKLOG = 2048
+BACKLOG = 1 << 14  # the system may allow less
 
 
 class Application(Protocol):
     """What a server runs: an ASGI application that hears when the server ends."""
 
     is_ready: bool
+    figures: ServingFigures
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         """Answer a request."""
-
-
-class _Connection(HttpToolsProtocol):
-    """Knows since when its client has neither sent nor taken anything."""
-
-    active_s = 0.0
-    unsent_bytes = 0
-
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        self.active_s = self.loop.time()
-        super().connection_made(transport)
-
-    def data_received(self, data: bytes) -> None:
-        self.active_s = self.loop.time()
-        super().data_received(data)
-
-    def shutdown(self) -> None:
-        """Close the connection after its request, which may still be on its way."""
-        self.loop.call_later(0 if self.cycle else FIRST_REQUEST_S, super().shutdown)
-
-    def close_if_silent(self, max_silence_s: float) -> None:
-        """Close the connection if for so long its client has neither sent nor taken anything."""
-        unsent_bytes = self.transport.get_write_buffer_size()
-        if unsent_bytes != self.unsent_bytes:
-            self.active_s, self.unsent_bytes = self.loop.time(), unsent_bytes
-        is_client_waiting = self.cycle and not (
-            self.cycle.more_body or self.cycle.response_complete
-        )
-        if not is_client_waiting and self.loop.time() - self.active_s > max_silence_s:
-            self.transport.abort()
 
 
 class _Listener:
@@ -102,7 +74,7 @@ class Server(uvicorn.Server):
         super().__init__(
             uvicorn.Config(
                 app,
-                http=_Connection,
+                http=self._make_connection,  # type: ignore[arg-type]
                 ws="none",
                 lifespan="on",
                 log_config=None,
@@ -119,6 +91,7 @@ class Server(uvicorn.Server):
         )
         self._app, self._endpoint, self._on_started = app, endpoint, on_started
         self._last_clients: list[asyncio.Future[Any]] = []
+        self._turns = Turns(self._make_connection, self._refuse)
 
     async def serve(self, sockets: list[socket.socket] | None = None) -> None:
         with _signals_end_only_the_server():
@@ -133,12 +106,24 @@ class Server(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         self._app.is_ready = False
+        self._turns.end()
         await super().shutdown(sockets)
+
+    def _make_connection(self, **_: Any) -> Connection:
+        return Connection(
+            self._turns, config=self.config, server_state=self.server_state, app_state={}
+        )
+
+    async def _refuse(self, scope: Message, receive: Receive, send: Send) -> None:
+        """Answer a request that has not had its turn in time."""
+        self._app.figures.num_by_status[503] += 1
+        text = f"expected a turn within {MAX_TURN_WAIT_S:g} s, found too many requests; try again"
+        await send_answer(refusal_answer(Refusal(503, text, [(b"retry-after", b"1")])), send)
 
     def _serve_client(self, client: socket.socket) -> None:
         """Answer a client that the listener has not taken any more."""
         connected = asyncio.get_running_loop().connect_accepted_socket(
-            lambda: _Connection(self.config, self.server_state, self.lifespan.state),
+            self._make_connection,
             client,
             ssl=self.config.ssl,
         )
@@ -150,8 +135,9 @@ class Server(uvicorn.Server):
             await asyncio.sleep(CHECK_S)
             max_silence_s = MAX_SILENCE_AT_END_S if self.should_exit else MAX_SILENCE_S
             for connection in list(self.server_state.connections):
-                if isinstance(connection, _Connection):
-                    connection.close_if_silent(max_silence_s)
+                if isinstance(connection, Connection):
+                    connection.check_silence(max_silence_s)
+            self._turns.check_silence(max_silence_s)
 
 
 @contextmanager

@@ -1,0 +1,181 @@
+"""The connections of a server. Thousands of them take turns, so that memory stays flat.
+
+A request in progress takes 15 kB and its body. Among many, a connection is parked between its
+requests, with 1 kB; of the next one a single byte is read, and the system holds the rest.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+MAX_TURNS = 512  # requests in progress, once there are more connections than that
+MAX_TURN_WAIT_S = 2.0  # after which a request is refused
+FIRST_REQUEST_S = 0.2  # in which clients that have just connected send their request
+ONLY_READING = b"GH"  # begin GET and HEAD: health checks and metrics never wait
+
+
+class Connection(HttpToolsProtocol):
+    """Knows since when its client has neither sent nor taken anything."""
+
+    active_s = 0.0
+    unsent_bytes = 0
+    is_reading = False  # between the first and the last byte of a request
+
+    def __init__(self, turns: Turns, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self._turns = turns
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        self.active_s = self.loop.time()
+        super().connection_made(transport)
+        self._park_among_many()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        super().connection_lost(exc)
+        self._turns.end_turn(self)
+
+    def data_received(self, data: bytes) -> None:
+        self.active_s = self.loop.time()
+        super().data_received(data)
+
+    def on_message_begin(self) -> None:
+        self.is_reading = True
+        super().on_message_begin()
+
+    def on_message_complete(self) -> None:
+        self.is_reading = False
+        super().on_message_complete()
+
+    def on_response_complete(self) -> None:
+        self.app = self.config.loaded_app  # a refusal is for one request
+        super().on_response_complete()
+        self._park_among_many()
+        self._turns.end_turn(self)
+
+    def shutdown(self) -> None:
+        """Close the connection after its request, which may still be on its way."""
+        self.loop.call_later(0 if self.cycle else FIRST_REQUEST_S, super().shutdown)
+
+    def check_silence(self, max_silence_s: float) -> None:
+        """Close the connection if for so long its client has neither sent nor taken anything."""
+        unsent_bytes = self.transport.get_write_buffer_size()
+        if unsent_bytes != self.unsent_bytes:
+            self.active_s, self.unsent_bytes = self.loop.time(), unsent_bytes
+        if self.cycle and not (self.cycle.more_body or self.cycle.response_complete):
+            return  # it waits for its answer
+        if self.cycle or self.loop.time() - self.active_s > FIRST_REQUEST_S:
+            self._turns.end_turn(self)  # a slow sender holds up nobody
+        if self.loop.time() - self.active_s > max_silence_s:
+            self.transport.abort()
+
+    def _park_among_many(self) -> None:
+        if len(self.connections) + len(self._turns.parked) <= MAX_TURNS or self._turns.has_ended:
+            return
+        is_busy = self.is_reading or (self.cycle and not self.cycle.response_complete)
+        if is_busy or self.transport.is_closing() or self.transport.get_write_buffer_size():
+            return
+        self._unset_keepalive_if_required()
+        self.connections.discard(self)
+        self.parser = self.cycle = None  # type: ignore[assignment]  # both refer to this
+        parked = _Parked(self._turns, self.transport, self.loop.time())
+        self._turns.parked.add(parked)
+        _switch(self.transport, parked)
+
+
+@dataclass(slots=True, eq=False)
+class _Parked(asyncio.BufferedProtocol):
+    """A connection between two requests."""
+
+    turns: Turns
+    transport: asyncio.Transport
+    since_s: float  # its last answer, or the first byte of its request
+    first: bytearray = field(default_factory=lambda: bytearray(1))
+    is_asking: bool = False
+
+    def get_buffer(self, sizehint: int) -> bytearray:
+        return self.first
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.transport.pause_reading()
+        self.is_asking, self.since_s = True, asyncio.get_running_loop().time()
+        self.turns.ask(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.turns.parked.discard(self)
+
+
+@dataclass
+class Turns:
+    """Lets parked connections ask in the order in which their requests have come."""
+
+    make_connection: Callable[[], Connection]
+    refuse: Any  # the ASGI application for requests that have waited too long
+    parked: set[_Parked] = field(default_factory=set)
+    has_ended: bool = False
+    _waiting: deque[_Parked] = field(default_factory=deque)
+    _asking: set[Connection] = field(default_factory=set)
+    _refused: set[Connection] = field(default_factory=set)
+
+    def ask(self, parked: _Parked) -> None:
+        """A request has begun."""
+        if parked.first in ONLY_READING:
+            asyncio.get_running_loop().call_soon(self._wake, parked)
+            return
+        self._waiting.append(parked)
+        if len(self._waiting) == 1:
+            asyncio.get_running_loop().call_soon(self._give_turns)
+
+    def end_turn(self, connection: Connection) -> None:
+        """Pass on the turn of a connection, if it has one."""
+        if connection in self._asking or connection in self._refused:
+            self._asking.discard(connection)
+            self._refused.discard(connection)
+            self._give_turns()
+
+    def check_silence(self, max_silence_s: float) -> None:
+        """Close connections that were silent for so long, and refuse requests that are overdue."""
+        since_s = asyncio.get_running_loop().time() - max_silence_s
+        for parked in [p for p in self.parked if p.since_s < since_s and not p.is_asking]:
+            parked.transport.close()
+        self._give_turns()
+
+    def end(self) -> None:
+        """Wake all, so that the server finishes and closes them like any other."""
+        self.has_ended = True
+        for parked in list(self.parked):
+            self._wake(parked)
+
+    def _give_turns(self) -> None:
+        overdue_s = asyncio.get_running_loop().time() - MAX_TURN_WAIT_S
+        while self._waiting and len(self._asking) + len(self._refused) < 2 * MAX_TURNS:
+            has_room = len(self._asking) < MAX_TURNS
+            if not has_room and self._waiting[0].since_s > overdue_s:
+                return
+            if (connection := self._wake(self._waiting.popleft())) is not None:
+                (self._asking if has_room else self._refused).add(connection)
+                if not has_room:
+                    connection.app = self.refuse
+
+    def _wake(self, parked: _Parked) -> Connection | None:
+        if parked not in self.parked or parked.transport.is_closing():
+            return None
+        self.parked.remove(parked)
+        connection = self.make_connection()
+        connection.is_reading = parked.is_asking
+        connection.connection_made(parked.transport)
+        _switch(parked.transport, connection)
+        if parked.is_asking:
+            connection.data_received(bytes(parked.first))
+        return connection
+
+
+def _switch(transport: asyncio.Transport, protocol: asyncio.BaseProtocol) -> None:
+    transport.pause_reading()  # uvloop chooses how to read when it resumes
+    transport.set_protocol(protocol)
+    transport.resume_reading()
