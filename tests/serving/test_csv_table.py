@@ -44,3 +44,24 @@ def test_what_is_uncertain_is_refused(text, found):
 def test_a_first_row_with_numbers_is_data():
     assert parse_csv("1,2\n3,4\n").names == ()
     assert parse_csv("0,1,2\n3,4,5\n").names == ("0", "1", "2")  # as pandas writes its columns
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "name,size,age\nann,1.5,31\nbob,2,40\nTotal,3.5,71\n",
+        "name;size;age\nann;1,5;31\nbob;2;40\n\nSumme:;3,5;\nMittelwert;1,8;36\n",
+        "name,size,age\nann,1.5,31\nEast total,1.5,31\nbob,2,40\nSubtotal,2,40\nTOTAL,3.5,71\n",
+        "size,age\n1.5,31\n2,40\nTotal,71\n",
+    ],
+)
+def test_totals_are_no_samples(text):
+    assert parse_csv(text, WANTED).select(WANTED).numbers().tolist() == [[1.5, 31], [2, 40]]
+    assert "is left out" in parse_csv(text, WANTED).notes[0]
+
+
+def test_a_sample_that_is_called_total_stays():
+    table = parse_csv("firm,debt,size,age\nShell,0,1.5,31\nEni,0,2,40\nTotal,0,3,12\n", WANTED)
+    assert len(table.rows) == 3
+    assert "line 4 is taken as a sample" in table.notes[0]
+    assert len(parse_csv("text,stars\ngood,4\nbad,2\nAverage,3\n", ["text"]).rows) == 3

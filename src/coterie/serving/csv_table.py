@@ -7,14 +7,16 @@ import io
 import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 from numpy.typing import NDArray
 
 from coterie.errors import JobError
+from coterie.serving.table_totals import NumberedRow, without_totals
 
 SEPARATORS = ",;\t|"
+TEXT_COLUMN = "text"
 MAX_TITLE_ROWS = 20
 MAX_CELL_CHARS = 1 << 30  # Python's own limit is that of a long text
 
@@ -33,6 +35,7 @@ class CsvTable:
     names: tuple[str, ...]
     rows: tuple[tuple[str, ...], ...]
     line_numbers: tuple[int, ...]
+    notes: tuple[str, ...] = field(default=(), compare=False)  # on rows that look like totals
 
     def select(self, wanted: Sequence[str]) -> CsvTable:
         """Some columns by name, in that order; JobError if one is missing."""
@@ -44,7 +47,7 @@ class CsvTable:
             )
         places = [known[_normalize(name)] for name in wanted]
         rows = tuple(tuple(row[p] if p < len(row) else "" for p in places) for row in self.rows)
-        return CsvTable(tuple(wanted), rows, self.line_numbers)
+        return CsvTable(tuple(wanted), rows, self.line_numbers, self.notes)
 
     def numbers(self) -> NDArray[np.float64]:
         """All cells as numbers; JobError for the first that is none."""
@@ -88,7 +91,7 @@ class CsvTable:
 
 
 def parse_csv(text: str, wanted: Sequence[str] = ()) -> CsvTable:
-    """The table in a text; a title above the header and empty rows are left out.
+    """The table in a text; a title above the header, empty rows and totals are left out.
 
     With `wanted`, the header is the first row that has these names.
 
@@ -107,17 +110,16 @@ def parse_csv(text: str, wanted: Sequence[str] = ()) -> CsvTable:
     header = _find_header(rows, wanted)
     names = tuple(cell.strip() for cell in rows[header][1]) if header is not None else ()
     first = _first_whole_row(rows) if header is None else header + 1
-    cells = [_cut(row, len(names)) for _, row in rows[first:]]
-    for (number, _), row in zip(rows[first:], cells, strict=True):
+    texts = {place for place, name in enumerate(names) if _normalize(name) == TEXT_COLUMN}
+    samples, notes = without_totals(rows[first:], _readings, texts)
+    cells = [_cut(row, len(names)) for _, row in samples]
+    for (number, _), row in zip(samples, cells, strict=True):
         if names and len(row) > len(names):
             raise JobError(
                 f"expected {len(names)} cells in line {number}, found {len(row)}; put texts that "
                 "hold a separator into quotes"
             )
-    return CsvTable(names, tuple(cells), tuple(number for number, _ in rows[first:]))
-
-
-NumberedRow = tuple[int, tuple[str, ...]]
+    return CsvTable(names, tuple(cells), tuple(number for number, _ in samples), notes)
 
 
 def _read_rows(text: str, separator: str, is_after_mark: bool) -> list[NumberedRow]:
@@ -187,8 +189,13 @@ def _normalize(name: str) -> str:
 
 
 def _is_numeric(cell: str) -> bool:
+    return not cell.strip() or _readings(cell) != (None, None)
+
+
+def _readings(cell: str) -> tuple[float | None, float | None]:
+    """The number in a cell with a decimal point, and with a decimal comma."""
     text = _BETWEEN_DIGITS.sub("", cell.strip().translate(_SPELLINGS))
-    return not text or any(_parse_number(text, comma) is not None for comma in (False, True))
+    return _parse_number(text, False), _parse_number(text, True)
 
 
 def _decimal_mark(cell: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -14,12 +15,12 @@ from numpy.typing import NDArray
 
 from coterie.config.text_encoding import parse_text
 from coterie.errors import JobError, quoted
-from coterie.serving.csv_table import CsvTable, parse_csv
+from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.serving.csv_table import TEXT_COLUMN, CsvTable, parse_csv
 from coterie.serving.fit_array import fit_array
 from coterie.serving.model import ServedModel, TensorSpec
 
 IMAGES = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp")
-TEXT_COLUMN = "text"
 
 
 @dataclass(frozen=True)
@@ -113,6 +114,8 @@ class FileReader:
             return table.select(wanted) if wanted and (table.names or is_text) else table
 
         table = parse_text(path.read_bytes(), "a table", parse)
+        for note in table.notes:
+            print(f"{WARNING_PREFIX}{path}: {note}", file=sys.stderr)
         if not is_text:
             return self._name_single(table.numbers())
         return self._name_single([row[0] for row in table.rows])
