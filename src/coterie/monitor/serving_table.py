@@ -30,7 +30,8 @@ def serving_view(run: Event, serving: Event) -> RenderableType:
     <BLANKLINE>
     no request yet
     """
-    title = f"{text_of(run, 'model')}, step {text_of(run, 'version')}, at {text_of(run, 'url')}"
+    version = text_of(serving, "version") or text_of(run, "version")
+    title = f"{text_of(run, 'model')}, step {version}, at {text_of(run, 'url')}"
     parts: list[RenderableType] = [Text(title, style="bold"), Text()]
     parts.append(Text(describe_serving(serving) if serving else "no request yet"))
     if replicas := mapping_of(serving, "replicas"):

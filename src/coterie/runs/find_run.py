@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 
 from coterie.errors import JobError
@@ -11,11 +12,13 @@ DEFAULT_RUNS_FOLDER = Path("runs")
 NUM_SUGGESTED = 5
 
 
-def find_run(run: str, runs: Path) -> Path:
+def find_run(run: str, runs: Path, is_suggested: Callable[[Path], bool] = bool) -> Path:
     """The folder of a run, given its name or that folder."""
     for folder in _folders_of(run, runs):
         return folder
-    newest = ", ".join(folder.name for folder in runs_in(runs)[:NUM_SUGGESTED])
+    newest = ", ".join(
+        folder.name for folder in [*filter(is_suggested, runs_in(runs))][:NUM_SUGGESTED]
+    )
     raise JobError(
         f"expected the folder of a run, or the name of one in {runs}, found {run!r}; "
         + (f"the newest there are {newest}" if newest else "there is none: set --runs")
