@@ -41,7 +41,7 @@ def test_figures_are_written_while_requests_come(tmp_path, monkeypatch):
         figures.add_answer(0.02)
         while "serving" not in path.read_text():
             pass
-    (event,) = [event for event in read(path) if event["kind"] == "serving"]
+    (event,) = [event for event in read(path) if event.get("answered")]
     assert (event["answered"], event["median_s"]) == (1, 0.02)
 
 
@@ -60,3 +60,13 @@ def test_the_speed_of_replicas_is_that_since_the_last_event():
     fields = report.fields(2.0)
     assert {name: each["per_s"] for name, each in fields["replicas"].items()} == {"a": 3, "b": 0}
     assert fields["waiting"] == pytest.approx(4)
+
+
+def test_one_event_says_that_requests_have_stopped():
+    figures = ServingFigures(version="40")
+    report = ServingReport(FiguresReport(figures), dict)
+    figures.add_answer(0.02)
+    busy, idle, later = (report.fields(2.0) for _ in range(3))
+    assert (busy["per_s"], busy["version"], idle["per_s"], later) == (0.5, "40", 0, None)
+    merged = serving_log.merge_reports({"a": [busy, idle], "b": [busy]})
+    assert (merged["answered"], merged["per_s"], merged["p99_s"]) == (2, 0.5, 0.02)

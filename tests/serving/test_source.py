@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import coterie
+from coterie.serving.serving_log import ServingLog
 from coterie.serving.source import Source
 
 STORED = Path(__file__).parents[1] / "compat" / "version_1" / "scripts" / "runs" / "scripts"
@@ -39,3 +40,12 @@ def test_files_and_folders(weights_file):
     assert Source.find("bert").is_huggingface
     with pytest.raises(coterie.JobError, match="found 'none/here'"):
         Source.find("none/here")
+
+
+def test_the_log_of_a_server_is_neither_suggested_nor_taken(scripts):
+    with ServingLog.open(scripts.parent, "scripts"):
+        pass
+    with pytest.raises(coterie.JobError, match=r"the newest there are scripts$"):
+        Source.find("script", scripts.parent)
+    with pytest.raises(coterie.JobError, match="found the log of a server"):
+        Source.find("serve-scripts", scripts.parent)

@@ -25,6 +25,7 @@ class ServingFigures:
     num_rows: int = 0
     model_s: float = 0.0  # that the models computed
     num_waiting_rows: int = 0
+    version: str = ""  # of the weights that answer, where it is known
 
     def add_answer(self, latency_s: float) -> None:
         """Count an answered request, from its last byte to its answer."""
@@ -58,7 +59,7 @@ class FiguresReport:
     figures: ServingFigures
     _last: dict[str, float] = field(default_factory=dict)
 
-    def fields(self, seconds: float) -> dict[str, Any] | None:
+    def fields(self, seconds: float, even_if_idle: bool = False) -> dict[str, Any] | None:
         """The fields after that many seconds; None if no request came."""
         figures = self.figures
         totals = {
@@ -71,10 +72,11 @@ class FiguresReport:
         since = {name: total - self._last.get(name, 0) for name, total in totals.items()}
         self._last = dict(totals)
         latencies_s, figures.recent_latencies_s = figures.recent_latencies_s, []
-        if not since["answered"] + since["refused"]:
+        if not since["answered"] + since["refused"] and not even_if_idle:
             return None
         return {
             **since,
+            **({"version": figures.version} if figures.version else {}),
             "per_s": since["answered"] / seconds,
             "median_s": quantile(latencies_s, 0.5),
             "p99_s": quantile(latencies_s, 0.99),

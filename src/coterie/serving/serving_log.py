@@ -20,6 +20,7 @@ from coterie.serving.figures import FiguresReport, ServingFigures
 _LOGGER = logging.getLogger("coterie.serving")
 
 REPORT_S = 2.0
+FOLDER_PREFIX = "serve-"
 
 Replicas = Callable[[], Mapping[str, Mapping[str, Any]]]  # figures by name
 
@@ -38,7 +39,7 @@ class ServingLog:
         with ExitStack() as stack:
             log = None
             try:
-                folder = _free_folder(runs, f"serve-{model}")
+                folder = _free_folder(runs, FOLDER_PREFIX + model)
                 stack.enter_context(exclusive_use(folder))
                 log = stack.enter_context(EventLog(folder / "events.jsonl"))
             except (OSError, CoterieError) as error:
@@ -100,12 +101,23 @@ def merge_reports(reports: Mapping[str, Sequence[Mapping[str, Any]]]) -> dict[st
         for name, each in newest.items()
     }
     batch = merged["rows"] / merged["batches"] if merged["batches"] else None
+    merged["version"] = every[-1].get("version")
     return {**merged, "batch": batch, "replicas": replicas}
+
+
+def is_serving_log(folder: Path) -> bool:
+    """Whether a server has made a folder; that of a run with such a name holds more."""
+    of_a_run = ("job.yaml", "checkpoints", "*.safetensors")
+    return folder.name.startswith(FOLDER_PREFIX) and not any(any(folder.glob(p)) for p in of_a_run)
 
 
 def _free_folder(runs: Path, name: str) -> Path:
     folder = runs / name
-    return folder if folder.is_dir() and not find_user(folder) else reserve_folder(runs, name)
+    return (
+        folder
+        if folder.is_dir() and is_serving_log(folder) and not find_user(folder)
+        else reserve_folder(runs, name)
+    )
 
 
 @dataclass
@@ -115,10 +127,12 @@ class ServingReport:
     figures: FiguresReport
     replicas: Replicas
     _answered: dict[str, int] = field(default_factory=dict)  # in all, by replica
+    _was_busy: bool = False  # then one more event follows, or screens would show the last speed
 
     def fields(self, seconds: float) -> dict[str, Any] | None:
         """The fields after that many seconds; None if no request came."""
-        found = self.figures.fields(seconds)
+        found = self.figures.fields(seconds, even_if_idle=self._was_busy)
+        self._was_busy = found is not None and found["answered"] + found["refused"] > 0
         if found is None or not (replicas := self.replicas()):
             return found
         rates = {

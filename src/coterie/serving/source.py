@@ -14,6 +14,7 @@ from coterie.runs.find_run import DEFAULT_RUNS_FOLDER, find_run, is_run
 from coterie.runs.signature import Signature, read_signature
 from coterie.runs.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.stored_weights import newest_version as newest_run_version
+from coterie.serving.serving_log import is_serving_log
 
 WEIGHTS_SUFFIX = ".safetensors"
 HUGGINGFACE_FILE = "config.json"
@@ -43,10 +44,15 @@ class Source:
         run, _, task = str(source).rpartition("/")
         if run and is_run(run, Path(runs)) and not is_run(str(source), Path(runs)):
             return cls._of_run(find_run(run, Path(runs)), task)
-        return cls._of_run(find_run(str(source), Path(runs)), "")
+        return cls._of_run(find_run(str(source), Path(runs), lambda f: not is_serving_log(f)), "")
 
     @classmethod
     def _of_run(cls, folder: Path, learner: str) -> Source:
+        if is_serving_log(folder):
+            raise JobError(
+                f"expected a run with weights, found the log of a server in {folder}; name the run "
+                "that was served"
+            )
         job_file = folder / "job.yaml"
         job = load_job(job_file) if job_file.is_file() else None
         name = folder.resolve().name

@@ -64,7 +64,7 @@ class ServingApp:
 
     def replace_model(self, model: ServedModel) -> None:
         """Answer new requests with another model; those that came before keep theirs."""
-        self.model = model
+        self.model, self.figures.version = model, model.version
         self._routes = self._all_routes(model)
 
     def close(self) -> None:
