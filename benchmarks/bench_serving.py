@@ -13,6 +13,7 @@ import argparse
 import base64
 import json
 import os
+import resource
 import socket
 import subprocess
 import sys
@@ -92,9 +93,10 @@ def running(
             if started.poll() is not None or time.monotonic() > deadline_s:
                 raise RuntimeError(f"expected an answer of {command}, found none; see {log}")
             time.sleep(0.5)
+        send_load(port, request, NUM_CONNECTIONS, 1.0)  # warms it up
         yield Server(process, port, request)
     finally:
-        family = [process, *process.children(recursive=True)]
+        family = [process, *process.children(recursive=True)] if started.poll() is None else []
         started.terminate()
         _, alive = psutil.wait_procs(family, timeout=20)
         for each in alive:
@@ -127,7 +129,9 @@ def train(kind: str, folder: Path) -> None:
     subprocess.run([*command, "--json"], check=True, capture_output=True)
 
 
-def our_server(kind: str, folder: Path) -> tuple[list[str], int, bytes]:
+def our_server(
+    kind: str, folder: Path, more: Mapping[str, str] = {}
+) -> tuple[list[str], int, bytes]:
     """The command, port and request of `coterie serve`, with binary tensors both ways."""
     port, row = free_port(), np.zeros((1, *serving_task.SHAPES[kind]), np.float32)
     tensor = {"name": "input", "datatype": "FP32", "shape": row.shape}
@@ -137,18 +141,10 @@ def our_server(kind: str, folder: Path) -> tuple[list[str], int, bytes]:
             "parameters": {"binary_data_output": True},
         }
     ).encode()
-    headers = {"Inference-Header-Content-Length": str(len(head))}
+    headers = {"Inference-Header-Content-Length": str(len(head)), **more}
     request = http_request(port, f"/v2/models/{kind}/infer", head + row.tobytes(), headers)
-    command = [
-        sys.executable,
-        "-m",
-        "coterie.cli",
-        "serve",
-        str(folder / kind),
-        "--port",
-        str(port),
-    ]
-    return command, port, request
+    command = [sys.executable, "-m", "coterie.cli", "serve", kind, "--runs", str(folder)]
+    return [*command, "--port", str(port)], port, request
 
 
 def peer_server(name: str, kind: str, python: str) -> tuple[list[str], int, bytes]:
@@ -200,7 +196,7 @@ def compare(kind: str, arms: Mapping[str, Server], rounds: int, seconds: float) 
             found.cpu_ms.append(1e3 * (server.cpu_s() - before_s) / max(load.num_answered, 1))
             found.per_s.append(load.num_answered / load.seconds)
             found.latencies_s += load.latencies_s
-            found.num_failed += load.num_failed
+            found.num_failed += load.num_failed + load.num_refused
     ours = median(figures["Coterie"].cpu_ms)
     print(f"\n| {kind} | CPU ms a request | ÷ Coterie | requests/s | median ms | failed |")
     print("|---|---|---|---|---|---|")
@@ -254,8 +250,8 @@ def measure_memory(server: Server) -> None:
         print(f"| a body of 500 MB, {name}: {status} | {peak_mb(server.process):.0f} |")
     load = send_load(server.port, server.request, NUM_CLIENTS, 10.0)
     print(
-        f"| {NUM_CLIENTS:,} clients at once: {load.num_answered:,} answers, {load.num_failed} "
-        f"failed | {peak_mb(server.process):.0f} |",
+        f"| {NUM_CLIENTS:,} clients at once: {load.num_answered:,} answers, {load.num_refused:,} "
+        f"refused with 503, {load.num_failed} failed | {peak_mb(server.process):.0f} |",
         flush=True,
     )
 
@@ -271,14 +267,19 @@ def main() -> None:
     parser.add_argument("--memory", action=argparse.BooleanOptionalAction, default=True)
     options = parser.parse_args()
     torch.set_num_threads(1)
-    with tempfile.TemporaryDirectory() as name, ExitStack() as servers:
-        for kind in options.models:
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    for kind in options.models:
+        with tempfile.TemporaryDirectory() as name, ExitStack() as servers:
             train(kind, Path(name))
+            # Without this file Ray asks which cloud it runs in, also with its statistics off.
+            Path(name, "ray_bootstrap_config.yaml").write_text("{}")
+            private = {"HOME": name, "RAY_USAGE_STATS_ENABLED": "0"}
             arms = {"Coterie": servers.enter_context(running(*our_server(kind, Path(name))))}
             for peer in options.peers if options.peers_python else ():
                 command = peer_server(peer, kind, options.peers_python)
                 try:
-                    arms[peer] = servers.enter_context(running(*command, PEERS[peer][1]))
+                    arms[peer] = servers.enter_context(running(*command, private | PEERS[peer][1]))
                 except RuntimeError as error:
                     print(f"{peer} is left out: {error}", flush=True)
             compare(kind, arms, options.rounds, options.seconds)

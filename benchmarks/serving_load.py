@@ -8,10 +8,12 @@ from __future__ import annotations
 import selectors
 import socket
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 
 END_OF_HEADERS = b"\r\n\r\n"
 RECEIVE_BYTES = 1 << 18
+MAX_SILENCE_S = 30.0
 
 
 @dataclass
@@ -38,7 +40,8 @@ class Load:
 
     seconds: float
     latencies_s: list[float]
-    num_failed: int
+    num_refused: int = 0  # with 503
+    num_failed: int = 0  # with another status, a closed connection, or no answer
 
     @property
     def num_answered(self) -> int:
@@ -53,33 +56,50 @@ def http_request(port: int, path: str, body: bytes, headers: dict[str, str]) -> 
     return "\r\n".join(lines).encode() + END_OF_HEADERS + body
 
 
-def send_load(port: int, request: bytes, num_connections: int, seconds: float) -> Load:
-    """Send the request on each connection again as soon as its response has come."""
-    selector, latencies_s, num_failed = selectors.DefaultSelector(), [], 0
-    for _ in range(num_connections):
-        sock = socket.create_connection(("127.0.0.1", port))
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection = _Connection(sock, time.perf_counter())
-        selector.register(sock, selectors.EVENT_READ, connection)
-        sock.sendall(request)
-    start_s = time.perf_counter()
-    while (now_s := time.perf_counter()) < start_s + seconds:
-        for key, _ in selector.select(timeout=1.0):
-            connection = key.data
-            data = connection.sock.recv(RECEIVE_BYTES)
-            if not data:
-                raise ConnectionError(f"the server closed: {bytes(connection.received[:300])!r}")
-            connection.received += data
-            if not connection.is_complete():
-                continue
-            now_s = time.perf_counter()
-            if connection.received.startswith(b"HTTP/1.1 200"):
-                latencies_s.append(now_s - connection.began_s)
-            else:
-                num_failed += 1
-            connection.received.clear()
-            connection.began_s = now_s
-            connection.sock.sendall(request)
-    for key in list(selector.get_map().values()):
-        key.data.sock.close()
-    return Load(time.perf_counter() - start_s, latencies_s, num_failed)
+def send_load(
+    port: int, request: bytes, num_connections: int, seconds: float, host: str = "127.0.0.1"
+) -> Load:
+    """Send the request on each connection again as soon as its response has come; await all."""
+    load = Load(0.0, [])
+    with ExitStack() as stack:
+        selector = stack.enter_context(selectors.DefaultSelector())
+        socks = [
+            stack.enter_context(socket.create_connection((host, port)))
+            for _ in range(num_connections)
+        ]
+        start_s = time.perf_counter()
+        for sock in socks:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            selector.register(sock, selectors.EVENT_READ, _Connection(sock, time.perf_counter()))
+            sock.sendall(request)
+        while selector.get_map() and (ready := selector.select(MAX_SILENCE_S)):
+            for key, _ in ready:
+                if not _go_on(key.data, load, request, start_s + seconds):
+                    selector.unregister(key.fileobj)
+        load.num_failed += len(selector.get_map())
+        load.seconds = time.perf_counter() - start_s
+    return load
+
+
+def _go_on(connection: _Connection, load: Load, request: bytes, end_s: float) -> bool:
+    """Take what has come, and ask again; whether an answer is still awaited."""
+    try:
+        data = connection.sock.recv(RECEIVE_BYTES)
+    except ConnectionError:
+        data = b""
+    connection.received += data
+    if data and not connection.is_complete():
+        return True
+    now_s, status = time.perf_counter(), connection.received[9:12] if data else b""
+    if status == b"200":
+        load.latencies_s.append(now_s - connection.began_s)
+    elif status == b"503":
+        load.num_refused += 1
+    else:
+        load.num_failed += 1
+    if not data or now_s > end_s:
+        return False
+    connection.received.clear()
+    connection.began_s = now_s
+    connection.sock.sendall(request)
+    return True

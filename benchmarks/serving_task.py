@@ -1,4 +1,4 @@
-"""The two models that are served: images of 28 × 28, as a row of 784 numbers and as a picture."""
+"""Models that are served: of 28 × 28 pixels as a row and as a picture, and of a camera's frames."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-SHAPES = {"mlp": (784,), "cnn": (1, 28, 28)}
+SHAPES = {"mlp": (784,), "cnn": (1, 28, 28), "camera": (3, 128, 128)}
 
 
 def mlp():
@@ -24,6 +24,13 @@ def cnn():
         nn.Flatten(),
         nn.Linear(64 * 7 * 7, 10),
     )
+
+
+def camera():
+    """Its first layer turns 197 kB into 4 kB; the others do the work."""
+    body = [each for _ in range(6) for each in (nn.Conv2d(64, 64, 3, padding=1), nn.ReLU())]
+    stem = nn.Conv2d(3, 16, 16, stride=16), nn.Conv2d(16, 64, 1), nn.Upsample(48)
+    return nn.Sequential(*stem, *body, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))
 
 
 def samples(kind):

@@ -110,7 +110,7 @@ class Batcher:
         """Set the results of requests that share a batch."""
         try:
             inputs = {
-                name: np.concatenate([request.inputs[name] for request in requests])
+                name: _joined([request.inputs[name] for request in requests])
                 for name in requests[0].inputs
             }
             outputs = self._predict_rows(requests[0].model, inputs)
@@ -146,6 +146,20 @@ class Batcher:
                 request.answer.set_exception(request.result)
             elif request.result is not None:
                 request.answer.set_result(request.result)
+
+
+def _joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
+    """As np.concatenate, which would hand the interpreter to the event loop after each array.
+
+    >>> _joined([np.ones((1, 2)), np.zeros((1, 2))]).tolist()
+    [[1.0, 1.0], [0.0, 0.0]]
+    """
+    first = arrays[0]
+    is_alike = all(each.dtype == first.dtype for each in arrays)
+    if len(arrays) == 1 or first.dtype.hasobject or not first.size or not is_alike:
+        return np.concatenate(arrays)
+    data = bytearray().join([np.ascontiguousarray(each).data for each in arrays])
+    return np.frombuffer(data, first.dtype).reshape(-1, *first.shape[1:])
 
 
 def _is_batchable(model: ServedModel) -> bool:

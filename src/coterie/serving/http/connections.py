@@ -1,7 +1,7 @@
 """The connections of a server. Thousands of them take turns, so that memory stays flat.
 
 A request in progress takes 15 kB and its body. Among many, a connection is parked between its
-requests, with 1 kB; of the next one a single byte is read, and the system holds the rest.
+requests, with 2 kB; of the next one a single byte is read, and the system holds the rest.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any
 
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
-MAX_TURNS = 512  # requests in progress, once there are more connections than that
+MAX_TURNS = 256  # requests in progress, once there are more connections than that
 MAX_TURN_WAIT_S = 2.0  # after which a request is refused
 FIRST_REQUEST_S = 0.2  # in which clients that have just connected send their request
 ONLY_READING = b"GH"  # begin GET and HEAD: health checks and metrics never wait
@@ -48,13 +48,22 @@ class Connection(HttpToolsProtocol):
         self.is_reading = True
         super().on_message_begin()
 
+    def on_headers_complete(self) -> None:
+        super().on_headers_complete()
+        if self.scope["method"] == "POST" and not self.expect_100_continue:
+            self.cycle.transport = _HeadWithBody(self.transport)  # type: ignore[assignment]
+
     def on_message_complete(self) -> None:
         self.is_reading = False
         super().on_message_complete()
 
     def on_response_complete(self) -> None:
         self.app = self.config.loaded_app  # a refusal is for one request
-        super().on_response_complete()
+        if self.pipeline:
+            super().on_response_complete()
+        elif not self.transport.is_closing():  # without uvicorn's timer: silence is checked here
+            self.flow.resume_reading()
+        self.active_s = self.loop.time()
         self._park_among_many()
         self._turns.end_turn(self)
 
@@ -80,12 +89,29 @@ class Connection(HttpToolsProtocol):
         is_busy = self.is_reading or (self.cycle and not self.cycle.response_complete)
         if is_busy or self.transport.is_closing() or self.transport.get_write_buffer_size():
             return
-        self._unset_keepalive_if_required()
         self.connections.discard(self)
         self.parser = self.cycle = None  # type: ignore[assignment]  # both refer to this
         parked = _Parked(self._turns, self.transport, self.loop.time())
         self._turns.parked.add(parked)
         _switch(self.transport, parked)
+
+
+@dataclass(slots=True)
+class _HeadWithBody:
+    """Sends the head of an answer with its body: a packet costs more than a small model."""
+
+    transport: asyncio.Transport
+    head: bytes | None = None
+
+    def write(self, data: bytes) -> None:
+        if self.head is None:
+            self.head = data
+        else:
+            self.transport.write(self.head + data)
+            self.head = b""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.transport, name)
 
 
 @dataclass(slots=True, eq=False)
@@ -97,6 +123,8 @@ class _Parked(asyncio.BufferedProtocol):
     since_s: float  # its last answer, or the first byte of its request
     first: bytearray = field(default_factory=lambda: bytearray(1))
     is_asking: bool = False
+
+    data_received = None  # or uvloop keeps that of the protocol before, and so the protocol
 
     def get_buffer(self, sizehint: int) -> bytearray:
         return self.first

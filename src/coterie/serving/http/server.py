@@ -83,7 +83,6 @@ class Server(uvicorn.Server):
                 proxy_headers=False,
                 server_header=False,
                 backlog=BACKLOG,
-                timeout_keep_alive=MAX_SILENCE_S,
                 timeout_lame_duck=HAND_OVER_S,
                 ssl_certfile=endpoint.certificate,
                 ssl_keyfile=endpoint.key,
