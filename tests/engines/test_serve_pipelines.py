@@ -156,3 +156,18 @@ def test_an_error_of_the_model_costs_its_request_only(serve):
         assert await machines.infer() == [2, 4]
 
     serve(play)
+
+
+def test_weights_that_cannot_be_stored_leave_the_old_ones_answering(serve, caplog):
+    async def play(machines):
+        machines.join("pi")
+        await machines.pipelines(1)
+        machines.faults["pi", stage.STORE] = "OSError: disk full"
+        save_weights(machines.source.path, 3)
+        machines.keeper.use(machines.weights())
+        while "disk full" not in caplog.text + str(machines.changes):
+            await asyncio.sleep(0.001)
+        assert machines.keeper.pool.routing.loads
+        assert await machines.infer() == [2, 4]
+
+    serve(play)

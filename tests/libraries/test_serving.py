@@ -49,5 +49,6 @@ def test_a_language_model(tmp_path):
     model = open_model(tmp_path, device="cpu")
     found = model.predict(texts("good", "bad film"))["output"]
     assert [type(each) for each in found] == [str, str]
+    assert model.predict(texts("good", "bad " * 12))["output"][0] == found[0]
     with pytest.raises(JobError, match="language model"):
         export_model(model, "onnx", tmp_path / "gpt.onnx")

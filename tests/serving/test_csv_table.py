@@ -34,6 +34,7 @@ def test_the_same_numbers_in_other_spellings(text):
         ("size,years\n1,2\n", "found no age among size, years"),
         ("size,age\n1,2,3\n", "expected 2 cells in line 2, found 3"),
         ("", "an empty file"),
+        ("size,age\n", "samples below the header, found none"),
     ],
 )
 def test_what_is_uncertain_is_refused(text, found):

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import queue
+import signal
+
 import pytest
 
 from coterie.runs.event_log import read
+from coterie.runs.requests import send_request
 from coterie.serving import serving_log
 from coterie.serving.figures import FiguresReport, ServingFigures
 from coterie.serving.serving_log import ServingLog, ServingReport
@@ -60,6 +64,15 @@ def test_the_speed_of_replicas_is_that_since_the_last_event():
     fields = report.fields(2.0)
     assert {name: each["per_s"] for name, each in fields["replicas"].items()} == {"a": 3, "b": 0}
     assert fields["waiting"] == pytest.approx(4)
+
+
+def test_a_request_to_stop_ends_the_server_as_sigterm_does(tmp_path, monkeypatch):
+    signals = queue.SimpleQueue()
+    monkeypatch.setattr(serving_log, "REPORT_S", 0.01)
+    with ServingLog.open(tmp_path, "digits") as log:
+        monkeypatch.setattr(serving_log.os, "kill", lambda pid, number: signals.put(number))
+        send_request(log.folder, "stop")
+        assert signals.get(timeout=60) == signal.SIGTERM
 
 
 def test_one_event_says_that_requests_have_stopped():

@@ -94,6 +94,8 @@ def describe_serving_plan(plan: ServingPlan) -> Iterator[str]:
     """A plan in sentences."""
     layers = f" in {plan.num_layers} layers" if plan.num_layers else ""
     yield f"Model: {plan.model_bytes / 1e6:,.1f} MB{layers}."
+    stages = " --stages auto" if plan.is_split else ""
+    yield f"Run it where requests arise: coterie serve RUN --listen HOST:PORT{stages}"
     if plan.is_split:
         assert plan.split is not None
         yield (

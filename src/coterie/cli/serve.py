@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coterie.cli.dashboard import open_dashboard
 from coterie.cli.model_options import Source
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
@@ -52,7 +53,12 @@ def serve(
         access = Access.choose(options.host, options.token_file)
         endpoint = Endpoint.open(options.host, options.port, options.tls_cert, options.tls_key)
         found = sources.Source.find(source, runs)
-        with ServingLog.open(runs, options.name or found.name) as log:
+        with (
+            open_dashboard(options.dashboard, write_output) as show_run,
+            ServingLog.open(runs, options.name or found.name) as log,
+        ):
+            if log.folder:
+                show_run(log.folder)
             session = ServeSession(source, runs, options, access, endpoint, log, write_output)
             _serve(session, found)
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coterie.cli.dashboard import WithDashboard
 from coterie.cli.model_options import ModelOptions
 from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
@@ -67,6 +68,7 @@ class ServeOptions(ModelOptions):
     ray_address: Annotated[
         str, typer.Option(metavar="HOST:PORT", help="Of the Ray cluster; local starts one here.")
     ] = ""
+    dashboard: WithDashboard = False
 
     def check(self) -> None:
         """Raise JobError for options that do not go together."""

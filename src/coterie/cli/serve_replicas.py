@@ -54,8 +54,8 @@ def run_front(
     limits = session.options.limits
     bodies = BodyReader(limits.max_body_bytes, limits.max_held_bytes)
     front = FrontApp(name, open_pool, bodies, session.access)
-    # The reason is told once, by whoever catches it.
-    logging.getLogger("uvicorn.error").addFilter(lambda _: front.failure is None)
+    # Why it has not begun is told once, by whoever catches it.
+    logging.getLogger("uvicorn.error").addFilter(lambda _: front.pool is not None)
     try:
         with session.log.reporting(front.figures, front.replica_figures):
             Server(front, session.endpoint).run()

@@ -19,6 +19,7 @@ from coterie.transport.data.calls import CallLost
 
 _LOGGER = logging.getLogger("coterie.serving")
 
+RETRY_S = 30.0
 RESTART_S = 60.0  # for which requests wait until the layers of a lost stage are loaded again
 
 
@@ -54,7 +55,7 @@ class PipelineKeeper:
 
     def join(self, stage: RemoteStage) -> None:
         """A machine has connected."""
-        self.stages[stage.name] = stage
+        self.stages.setdefault(stage.name, stage)
         self._is_changed.set()
 
     def leave(self, name: str) -> None:
@@ -84,8 +85,16 @@ class PipelineKeeper:
             except StageFailed as error:
                 if not self.has_begun.is_set():
                     raise JobError(f"expected a stage to load, found {error}") from None
-                self.leave(error.name)
-                self._on_change(error.name, "lost", f"{error}; it is not used until it joins again")
+                self._set_aside(error)
+
+    def _set_aside(self, error: StageFailed) -> None:
+        """Plan without a machine; a process of this one is tried again later."""
+        stage, until = self.stages.get(error.name), "until it joins again"
+        self.leave(error.name)
+        if stage is not None and stage.name in self._settings.own_names:
+            again, until = replace(stage, is_lost=False), f"for {RETRY_S:g} s"
+            asyncio.get_running_loop().call_later(RETRY_S, self.join, again)
+        self._on_change(error.name, "lost", f"{error}; it is not used {until}")
 
     async def _follow(self) -> None:
         if not self.has_begun.is_set() and self.stages.keys() < set(self._settings.own_names):
@@ -134,10 +143,16 @@ class PipelineKeeper:
         versions = [p.version for same, p in self._running.values() if same == plan and not p.lost]
         if weights.version in versions:
             return
-        await _together(
-            stage.store(weights.parts(n for layer in layers for n in outline.weight_names[layer]))
-            for stage, layers in zip(stages, plan.stages, strict=True)
-        )
+        names = [
+            [n for each in layers for n in outline.weight_names[each]] for layers in plan.stages
+        ]
+        try:
+            await _together(map(RemoteStage.store, stages, map(weights.parts, names)))
+        except StageFailed as error:
+            if not versions:
+                raise
+            _LOGGER.warning("%s; the weights of step %s go on answering", error, versions[0])
+            return
         await self._finish(lambda other: not set(other.machines).isdisjoint(plan.machines))
         cuts = [layers[0] for layers in plan.stages[1:]]
         await _together(stage.load(outline, cuts, index) for index, stage in enumerate(stages))

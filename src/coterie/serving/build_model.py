@@ -82,8 +82,9 @@ def load_weights(module: nn.Module, weights: Weights) -> nn.Module:
 
 def fitting_weights(module: nn.Module, weights: Weights) -> Weights:
     """The weights under the module's names for them; CheckpointError if they do not fit."""
-    own_state = module.state_dict()
+    own_state = module.state_dict(keep_vars=True)
     fitting = [weights, *(_without_prefix(weights, prefix) for prefix in WRAPPER_PREFIXES)]
+    fitting = [_with_shared(each, own_state) for each in fitting]
     found = next((each for each in fitting if not find_difference(own_state, each)), None)
     if found is None:
         raise CheckpointError(
@@ -110,6 +111,13 @@ def _stand_in_samples(weights: Weights, signature: Signature) -> Tensor:
     shape = signature.inputs[0].shape if signature.inputs else tables[0].shape[1:]
     num_clusters = max((len(values) for values in weights.values() if values.dim()), default=1)
     return torch.randn(num_clusters + 1, *shape)
+
+
+def _with_shared(weights: Weights, own_state: Weights) -> Weights:
+    """Under each of its names, a tensor that layers share: safetensors stores it once."""
+    stored = {id(own): weights[name] for name, own in own_state.items() if name in weights}
+    shared = {name: stored[id(own)] for name, own in own_state.items() if id(own) in stored}
+    return {**shared, **weights}
 
 
 def _without(weights: Weights, prefix: str) -> dict[str, Tensor]:

@@ -112,6 +112,8 @@ def parse_csv(text: str, wanted: Sequence[str] = ()) -> CsvTable:
     first = _first_whole_row(rows) if header is None else header + 1
     texts = {place for place, name in enumerate(names) if _normalize(name) == TEXT_COLUMN}
     samples, notes = without_totals(rows[first:], _readings, texts)
+    if not samples:
+        raise JobError("expected samples below the header, found none; add some")
     cells = [_cut(row, len(names)) for _, row in samples]
     for (number, _), row in zip(samples, cells, strict=True):
         if names and len(row) > len(names):

@@ -122,7 +122,9 @@ def _write_weights(module: _NamedModule, model: TorchModel, path: Path) -> Answe
 
     def answer(inputs: Mapping[str, Tensor]) -> Sequence[Tensor]:
         names = {f"module.{name}": value for name, value in saved.items()}
-        return _as_list(torch.func.functional_call(module, names, tuple(inputs.values())))
+        return _as_list(
+            torch.func.functional_call(module, names, tuple(inputs.values()), tie_weights=False)
+        )
 
     return answer
 

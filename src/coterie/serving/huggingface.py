@@ -113,9 +113,19 @@ class TextGenerator:
         self.tokenizer.padding_side = "left"
         if self.tokenizer.pad_token is None:
             self.tokenizer.pad_token = self.tokenizer.eos_token
-        encoded = self.tokenizer(texts, padding=True, truncation=True, return_tensors="pt")
+        encoded = self.tokenizer(
+            texts,
+            padding=True,
+            truncation=self.module.config.is_encoder_decoder,
+            verbose=False,
+            return_tensors="pt",
+        )
         encoded = encoded.to(device_of(self.module))
         num_new = self._num_new_tokens(encoded["input_ids"].shape[1])
+        if len(texts) > 1 and num_new < self._num_new_tokens(0):
+            # A long text would shorten the answers to the others.
+            alone = [self.predict({INPUT: each}) for each in np.split(inputs[INPUT], len(texts))]
+            return {"output": np.concatenate([each["output"] for each in alone])}
         with torch.inference_mode():
             tokens = self.module.generate(
                 **encoded,

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import os
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,6 +16,7 @@ from typing import Any
 from coterie.errors import CoterieError
 from coterie.runs.event_log import EventLog
 from coterie.runs.folders import reserve_folder
+from coterie.runs.requests import drop_requests, take_request
 from coterie.runs.run_lock import exclusive_use, find_user
 from coterie.serving.figures import FiguresReport, ServingFigures
 
@@ -30,6 +33,7 @@ class ServingLog:
     """An event log that several threads may write; a full disk does not end the server."""
 
     _log: EventLog | None  # None where nothing can be written
+    folder: Path | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @classmethod
@@ -37,14 +41,15 @@ class ServingLog:
     def open(cls, runs: Path, model: str) -> Iterator[ServingLog]:
         """The log of a model's server: the last one's, unless that still answers."""
         with ExitStack() as stack:
-            log = None
+            opened = cls(None)
             try:
                 folder = _free_folder(runs, FOLDER_PREFIX + model)
                 stack.enter_context(exclusive_use(folder))
-                log = stack.enter_context(EventLog(folder / "events.jsonl"))
+                drop_requests(folder)
+                opened = cls(stack.enter_context(EventLog(folder / "events.jsonl")), folder)
+                stack.enter_context(_repeating(lambda _: _end_if_asked(folder)))
             except (OSError, CoterieError) as error:
                 _LOGGER.warning("the server's figures are not kept: %s", error)
-            opened = cls(log)
             yield opened
             opened.write("stopped", reason="the server has ended", ok=True)
 
@@ -64,19 +69,34 @@ class ServingLog:
         return reporting(lambda fields: self.write("serving", **fields), figures, replicas)
 
 
-@contextmanager
 def reporting(
     write: Callable[[dict[str, Any]], object], figures: ServingFigures, replicas: Replicas = dict
-) -> Iterator[None]:
+) -> AbstractContextManager[None]:
     """Pass on figures every two seconds in which requests come, as long as the context lasts."""
-    is_ended, report = threading.Event(), ServingReport(FiguresReport(figures), replicas)
+    report = ServingReport(FiguresReport(figures), replicas)
+
+    def pass_on(seconds: float) -> None:
+        if fields := report.fields(seconds):
+            write(fields)
+
+    return _repeating(pass_on)
+
+
+def _end_if_asked(folder: Path) -> None:
+    if take_request(folder, "stop"):  # as by the dashboard's button
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+@contextmanager
+def _repeating(act: Callable[[float], None]) -> Iterator[None]:
+    """Call a function in a thread, again and again, with the seconds since the last time."""
+    is_ended = threading.Event()
 
     def run() -> None:
         before_s = time.monotonic()
         while not is_ended.wait(REPORT_S):
             now_s = time.monotonic()
-            if fields := report.fields(now_s - before_s):
-                write(fields)
+            act(now_s - before_s)
             before_s = now_s
 
     thread = threading.Thread(target=run, name="figures", daemon=True)

@@ -8,6 +8,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from types import FrameType
 from typing import Any, Protocol
 
 import uvicorn
@@ -107,6 +108,11 @@ class Server(uvicorn.Server):
         self._app.is_ready = False
         self._turns.end()
         await super().shutdown(sockets)
+
+    def handle_exit(self, sig: int, frame: FrameType | None) -> None:
+        if not self.started:  # nothing was accepted, and replicas may load for minutes
+            raise KeyboardInterrupt
+        super().handle_exit(sig, frame)
 
     def _make_connection(self, **_: Any) -> Connection:
         return Connection(

@@ -12,7 +12,6 @@ from typing import Any
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from coterie.errors import CoterieError
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.access import Access
 from coterie.serving.http.answer import (
@@ -45,7 +44,7 @@ class FrontApp:
     ) -> None:
         self.is_ready = True  # until the server ends
         self.figures = ServingFigures()
-        self.failure: CoterieError | None = None  # why the pool could not be opened
+        self.failure: Exception | None = None  # why the pool could not be opened
         self.pool: ReplicaPool | None = None  # before the server begins
         self._model, self._open_pool = model, open_pool
         self._bodies, self._access = bodies, access
@@ -81,11 +80,10 @@ class FrontApp:
             kept.append((b"content-encoding", compression))
         try:
             request = Request(scope["method"], path, kept, body)
-            answer = answer_from_frames(
-                await self.pool.ask(request.frames(), request.was_predicted)
-            )
+            *frames, version = await self.pool.ask(request.frames(), request.was_predicted)
         finally:
             self._bodies.release(body)
+        answer, self.figures.version = answer_from_frames(frames), bytes(version).decode()
         if answer.status != 200:
             self.figures.num_by_status[answer.status] += 1
         elif scope["method"] == "POST":
@@ -119,7 +117,7 @@ class FrontApp:
             async with self._open_pool() as self.pool:
                 await send({"type": "lifespan.startup.complete"})
                 await receive()
-        except CoterieError as error:
+        except Exception as error:
             self.failure = error
             await send({"type": "lifespan.startup.failed", "message": str(error)})
             return

@@ -51,7 +51,7 @@ def read_parent() -> tuple[str, JoinKey]:
 
 
 async def answer(app: ServingApp, frames: Frames) -> Frames:
-    """The application's answer to a forwarded request."""
+    """The application's answer to a forwarded request, and the version of its model."""
     request = Request.from_frames(frames)
     start: Message = {}
     parts: list[bytes] = []
@@ -70,4 +70,5 @@ async def answer(app: ServingApp, frames: Frames) -> Frames:
     headers = dict(start["headers"])
     content_type = headers.pop(b"content-type", JSON)
     headers.pop(b"content-length", None)
-    return answer_frames(Answer(b"".join(parts), content_type, [*headers.items()], start["status"]))
+    answered = Answer(b"".join(parts), content_type, [*headers.items()], start["status"])
+    return *answer_frames(answered), app.model.version.encode()

@@ -34,7 +34,7 @@ class MappedWeights:
         """Some of the tensors as safetensors, small ones together."""
         part: dict[str, Tensor] = {}
         for name in names:
-            part[name] = self.tensors[name]
+            part[name] = self.tensors[name].clone()  # safetensors refuses shared memory
             if sum(each.nbytes for each in part.values()) >= PART_BYTES:
                 yield safetensors.torch.save(part)
                 part = {}
