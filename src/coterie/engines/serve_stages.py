@@ -7,6 +7,7 @@ import os
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from coterie.engines.joined_replicas import Invitation
@@ -36,10 +37,8 @@ class StageService:
     async def open(self) -> AsyncIterator[ReplicaPool]:
         """A pool that answers, or waits for machines to join; JobError if it never can."""
         keys, weights = CoordinatorKeys.make(), self.newer.open_newest()
-        keeper, loop = (
-            PipelineKeeper(self.settings, weights, self.on_change),
-            asyncio.get_running_loop(),
-        )
+        keeper = PipelineKeeper(self.settings, weights, self.on_change)
+        use = partial(asyncio.get_running_loop().call_soon_threadsafe, keeper.use)
         model, own_names = self.settings.outline.model.name, self.settings.own_names
         keeping = asyncio.create_task(keeper.keep())
 
@@ -55,9 +54,8 @@ class StageService:
         )
         async with AsyncExitStack() as admitting, AsyncExitStack() as stack:
             stack.push_async_callback(server.close)  # while the port still forwards its goodbye
-            running = await stack.enter_async_context(
-                self._processes(server, keys, keeper).running()
-            )
+            processes = self._processes(server, keys, keeper)
+            running = await stack.enter_async_context(processes.running())
             stack.callback(keeping.cancel)
             await _until(keeper.has_begun, keeping, running)
             self.on_first(model, weights.version)
@@ -66,9 +64,8 @@ class StageService:
                     keys, model, server.address, lambda name: name in {*own_names, *keeper.stages}
                 )
                 admitting.push_async_callback(asyncio.to_thread, admission.close)
-            with self.newer.replacing(
-                weights, lambda new: loop.call_soon_threadsafe(keeper.use, new)
-            ):
+            keeping.add_done_callback(lambda task: task.cancelled() or task.result())  # logs it
+            with self.newer.replacing(weights, use):
                 yield keeper.pool
 
     def _processes(

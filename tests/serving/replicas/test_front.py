@@ -146,3 +146,14 @@ def test_a_pool_that_cannot_open_stops_the_server():
     assert sent == ["lifespan.startup.failed"]
     with pytest.raises(JobError):
         raise failure
+
+
+def test_only_predictions_show_the_speed_of_a_replica():
+    async def play(front):
+        await ask(front, "GET", "/v2/models/sums")
+        await ask(front, "POST", INFER, {"inputs": []})
+        assert front.replica_figures()["a"]["answer_s"] is None
+        await ask(front, "POST", INFER, REQUEST)
+        assert (front.replica_figures()["a"]["answered"], front.figures.version) == (1, "7")
+
+    with_front(Replicas("a"), play)
