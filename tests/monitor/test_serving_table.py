@@ -30,6 +30,13 @@ def test_speed_and_replicas_are_shown():
     assert "\x1b" not in text
 
 
+def test_the_present_step_is_shown_and_nothing_of_training():
+    ready = {"kind": "agent", "time_s": 2, "member": "pi", "state": "ready"}
+    text = shown(RUN, ready, {"kind": "serving", "time_s": 3, "version": "50"})
+    assert "digits, step 50" in text
+    assert "rounds" not in text
+
+
 def test_many_replicas_are_counted():
     replicas = {f"pi-{number}": ROW for number in range(20)}
     assert "and 8 more" in shown(RUN, {"kind": "serving", "time_s": 3, "replicas": replicas})

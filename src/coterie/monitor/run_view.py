@@ -187,7 +187,7 @@ def _progress_mark(event: Event) -> Iterator[tuple[float, float]]:
 
 def render_run(view: RunView, width: int) -> RenderableType:
     """The run's screen and below it the work of its agents, `width` columns wide."""
-    if not view.work_by_agent:
+    if not view.work_by_agent or "url" in view.screen_state.latest_event("run"):  # of a server
         return render_screen(view.screen_state, width)
     return Group(
         render_screen(view.screen_state, width),
