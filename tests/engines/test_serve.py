@@ -26,7 +26,7 @@ REQUEST = {"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 3], "da
 
 def serve(monkeypatch, num, play):
     """Run `play` with a front application whose replicas answer."""
-    monkeypatch.setenv("PYTHONPATH", str(SCRIPT.parents[2]))
+    monkeypatch.setenv("PYTHONPATH", str(SCRIPT.parents[2]), prepend=os.pathsep)
     started = []
     replicas = ReplicaService(
         [sys.executable, str(SCRIPT)], num, lambda *model: started.append(model)
