@@ -133,3 +133,13 @@ def test_ray_serve_answers_with_the_newest_weights(desk: Any, home: Path) -> Non
     finished = desk.finish(server)
     assert finished.code == 0, finished.err
     assert not desk.await_empty()
+
+
+def test_why_a_replica_of_ray_serve_cannot_begin_is_said(desk: Any, home: Path) -> None:
+    make_run(desk.runs)
+    options = ("--engine", "ray", "--ray-address", "local", "--port", 0, "--runs", desk.runs)
+    finished = desk.finish(desk.start("serve", "double", "--model", "doubling:nett", *options))
+    assert finished.code == 2
+    assert "could not open the model: expected" in finished.err
+    assert "nett" in finished.err
+    assert not desk.await_empty()

@@ -7,7 +7,6 @@ import os
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from coterie.engines.joined_replicas import Invitation
@@ -38,7 +37,7 @@ class StageService:
         """A pool that answers, or waits for machines to join; JobError if it never can."""
         keys, weights = CoordinatorKeys.make(), self.newer.open_newest()
         keeper = PipelineKeeper(self.settings, weights, self.on_change)
-        use = partial(asyncio.get_running_loop().call_soon_threadsafe, keeper.use)
+        soon = asyncio.get_running_loop().call_soon_threadsafe
         model, own_names = self.settings.outline.model.name, self.settings.own_names
         keeping = asyncio.create_task(keeper.keep())
 
@@ -65,7 +64,7 @@ class StageService:
                 )
                 admitting.push_async_callback(asyncio.to_thread, admission.close)
             keeping.add_done_callback(lambda task: task.cancelled() or task.result())  # logs it
-            with self.newer.replacing(weights, use):
+            with self.newer.replacing(weights, lambda new: soon(keeper.use, new)):
                 yield keeper.pool
 
     def _processes(

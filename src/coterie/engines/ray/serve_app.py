@@ -81,7 +81,10 @@ def deployed(
     try:
         serve.run(deployment.bind(), name=arguments.name)
     except RuntimeError as error:
-        reason = re.sub(r"^coterie\.errors\.\w+: ", "", failure_reason(error))
+        application = serve.status().applications.get(arguments.name)
+        status = application and application.deployments.get(DEPLOYMENT)
+        cause = RuntimeError(status.message) if status else error  # only that has the traceback
+        reason = re.sub(r"^coterie\.errors\.\w+: ", "", failure_reason(cause))
         raise JobError(f"a replica on Ray could not open the model: {reason}") from None
     yield ask_host
     serve.delete(arguments.name)
