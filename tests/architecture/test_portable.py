@@ -47,7 +47,7 @@ pathlib.Path.open = without_kernel
 USES = """
 import coterie
 for found in pkgutil.walk_packages(coterie.__path__, "coterie."):
-    if not found.name.endswith("__main__"):
+    if not found.name.endswith(("__main__", "ray.serve_app")):  # the latter imports Ray
         importlib.import_module(found.name)
 
 from coterie.training.learner import LearnerSetup
