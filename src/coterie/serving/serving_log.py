@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+import os
+import signal
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -14,12 +16,14 @@ from typing import Any
 from coterie.errors import CoterieError
 from coterie.runs.event_log import EventLog
 from coterie.runs.folders import reserve_folder
+from coterie.runs.requests import drop_requests, take_request
 from coterie.runs.run_lock import exclusive_use, find_user
 from coterie.serving.figures import FiguresReport, ServingFigures
 
 _LOGGER = logging.getLogger("coterie.serving")
 
 REPORT_S = 2.0
+FOLDER_PREFIX = "serve-"
 
 Replicas = Callable[[], Mapping[str, Mapping[str, Any]]]  # figures by name
 
@@ -29,6 +33,7 @@ class ServingLog:
     """An event log that several threads may write; a full disk does not end the server."""
 
     _log: EventLog | None  # None where nothing can be written
+    folder: Path | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @classmethod
@@ -36,14 +41,15 @@ class ServingLog:
     def open(cls, runs: Path, model: str) -> Iterator[ServingLog]:
         """The log of a model's server: the last one's, unless that still answers."""
         with ExitStack() as stack:
-            log = None
+            opened = cls(None)
             try:
-                folder = _free_folder(runs, f"serve-{model}")
+                folder = _free_folder(runs, FOLDER_PREFIX + model)
                 stack.enter_context(exclusive_use(folder))
-                log = stack.enter_context(EventLog(folder / "events.jsonl"))
+                drop_requests(folder)
+                opened = cls(stack.enter_context(EventLog(folder / "events.jsonl")), folder)
+                stack.enter_context(_repeating(lambda _: _end_if_asked(folder)))
             except (OSError, CoterieError) as error:
                 _LOGGER.warning("the server's figures are not kept: %s", error)
-            opened = cls(log)
             yield opened
             opened.write("stopped", reason="the server has ended", ok=True)
 
@@ -56,31 +62,82 @@ class ServingLog:
             except CoterieError as error:
                 _LOGGER.warning("%s", error)
 
-    @contextmanager
-    def reporting(self, figures: ServingFigures, replicas: Replicas = dict) -> Iterator[None]:
-        """Write figures every two seconds in which requests come, as long as the context lasts."""
-        is_ended, report = threading.Event(), ServingReport(FiguresReport(figures), replicas)
+    def reporting(
+        self, figures: ServingFigures, replicas: Replicas = dict
+    ) -> AbstractContextManager[None]:
+        """Write figures as long as the context lasts."""
+        return reporting(lambda fields: self.write("serving", **fields), figures, replicas)
 
-        def run() -> None:
-            before_s = time.monotonic()
-            while not is_ended.wait(REPORT_S):
-                now_s = time.monotonic()
-                if fields := report.fields(now_s - before_s):
-                    self.write("serving", **fields)
-                before_s = now_s
 
-        thread = threading.Thread(target=run, name="figures", daemon=True)
-        thread.start()
-        try:
-            yield
-        finally:
-            is_ended.set()
-            thread.join()
+def reporting(
+    write: Callable[[dict[str, Any]], object], figures: ServingFigures, replicas: Replicas = dict
+) -> AbstractContextManager[None]:
+    """Pass on figures every two seconds in which requests come, as long as the context lasts."""
+    report = ServingReport(FiguresReport(figures), replicas)
+
+    def pass_on(seconds: float) -> None:
+        if fields := report.fields(seconds):
+            write(fields)
+
+    return _repeating(pass_on)
+
+
+def _end_if_asked(folder: Path) -> None:
+    if take_request(folder, "stop"):  # as by the dashboard's button
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+@contextmanager
+def _repeating(act: Callable[[float], None]) -> Iterator[None]:
+    """Call a function in a thread, again and again, with the seconds since the last time."""
+    is_ended = threading.Event()
+
+    def run() -> None:
+        before_s = time.monotonic()
+        while not is_ended.wait(REPORT_S):
+            now_s = time.monotonic()
+            act(now_s - before_s)
+            before_s = now_s
+
+    thread = threading.Thread(target=run, name="figures", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_ended.set()
+        thread.join()
+
+
+def merge_reports(reports: Mapping[str, Sequence[Mapping[str, Any]]]) -> dict[str, Any]:
+    """One event of what replicas have reported by themselves; its times are the slowest one's."""
+    every = [fields for each in reports.values() for fields in each]
+    newest = {name: each[-1] for name, each in reports.items()}
+    counts = ("answered", "refused", "overloaded", "batches", "rows")
+    merged = {key: sum(each[key] for each in every) for key in counts}
+    merged |= {key: sum(each[key] for each in newest.values()) for key in ("per_s", "waiting")}
+    merged |= {key: max(each[key] or 0 for each in every) or None for key in ("median_s", "p99_s")}
+    replicas = {
+        name: {"per_s": each["per_s"], "open": each["waiting"], "answer_s": each["median_s"]}
+        for name, each in newest.items()
+    }
+    batch = merged["rows"] / merged["batches"] if merged["batches"] else None
+    merged["version"] = every[-1].get("version")
+    return {**merged, "batch": batch, "replicas": replicas}
+
+
+def is_serving_log(folder: Path) -> bool:
+    """Whether a server has made a folder; that of a run with such a name holds more."""
+    of_a_run = ("job.yaml", "checkpoints", "*.safetensors")
+    return folder.name.startswith(FOLDER_PREFIX) and not any(any(folder.glob(p)) for p in of_a_run)
 
 
 def _free_folder(runs: Path, name: str) -> Path:
     folder = runs / name
-    return folder if folder.is_dir() and not find_user(folder) else reserve_folder(runs, name)
+    return (
+        folder
+        if folder.is_dir() and is_serving_log(folder) and not find_user(folder)
+        else reserve_folder(runs, name)
+    )
 
 
 @dataclass
@@ -90,10 +147,12 @@ class ServingReport:
     figures: FiguresReport
     replicas: Replicas
     _answered: dict[str, int] = field(default_factory=dict)  # in all, by replica
+    _was_busy: bool = False  # then one more event follows, or screens would show the last speed
 
     def fields(self, seconds: float) -> dict[str, Any] | None:
         """The fields after that many seconds; None if no request came."""
-        found = self.figures.fields(seconds)
+        found = self.figures.fields(seconds, even_if_idle=self._was_busy)
+        self._was_busy = found is not None and found["answered"] + found["refused"] > 0
         if found is None or not (replicas := self.replicas()):
             return found
         rates = {
