@@ -15,14 +15,19 @@ from coterie.config.user_code import called_names, read_sources
 from coterie.errors import JobError
 
 EXTRAS = {  # by package: what pip calls it, and the extra that brings it
+    "Crypto": ("pycryptodome", "privacy"),
     "PIL": ("pillow", "images"),
     "confluent_kafka": ("confluent-kafka", "kafka"),
+    "cryptography": ("cryptography", "privacy"),
     "datasets": ("datasets", "libraries"),
+    "dp_accounting": ("dp-accounting", "privacy"),
+    "flwr": ("flwr", "flower"),
     "gymnasium": ("gymnasium", "rl"),
     "httptools": ("httptools", "serve"),
     "keras": ("keras", "libraries"),
     "lightning": ("lightning", "libraries"),
     "matplotlib": ("matplotlib", "plots"),
+    "opacus": ("opacus", "privacy"),
     "peft": ("peft", "libraries"),
     "orjson": ("orjson", "serve"),
     "prometheus_client": ("prometheus-client", "serve"),

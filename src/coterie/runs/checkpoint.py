@@ -254,7 +254,7 @@ def _write(partial: Path, contents: Mapping[str, bytes]) -> None:
         file.parent.mkdir(parents=True, exist_ok=True)
         write_synced(file, data)
     for inner in {parent for name in contents for parent in PurePosixPath(name).parents}:
-        _sync_folder(partial / inner)
+        sync_folder(partial / inner)
 
 
 def _commit(run: Path, step: int) -> None:
@@ -267,9 +267,9 @@ def _commit(run: Path, step: int) -> None:
         os.replace(final, folder / f".step-{step}.replaced")
     os.replace(partial, final)
     try:
-        _sync_folder(folder)
+        sync_folder(folder)
         os.replace(pointer, run / "latest")
-        _sync_folder(run)
+        sync_folder(run)
     except OSError:
         os.replace(final, partial)
         raise
@@ -283,7 +283,8 @@ def write_synced(path: Path, data: bytes) -> None:
         os.fsync(file.fileno())
 
 
-def _sync_folder(folder: Path) -> None:
+def sync_folder(folder: Path) -> None:
+    """Wait until the names in a folder are on the disk."""
     if os.name == "nt":  # Windows cannot open folders; its journal keeps renames
         return
     descriptor = os.open(folder, os.O_RDONLY)
