@@ -1,0 +1,166 @@
+"""The privacy section of a job file, and what contradicts it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Annotated, Literal
+
+from pydantic import Field, model_validator
+
+from coterie.config.federation import Federation
+from coterie.config.fields import Flag, JobSection, Positive
+from coterie.errors import JobError
+
+MIN_NOISE = 0.1  # less hides nothing, and takes the accountant long
+MIN_SECURE_GUESTS = 3  # of two, each could subtract its own update from the sum
+MAX_SECURE_GUESTS = 50  # unmasking takes time in the cube of their number
+
+
+class Privacy(JobSection):
+    """What a federated run hides: by differential privacy, by secure aggregation, or by both.
+
+    >>> Privacy(epsilon=8).protects_guests, Privacy(epsilon=8, unit="record").hides_updates
+    (True, False)
+    """
+
+    epsilon: Annotated[float, Field(strict=True, ge=0.01, le=100)] | None = None
+    """The budget of the whole run: the lower, the more private."""
+    delta: Annotated[float, Field(strict=True, ge=1e-12, le=0.01)] = 1e-5
+    """The slack of the guarantee; far below one in the number of guests, or of records."""
+    unit: Literal["guest", "record"] = "guest"
+    """What the noise hides: all data of a guest, or any one of its records."""
+    clip: Positive = 1.0
+    """The greatest length of a guest's update, or of a record's gradient."""
+    noise: Annotated[float, Field(strict=True, ge=MIN_NOISE, le=1e6)] | None = None
+    """The noise's standard deviation over clip; by default the least that lasts until.rounds."""
+    secure_aggregation: Flag = False
+    """Whether the coordinator sees only the sum of a round's updates. Experimental."""
+
+    @property
+    def protects_guests(self) -> bool:
+        """Whether the coordinator adds noise that hides whole guests."""
+        return self.epsilon is not None and self.unit == "guest"
+
+    @property
+    def protects_records(self) -> bool:
+        """Whether each guest adds noise that hides its records."""
+        return self.epsilon is not None and self.unit == "record"
+
+    @property
+    def hides_updates(self) -> bool:
+        """Whether only the sum of the updates may be used."""
+        return self.protects_guests or self.secure_aggregation
+
+    @property
+    def packages(self) -> tuple[str, ...]:
+        """What has to be installed for it."""
+        needed = {
+            "dp_accounting": self.epsilon is not None,
+            "opacus": self.protects_records,
+            "cryptography": self.secure_aggregation,
+            "Crypto": self.secure_aggregation,
+        }
+        return tuple(name for name in needed if needed[name])
+
+    def describe(self) -> list[str]:
+        """What a guest is promised, for its consent."""
+        lines = []
+        if self.epsilon is not None:
+            promise = (
+                "this machine adds noise that hides each record, but not their number"
+                if self.protects_records
+                else "the coordinator promises noise that hides your data from users of the model"
+            )
+            lines.append(f"{promise} (epsilon {self.epsilon:g}, delta {self.delta:g})")
+        if self.secure_aggregation:
+            lines.append(
+                "updates are masked: a coordinator that follows the protocol sees only their sum "
+                "(experimental)"
+            )
+        elif self.protects_guests:
+            lines.append("the coordinator itself sees your updates without noise")
+        return lines
+
+    @model_validator(mode="after")
+    def _check_purpose(self) -> Privacy:
+        if self.epsilon is not None:
+            return self
+        for key in ("delta", "unit", "clip", "noise"):
+            if getattr(self, key) != Privacy.model_fields[key].default:
+                raise JobError(f"expected epsilon beside {key}, found none; add epsilon: 8")
+        if not self.secure_aggregation:
+            raise JobError("expected epsilon or secure_aggregation: true, found neither; add one")
+        return self
+
+
+def check_privacy(
+    privacy: Privacy, federation: Federation | None, until: Mapping[str, float], deterministic: bool
+) -> None:
+    """Raise JobError, with the reason, for the first setting that contradicts privacy."""
+    if federation is None:
+        raise JobError(
+            "expected privacy in a job for guests, found no federation; add federation: "
+            "{guests: 10}, and start it with coterie federate"
+        )
+    if privacy.epsilon is not None and privacy.noise is None and "rounds" not in until:
+        raise JobError(
+            "expected until.rounds, over which privacy.epsilon is spread, found none; add it, or "
+            "set privacy.noise: the run then stops at the budget"
+        )
+    if privacy.epsilon is not None and deterministic:
+        raise JobError(
+            "expected no deterministic: true with privacy.epsilon, found it; noise that can be "
+            "repeated can be subtracted, so remove it"
+        )
+    for key, mode, reason in _contradictions(privacy, federation):
+        if (found := getattr(federation, key)) != Federation.model_fields[key].default:
+            raise JobError(
+                f"expected no federation.{key}: {str(found).lower()} with {mode}, found it; "
+                f"{reason}"
+            )
+    _check_numbers(privacy, federation)
+
+
+def _contradictions(privacy: Privacy, federation: Federation) -> Iterator[tuple[str, str, str]]:
+    """Keys of the federation that have to keep their default: with what, and why."""
+    if federation.share_scores:
+        yield "share_scores", "privacy", "a guest's loss and scores would leave in clear: remove it"
+    if not privacy.hides_updates:
+        return
+    if privacy.secure_aggregation:
+        mode, remedy = "secure aggregation", "remove one of them"
+        compares = "it compares single updates, which the masks hide"
+    else:
+        mode, remedy = "guest-level privacy", "remove it, or take privacy.unit: record"
+        compares = "the noise hides a guest in a plain mean only, and here one can move more"
+    for key in ("rule", "max_weight_ratio", "max_norm_ratio"):
+        yield key, mode, f"{compares}: {remedy}"
+    if federation.algorithm in ("fednova", "scaffold"):
+        yield "algorithm", mode, "it needs more than the sum of updates: take fedprox or fedadam"
+    for key in ("buffer", "max_staleness"):
+        if getattr(federation, key):
+            yield key, mode, f"an update has to count in the round it was drawn for: {remedy}"
+    if privacy.protects_guests and not privacy.secure_aggregation:
+        yield "quorum", mode, f"a round that fails would show how many were drawn: {remedy}"
+
+
+def _check_numbers(privacy: Privacy, federation: Federation) -> None:
+    size, num_guests = federation.cohort_size, federation.num_guests
+    if privacy.protects_guests and privacy.delta * num_guests >= 1:
+        raise JobError(
+            f"expected privacy.delta below one in {num_guests:,} guests, found {privacy.delta:g}, "
+            "which would allow publishing a guest's data; lower it"
+        )
+    if not privacy.secure_aggregation:
+        return
+    if not MIN_SECURE_GUESTS <= size <= MAX_SECURE_GUESTS:
+        raise JobError(
+            f"expected {MIN_SECURE_GUESTS} to {MAX_SECURE_GUESTS} guests a round with secure "
+            f"aggregation, found {size:,}; change federation.guests or federation.cohort"
+        )
+    if privacy.protects_guests and size < num_guests:
+        raise JobError(
+            "expected all guests in each round with guest-level privacy and secure aggregation, "
+            f"found cohort: {size}; the draw has to be secret, and guests that mask together know "
+            "each other: remove cohort, or take privacy.unit: record"
+        )

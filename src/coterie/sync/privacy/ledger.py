@@ -1,0 +1,139 @@
+"""The privacy ledger. A release is charged on disk first, so a crash can only over-count."""
+
+from __future__ import annotations
+
+import json
+import os
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from coterie.errors import CheckpointError, CoterieError, JobError
+from coterie.runs.checkpoint import sync_folder, write_synced
+from coterie.runs.manifest import digest
+from coterie.sync.privacy.accountant import Budget, Releases, spent_epsilon
+
+LEDGER_FILE = "privacy.json"
+
+
+class BudgetSpent(CoterieError):
+    """A release would cost more than is left of the privacy budget."""
+
+
+@dataclass(frozen=True)
+class Ledger:
+    """A budget, and all that was released under it.
+
+    >>> Ledger(Budget(8, 1e-5)).plus(Releases(2.0, 0.5)).plus(Releases(2.0, 0.5, 3)).entries
+    (Releases(noise=2.0, rate=0.5, count=4),)
+    """
+
+    budget: Budget
+    entries: tuple[Releases, ...] = ()
+
+    @property
+    def epsilon(self) -> float:
+        """The ε spent so far, at the budget's δ."""
+        return spent_epsilon(self.entries, self.budget.delta)
+
+    @property
+    def num_releases(self) -> int:
+        """The number of noisy sums."""
+        return sum(entry.count for entry in self.entries)
+
+    def plus(self, releases: Releases) -> Ledger:
+        """The ledger after these releases."""
+        counts, kind = self._counts(), (releases.noise, releases.rate)
+        counts[kind] = counts.get(kind, 0) + releases.count
+        return Ledger(self.budget, tuple(Releases(*kind, num) for kind, num in counts.items()))
+
+    def covers(self, other: Ledger) -> bool:
+        """Whether it has all releases of another."""
+        counts = self._counts()
+        return all(num <= counts.get(kind, 0) for kind, num in other._counts().items())
+
+    def as_json(self) -> dict[str, Any]:
+        """Plain values, for a file or a checkpoint."""
+        return {"budget": asdict(self.budget), "entries": [asdict(e) for e in self.entries]}
+
+    def _counts(self) -> dict[tuple[float, float], int]:
+        return {(entry.noise, entry.rate): entry.count for entry in self.entries}
+
+
+_parse_ledger = TypeAdapter(Ledger).validate_python
+
+
+class LedgerFile:
+    """A ledger with one writer; without a path it is kept in memory.
+
+    `committed` is the copy in the checkpoint that a run resumes from. It cannot replace the file:
+    after damage that checkpoint may be older than the last published model.
+    """
+
+    def __init__(self, path: Path | None, budget: Budget, committed: Any = None) -> None:
+        self._path = path
+        self.ledger = _read(path) if path is not None and path.exists() else Ledger(budget)
+        self._affordable = Ledger(budget)  # spares the accountant for whatever it covers
+        if (stored := self.ledger.budget) != budget:
+            raise JobError(
+                f"expected the budget of {path}, epsilon {stored.epsilon:g} and delta "
+                f"{stored.delta:g}, found {budget.epsilon:g} and {budget.delta:g}; guests agreed "
+                "to the first: keep it, or start a new run"
+            )
+        if committed is not None and not self.ledger.covers(_parse_ledger(committed)):
+            raise _unusable(path, "it missing or older than the checkpoint")
+
+    def allows(self, releases: Releases) -> bool:
+        """Whether the budget has room for these releases."""
+        after = self.ledger.plus(releases)
+        if not self._affordable.covers(after) and after.epsilon <= after.budget.epsilon:
+            self._affordable = after
+        return self._affordable.covers(after)
+
+    def charge(self, releases: Releases) -> None:
+        """Record releases, before they are made; raises BudgetSpent or CheckpointError."""
+        after = self.ledger.plus(releases)
+        if not self.allows(releases):
+            raise BudgetSpent(
+                f"the privacy budget is spent: epsilon is {self.ledger.epsilon:.3g} of "
+                f"{after.budget.epsilon:g}, and another round would make it {after.epsilon:.3g}"
+            )
+        if self._path is not None:
+            _write(self._path, after)
+        self.ledger = after
+
+
+def _checksum(values: object) -> str:
+    return digest(json.dumps(values, sort_keys=True).encode())
+
+
+def _write(path: Path, ledger: Ledger) -> None:
+    values, partial = ledger.as_json(), path.with_name(f".{path.name}.partial")
+    try:
+        write_synced(partial, json.dumps({"ledger": values, "sha256": _checksum(values)}).encode())
+        os.replace(partial, path)
+        sync_folder(path.parent)
+    except OSError as error:
+        raise CheckpointError(
+            f"the privacy ledger {path} could not be written: {error.strerror or error}; nothing "
+            "was released; check the disk and its permissions"
+        ) from error
+
+
+def _read(path: Path) -> Ledger:
+    try:
+        stored = json.loads(path.read_bytes())
+        if stored["sha256"] == _checksum(stored["ledger"]):
+            return _parse_ledger(stored["ledger"])
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise _unusable(path, "it unreadable") from error
+    raise _unusable(path, "it changed")
+
+
+def _unusable(path: Path | None, found: str) -> CheckpointError:
+    return CheckpointError(
+        f"expected the privacy ledger {path}, found {found}; without it nobody knows what was "
+        "spent: put the newest copy back, or take the budget as spent"
+    )

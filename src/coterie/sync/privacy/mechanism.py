@@ -1,0 +1,72 @@
+"""The Gaussian mechanism on a grid of integers.
+
+Sums of integers do not depend on their order, and can be masked. Noise is rounded to the same grid,
+so the lowest bits of a result say nothing about the sum, as those of floats do (Mironov 2012).
+Legend of shape suffixes: N values of an update.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.sync.privacy.accountant import Releases
+from coterie.sync.privacy.randomness import poisson_sample, secret_normal
+
+GRID = 2**24  # points per clip norm
+
+Integers = NDArray[np.int64]
+Floats = NDArray[np.floating[Any]]
+
+
+def clip_to_grid(values_N: Floats, clip: float) -> Integers:
+    """A vector of length GRID at most, in units of clip / GRID; zeros if a value is not finite.
+
+    >>> clip_to_grid(np.array([0.0, -8.0]), 2.0) / GRID
+    array([ 0., -1.])
+    """
+    values_N = values_N.astype(np.float64)
+    norm = float(np.linalg.norm(values_N))
+    if not np.isfinite(norm):
+        return np.zeros(len(values_N), np.int64)
+    return (values_N * (GRID / max(norm, clip))).astype(np.int64)  # towards zero: never longer
+
+
+def noisy_sum(sum_N: Integers, clip: float, noise: float) -> Floats:
+    """A sum on the grid in its own units again, with noise of standard deviation noise · clip."""
+    noise_N = np.rint(secret_normal(len(sum_N)) * (noise * GRID)).astype(np.int64)
+    return (sum_N + noise_N).astype(np.float64) * (clip / GRID)
+
+
+@dataclass(frozen=True)
+class GuestMechanism:
+    """DP-FedAvg: a secret cohort, clipped updates of equal weight, noise, one public divisor.
+
+    McMahan et al. 2018, Learning Differentially Private Recurrent Language Models.
+    """
+
+    clip: float
+    noise: float
+    rate: float
+    num_guests: int
+
+    @property
+    def releases(self) -> Releases:
+        """What one round is charged."""
+        return Releases(self.noise, self.rate)
+
+    def sample(self, names: Sequence[str]) -> list[str]:
+        """A round's cohort, which may be empty. Neither it nor its size may be published."""
+        return [names[position] for position in poisson_sample(len(names), self.rate)]
+
+    def encode(self, update_N: Floats) -> Integers:
+        """An update as a term of the sum."""
+        return clip_to_grid(update_N, self.clip)
+
+    def release(self, sum_N: Integers) -> Floats:
+        """The noisy mean. The divisor is the expected cohort, however many have answered."""
+        return noisy_sum(sum_N, self.clip, self.noise) / (self.rate * self.num_guests)

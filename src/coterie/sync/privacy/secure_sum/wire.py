@@ -1,0 +1,74 @@
+"""The messages of a secure sum. Clients are numbered from 1; a table has a row for each of some.
+
+| phase  | request                              | reply                                         |
+|--------|--------------------------------------|-----------------------------------------------|
+| keys   | session, own number, size of cohort  | two public keys, hash of the own mask's seed  |
+| shares | table of public keys                 | table: two shares sealed, and their hashes    |
+| masked | table of the shares sealed for it    | the masked vector                             |
+| unmask | table of those whose vector has come | table: one share of each who has dealt shares |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from coterie.errors import CoterieError
+
+PHASES = ("keys", "shares", "masked", "unmask")
+SESSION_BYTES = 16
+SEED_BYTES = 16  # and of a share; as strong as X25519
+KEY_BYTES = 32
+HASH_BYTES = 32
+SEALED_BYTES = 2 * SEED_BYTES + 16
+WORD = "<i8"  # sums wrap around, modulo 2^64
+
+
+class ProtocolError(CoterieError):
+    """A message of a secure sum is malformed, or asks for what must stay secret."""
+
+    def __init__(self, field: str, expected: str, found: str) -> None:
+        super().__init__(f"secure aggregation, {field}: expected {expected}, found {found}")
+        self.field, self.expected, self.found = field, expected, found
+
+
+def threshold(num_clients: int) -> int:
+    """Clients that have to stay to the end.
+
+    With more than two thirds, a server that tells each client of other dropouts still gets too few
+    shares to unmask one.
+
+    >>> threshold(3), threshold(10)
+    (3, 7)
+    """
+    return 2 * num_clients // 3 + 1
+
+
+def split(field: str, data: bytes, *sizes: int) -> list[bytes]:
+    """The parts of a message of exactly these sizes."""
+    if len(data) != sum(sizes):
+        raise ProtocolError(field, f"{sum(sizes):,} bytes", f"{len(data):,}")
+    return [data[sum(sizes[:i]) : sum(sizes[: i + 1])] for i in range(len(sizes))]
+
+
+def pack_table(rows: Mapping[int, bytes]) -> bytes:
+    """Rows of one size, each after its client's number."""
+    return b"".join(bytes([number]) + rows[number] for number in sorted(rows))
+
+
+def unpack_table(
+    field: str, data: bytes, row_bytes: int, allowed: Collection[int], min_rows: int
+) -> dict[int, bytes]:
+    """The rows of a table, of different clients among the allowed.
+
+    >>> unpack_table("keys", pack_table({2: b"ab"}), 2, [1, 2], 1)
+    {2: b'ab'}
+    """
+    stride = row_bytes + 1
+    num_rows, rest = divmod(len(data), stride)
+    if rest or not min_rows <= num_rows <= len(allowed):
+        expected = f"{min_rows} to {len(allowed)} rows of {stride} bytes"
+        raise ProtocolError(field, expected, f"{len(data):,} bytes")
+    rows = {data[at]: data[at + 1 : at + stride] for at in range(0, len(data), stride)}
+    if len(rows) < num_rows or not rows.keys() <= set(allowed):
+        raise ProtocolError(field, f"each of {sorted(allowed)} once", str(list(data[::stride])))
+    return rows

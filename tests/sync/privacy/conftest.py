@@ -1,0 +1,8 @@
+import random
+
+import pytest
+
+
+@pytest.fixture
+def seeded(monkeypatch):
+    monkeypatch.setattr("coterie.sync.privacy.randomness.urandom", random.Random(0).randbytes)

@@ -1,0 +1,23 @@
+import numpy as np
+import pytest
+
+from coterie.sync.privacy.mechanism import GRID, GuestMechanism, clip_to_grid
+
+
+@pytest.mark.parametrize("scale", [0, 1e-30, 1e-2, 1, 1e30, np.inf, np.nan])
+def test_no_update_is_longer_than_the_clip_norm(scale):
+    update = (np.random.default_rng(0).normal(size=1000) * scale).astype(np.float32)
+    assert sum(int(value) ** 2 for value in clip_to_grid(update, 0.7)) <= GRID**2
+
+
+def test_a_short_update_is_kept():
+    update = np.array([0.1, -0.2])
+    assert clip_to_grid(update, 2.0) * 2.0 / GRID == pytest.approx(update, abs=2.0 / GRID)
+
+
+@pytest.mark.parametrize("num_answers", [0, 4, 10])
+def test_sum_and_noise_have_one_divisor_however_many_answer(seeded, num_answers):
+    mechanism = GuestMechanism(clip=200.0, noise=0.1, rate=0.25, num_guests=40)
+    mean = mechanism.release(mechanism.encode(np.ones(40_000)) * num_answers)
+    assert mean.std() == pytest.approx(2.0, rel=0.02)
+    assert mean.mean() == pytest.approx(num_answers / 10, abs=0.04)

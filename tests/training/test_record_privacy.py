@@ -1,0 +1,107 @@
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from coterie.config.privacy import Privacy
+from coterie.errors import JobError
+from coterie.sync.privacy.ledger import BudgetSpent
+from coterie.tasks.supervised import Supervised
+from coterie.training import record_privacy
+from coterie.training.record_privacy import RecordPrivacy
+
+PRIVACY = Privacy(epsilon=2, unit="record", clip=0.5, noise=4)  # four steps on all records
+
+
+class Centred(nn.Module):
+    def forward(self, x):
+        return x - 0.5 * x.mean(0)
+
+
+class Recurrent(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.lstm = nn.LSTM(1, 4, batch_first=True)
+
+    def forward(self, x):
+        return self.lstm(x[..., None])[0][:, -1]
+
+
+class Remembering(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("last", torch.zeros(4))
+
+    def forward(self, x):
+        self.last = x[0].detach()
+        return x
+
+
+def task_with(layer, loss=F.cross_entropy, width=4):
+    torch.manual_seed(0)
+    data = TensorDataset(torch.randn(12, 3), torch.arange(12) % 2)
+    model = nn.Sequential(nn.Linear(3, width), layer, nn.Linear(width, 2))
+    return Supervised("t", model, data, data, loss)
+
+
+def flat_gradient(model):
+    return torch.cat([p.grad.flatten() for p in model.parameters()])
+
+
+@pytest.mark.parametrize(
+    ("layer", "weights", "uses_opacus"),
+    [
+        (nn.Tanh, None, True),
+        (nn.Tanh, torch.tensor([0.1, 3.0]), True),
+        (Centred, None, False),
+        (Recurrent, None, False),
+        (lambda: nn.ReLU(inplace=True), None, False),
+    ],
+)
+def test_each_record_is_clipped_by_itself(monkeypatch, layer, weights, uses_opacus):
+    monkeypatch.setattr("coterie.sync.privacy.mechanism.secret_normal", lambda size: 0.0)
+    monkeypatch.setattr(record_privacy, "_MAX_VALUES", 130)
+    task = task_with(layer(), nn.CrossEntropyLoss(weights))
+    model, expected = task.build(), 0
+    for x, y in task.train:
+        model.zero_grad()
+        F.cross_entropy(model(x[None]), y[None], weights, reduction="sum").backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        expected += flat_gradient(model) / 12
+    private = RecordPrivacy(PRIVACY, task, 32, 4)
+    for _ in range(2):
+        list(private.gradients(model, 2))
+        torch.testing.assert_close(flat_gradient(model), expected)
+    assert private.uses_opacus == uses_opacus
+
+
+def test_an_empty_batch_gets_the_full_noise(monkeypatch):
+    monkeypatch.setattr(record_privacy, "poisson_sample", lambda size, rate: [])
+    task = task_with(nn.Dropout(), width=4000)
+    model, private = task.build(), RecordPrivacy(PRIVACY, task, 4, 1)
+    list(private.gradients(model, 1))
+    assert flat_gradient(model).std().item() == pytest.approx(4 * 0.5 / 4, rel=0.04)
+    assert private.uses_opacus
+
+
+def test_steps_are_charged_before_the_first_and_remembered(tmp_path):
+    task = task_with(nn.Tanh())
+    next(RecordPrivacy(PRIVACY, task, 12, 4, tmp_path / "l").gradients(task.build(), 3))
+    with pytest.raises(BudgetSpent):
+        next(RecordPrivacy(PRIVACY, task, 12, 4, tmp_path / "l").gradients(task.build(), 2))
+
+
+def test_neither_a_buffer_nor_a_broken_record_shows():
+    task = task_with(Remembering())
+    task.train.tensors[0][5] = torch.nan
+    model = task.build()
+    list(RecordPrivacy(PRIVACY, task, 12, 1).gradients(model, 1))
+    assert flat_gradient(model).isfinite().all()
+    assert not model[1].last.any()
+
+
+def test_batch_norm_is_refused():
+    task = task_with(nn.BatchNorm1d(4))
+    with pytest.raises(JobError, match="BatchNorm1d '1'; replace it by GroupNorm"):
+        next(RecordPrivacy(PRIVACY, task, 4, 1).gradients(task.build(), 1))
