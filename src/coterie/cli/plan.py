@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -27,21 +28,27 @@ if TYPE_CHECKING:
     from coterie.config.cluster import Cluster
     from coterie.config.job import Job
 
-JobFiles = Annotated[list[Path], typer.Argument(metavar="JOB.yaml...", help="The job files.")]
+JobFiles = Annotated[
+    list[Path] | None, typer.Argument(metavar="JOB.yaml...", help="The job files.")
+]
 MeasureOption = Annotated[
     bool, typer.Option("--measure", help="Time a training step here, as that of speed 1.")
 ]
 ServeOption = Annotated[
     bool, typer.Option("--serve", help="Plan how its model answers the cluster's requests instead.")
 ]
+EpsilonOption = Annotated[
+    float | None, typer.Option(help="Say what this privacy budget means instead; needs no files.")
+]
 
 
 def plan(
-    paths: JobFiles,
-    cluster: ClusterFile,
+    paths: JobFiles = None,
+    cluster: Annotated[Path | None, typer.Option(metavar="FILE", help="The cluster file.")] = None,
     overrides: Overrides = None,
     measure: MeasureOption = False,
     serve: ServeOption = False,
+    epsilon: EpsilonOption = None,
     as_json: AsJson = False,
 ) -> None:
     """Predict how a job would run on a described cluster, and what more machines would bring.
@@ -49,29 +56,63 @@ def plan(
     Several jobs share its machines, by their priorities.
     """
     with command_output(as_json) as write_output:
-        from coterie.capacity import allocation_report, forecast
-        from coterie.config.cluster import load_cluster
-        from coterie.config.job import load_job
-        from coterie.engines.simulation import plan_and_simulate as planning
-        from coterie.machine.doctor import check_cores
-        from coterie.machine.resources import achieved_cores, granted_cores
-
-        described = load_cluster(cluster)
-        jobs = [load_job(path, overrides or ()) for path in paths]
-        if serve:
-            _plan_answers(jobs, described, write_output)
-            return
-        if measure and (busy := check_cores(achieved_cores(), granted_cores())):
-            write_output(None, [f"warning: steps are timed too slow: {busy.found}; {busy.fix}"])
-        loads = [planning.measure(job) if measure else None for job in jobs]
-        if len(jobs) > 1:
-            allocation = planning.plan_several(jobs, described, loads)
-            write_output(
-                allocation.as_dict(), list(allocation_report.describe_allocation(allocation))
-            )
+        if epsilon is not None and not (cluster or measure or serve):
+            _plan_privacy(paths or [], epsilon, overrides or [], write_output)
+        elif epsilon is None and paths and cluster:
+            _plan_jobs(paths, cluster, overrides or [], measure, serve, write_output)
         else:
-            prediction = planning.plan(jobs[0], described, loads[0])
-            write_output(prediction.as_dict(), list(forecast.describe_forecast(prediction)))
+            found = "both" if epsilon is not None else "no --cluster" if paths else "no job"
+            raise JobError(
+                f"expected a plan for a cluster or for privacy, found {found}; write "
+                "coterie plan JOB.yaml --cluster FILE, or coterie plan --epsilon 8"
+            )
+
+
+def _plan_jobs(
+    paths: list[Path],
+    cluster: Path,
+    overrides: list[str],
+    measure: bool,
+    serve: bool,
+    write_output: WriteOutput,
+) -> None:
+    from coterie.capacity import allocation_report, forecast
+    from coterie.config.cluster import load_cluster
+    from coterie.config.job import load_job
+    from coterie.engines.simulation import plan_and_simulate as planning
+    from coterie.machine.doctor import check_cores
+    from coterie.machine.resources import achieved_cores, granted_cores
+
+    described = load_cluster(cluster)
+    jobs = [load_job(path, overrides) for path in paths]
+    if serve:
+        _plan_answers(jobs, described, write_output)
+        return
+    if measure and (busy := check_cores(achieved_cores(), granted_cores())):
+        write_output(None, [f"warning: steps are timed too slow: {busy.found}; {busy.fix}"])
+    loads = [planning.measure(job) if measure else None for job in jobs]
+    if len(jobs) > 1:
+        allocation = planning.plan_several(jobs, described, loads)
+        write_output(allocation.as_dict(), list(allocation_report.describe_allocation(allocation)))
+    else:
+        prediction = planning.plan(jobs[0], described, loads[0])
+        write_output(prediction.as_dict(), list(forecast.describe_forecast(prediction)))
+
+
+def _plan_privacy(
+    paths: list[Path], epsilon: float, overrides: list[str], write_output: WriteOutput
+) -> None:
+    from coterie.capacity.privacy_plan import describe_privacy_plan, plan_privacy
+    from coterie.config.job import load_job
+    from coterie.config.privacy import Privacy
+    from coterie.config.validation import validate
+
+    if len(paths) > 1 or (overrides and not paths):
+        raise JobError(f"expected one job to plan or to change, found {len(paths)}; name one")
+    privacy = validate(Privacy, {"epsilon": epsilon}, "--epsilon", "privacy", "correct it")
+    job = load_job(paths[0], [*overrides, f"privacy.epsilon={epsilon}"]) if paths else None
+    privacy_plan = plan_privacy(job.privacy if job and job.privacy else privacy, job)
+    write_output(asdict(privacy_plan), list(describe_privacy_plan(privacy_plan)))
 
 
 def _plan_answers(jobs: Sequence[Job], cluster: Cluster, write_output: WriteOutput) -> None:
