@@ -17,7 +17,15 @@ import importlib
 from typing import TYPE_CHECKING
 
 from coterie.combine.classes import class_means, nearness
-from coterie.combine.robust import centred_clip, kin, krum, median, multi_krum, trimmed_mean
+from coterie.combine.robust import (
+    centred_clip,
+    fltrust,
+    kin,
+    krum,
+    median,
+    multi_krum,
+    trimmed_mean,
+)
 from coterie.combine.rows import mean
 
 if TYPE_CHECKING:
@@ -34,6 +42,7 @@ __all__ = [
     "cagrad",
     "centred_clip",
     "class_means",
+    "fltrust",
     "imtl_g",
     "kin",
     "krum",

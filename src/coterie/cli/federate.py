@@ -1,0 +1,111 @@
+"""The command federate."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from coterie.cli.option_groups import expand_options
+from coterie.cli.output import (
+    DEFAULT_RUNS_FOLDER,
+    AsJson,
+    AsLines,
+    JobFile,
+    Overrides,
+    RunsFolder,
+    command_output,
+    exit_with_summary,
+    lazy_screen,
+    screen_factory,
+)
+from coterie.cli.train import ResumeFromOption, ResumeOption, find_resume_path
+from coterie.errors import JobError
+from coterie.machine.local_address import LOOPBACK_HOSTS
+from coterie.runs.event_text import Event
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+
+
+@dataclass(frozen=True)
+class FederateFlags:
+    """The options of a federated run."""
+
+    simulate: Annotated[
+        bool, typer.Option("--simulate", help="Simulate the guests in this process.")
+    ] = False
+    changed_keys: Overrides = None
+    resume: ResumeOption = False
+    resume_from: ResumeFromOption = None
+
+
+@expand_options(FederateFlags)
+def federate(
+    path: JobFile,
+    options: FederateFlags,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+    as_lines: AsLines = False,
+) -> None:
+    """Open a run for guests, who learn on data of their own."""
+    with command_output(as_json) as write_output:
+        job = _load_job(path, options.changed_keys or [])
+        resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        from coterie.engines.federation.launch import launch_federation
+
+        with lazy_screen(screen_factory(as_json, as_lines)) as on_screen:
+
+            def show(event: dict[str, Any]) -> None:
+                if event["kind"] == "run" and not options.simulate:
+                    write_output(None, _invitation(event, job))
+                on_screen(event)
+
+            result = launch_federation(job, options.simulate, runs, resume, show)
+        if result.exit_code and (command := result.resume_command):
+            command = command.replace("train", "federate", 1) + " --simulate" * options.simulate
+            write_output(None, [f"to resume: {command}"])
+        exit_with_summary(result.summary, result.exit_code, write_output)
+
+
+def _load_job(path: Path, overrides: list[str]) -> Job:
+    """The job, checked as far as that needs no torch."""
+    from coterie.config.installed import check_installed
+    from coterie.config.job import load_job
+    from coterie.config.named_code import check_named_code
+
+    job = load_job(path, overrides)
+    if job.federation is None:
+        raise JobError(
+            f"{path}: expected the key federation, found none; add federation: {{guests: 3}}"
+        )
+    check_named_code(job)
+    check_installed(job)
+    return job
+
+
+def _invitation(event: Event, job: Job) -> list[str]:
+    from coterie.config.user_code import read_sources
+    from coterie.engines.federation.keys import guest_key_file
+    from coterie.federation.terms import Terms
+
+    assert job.federation is not None
+    host, _, port = event["endpoint"].rpartition(":")
+    address = f"{socket.gethostname() if host == '0.0.0.0' else host}:{port}"
+    folder, files = Path(event["folder"]), read_sources(Terms.of(job).job_at(job.root))
+    key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
+    who = (
+        "Only guests on this machine (set listen for others)"
+        if host in LOOPBACK_HOSTS
+        else "Guests"
+    )
+    return [
+        f"Give each guest its own secret key, {folder / guest_key_file('NAME')}"
+        + (f", and {', '.join(files)}." if files else "."),
+        f"{who} can join at any time, as in:",
+        f"  coterie join {address} --key {key} --data my_data.yaml",
+    ]

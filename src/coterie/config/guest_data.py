@@ -1,0 +1,68 @@
+"""The data file of a guest: where its samples are. Nothing of it leaves the machine."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import Field
+
+from coterie.config.fields import CallableRef, JobSection
+from coterie.config.validation import validate
+from coterie.config.yaml_io import read_mapping
+from coterie.errors import JobError
+
+TABLES = (".csv", ".tsv", ".txt", ".parquet")
+_CALL = re.compile(r"[\w.]+:[A-Za-z_][\w.]*")
+
+
+class GuestDataFile(JobSection):
+    """A guest's data."""
+
+    train: str | CallableRef
+    """A CSV or Parquet file, a folder with a folder of images for each class, or module:function
+    that returns a Dataset."""
+    test: str | CallableRef | None = None
+    """The same, to score on; by default a part of train."""
+    holdout: Annotated[float, Field(strict=True, ge=0, lt=1)] = 0.2
+    """That part."""
+    columns: dict[str, str] = Field(default_factory=dict)
+    """Your names of columns, by those of the federation, where they differ."""
+    transform: CallableRef | None = None
+    """One row or image -> what the model reads; by default the job's task.use.transform."""
+    key: str | None = None
+    """The file of your key."""
+    root: str = "."
+    """The folder of these paths and modules, relative to this file."""
+
+    def source(self, given: str | CallableRef) -> Path | CallableRef:
+        """The file, folder or function of `train` or `test`; JobError if there is none."""
+        if isinstance(given, CallableRef):
+            return given
+        path = Path(self.root) / Path(given).expanduser()
+        if path.is_dir() or (path.is_file() and path.suffix.lower() in TABLES):
+            return path
+        if _CALL.fullmatch(given):
+            return CallableRef(call=given)
+        found = f"{path.name}; save it as CSV" if path.exists() else f"no {path}; check the path"
+        raise JobError(
+            f"expected a CSV or Parquet file, a folder of images or module:function, found {found}"
+        )
+
+
+def load_guest_data(argument: str) -> GuestDataFile:
+    """The data of --data: a YAML file, or what its `train` would be; raises JobError.
+
+    >>> load_guest_data("my_data:samples").train
+    'my_data:samples'
+    """
+    path = Path(argument)
+    is_yaml = path.suffix.lower() in (".yaml", ".yml")
+    values = read_mapping(path, "data") if is_yaml else {"train": argument}
+    folder = path.parent if is_yaml else Path()
+    values["root"] = str((folder / str(values.get("root") or ".")).resolve())
+    data = validate(GuestDataFile, values, argument, "the data file", "correct it")
+    for given in (data.train, data.test or data.train):
+        data.source(given)
+    return data

@@ -1,0 +1,115 @@
+"""A guest's connection to a federation. It needs no torch, so a wrong key is known at once."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+
+from pydantic import ValidationError
+
+import coterie
+from coterie.config.fields import SLUG
+from coterie.errors import JoinError
+from coterie.federation import messages
+from coterie.federation.messages import AskTerms, FederationMessage, Join, Leave, Notice, Offer
+from coterie.federation.terms import Terms
+from coterie.runs.event_text import format_duration, printable
+from coterie.transport.control.channel import CONNECT_TIMEOUT_S
+from coterie.transport.control.compatibility import UNKNOWN_VERSION, release_series
+from coterie.transport.control.guest_channel import GuestClient, Oversized
+from coterie.transport.control.handshake import Handshake
+from coterie.transport.control.keys import JoinKey
+
+POLL_S = 0.5
+PATIENCE_S = 3600.0  # for a federation that was there, and may be resumed
+
+
+class FederationConnection:
+    """Asks for the terms, joins, and joins again after each broken connection."""
+
+    def __init__(self, endpoint: str, key: JoinKey, say: Callable[[str], None]) -> None:
+        self.run_id = hashlib.sha256(key.server_public).hexdigest()[:6]
+        self._endpoint, self._say = endpoint, say
+        self._client = GuestClient(endpoint, key, messages.max_message_bytes(0))
+        self._greeting: FederationMessage = AskTerms()
+        self._is_connected = self._was_connected = False
+
+    def ask_terms(self) -> tuple[str, Terms]:
+        """This guest's name, and the terms; raises JoinError."""
+        offer = self.receive()
+        if not isinstance(offer, Offer) or not SLUG.fullmatch(offer.name):
+            raise JoinError(f"expected terms from {self._endpoint}, found none; do not join")
+        series = {release_series(version) for version in (offer.version, coterie.__version__)}
+        if len(series) > 1 and UNKNOWN_VERSION not in series:
+            raise JoinError(
+                f"expected Coterie {printable(offer.version):.40}, as the federation has, found "
+                f"{coterie.__version__}; install that version"
+            )
+        try:
+            return offer.name, Terms.model_validate_json(offer.payload)
+        except ValidationError:
+            raise JoinError(
+                f"expected terms from {self._endpoint}, found others; do not join"
+            ) from None
+
+    def join(self, terms: Terms) -> None:
+        """Agree to the terms."""
+        self._client.joiner.max_bytes = messages.max_message_bytes(terms.num_values)
+        self._greeting = Join(terms=terms.digest)
+        self.send(self._greeting)
+
+    def send(self, message: FederationMessage) -> None:
+        """Send without waiting."""
+        self._client.send(messages.encode(message))
+
+    def receive(self) -> FederationMessage:
+        """The next request; raises JoinError if none can come."""
+        absent_s = 0.0
+        while absent_s < (PATIENCE_S if self._was_connected else CONNECT_TIMEOUT_S):
+            received = self._client.receive(POLL_S)
+            if received is None:
+                absent_s = 0.0 if self._is_connected else absent_s + POLL_S
+            elif isinstance(received, Handshake):
+                self._on_handshake(received)
+            elif isinstance(received, Oversized):
+                raise JoinError(
+                    f"expected a model, found {received.num_bytes:,} bytes; do not join"
+                )
+            elif not isinstance(message := self._decode(received), Notice):
+                return message
+            elif message.is_dismissal:
+                raise JoinError(
+                    f"the federation has sent this guest away: {printable(message.text)}"
+                )
+            else:
+                self._say(f"the federation says: {printable(message.text)}")
+        raise JoinError(
+            f"expected a federation at {self._endpoint}, found none for "
+            f"{format_duration(absent_s)}; check the address, and whether it runs"
+        )
+
+    def close(self) -> None:
+        """Leave."""
+        self.send(Leave())
+        self._client.close()
+
+    def _decode(self, data: bytes) -> FederationMessage:
+        try:
+            return messages.decode(messages.TO_GUEST, data)
+        except messages.Refusal as refusal:
+            raise JoinError(f"{refusal}; check that {self._endpoint} is a federation") from None
+
+    def _on_handshake(self, result: Handshake) -> None:
+        if result is Handshake.ACCEPTED:
+            self._is_connected = self._was_connected = True
+            self.send(self._greeting)
+        elif result is Handshake.DISCONNECTED and self._is_connected:
+            self._is_connected = False
+            self._say(f"the connection is lost; trying for {format_duration(PATIENCE_S)}")
+        elif result is Handshake.KEY_REFUSED or (
+            result is Handshake.WRONG_LISTENER and not self._was_connected
+        ):
+            raise JoinError(
+                f"expected a federation at {self._endpoint} that knows this key, found it refused; "
+                "check the address, or ask its owner for your NAME.guest.key"
+            )

@@ -1,0 +1,28 @@
+"""Starts the federation of a job file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from coterie.config.job import Job
+from coterie.engines.federation.networked import NetworkLink
+from coterie.engines.federation.run import GuestLink, run_federation
+from coterie.engines.federation.simulated import SimulatedLink, simulated_data
+from coterie.engines.run_folder import RunResult
+from coterie.federation.owner import OwnerAgent
+from coterie.runs.event_text import EventCallback
+from coterie.tasks.kinds import from_spec
+
+
+def launch_federation(
+    job: Job, is_simulated: bool, runs: Path, resume: Path | None, show: EventCallback
+) -> RunResult:
+    """Run a job with real guests, or with simulated ones; bad input raises a CoterieError."""
+    assert job.task is not None
+    owner = OwnerAgent(job, from_spec(job.name, job.task, job.root))
+    link: GuestLink = (
+        SimulatedLink(owner, simulated_data(owner, None))
+        if is_simulated
+        else NetworkLink(owner.terms(), owner.settings.names, job.listen)
+    )
+    return run_federation(owner, link, runs, resume, show)

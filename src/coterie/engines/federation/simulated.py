@@ -1,0 +1,124 @@
+"""Guests in this process and in simulated time. They share one model, and take turns on it."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import math
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from coterie.errors import JobError, TrainingError
+from coterie.federation.attacks import tamper
+from coterie.federation.guest import Guest
+from coterie.federation.messages import FederationMessage, Notice, Train, encode
+from coterie.federation.owner import OwnerAgent, on_data
+from coterie.federation.roster import Roster, Wait
+from coterie.federation.splits import GuestData, hold_out, split_among
+from coterie.tasks.references import instantiate
+from coterie.tasks.samples import resolve_dataset
+
+STEPS_PER_S = 100  # of a guest of speed 1
+
+
+def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[str, GuestData]:
+    """The data of each guest: as given, as the job's function returns them, or of task.train."""
+    job, names, simulation = owner.job, owner.settings.names, owner.settings.simulation
+    if given is None and simulation.data is not None:
+        given = {name: instantiate(simulation.data, job.root, n) for n, name in enumerate(names)}
+    if given is None:
+        if not owner.has_train_data:
+            raise JobError(
+                "expected data for simulated guests, found the owner's test data only; add "
+                "task.train, or federation.simulation.data"
+            )
+        train = resolve_dataset("train", owner.task.args["train"])
+        parts = split_among(train, len(names), simulation.dirichlet, job.seed)
+        given = dict(zip(names, parts, strict=True))
+
+    def pair(name: str, data: Any) -> GuestData:
+        role = f"the data of {name}"
+        if isinstance(data, tuple) and len(data) == 2:
+            return resolve_dataset(role, data[0]), resolve_dataset(role, data[1])
+        return hold_out(resolve_dataset(role, data), simulation.holdout)
+
+    return {name: pair(name, data) for name, data in given.items()}
+
+
+class SimulatedLink:
+    """Carries requests to simulated guests, and their answers, as bytes, back."""
+
+    is_real = False
+
+    def __init__(self, owner: OwnerAgent, data: Mapping[str, GuestData]) -> None:
+        self._owner, self._data, self._simulation = owner, data, owner.settings.simulation
+        self._at_work: list[tuple[float, int, str, FederationMessage]] = []  # a heap
+        self._numbers = itertools.count()
+        self.guests: dict[str, Guest] = {}
+        self.now_s = 0.0
+
+    def open(self, folder: Path | None, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """Make the guests, with what they had kept; the fields of the run's first event."""
+        for name, (train, test) in self._data.items():
+            task = on_data(self._owner.task, train, test)
+            self.guests[name] = Guest(name, task, test is not None, self._owner.trainer)
+            self.guests[name].memory = saved.get("memories", {}).get(name, {})
+        self.now_s = saved.get("now_s", 0.0)
+        return {"simulated": True}
+
+    def admit(self, roster: Roster) -> None:
+        """All guests are present from the start."""
+        for name in self.guests:
+            roster.join(name)
+
+    def wait(self, roster: Roster, wait: Wait, should_stop: Callable[[], bool]) -> None:
+        """Let time pass, in which guests answer."""
+        deadline_s = self.now_s + wait.timeout_s
+        self._deliver(roster)
+        while not wait.is_over() and not should_stop():
+            if not self._at_work or self._at_work[0][0] > deadline_s:
+                if deadline_s == math.inf:
+                    raise TrainingError("expected more guests, found all there are; add some")
+                self.now_s = deadline_s
+                return
+            self.now_s, _, name, request = heapq.heappop(self._at_work)
+            data = self.answer_of(name, request)
+            if data is not None and (answer := roster.read(name, data)) is not None:
+                roster.take(name, answer)
+
+    def answer_of(self, name: str, request: FederationMessage) -> bytes | None:
+        """What a guest sends; None for nothing."""
+        try:
+            honest = self.guests[name].answer(request)
+        except Exception as error:
+            error.add_note(f"on the data of {name}")
+            raise
+        attack = self._simulation.attacks.get(name)
+        answer = tamper(attack, honest) if attack else honest
+        return None if answer is None else encode(answer)
+
+    def round_fields(self) -> dict[str, Any]:
+        """What the event of a round says of the guests' time."""
+        return {"simulated_s": self.now_s}
+
+    def state(self, roster: Roster) -> dict[str, Any]:
+        """What `open` needs to go on."""
+        memories = {name: guest.memory for name, guest in self.guests.items() if guest.memory}
+        return {"memories": memories, "now_s": self.now_s}
+
+    def close(self, is_over: bool) -> None:
+        """Forget what was asked."""
+        self._at_work.clear()
+
+    def _deliver(self, roster: Roster) -> None:
+        settings, batch = self._owner.settings, self._owner.job.batch
+        while roster.outbox:
+            name, request = roster.outbox.popleft()
+            if isinstance(request, Notice):
+                continue
+            done_s = self.now_s
+            if isinstance(request, Train):
+                num_steps = settings.num_steps(self.guests[name].task.num_train, batch)
+                done_s += num_steps / (STEPS_PER_S * self._simulation.speeds.get(name, 1.0))
+            heapq.heappush(self._at_work, (done_s, next(self._numbers), name, request))

@@ -1,0 +1,115 @@
+"""The arithmetic of a round: checked updates become one, and that one moves the model.
+
+FedAvg: McMahan et al. 2017. FedNova: Wang et al. 2020. SCAFFOLD: Karimireddy et al. 2020.
+FedBuff: Nguyen et al. 2022.
+
+Legend: N shared values, P the parameters among them, M updates.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from statistics import fmean
+
+import torch
+from torch import Tensor
+
+from coterie import combine
+from coterie.config.federation import Federation
+from coterie.federation.shared_values import SharedLayout
+from coterie.federation.state import FederationState
+from coterie.federation.validation import Caps, CheckedUpdate
+from coterie.sync.outer_optimizers import Outer, OuterAdam, OuterOptimizer, OuterYogi
+from coterie.types import Layout, StepContext
+
+ADAPTIVE_LR = 0.03
+STALENESS_EXPONENT = -0.5
+
+
+@dataclass(frozen=True)
+class Aggregation:
+    """The algorithm and the rule of a federation, for one model."""
+
+    settings: Federation
+    layout: SharedLayout
+    batch: int
+    trusted_update: Callable[[FederationState], Tensor]  # of the owner's data, for FLTrust
+
+    @cached_property
+    def outer(self) -> OuterOptimizer:
+        """What turns the combined update into a step."""
+        adaptive = {"fedadam": OuterAdam, "fedyogi": OuterYogi}.get(self.settings.algorithm)
+        lr = self.settings.server_lr
+        return adaptive(lr or ADAPTIVE_LR) if adaptive else Outer(lr or 1.0)
+
+    def first_state(self, values_N: Tensor) -> FederationState:
+        """The state before the first round."""
+        num = self.layout.num_parameters
+        memory = self.outer.init(Layout(("parameters",), ((num,),)), values_N)
+        control_P = torch.zeros(num) if self.settings.algorithm == "scaffold" else None
+        return FederationState(values_N, outer_memory=memory, control_P=control_P)
+
+    def apply(
+        self, state: FederationState, updates: Mapping[str, CheckedUpdate], caps: Caps
+    ) -> None:
+        """End a round with these updates, in whatever order they came."""
+        ordered, num = [updates[name] for name in sorted(updates)], self.layout.num_parameters
+        weight_M = [min(update.num_samples, caps.num_samples) for update in ordered]
+        steps_M = [self.settings.num_steps(update.num_samples, self.batch) for update in ordered]
+        rows = [self._row(update, caps, state.round + 1) for update in ordered]
+        if self.settings.algorithm == "fednova":
+            planned = fmean([self.settings.num_steps(w, self.batch) for w in weight_M], weight_M)
+            rows = [row_P * (planned / steps) for row_P, steps in zip(rows, steps_M, strict=True)]
+        if state.control_P is not None:
+            # What each guest adds to its own control variate follows from its update.
+            weight_M = [1.0] * len(rows)
+            drift_P = combine.mean([r / s for r, s in zip(rows, steps_M, strict=True)], weight_M)
+            state.control_P = state.control_P.lerp(drift_P, len(rows) / self.settings.num_guests)
+        trusted_N = self.trusted_update(state) if self.settings.rule == "fltrust" else None
+        if trusted_N is None:
+            parts = [self._by_rule(rows, weight_M), self._statistics(ordered)]
+        else:
+            parts = [combine.fltrust(rows, weight_M, trusted_N[:num]), trusted_N[num:]]
+        self.step(state, torch.cat(parts))
+        state.counted |= {name: (u.round, caps.clip_factor(u)) for name, u in updates.items()}
+
+    def step(self, state: FederationState, update_N: Tensor) -> None:
+        """End a round with a combined update."""
+        num = self.layout.num_parameters
+        step_P, state.outer_memory = self.outer.update(
+            update_N[:num], state.outer_memory, StepContext(state.round)
+        )
+        state.values_N = state.values_N - torch.cat([step_P, update_N[num:]])
+        for part in self.layout.variances:
+            state.values_N[part].abs_()
+        state.round += 1
+
+    def _row(self, update: CheckedUpdate, caps: Caps, round_number: int) -> Tensor:
+        """The parameters of an update, clipped, and discounted if it is late."""
+        discount: float = (1 + round_number - update.round) ** STALENESS_EXPONENT
+        factor = caps.clip_factor(update) * discount
+        row_P = update.values_N[: self.layout.num_parameters]
+        return row_P if factor == 1 else row_P * factor
+
+    def _by_rule(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
+        rule, faulty = self.settings.rule, self.settings.faulty
+        if rule == "mean":
+            return combine.mean(rows, weight_M)
+        equal_M = [1.0] * len(rows)  # a robust rule must not believe a guest's weight
+        # Otherwise a guest could hold up every round by staying away.
+        if rule == "median" or len(rows) < self.settings.rule_min_updates:
+            return combine.median(rows, equal_M)
+        if rule == "centred-clip":
+            return combine.centred_clip(rows, equal_M)
+        if rule == "trimmed-mean":
+            return combine.trimmed_mean(rows, equal_M, faulty)
+        return combine.multi_krum(rows, equal_M, faulty, keep=1 if rule == "krum" else None)
+
+    def _statistics(self, updates: Sequence[CheckedUpdate]) -> Tensor:
+        """The median, since their scale is that of the data, which no cap knows."""
+        num = self.layout.num_parameters
+        if num == self.layout.size:
+            return torch.empty(0)
+        return combine.median([update.values_N[num:] for update in updates], [1.0] * len(updates))

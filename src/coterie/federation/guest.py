@@ -1,0 +1,117 @@
+"""What a guest answers, simulated or real. All that leaves its machine is decided here.
+
+Legend: N shared values, P the parameters among them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from torch import Tensor
+
+from coterie.federation.local_training import LocalTrainer
+from coterie.federation.messages import (
+    FederationMessage,
+    FinalModel,
+    Receipt,
+    Refusal,
+    Train,
+    Update,
+)
+from coterie.federation.shared_values import from_bytes, to_bytes
+from coterie.federation.terms import shares_scores
+from coterie.tasks.base import IndexedTask
+from coterie.types import BYTES_PER_VALUE
+
+MAX_FIGURE = 1e29
+
+
+class Guest:
+    """A guest with its data, and with what it keeps between rounds."""
+
+    def __init__(self, name: str, task: IndexedTask, has_test: bool, trainer: LocalTrainer) -> None:
+        self.name, self.task, self.trainer, self._has_test = name, task, trainer, has_test
+        # By round: personal values and control variate. It learns only from its next request
+        # whether a round has counted, so it keeps the one before as well.
+        self.memory: dict[int, dict[str, Any]] = {}
+        self.loss: float | None = None
+        self.scores: dict[str, float] = {}
+
+    def answer(self, request: FederationMessage) -> FederationMessage:
+        """The answer to a request; raises Refusal for one that the terms do not allow."""
+        if isinstance(request, Train):
+            return self._learn(request)
+        if not isinstance(request, FinalModel):
+            raise Refusal("kind", "a request that the terms allow", type(request).__name__)
+        return Receipt(ticket=request.ticket, scores=self._score(request))
+
+    def load_model(self, request: Train | FinalModel) -> None:
+        """Give the trainer's model the values of a request, and this guest's personal ones."""
+        self._recall(request)
+        self.trainer.values.load(self._vectors(request)[0])
+
+    def _learn(self, request: Train) -> FederationMessage:
+        trainer, every = self.trainer, self.trainer.settings.evaluate_every
+        is_due = every and request.round > 1 and (request.round - 1) % every == 0
+        scores = self._score(request) if is_due else {}
+        payload = to_bytes(self._update(request))
+        shares_loss = shares_scores(trainer.job) and abs(self.loss or 0.0) < MAX_FIGURE
+        return Update(
+            ticket=request.ticket,
+            layout=trainer.values.layout.digest,
+            num_samples=self._stated_samples(),
+            loss=self.loss if shares_loss else None,
+            scores=scores,
+            payload=payload,
+        )
+
+    def _update(self, request: Train) -> Tensor:
+        """Global − local values after the local steps."""
+        trainer, kept = self.trainer, self._recall(request)
+        values_N, correction_P = self._vectors(request)
+        if correction_P is not None and "drift" in kept:
+            # c − c_k, where c_k grew by what the federation has counted of its last update
+            correction_P += kept["correction"] - request.counted[1] * kept["drift"]
+        update_N, self.loss = trainer.train(values_N, self._gradients(request), correction_P)
+        new: dict[str, Any] = {}
+        if personal := trainer.values.read_personal():
+            new["personal"] = personal
+        if correction_P is not None:
+            num_steps = trainer.settings.num_steps(self.task.num_train, trainer.job.batch)
+            new |= {"correction": correction_P, "drift": update_N[: len(correction_P)] / num_steps}
+        if new:
+            self.memory = {request.counted[0]: kept, request.round: new}
+        return update_N
+
+    def _gradients(self, request: Train) -> Iterable[object]:
+        return self.trainer.gradients(self.task, self.name, request.round)
+
+    def _stated_samples(self) -> int:
+        return self.task.num_train
+
+    def _score(self, request: Train | FinalModel) -> dict[str, float]:
+        """Score a model on the held-out data; the scores that may be sent."""
+        if not self._has_test:
+            return {}
+        self.load_model(request)
+        self.scores = self.task.score(self.trainer.model)
+        finite = {name: value for name, value in self.scores.items() if abs(value) < MAX_FIGURE}
+        return finite if shares_scores(self.trainer.job) else {}
+
+    def _recall(self, request: Train | FinalModel) -> dict[str, Any]:
+        """What it has kept of the last round that counted, or else of the nearest one."""
+        nearest = min(self.memory, key=lambda number: abs(number - request.counted[0]), default=0)
+        kept = self.memory.get(nearest, {})
+        self.trainer.values.load_personal(kept.get("personal", self.trainer.first_personal))
+        return kept
+
+    def _vectors(self, request: Train | FinalModel) -> tuple[Tensor, Tensor | None]:
+        """The shared values of a request, and SCAFFOLD's control variate."""
+        layout = self.trainer.values.layout
+        has_control = isinstance(request, Train) and self.trainer.settings.algorithm == "scaffold"
+        num_bytes = BYTES_PER_VALUE * (layout.size + has_control * layout.num_parameters)
+        if len(request.payload) != num_bytes:
+            raise Refusal("values", f"{num_bytes:,} bytes", f"{len(request.payload):,}")
+        values = from_bytes(request.payload)
+        return (values[: layout.size], values[layout.size :]) if has_control else (values, None)

@@ -1,0 +1,136 @@
+"""A guest's local steps. One trainer, with one model, serves any number of simulated guests.
+
+Legend: N shared values, P the parameters among them.
+"""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import random
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from coterie.config.job import Job
+from coterie.errors import JobError
+from coterie.federation.shared_values import SharedValues
+from coterie.machine.torch_device import best_device
+from coterie.tasks.base import IndexedTask
+from coterie.tasks.keras import KerasParts
+from coterie.tasks.references import instantiate
+from coterie.tasks.samples import accept_single_sample
+from coterie.training.optimizer_state import needs_closure
+from coterie.training.random_state import initial_seed
+from coterie.training.serialization import copy_to_cpu
+
+MakeOptimizer = Callable[[list[nn.Parameter]], Optimizer]
+
+
+class LocalTrainer:
+    """The model and the optimizer of a job; the optimizer begins each round without a state."""
+
+    def __init__(self, job: Job, task: IndexedTask, optimizer: MakeOptimizer | None = None) -> None:
+        assert job.federation is not None
+        assert job.optimizer is not None
+        self.job, self.settings, self._device = job, job.federation, best_device()
+        with initial_seed(job.seed):
+            self.model = task.build().to(self._device)
+        self.values = SharedValues(self.model, self.settings.personal)
+        self.first_personal = self.values.read_personal()
+        self._trainable = trainable = [p for p in self.model.parameters() if p.requires_grad]
+        self._optimizer: Optimizer = (
+            optimizer(trainable) if optimizer else instantiate(job.optimizer, job.root, trainable)
+        )
+        self._first_state = dict(self._optimizer.state)  # Adagrad has one from the start
+        self._keras_parts = KerasParts(self.model, self._optimizer)
+        self._check_optimizer()
+
+    def gradients(self, task: IndexedTask, *seed: object) -> Iterator[float]:
+        """The loss of each local step of a round; its gradient is left in the parameters."""
+        self._seed(zlib.crc32(repr((self.job.seed, *seed)).encode()))
+        num_steps = self.settings.num_steps(task.num_train, self.job.batch)
+        for indices in itertools.islice(_batches(task.num_train, self.job.batch), num_steps):
+            for parameter in self._trainable:
+                parameter.grad = None
+            if len(indices) > 1:
+                loss = task.loss(self.model, task.fetch(indices))
+            else:
+                with accept_single_sample(self.model):
+                    loss = task.loss(self.model, task.fetch(indices))
+            loss = self._keras_parts.total_loss(loss)
+            loss.backward()  # type: ignore[no-untyped-call]
+            yield loss.item()
+
+    def train(
+        self, values_N: Tensor, gradients: Iterable[object], correction_P: Tensor | None = None
+    ) -> tuple[Tensor, float | None]:
+        """Step on each gradient, from the global values: global − local, and the mean loss.
+
+        `correction_P` is subtracted after each step (SCAFFOLD).
+        """
+        self._begin(values_N)
+        parameters, losses = self.values.parameters, []
+        is_proximal = self.settings.algorithm == "fedprox"
+        centres = self.values.like_parameters(values_N) if is_proximal else []
+        corrections = [] if correction_P is None else self.values.like_parameters(correction_P)
+        for loss in gradients:
+            for parameter, centre in zip(parameters, centres, strict=False):
+                if parameter.grad is not None:
+                    pull = (parameter.detach() - centre) * self.settings.proximal_mu
+                    parameter.grad = pull.add_(parameter.grad)
+            self._optimizer.step()
+            for parameter, correction in zip(parameters, corrections, strict=False):
+                parameter.detach().sub_(correction)
+            if isinstance(loss, float):
+                losses.append(loss)
+        return values_N - self.values.read(), sum(losses) / len(losses) if losses else None
+
+    def fit_personal(self, values_N: Tensor, gradients: Iterable[object]) -> None:
+        """Step the personal parameters only."""
+        self._begin(values_N)
+        for _ in gradients:
+            for parameter in self.values.parameters:
+                parameter.grad = None
+            self._optimizer.step()
+        self.values.load(values_N)  # the statistics have moved
+
+    def weights(self) -> dict[str, Tensor]:
+        """A copy of the whole model, as `load_state_dict` takes it."""
+        return {name: copy_to_cpu(values) for name, values in self.model.state_dict().items()}
+
+    def _begin(self, values_N: Tensor) -> None:
+        self.values.load(values_N)
+        self._optimizer.state.clear()
+        self._optimizer.state.update({p: copy.deepcopy(s) for p, s in self._first_state.items()})
+
+    def _seed(self, number: int) -> None:
+        """Order, dropout and augmentation depend on the guest and the round only."""
+        seed = torch.default_generator.manual_seed if self._device == "cpu" else torch.manual_seed
+        seed(number)
+        np.random.seed(number)
+        random.seed(number)
+
+    def _check_optimizer(self) -> None:
+        optimizer, algorithm = self._optimizer, self.settings.algorithm
+        name = type(optimizer).__name__
+        if needs_closure(optimizer):
+            raise JobError(f"expected an optimizer of one gradient a step, found {name}; take SGD")
+        has_momentum = bool(optimizer.defaults.get("momentum"))
+        if algorithm in ("fednova", "scaffold") and (name != "SGD" or has_momentum):
+            raise JobError(
+                f"expected plain SGD with {algorithm}, which takes an update for a sum of "
+                f"gradients, found {name}{' with momentum' * has_momentum}; change it, or take "
+                "fedprox"
+            )
+
+
+def _batches(num_samples: int, batch: int) -> Iterator[list[int]]:
+    """Pass after pass, each in a new order."""
+    while True:
+        order = torch.randperm(num_samples).tolist()
+        yield from (order[start : start + batch] for start in range(0, num_samples, batch))

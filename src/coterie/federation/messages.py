@@ -1,0 +1,161 @@
+"""All that a federation and its guests can say: a line of JSON, then bytes. Never code."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from pydantic import Field, TypeAdapter, ValidationError
+
+from coterie.errors import CoterieError
+from coterie.runs.event_text import printable
+from coterie.transport.control.message_base import Count, WireMessage
+
+MAX_HEADER_BYTES = 1 << 16
+MAX_SAMPLES = 10**9
+
+NumSamples = Annotated[int, Field(ge=1, le=MAX_SAMPLES)]
+Figure = Annotated[float, Field(gt=-1e30, lt=1e30, allow_inf_nan=False)]
+
+
+class Refusal(CoterieError):
+    """Why a message does not count; `is_strike` unless an honest guest may well send it."""
+
+    def __init__(self, field: str, expected: str, found: object, is_strike: bool = True) -> None:
+        self.field, self.expected = printable(field[:80]), expected
+        self.found, self.is_strike = printable(str(found)[:80]), is_strike
+        super().__init__(f"{self.field}: expected {expected}, found {self.found}")
+
+
+class FederationMessage(WireMessage):
+    """A message either way."""
+
+    ticket: Count = 0  # an answer has that of its request
+    payload: bytes = Field(default=b"", exclude=True, repr=False)
+
+
+# -- to guests -------------------------------------------------------------------------------------
+
+
+class Offer(FederationMessage):
+    """Who the guest is; the payload holds the terms."""
+
+    kind: Literal["offer"] = "offer"
+    name: str
+    version: str
+
+
+class Train(FederationMessage):
+    """Learn from the shared values in the payload; SCAFFOLD's control variate follows them."""
+
+    kind: Literal["train"] = "train"
+    round: Count
+    counted: tuple[Count, Figure] = (0, 1.0)  # its last round that counted, and its clip factor
+
+
+class FinalModel(FederationMessage):
+    """The run is over; the payload holds its shared values."""
+
+    kind: Literal["final-model"] = "final-model"
+    counted: tuple[Count, Figure] = (0, 1.0)
+
+
+class Notice(FederationMessage):
+    """Something that the guest's user should read."""
+
+    kind: Literal["notice"] = "notice"
+    text: str
+    is_dismissal: bool = False
+
+
+# -- from guests -----------------------------------------------------------------------------------
+
+
+class AskTerms(FederationMessage):
+    """What would this guest agree to?"""
+
+    kind: Literal["ask-terms"] = "ask-terms"
+
+
+class Join(FederationMessage):
+    """The guest has agreed to the terms of this digest; repeated on each new connection."""
+
+    kind: Literal["join"] = "join"
+    terms: str
+
+
+class Leave(FederationMessage):
+    """The guest leaves; it may come back."""
+
+    kind: Literal["leave"] = "leave"
+
+
+class Update(FederationMessage):
+    """The payload holds global − local values; `scores` are those of the global ones."""
+
+    kind: Literal["update"] = "update"
+    layout: str
+    num_samples: NumSamples
+    loss: Figure | None = None
+    scores: dict[str, Figure] = Field(default_factory=dict)
+
+
+class Receipt(FederationMessage):
+    """The guest has the final model."""
+
+    kind: Literal["receipt"] = "receipt"
+    scores: dict[str, Figure] = Field(default_factory=dict)
+
+
+class BudgetUsed(FederationMessage):
+    """The guest's privacy budget allows no further round."""
+
+    kind: Literal["budget-used"] = "budget-used"
+
+
+class SecureStep(FederationMessage):
+    """A phase of secure aggregation, either way."""
+
+    kind: Literal["secure-step"] = "secure-step"
+
+
+_BY_KIND = Field(discriminator="kind")
+FROM_GUEST: TypeAdapter[Any] = TypeAdapter(
+    Annotated[AskTerms | Join | Leave | Update | Receipt | BudgetUsed | SecureStep, _BY_KIND]
+)
+TO_GUEST: TypeAdapter[Any] = TypeAdapter(
+    Annotated[Offer | Train | FinalModel | Notice | SecureStep, _BY_KIND]
+)
+
+
+def max_message_bytes(num_values: int) -> int:
+    """The longest message for a model: masked values, or two vectors, and the terms or keys."""
+    return 8 * num_values + (8 << 20)
+
+
+def encode(message: FederationMessage) -> bytes:
+    """A message as it travels."""
+    return b"\n".join((message.model_dump_json().encode(), message.payload))
+
+
+def decode(direction: TypeAdapter[Any], data: bytes) -> FederationMessage:
+    """The message in some bytes; raises Refusal for anything else.
+
+    >>> decode(FROM_GUEST, b'{"kind": "update", "layout": "a1", "num_samples": -900}')
+    Traceback (most recent call last):
+    coterie.federation.messages.Refusal: num_samples: expected greater than or equal to 1, \
+found -900
+    """
+    header, _, payload = data.partition(b"\n")
+    if len(header) > MAX_HEADER_BYTES:
+        raise Refusal("header", f"{MAX_HEADER_BYTES:,} bytes at most", f"{len(header):,}")
+    try:
+        message: FederationMessage = direction.validate_json(header, strict=True)
+    except ValidationError as error:
+        first = error.errors()[0]
+        if not (field := ".".join(map(str, first["loc"][1:]))):
+            raise Refusal("header", "JSON of a known kind", repr(header[:80])) from None
+        if first["type"] == "missing":
+            raise Refusal(field, "a value", "none") from None
+        expected = "no such field" if first["type"] == "extra_forbidden" else first["msg"]
+        raise Refusal(field, expected.removeprefix("Input should be "), first["input"]) from None
+    return message.model_copy(update={"payload": payload})

@@ -1,0 +1,157 @@
+"""A guest's own samples as the model reads them, checked before anything is learned."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import TensorDataset
+
+from coterie.config.fields import CallableRef
+from coterie.config.guest_data import GuestDataFile
+from coterie.config.job import Job
+from coterie.errors import JobError, quoted
+from coterie.federation.data_files import ImageFiles, class_number, find_images, pixels, read_table
+from coterie.federation.owner import on_data
+from coterie.federation.splits import GuestData, hold_out
+from coterie.federation.terms import Terms
+from coterie.runs.event_text import join_some
+from coterie.serving.choose_preprocessing import make_transform
+from coterie.tasks.base import NamedTask
+from coterie.tasks.data_signature import DATATYPES, describe_data
+from coterie.tasks.references import instantiate
+from coterie.tasks.samples import MapStyle, eval_mode, resolve_dataset
+
+
+@dataclass(frozen=True)
+class OwnData:
+    """Reads what a guest's data file names, by the terms of a federation."""
+
+    file: GuestDataFile
+    terms: Terms
+    job: Job
+
+    def load(self) -> GuestData:
+        """The samples to train on and to score on; raises JobError."""
+        train = self._read(self.file.train)
+        if self.file.test is None:
+            return hold_out(train, self.file.holdout)
+        return train, self._read(self.file.test)
+
+    def check(self, task: NamedTask, model: nn.Module, data: GuestData) -> None:
+        """Raise JobError unless names and shapes agree, and every sample has a finite loss."""
+        for part in (on_data(task, samples) for samples in data if samples is not None):
+            self._check_signature(part)
+            with eval_mode(model):
+                for start in range(0, part.num_train, self.job.batch):
+                    _check_loss(part, model, range(part.num_train)[start : start + self.job.batch])
+
+    def _read(self, given: str | CallableRef) -> MapStyle:
+        source = self.file.source(given)
+        if isinstance(source, CallableRef):
+            return resolve_dataset(source.call, instantiate(source, self.file.root))
+        if len(self.terms.signature.inputs) != 1:
+            raise _needs_python(source, "a model with a single input")
+        return self._read_images(source) if source.is_dir() else self._read_table(source)
+
+    def _read_table(self, path: Path) -> MapStyle:
+        assert self.job.federation is not None
+        signature, own_names, label = (
+            self.terms.signature,
+            self.file.columns,
+            self.job.federation.label,
+        )
+        if not signature.columns:
+            raise _needs_python(path, "names of columns in the job's task.use")
+        if unknown := own_names.keys() - {*signature.columns, label}:
+            raise JobError(
+                f"expected under columns the federation's names, such as {label}, found "
+                f"{min(unknown)}; write THEIR NAME: YOUR NAME"
+            )
+        columns = [own_names.get(name, name) for name in signature.columns]
+        own_label = own_names.get(label, label) if self.terms.target else None
+        inputs, *labels = read_table(path, columns, own_label, signature.classes).tensors
+        if (transform := self._transform()) is not None:
+            inputs = torch.stack([torch.as_tensor(transform(row)) for row in inputs])
+        (spec,) = signature.inputs
+        if inputs[0].numel() == math.prod(spec.shape):
+            inputs = inputs.reshape(-1, *spec.shape)
+        dtypes = {name: dtype for dtype, name in DATATYPES.items()}
+        inputs = inputs.to(dtypes.get(spec.datatype, inputs.dtype))
+        return TensorDataset(inputs, *(self._as_targets(each, path) for each in labels))
+
+    def _read_images(self, folder: Path) -> MapStyle:
+        signature, paths, targets = self.terms.signature, find_images(folder), None
+        transform, shape = self._transform(), signature.inputs[0].shape
+        if transform is None and (len(shape) != 3 or shape[0] not in (1, 3)):
+            raise _needs_python(folder, "a model of images, or a task.use.transform")
+        if self.terms.target is not None:
+            if not signature.classes:
+                raise _needs_python(folder, "names of classes in the job's task.use")
+            names, place = (
+                [p.relative_to(folder).parts[0] for p in paths],
+                f"the folders of {folder}",
+            )
+            numbers = {n: class_number(n, signature.classes, place) for n in dict.fromkeys(names)}
+            targets = self._as_targets(torch.tensor([numbers[name] for name in names]), folder)
+        return ImageFiles(paths, targets, transform or functools.partial(pixels, shape=shape))
+
+    def _transform(self) -> Callable[[Any], Any] | None:
+        if self.file.transform is not None:
+            return make_transform(self.file.transform, self.file.root)
+        if (use := getattr(self.job.task, "use", None)) and use.transform:
+            return make_transform(use.transform, self.job.root)
+        if self.terms.signature.content:
+            raise JobError(
+                "expected the transform through which the owner's samples pass, found none in the "
+                "job's task.use; ask for it, and name it under transform in your data file"
+            )
+        return None
+
+    def _as_targets(self, labels: Tensor, path: Path) -> Tensor:
+        target = self.terms.target
+        assert target is not None
+        if math.prod(target.shape) != 1:
+            raise _needs_python(path, "a task with one label a sample")
+        if target.is_integer and len(wrong := labels[labels != labels.long()]):
+            raise JobError(f"{path}: expected whole labels, found {wrong[0]:g}; correct them")
+        return (labels.long() if target.is_integer else labels.float()).view(-1, *target.shape)
+
+    def _check_signature(self, task: NamedTask) -> None:
+        """Classes or columns in another order would be learned wrongly, without any error."""
+        own = describe_data(task)
+        for key in ("classes", "columns"):
+            expected, found = getattr(self.terms.signature, key), getattr(own, key)
+            if expected and found and expected != found:
+                raise JobError(
+                    f"expected the {key} {join_some(expected, ', ')}, found "
+                    f"{join_some(found, ', ')}; give your data set the same, in that order"
+                )
+
+
+def _check_loss(task: NamedTask, model: nn.Module, indices: Sequence[int]) -> None:
+    try:
+        loss = task.loss(model, task.fetch(indices))
+        found = "" if loss.isfinite() else f"a loss of {loss.item()}"
+    except JobError:
+        raise
+    except Exception as error:
+        found = quoted(error).rstrip(".")
+    if found:
+        raise JobError(
+            f"expected samples that fit the federation's model and loss, found {found}; check "
+            "their shapes, their labels, and for missing values"
+        )
+
+
+def _needs_python(path: Path, expected: str) -> JobError:
+    return JobError(
+        f"expected {expected} to read {path}, found none; ask the federation's owner, or name a "
+        "function that returns your data set, as --data my_data:samples"
+    )

@@ -1,0 +1,104 @@
+"""The owner's own agent: it scores the model, and learns on the trusted set of FLTrust."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor
+
+from coterie.config.job import Job
+from coterie.config.named_code import THIS_PROCESS
+from coterie.config.user_code import digests, read_sources
+from coterie.errors import TrainingError
+from coterie.federation.aggregation import Aggregation
+from coterie.federation.local_training import LocalTrainer, MakeOptimizer
+from coterie.federation.state import FederationState
+from coterie.federation.terms import Target, Terms
+from coterie.tasks.base import NamedTask
+from coterie.tasks.data_signature import describe_data
+from coterie.tasks.kinds import validate_task
+from coterie.tasks.references import instantiate
+from coterie.tasks.samples import MapStyle
+
+
+def on_data(task: NamedTask, train: MapStyle, test: MapStyle | None = None) -> NamedTask:
+    """The same model, loss and metrics on other samples."""
+    kind: Any = type(task)
+    data = {"train": train, "test": train if test is None else test}
+    other: NamedTask = kind(task.name, **{**task.args, **data})
+    return other
+
+
+class OwnerAgent:
+    """The job's task on the owner's data. No score that decides anything comes from a guest."""
+
+    def __init__(
+        self,
+        job: Job,
+        task: NamedTask,
+        optimizer: MakeOptimizer | None = None,
+        trusted: MapStyle | None = None,
+    ) -> None:
+        self.job, self.task, self.trainer = job, task, LocalTrainer(job, task, optimizer)
+        self.settings, self.layout = self.trainer.settings, self.trainer.values.layout
+        self.personal = self.trainer.first_personal
+        self.aggregation = Aggregation(self.settings, self.layout, job.batch, self._trusted_update)
+        self.first_values_N = self.trainer.values.read()
+        if trusted is None and self.settings.trusted is not None:
+            trusted = instantiate(self.settings.trusted, job.root)
+        self._trusted = task if trusted is None else validate_task(on_data(task, trusted))
+
+    @property
+    def has_train_data(self) -> bool:
+        """Whether the job names any: without them, the test data stand in."""
+        train, test = (getattr(self.job.task, role) for role in ("train", "test"))
+        return bool(train != test or train.call.startswith(THIS_PROCESS))
+
+    def terms(self) -> Terms:
+        """What guests are told."""
+        terms, use = Terms.of(self.job), getattr(self.job.task, "use", None)
+        names = {k: tuple(v) for k in ("columns", "classes") if (v := getattr(use, k, None))}
+        data, target = self.task.fetch([0]).data, None
+        if isinstance(data, tuple | list) and len(data) == 2 and isinstance(data[1], Tensor):
+            target = Target(is_integer=not data[1].is_floating_point(), shape=data[1].shape[1:])
+        known = {
+            "code": digests(read_sources(terms.job_at(self.job.root))),
+            "signature": describe_data(self.task).model_copy(update=names),
+            "target": target,
+            "layout": self.layout.digest,
+            "num_values": self.layout.size,
+        }
+        return terms.model_copy(update=known)
+
+    def follow(self, state: FederationState) -> None:
+        """Fit the owner's own personal parameters, so that the run's model is a whole one."""
+        if self.personal:
+            self._load(state)
+            gradients = self.trainer.gradients(self.task, state.round)
+            self.trainer.fit_personal(state.values_N, gradients)
+            self.personal = self.trainer.values.read_personal()
+
+    def score(self, state: FederationState) -> dict[str, float]:
+        """The scores of the model on the owner's test data."""
+        self._load(state)
+        return self.task.score(self.trainer.model)
+
+    def weights(self, state: FederationState) -> dict[str, Tensor]:
+        """The whole model."""
+        self._load(state)
+        return self.trainer.weights()
+
+    def _load(self, state: FederationState) -> None:
+        self.trainer.values.load(state.values_N)
+        self.trainer.values.load_personal(self.personal)
+
+    def _trusted_update(self, state: FederationState) -> Tensor:
+        self._load(state)
+        gradients = self.trainer.gradients(self._trusted, state.round)
+        update_N, loss = self.trainer.train(state.values_N, gradients)
+        if not update_N.isfinite().all():
+            raise TrainingError(
+                f"expected a finite update from federation.trusted, found a loss of {loss}; lower "
+                "the learning rate, or look for broken samples"
+            )
+        return update_N

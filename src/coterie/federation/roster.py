@@ -1,0 +1,180 @@
+"""Which guests are present, what each was asked, and what is held against it. No I/O, no clock."""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Generator, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+from coterie.federation.messages import (
+    FROM_GUEST,
+    BudgetUsed,
+    FederationMessage,
+    Notice,
+    Refusal,
+    decode,
+)
+from coterie.federation.reputation import Reputation
+
+MAX_EVENTS = 20  # about one guest in a round, so that it cannot fill the disk
+
+T = TypeVar("T")
+Log = Callable[..., object]  # takes the kind and fields of an event
+
+
+class Wait(NamedTuple):
+    """Deliver messages until something is true, or for so long."""
+
+    is_over: Callable[[], bool]
+    timeout_s: float
+    missing: Callable[[], Collection[str]]  # who is waited for
+
+
+Waits = Generator[Wait, None, T]
+
+
+class Expected(NamedTuple):
+    """The kind of an answer, and what takes it with its guest's name, or raises Refusal."""
+
+    kind: type[FederationMessage]
+    accept: Callable[[str, Any], None]
+
+
+class Roster:
+    """The guests of a run. A request is answered once at most, and by the guest that got it."""
+
+    def __init__(self, log: Log, reputations: dict[str, Reputation] | None) -> None:
+        """Without `reputations`, nobody is put in quarantine."""
+        self.present: set[str] = set()
+        self.awaited: set[str] = set()  # of those who were asked last
+        self.out_of_budget: set[str] = set()
+        self.outbox: deque[tuple[str, FederationMessage]] = deque()
+        self.pending: dict[str, tuple[FederationMessage, Expected]] = {}
+        self.num_refusals, self.last_refusal = 0, ""
+        self._log, self._has_quarantine = log, reputations is not None
+        self._reputations = {} if reputations is None else reputations
+        self._num_events: Counter[str] = Counter()
+        self._withdrawn: dict[str, int] = {}  # tickets of requests that another has replaced
+        # Answers to a coordinator that was killed must fit no request of its successor.
+        self._tickets = itertools.count(1 + secrets.randbits(60))
+
+    def free(self) -> set[str]:
+        """Those who could learn now."""
+        quarantined = {name for name, each in self._reputations.items() if each.rounds_left}
+        return self.present - self.pending.keys() - quarantined - self.out_of_budget
+
+    def join(self, name: str) -> None:
+        """A guest has connected; a request that it may have missed is repeated."""
+        if name not in self.present:
+            self.present.add(name)
+            self._log_about(name, "agent", state="ready")
+        if name in self.pending:
+            self.outbox.append((name, self.pending[name][0]))
+
+    def leave(self, name: str, state: str, reason: str = "") -> None:
+        """A guest has `left`, or is `lost`; nobody waits for it."""
+        if name in self.present:
+            self.present.remove(name)
+            self._settle(name)
+            self._log_about(name, "agent", state=state, reason=reason)
+
+    def send(self, requests: Mapping[str, FederationMessage], expected: Expected) -> None:
+        """Ask those who are present; they are awaited from now on."""
+        self.awaited = self.present & requests.keys()
+        for name in sorted(self.awaited):
+            if name in self.pending:
+                self._withdrawn[name] = self.pending[name][0].ticket
+            request = requests[name].model_copy(update={"ticket": next(self._tickets)})
+            self.pending[name] = request, expected
+            self.outbox.append((name, request))
+
+    def ask(
+        self, requests: Mapping[str, FederationMessage], expected: Expected, timeout_s: float
+    ) -> Waits[None]:
+        """Ask, and wait for all answers or the timeout; later ones are refused."""
+        self.send(requests, expected)
+        yield Wait(lambda: not self.awaited, timeout_s, lambda: self.awaited)
+
+        def refuse_late(name: str, answer: object) -> None:
+            raise Refusal("time", f"an answer within {timeout_s:g} s", "a later one", False)
+
+        for name in self.awaited:
+            self.pending[name] = self.pending[name][0], Expected(expected.kind, refuse_late)
+
+    def read(self, name: str, data: bytes) -> FederationMessage | None:
+        """A guest's message; None if it is none, which is refused."""
+        try:
+            return decode(FROM_GUEST, data)
+        except Refusal as refusal:
+            self.refuse_answer(name, refusal)
+            return None
+
+    def take(self, name: str, answer: FederationMessage) -> None:
+        """Pass an answer to whoever has asked for it."""
+        if name not in self.pending or self.pending[name][0].ticket != answer.ticket:
+            if answer.ticket != self._withdrawn.get(name):
+                found = "a repeated or outdated one"
+                self.refuse(name, Refusal("ticket", "that of an open request", found, False))
+            return
+        expected = self.pending[name][1]
+        self._settle(name)
+        try:
+            if isinstance(answer, BudgetUsed):
+                self.out_of_budget.add(name)
+                self._log_about(name, "agent", state="resting", reason="its privacy budget is used")
+            elif isinstance(answer, expected.kind):
+                expected.accept(name, answer)
+            else:
+                raise Refusal("kind", expected.kind.__name__, type(answer).__name__)
+        except Refusal as refusal:
+            self.refuse(name, refusal)
+
+    def refuse_answer(self, name: str, refusal: Refusal) -> None:
+        """Refuse what cannot be read; it stands for the guest's answer."""
+        self._settle(name)
+        self.refuse(name, refusal)
+
+    def refuse(self, name: str, refusal: Refusal) -> None:
+        """Log a refusal, tell the guest, and hold it against it."""
+        self.num_refusals, self.last_refusal = self.num_refusals + 1, f"{name}: {refusal}"
+        details = {"field": refusal.field, "expected": refusal.expected, "found": refusal.found}
+        if self._log_about(name, "offence", reason=str(refusal), **details):
+            self.outbox.append((name, Notice(text=f"refused: {refusal}")))
+        reputation = self._reputations.get(name, Reputation())
+        if refusal.is_strike and self._has_quarantine and not reputation.rounds_left:
+            self._reputations[name] = reputation = reputation.refused()
+            if num := reputation.rounds_left:
+                self._announce(name, "quarantined", f"sits out {num} rounds, after {refusal}")
+
+    def begin_round(self) -> set[str]:
+        """Those in quarantine, to be given to `end_round`."""
+        self._num_events.clear()
+        return {name for name, each in self._reputations.items() if each.rounds_left}
+
+    def end_round(self, quarantined: Collection[str], counted: Collection[str]) -> None:
+        """Shorten quarantines, and forgive those whose updates have counted."""
+        for name, reputation in self._reputations.items():
+            if name in quarantined:
+                self._reputations[name] = reputation.after_round()
+                if reputation.rounds_left == 1:
+                    self._announce(name, "ready", "is back from quarantine, on probation")
+            elif name in counted:
+                self._reputations[name] = reputation.counted()
+
+    def _announce(self, name: str, state: str, reason: str) -> None:
+        self._log("quarantine", member=name, over=state == "ready", text=f"{name} {reason}")
+        if name in self.present:
+            self._log("agent", member=name, state=state)
+            self.outbox.append((name, Notice(text=f"{name} {reason}")))
+
+    def _settle(self, name: str) -> None:
+        self.pending.pop(name, None)
+        self.awaited.discard(name)
+
+    def _log_about(self, name: str, kind: str, **fields: Any) -> bool:
+        self._num_events[name] += 1
+        if is_logged := self._num_events[name] <= MAX_EVENTS:
+            self._log(kind, member=name, **fields)
+        return is_logged

@@ -1,0 +1,181 @@
+"""The rounds of a federation, as generators of waits: the same for simulated and real guests."""
+
+from __future__ import annotations
+
+import abc
+import functools
+import math
+import random
+from collections.abc import Collection, Mapping
+from statistics import median
+from typing import Any, NamedTuple
+
+from coterie.config.job import Job
+from coterie.config.task_specs import TEST_LOSS
+from coterie.federation.aggregation import Aggregation
+from coterie.federation.messages import FinalModel, Receipt, Refusal, Train, Update
+from coterie.federation.roster import Expected, Log, Roster, Wait, Waits
+from coterie.federation.shared_values import to_bytes
+from coterie.federation.state import FederationState
+from coterie.federation.terms import shares_scores
+from coterie.federation.validation import Caps, CheckedUpdate, check_scores, check_update
+
+NEVER_COUNTED = (0, 1.0)
+
+
+class RoundResult(NamedTuple):
+    """What may be said of a round that has moved the model."""
+
+    guests: Collection[str] = ()  # whose updates have counted
+    num_samples: int = 0
+    loss: float | None = None
+    clipped: Collection[str] = ()
+    capped: Collection[str] = ()  # in their weight
+
+
+class Rounds(abc.ABC):
+    """What all kinds of rounds share: how they begin and end, and who is asked."""
+
+    has_quarantine = True
+
+    def __init__(
+        self, job: Job, aggregation: Aggregation, state: FederationState, log: Log
+    ) -> None:
+        assert job.task is not None
+        self.job, self.settings, self.state, self.log = job, aggregation.settings, state, log
+        self.aggregation = aggregation
+        self.roster = Roster(log, state.reputations if self.has_quarantine else None)
+        self.guest_scores: dict[str, Mapping[str, float]] = {}
+        self.num_failures = 0  # tries of the present round
+        self._known_scores = (*job.task.scores, TEST_LOSS) if shares_scores(job) else ()
+
+    def gather(self) -> Waits[None]:
+        """Wait until enough guests are present to begin."""
+        yield self._presence(self.settings.start_with or self.settings.num_guests)
+
+    def try_round(self) -> Waits[RoundResult | None]:
+        """One round; None if it got too few updates, and has to be tried again."""
+        yield self._presence(self._num_needed())
+        quarantined = self.roster.begin_round()
+        result = yield from self._learn()
+        self.roster.end_round(quarantined, result.guests if result else ())
+        self.num_failures = 0 if result else self.num_failures + 1
+        return result
+
+    def hand_out_model(self) -> Waits[None]:
+        """Give the final model to all who are present."""
+        payload, counted = to_bytes(self.state.values_N), self.state.counted
+        requests = {
+            name: FinalModel(payload=payload, counted=counted.get(name, NEVER_COUNTED))
+            for name in self.roster.present
+        }
+        take = functools.partial(self._take_scores, self.state.round)
+        yield from self.roster.ask(requests, Expected(Receipt, take), self.settings.deadline_s)
+
+    def stop_reason(self) -> str:
+        """Why there can be no further round; empty if there can."""
+        num_left = self.settings.num_guests - len(self.roster.out_of_budget)
+        return "the guests' privacy budgets are used" if num_left < self._num_needed() else ""
+
+    def privacy_fields(self) -> dict[str, Any]:
+        """What checkpoints and events say of the privacy that was spent."""
+        return {}
+
+    @abc.abstractmethod
+    def _learn(self) -> Waits[RoundResult | None]:
+        """Have a cohort learn, and move the model."""
+
+    def _num_needed(self) -> int:
+        return self.settings.min_updates
+
+    def _presence(self, num: int) -> Wait:
+        present = self.roster.present
+        return Wait(lambda: len(present) >= num, math.inf, lambda: {*self.settings.names} - present)
+
+    def _draw(self, candidates: Collection[str], num: int) -> list[str]:
+        """A cohort that depends on the seed, the round and the candidates only."""
+        if num >= len(candidates):
+            return sorted(candidates)
+        generator = random.Random(f"{self.job.seed} {self.state.round} {self.num_failures}")
+        return generator.sample(sorted(candidates), max(0, num))
+
+    def _orders(self, cohort: Collection[str]) -> dict[str, Train]:
+        state = self.state
+        payload = b"".join(to_bytes(v) for v in (state.values_N, state.control_P) if v is not None)
+        order = functools.partial(Train, round=state.round + 1, payload=payload)
+        return {name: order(counted=state.counted.get(name, NEVER_COUNTED)) for name in cohort}
+
+    def _take_scores(self, round_number: int, name: str, answer: Update | Receipt) -> None:
+        if answer.scores:
+            check_scores(answer.scores, self._known_scores)
+            self.guest_scores[name] = answer.scores
+            self.log("guest_scores", member=name, round=round_number, scores=answer.scores)
+
+
+class PlainRounds(Rounds):
+    """Rounds in which each update is seen and checked: synchronous, or with a buffer."""
+
+    @functools.cached_property
+    def _updates(self) -> dict[str, CheckedUpdate]:
+        """Those for the present round: one a guest at most."""
+        return {}
+
+    def _learn(self) -> Waits[RoundResult | None]:
+        roster, settings, updates = self.roster, self.settings, self._updates
+        # Those who have missed a deadline take nobody's place, and are not waited for again.
+        at_work = set(roster.awaited)
+        num_places = settings.cohort_size - len(updates) - len(at_work)
+        cohort = self._draw(roster.free() - updates.keys(), num_places)
+        accept = functools.partial(self._accept, self.state.round + 1)
+        roster.send(self._orders(cohort), Expected(Update, accept))
+        roster.awaited |= at_work
+
+        def is_full() -> bool:
+            return not roster.awaited or len(updates) >= (settings.buffer or math.inf)
+
+        yield Wait(is_full, settings.deadline_s, lambda: roster.awaited)
+        if not is_full():
+            roster.awaited.clear()
+        if len(updates) < settings.min_updates:
+            return None
+        caps = self._screen()
+        return self._close(caps) if len(updates) >= settings.min_updates else None
+
+    def _accept(self, round_number: int, name: str, update: Update) -> None:
+        oldest = self.state.round + 1 - self.settings.staleness_limit
+        if round_number < oldest:
+            raise Refusal("round", f"{oldest} or later", round_number, is_strike=False)
+        checked = check_update(update, round_number, self.aggregation.layout)
+        if not checked.norm:  # it would draw medians to zero
+            raise Refusal("values", "a change", "the model as it was sent", is_strike=False)
+        self._take_scores(round_number - 1, name, update)
+        self._updates[name] = checked
+
+    def _screen(self) -> Caps:
+        """Refuse updates that are far longer than is usual; the caps for the others."""
+        if self.settings.rule == "fltrust":  # it scales all, and must not believe a majority
+            return Caps(math.inf, math.inf)
+        self.state.sizes |= {name: (u.norm, u.num_samples) for name, u in self._updates.items()}
+        caps = Caps.among(self.state.sizes.values(), self.settings)
+        for name in sorted(self._updates):
+            if refusal := caps.refusal(self._updates[name]):
+                del self._updates[name]
+                self.roster.refuse(name, refusal)
+        return caps
+
+    def _close(self, caps: Caps) -> RoundResult:
+        updates = dict(sorted(self._updates.items()))
+        self._updates.clear()
+        self.aggregation.apply(self.state, updates, caps)
+        losses = [update.loss for update in updates.values() if update.loss is not None]
+        counts = [int(min(update.num_samples, caps.num_samples)) for update in updates.values()]
+        steps, epochs = self.settings.local_steps, self.settings.local_epochs
+        return RoundResult(
+            guests=updates.keys(),
+            num_samples=sum(
+                steps * min(n, self.job.batch) if steps else epochs * n for n in counts
+            ),
+            loss=median(losses) if losses else None,
+            clipped=[name for name, update in updates.items() if update.norm > caps.norm],
+            capped=[name for name, u in updates.items() if u.num_samples > caps.num_samples],
+        )

@@ -1,0 +1,114 @@
+"""The values of a model that guests share, as one flat vector, and those that each keeps.
+
+Legend: N shared values: trainable parameters, then running statistics of normalisation layers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from functools import cached_property
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from coterie.errors import JobError
+from coterie.types import Layout
+
+VARIANCE, STATISTICS = "running_var", ("running_mean", "running_var")
+
+
+@dataclass(frozen=True)
+class SharedLayout:
+    """Where parameters and statistics stand in the shared vector."""
+
+    whole: Layout
+    num_parameters: int  # values at its start
+
+    @cached_property
+    def size(self) -> int:
+        """The length N of the vector."""
+        return self.whole.size
+
+    @cached_property
+    def digest(self) -> str:
+        """Equal for models that can exchange vectors."""
+        return self.whole.digest
+
+    @cached_property
+    def variances(self) -> list[slice]:
+        """The parts that cannot be negative."""
+        return [part for name, part in self.whole.slices() if name.endswith(VARIANCE)]
+
+
+class SharedValues:
+    """Reads and writes the shared and the personal values of a model.
+
+    >>> values = SharedValues(nn.Sequential(nn.BatchNorm1d(2), nn.Linear(2, 1)), personal=["1.*"])
+    >>> values.read(), values.layout.num_parameters, list(values.read_personal())
+    (tensor([1., 1., 0., 0., 0., 0., 1., 1.]), 4, ['1.weight', '1.bias'])
+    """
+
+    def __init__(self, model: nn.Module, personal: Sequence[str] = ()) -> None:
+        named: dict[str, Tensor] = {n: p for n, p in model.named_parameters() if p.requires_grad}
+        named |= {n: b for n, b in model.named_buffers() if n.endswith(STATISTICS)}
+        for pattern in personal:
+            Layout.of_parameters([*named.items()]).select(pattern)  # raises if nothing matches
+        self._personal = {
+            n: v.detach() for n, v in named.items() if any(fnmatchcase(n, p) for p in personal)
+        }
+        shared = [(name, values) for name, values in named.items() if name not in self._personal]
+        self.parameters = [values for _, values in shared if values.requires_grad]
+        if not self.parameters or any(values.is_complex() for values in self.parameters):
+            raise JobError(
+                "expected real parameters that guests share, found only personal ones, or complex "
+                "ones; narrow federation.personal, or store them as pairs of real numbers"
+            )
+        num_parameters = sum(values.numel() for values in self.parameters)
+        self.layout = SharedLayout(Layout.of_parameters(shared), num_parameters)
+        self._shared = [values.detach() for _, values in shared]
+        self._flat_N = self._shared[0].new_empty(self.layout.size, dtype=torch.float32)
+        self._views = [*self.layout.whole.views(self._flat_N).values()]
+
+    def read(self) -> Tensor:
+        """A copy of the shared values, on the CPU."""
+        torch._foreach_copy_(self._views, self._shared)
+        return self._flat_N.to("cpu", copy=True)
+
+    def load(self, values_N: Tensor) -> None:
+        """Set the shared values."""
+        self._flat_N.copy_(values_N)
+        torch._foreach_copy_(self._shared, self._views)
+
+    def like_parameters(self, values_N: Tensor) -> list[Tensor]:
+        """The start of a vector in the shapes of the shared parameters, on their device."""
+        parts = values_N[: self.layout.num_parameters]
+        pairs = zip(
+            torch.split(parts, [p.numel() for p in self.parameters]), self.parameters, strict=True
+        )
+        return [part.view_as(parameter).to(parameter) for part, parameter in pairs]
+
+    def read_personal(self) -> dict[str, Tensor]:
+        """Copies of the personal values, on the CPU."""
+        return {name: values.to("cpu", copy=True) for name, values in self._personal.items()}
+
+    def load_personal(self, personal: Mapping[str, Tensor]) -> None:
+        """Set the personal values."""
+        for name, values in self._personal.items():
+            values.copy_(personal[name])
+
+
+def to_bytes(values_N: Tensor) -> bytes:
+    """A vector as it travels: little-endian float32."""
+    return values_N.numpy().astype("<f4", copy=False).tobytes()
+
+
+def from_bytes(data: bytes) -> Tensor:
+    """The vector in such bytes.
+
+    >>> from_bytes(to_bytes(torch.ones(2)))
+    tensor([1., 1.])
+    """
+    return torch.from_numpy(np.frombuffer(data, "<f4").astype(np.float32))

@@ -1,0 +1,109 @@
+"""The terms of a federation: what a guest learns, which of its code runs, what it sends."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from typing import Any
+
+from pydantic import Field
+
+from coterie.config.job import Job, parse_job
+from coterie.config.user_code import called_names
+from coterie.errors import JoinError
+from coterie.runs.event_text import join_some, printable
+from coterie.runs.signature import Shape, Signature
+from coterie.transport.control.message_base import Count, WireMessage
+from coterie.types import BYTES_PER_VALUE
+
+_JOB_KEYS = {"name", "task", "optimizer", "batch", "seed", "deterministic", "privacy"}
+_FEDERATION_KEYS = {
+    *("algorithm", "local_epochs", "local_steps", "proximal_mu", "personal"),
+    *("evaluate_every", "share_scores", "label"),
+}
+
+
+class Target(WireMessage):
+    """What the label of a sample is."""
+
+    is_integer: bool
+    shape: Shape
+
+
+class Terms(WireMessage):
+    """All that a guest is told: neither the owner's data and paths, nor who else is invited."""
+
+    job: dict[str, Any]
+    cohort_size: Count
+    num_rounds: Count | None
+    code: dict[str, str] = Field(default_factory=dict)  # digests of the files that a guest needs
+    signature: Signature = Signature()
+    target: Target | None = None  # None without labels
+    layout: str = ""
+    num_values: Count = 0
+
+    @classmethod
+    def of(cls, job: Job) -> Terms:
+        """The terms as far as the job file says them."""
+        assert job.federation is not None
+        data = job.model_dump(by_alias=True, mode="json", include=_JOB_KEYS)
+        data["task"] = {
+            k: v for k, v in data["task"].items() if k not in ("train", "test", "anomalies")
+        }
+        data["federation"] = job.federation.model_dump(mode="json", include=_FEDERATION_KEYS)
+        rounds = math.ceil(job.until["rounds"]) if "rounds" in job.until else None
+        return cls(job=data, cohort_size=job.federation.cohort_size, num_rounds=rounds)
+
+    @property
+    def digest(self) -> str:
+        """Changes with anything that needs a new consent: not with more guests or rounds."""
+        text = self.model_dump_json(exclude={"cohort_size", "num_rounds"})
+        return hashlib.sha256(text.encode()).hexdigest()
+
+    def job_at(self, root: str) -> Job:
+        """The job on a guest's machine; the model's name stands in for those of data sets."""
+        try:
+            data = {key: value for key, value in self.job.items() if key in _JOB_KEYS}
+            data["task"] = {
+                **data["task"],
+                "train": data["task"]["model"],
+                "test": data["task"]["model"],
+            }
+            data["task"].pop("anomalies", None)
+            settings = {key: self.job["federation"][key] for key in _FEDERATION_KEYS}
+        except (KeyError, TypeError) as error:
+            raise JoinError(f"expected whole terms, found none of {error}; do not join") from None
+        data["federation"] = {**settings, "guests": self.cohort_size}
+        data["until"] = {"rounds": self.num_rounds} if self.num_rounds else {"minutes": 1}
+        return parse_job({**data, "root": root}, "the federation's terms")
+
+
+def shares_scores(job: Job) -> bool:
+    """Whether guests send their loss and their scores."""
+    assert job.federation is not None
+    return job.federation.share_scores is not False
+
+
+def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
+    """What a guest agrees to. It is worded here, from the settings that this machine obeys."""
+    assert job.federation is not None
+    assert job.task is not None
+    megabytes = terms.num_values * BYTES_PER_VALUE / 1e6
+    sent = [f"the change of {terms.num_values:,} values of the model ({megabytes:.2g} MB) a round"]
+    sent.append("the number of your samples")
+    if shares_scores(job):
+        scores = ", ".join([*job.task.scores, "loss"])
+        sent.append(f"the training loss, and on your held-out samples: {scores}")
+    promises = ["none: the owner can infer things about your samples from the updates"]
+    sections = {
+        "Runs here": [", ".join(called_names(job))],
+        "Reads": [join_some(terms.signature.columns, ", ")] * bool(terms.signature.columns),
+        "Leaves": sent,
+        "Stays": [", ".join(["your samples", *job.federation.personal])],
+        "Privacy": promises,
+    }
+    planned = f", for {terms.num_rounds:,} rounds as planned now" if terms.num_rounds else ""
+    lines = [f"The federation {job.name} invites you as {name}{planned}."]
+    for heading, texts in sections.items():
+        lines += [f"  {heading * (not n):<10} {text}" for n, text in enumerate(texts)]
+    return [*map(printable, lines), "You can leave at any time with Ctrl-C, and keep the model."]

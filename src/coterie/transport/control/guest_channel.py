@@ -1,0 +1,193 @@
+"""The channel between a federation and its guests: ZeroMQ, secured by CURVE, one key a guest.
+
+A guest is known by the key of its connection, never by what it says. Messages are bytes of a
+limited length. They travel in chunks, so that a slow link is not taken for a silent one.
+"""
+
+from __future__ import annotations
+
+import queue
+import secrets
+import struct
+import threading
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+import zmq
+from zmq.auth.thread import ThreadAuthenticator
+
+from coterie.transport.control import channel
+from coterie.transport.control.admission import Admission
+from coterie.transport.control.handshake import Handshake, HandshakeMonitor
+from coterie.transport.control.keys import JoinKey
+from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
+
+CHUNK_BYTES = 1 << 16
+HEARTBEAT_S = 1.0
+PING_TIMEOUT_MS = 30_000
+QUEUED_MESSAGES = 4  # for a guest that does not read; further ones are discarded
+_POSITION = struct.Struct("!QQ")  # a chunk's offset, and the length of its message
+
+
+def chunks_of(message: bytes) -> Iterator[bytes]:
+    """A message in parts that say where they belong."""
+    for offset in range(0, len(message), CHUNK_BYTES):
+        yield _POSITION.pack(offset, len(message)) + message[offset : offset + CHUNK_BYTES]
+
+
+class Oversized(NamedTuple):
+    """A message that was not read, because of its length."""
+
+    num_bytes: int
+
+
+@dataclass
+class ChunkJoiner:
+    """Joins the chunks of one sender; a message that lost some to a broken connection is dropped.
+
+    >>> [ChunkJoiner(max_bytes).add(next(chunks_of(b"hello"))) for max_bytes in (5, 4)]
+    [b'hello', Oversized(num_bytes=5)]
+    """
+
+    max_bytes: int
+    _received: bytearray = field(default_factory=bytearray)
+
+    def add(self, chunk: bytes) -> bytes | Oversized | None:
+        """The message, if this chunk completes one."""
+        if len(chunk) <= _POSITION.size:  # a heartbeat
+            return None
+        offset, num_bytes = _POSITION.unpack_from(chunk)
+        if num_bytes > self.max_bytes:
+            return None if offset else Oversized(num_bytes)
+        if offset != len(self._received):
+            self._received.clear()
+            if offset:
+                return None
+        self._received += memoryview(chunk)[_POSITION.size :]
+        if len(self._received) < num_bytes:
+            return None
+        message, self._received = bytes(self._received), bytearray()
+        return message
+
+
+class Arrival(NamedTuple):
+    """A sign of life of a guest, with its message if one is complete."""
+
+    guest: str
+    connection: bytes  # to answer to: two processes may hold one key
+    message: bytes | Oversized | None
+
+
+class GuestServer:
+    """The federation's end: one port, open to the holders of some keys."""
+
+    def __init__(
+        self, listen: str, secret: bytes, names: Mapping[bytes, str], max_bytes: int
+    ) -> None:
+        listen_socket = open_listen_socket(listen)
+        self._names = names  # by public key
+        self._joiners = {name: ChunkJoiner(max_bytes) for name in names.values()}
+        self._context = zmq.Context()
+        self._authenticator = ThreadAuthenticator(self._context)
+        self._authenticator.start()
+        self._authenticator.configure_curve_callback("*", Admission(frozenset(names)))
+        self._socket = router = _make_socket(self._context, zmq.ROUTER)
+        router.curve_server, router.curve_secretkey = True, secret
+        router.router_handover = True
+        router.sndhwm = QUEUED_MESSAGES * (max_bytes // CHUNK_BYTES + 1)
+        port = router.bind_to_random_port(f"tcp://{LOOPBACK}")
+        self._forwarder = PortForwarder(listen_socket, port)
+        self.endpoint = self._forwarder.endpoint
+
+    def receive(self, timeout_s: float) -> Arrival | None:
+        """What arrives next; None after the timeout."""
+        if not self._socket.poll(int(1000 * timeout_s)):
+            return None
+        connection, *_, chunk = self._socket.recv_multipart(copy=False)
+        name = self._names[str(chunk.get("User-Id")).encode()]
+        return Arrival(name, connection.bytes, self._joiners[name].add(chunk.bytes))
+
+    def send(self, connection: bytes, message: bytes) -> None:
+        """Send without waiting; a message for a guest that is gone is discarded."""
+        for chunk in chunks_of(message):
+            self._socket.send_multipart([connection, chunk])
+
+    def close(self) -> None:
+        """Send what is queued, then close the port."""
+        self._socket.close(linger=channel.LINGER_MS)
+        self._authenticator.stop()
+        self._context.term()
+        self._forwarder.close()
+
+
+class GuestClient:
+    """A guest's end: one outbound connection, which a thread keeps alive and renews."""
+
+    def __init__(self, endpoint: str, key: JoinKey, max_bytes: int) -> None:
+        self.joiner = ChunkJoiner(max_bytes)
+        self._inbox: queue.SimpleQueue[bytes | Oversized | Handshake] = queue.SimpleQueue()
+        self._context = zmq.Context()
+        self._context.setsockopt(zmq.SNDHWM, 0)
+        self._outgoing = self._context.socket(zmq.PUSH)
+        self._outgoing.bind("inproc://outgoing")
+        self._thread = threading.Thread(target=self._run, args=(endpoint, key), daemon=True)
+        self._thread.start()
+
+    def receive(self, timeout_s: float) -> bytes | Oversized | Handshake | None:
+        """The next message, or change of the connection; None after the timeout."""
+        try:
+            return self._inbox.get(timeout=timeout_s)
+        except queue.Empty:
+            return None
+
+    def send(self, message: bytes) -> None:
+        """Send without waiting; a broken connection may lose the message."""
+        self._outgoing.send(message)
+
+    def close(self) -> None:
+        """Send what is queued, then disconnect."""
+        self._outgoing.send(channel.CLOSE_FRAME)
+        self._thread.join()
+        self._context.destroy(linger=0)
+
+    def _run(self, endpoint: str, key: JoinKey) -> None:
+        dealer = _make_socket(self._context, zmq.DEALER)
+        dealer.identity = secrets.token_hex(16).encode()
+        dealer.curve_serverkey = key.server_public
+        dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
+        dealer.reconnect_ivl = channel.RECONNECT_MS
+        handshakes = HandshakeMonitor(dealer)
+        dealer.connect(f"tcp://{endpoint}")
+        outgoing = self._context.socket(zmq.PULL)
+        outgoing.connect("inproc://outgoing")
+        poller, next_heartbeat_s = zmq.Poller(), 0.0
+        for source in (dealer, outgoing, handshakes.socket):
+            poller.register(source, zmq.POLLIN)
+        while True:
+            ready = dict(poller.poll(int(1000 * HEARTBEAT_S)))
+            if handshakes.socket in ready:
+                self._inbox.put(handshakes.read())
+            with suppress(zmq.Again):  # the key was refused
+                if dealer in ready and (received := self.joiner.add(dealer.recv(zmq.NOBLOCK))):
+                    self._inbox.put(received)
+                if outgoing in ready:
+                    if (message := outgoing.recv()) == channel.CLOSE_FRAME:
+                        break
+                    for chunk in chunks_of(message):
+                        dealer.send(chunk, zmq.NOBLOCK)
+                if time.monotonic() >= next_heartbeat_s:
+                    next_heartbeat_s = time.monotonic() + HEARTBEAT_S
+                    dealer.send(b"", zmq.NOBLOCK)
+        dealer.disable_monitor()
+        dealer.close(linger=channel.LINGER_MS)
+
+
+def _make_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:
+    made = context.socket(kind)
+    made.maxmsgsize = CHUNK_BYTES + channel.ENCRYPTION_BYTES
+    made.heartbeat_ivl, made.heartbeat_timeout = channel.PING_INTERVAL_MS, PING_TIMEOUT_MS
+    made.rcvhwm = channel.MAX_QUEUED_MESSAGES
+    return made
