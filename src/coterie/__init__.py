@@ -29,6 +29,7 @@ from coterie.errors import (
 if TYPE_CHECKING:
     from coterie.agents.user_loop.api import join
     from coterie.config.job import Job, load_job
+    from coterie.engines.federation.python_api import federate
     from coterie.engines.train import train
     from coterie.monitor.keras_callbacks import KerasCallbacks
     from coterie.serving.load import load
@@ -91,6 +92,7 @@ __all__ = [
     "UserCodeError",
     "__version__",
     "chain",
+    "federate",
     "join",
     "load",
     "load_job",
@@ -136,6 +138,7 @@ _MODULES = {
     "Table": "coterie.tasks.tables",
     "Transformed": "coterie.tasks.passes",
     "chain": "coterie.sync.strategy",
+    "federate": "coterie.engines.federation.python_api",
     "join": "coterie.agents.user_loop.api",
     "load": "coterie.serving.load",
     "load_job": "coterie.config.job",

@@ -22,6 +22,7 @@ from coterie.cli import (
     evaluate,
     examples,
     export,
+    federate,
     init,
     inspect_run,
     plan,
@@ -102,6 +103,7 @@ def coterie(
 for module in (init, examples, train, evaluate, inspect_run, predict, export, plan):
     for command in module.COMMANDS:
         app.command()(command)
+app.command()(federate.federate)
 app.command()(serve.serve)
 app.command(context_settings=up.CONTEXT_SETTINGS)(up.up)
 app.command(context_settings=run.CONTEXT_SETTINGS)(run.run)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coterie.cli.guest import GuestOptions, join_as_guest
 from coterie.cli.invite import with_join_instructions
 from coterie.cli.learn_options import LearnOptions
 from coterie.cli.option_groups import expand_options
@@ -41,6 +42,10 @@ if TYPE_CHECKING:
     from coterie.monitor.screen import Screen
     from coterie.transport.control.keys import JoinKey
 
+_NOT_FOR_GUESTS = (
+    "expected neither --accept-code nor --name with --data, found one; leave it out: a guest runs "
+    "its own code, and is named by its key"
+)
 ResumeOption = Annotated[bool, typer.Option("--resume", help="Resume the newest run of this name.")]
 ResumeFromOption = Annotated[
     Path | None,
@@ -104,27 +109,15 @@ def train(
 
 
 @dataclass(frozen=True)
-class LendOptions:
+class LendOptions(GuestOptions):
     """What of this machine an agent may use."""
 
-    root: Annotated[Path, typer.Option(metavar="DIR", help="The folder of the task's code.")] = (
-        Path()
-    )
-    threads: Annotated[
-        int, typer.Option(help="Threads to compute with; by default one per core.")
-    ] = 0
     accept_code: Annotated[
         bool,
         typer.Option(
             "--accept-code", help="Run the code that the run sends; it can do anything you can."
         ),
     ] = False
-    allow: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="MODULE", help="An installed module that the run may name; repeatable."
-        ),
-    ] = None
 
 
 @expand_options(LendOptions)
@@ -133,18 +126,23 @@ def join(
         str, typer.Argument(metavar="HOST:PORT", help="The address that the run printed.")
     ],
     key: Annotated[
-        str,
-        typer.Option(metavar="KEY", help="The printed key, the file join.key, or - to be asked."),
-    ],
+        str | None,
+        typer.Option(metavar="KEY", help="The printed key, its file, or - to be asked."),
+    ] = None,
     name: Annotated[
         str | None, typer.Option(help="The agent's name; by default the machine's.")
     ] = None,
     options: LendOptions = LendOptions(),
     beside: Annotated[str, typer.Option(metavar="PID@DUTY", hidden=True)] = "0@1",
 ) -> None:
-    """Join a run on another machine as an agent."""
+    """Join a run on another machine: as an agent, or with --data as a guest."""
     with command_output(as_json=False):
         parse_join_address(endpoint)
+        if options.data is not None:
+            if options.accept_code or name:
+                raise JobError(_NOT_FOR_GUESTS)
+            join_as_guest(endpoint, lambda own_key: _read_key(key or own_key), options)
+            return
         pid, _, duty = beside.partition("@")
         watch, agent_name = _watch_parent(int(pid)), _choose_name(name)
         from coterie.machine.throttle import DutyCycle
@@ -203,10 +201,12 @@ def _choose_name(name: str | None) -> str:
     return name
 
 
-def _read_key(text_or_path: str) -> Path | JoinKey:
+def _read_key(text_or_path: str | None) -> Path | JoinKey:
     """The key of --key: its text, its file, or `-` to read it from the terminal."""
     from coterie.transport.control.keys import JoinKey
 
+    if not text_or_path:
+        raise JobError("expected a key, found none; add --key with the one that the run has given")
     if text_or_path == "-":
         return JoinKey.parse(getpass.getpass("join key: ") if sys.stdin.isatty() else input())
     return (

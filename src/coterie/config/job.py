@@ -13,6 +13,12 @@ from pydantic import Field, field_validator, model_validator
 
 from coterie.config.best_metric import BestMetric, check_best_metric
 from coterie.config.engine import Engine
+from coterie.config.federation import (
+    FEDERATED_BUDGETS,
+    Federation,
+    check_federated,
+    with_owner_data,
+)
 from coterie.config.fields import SLUG, CallableRef, Flag, JobSection, Positive, with_short_form
 from coterie.config.knowledge import KnowledgeSettings, check_separate, check_zero_priority
 from coterie.config.overrides import with_overrides
@@ -175,6 +181,8 @@ class Job(JobSection):
     """The first limit reached ends the run: epochs, steps, minutes, or a metric of the task."""
     knowledge: KnowledgeSettings | None = None
     """How separate tasks exchange knowledge updates; without it each learns alone."""
+    federation: Federation | None = None
+    """Guests that learn on data of their own, such as {guests: 3}; for `coterie federate`."""
     agents: Agents = Agents()
     """The agents; a number is that many on this machine."""
     engine: Engine = Engine()
@@ -205,7 +213,7 @@ class Job(JobSection):
             return found
         if found.get("script") is not None:
             return {"batch": 1, "until": {}, **found}
-        return with_learning_defaults(found)
+        return with_learning_defaults(with_owner_data(found))
 
     @field_validator("name")
     @classmethod
@@ -224,7 +232,7 @@ class Job(JobSection):
     @field_validator("until")
     @classmethod
     def _check_limits(cls, until: dict[str, float]) -> dict[str, float]:
-        for name in BUDGETS:
+        for name in (*BUDGETS, "rounds"):
             if (limit := until.get(name, 1.0)) <= 0:
                 raise JobError(f"expected {name} greater than 0, found {limit:g}")
         return until
@@ -272,7 +280,10 @@ class Job(JobSection):
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Job:
-        possible = (*BUDGETS, *(self.task.scores if self.task else ()))
+        if self.federation is not None:
+            check_federated(self)
+        budgets = FEDERATED_BUDGETS if self.federation else BUDGETS
+        possible = (*budgets, *(self.task.scores if self.task else ()))
         unknown = [name for name in self.until if name not in possible]
         if unknown or not (self.until or self.script):
             raise JobError(
@@ -302,7 +313,7 @@ class Job(JobSection):
     def _check_deterministic(self) -> Job:
         if not self.deterministic:
             return self
-        if self.strategy == "auto":
+        if self.strategy == "auto" and self.federation is None:
             raise JobError(
                 "expected a strategy with deterministic: true, found auto, which depends on "
                 "measurements; set one, such as local-sgd(8)"

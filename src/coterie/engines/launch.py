@@ -48,6 +48,8 @@ def launch(
     `setups` are the tasks of a job that is trained in this process, if they are built already.
     Bad input raises a CoterieError and leaves no folder behind.
     """
+    if job.federation is not None:
+        raise JobError("expected a job for agents, found one for guests; use coterie federate")
     job = _resolve_auto_values(job)
     check_named_code(job)
     check_installed(job)

@@ -92,7 +92,10 @@ def train(
     tasks = _check_tasks(task)
     runs = Path(options.get("runs", "runs"))
     resume = Path(options["resume"]) if "resume" in options else None
-    job = _make_job(tasks, optimizer, batch, until, options)
+    data = describe_job(tasks, optimizer, batch, until, options)
+    job = parse_job(data, "coterie.train")
+    if not is_in_process(job):
+        _check_importable({**data["task"], "optimizer": data.get("optimizer", {})})
     if isinstance(show := options.get("show"), KerasCallbacks):
         show.prepare(job, find_lower_is_better(_metrics_of(tasks[0])), is_in_process(job))
     setups = None
@@ -170,14 +173,14 @@ def _check_tasks(task: NamedTask | Sequence[NamedTask]) -> list[NamedTask]:
     return tasks
 
 
-def _make_job(
+def describe_job(
     tasks: Sequence[NamedTask],
     optimizer: MakeOptimizer | None,
     batch: int | None,
     until: Mapping[str, float] | None,
     options: TrainOptions,
-) -> Job:
-    """The job that a job file would describe; objects without a name are `this.process:…`."""
+) -> dict[str, Any]:
+    """The values that a job file would have; objects without a name are `this.process:…`."""
     task_spec = (
         _task_spec(tasks[0])
         if len(tasks) == 1
@@ -191,19 +194,16 @@ def _make_job(
         "agents": dict(agents) if isinstance(agents, Mapping) else agents,
         "root": str(Path(sys.argv[0]).resolve().parent if _has_main_file() else Path.cwd()),
     }
-    data |= {"optimizer": _reference_to(optimizer)} if optimizer is not None else {}
+    data |= {"optimizer": reference_to(optimizer)} if optimizer is not None else {}
     data |= {"batch": batch} if batch is not None else {}
     if "scheduler" in options:
         every = options.get("scheduler_every", "epoch")
-        data["scheduler"] = {**_reference_to(options["scheduler"]), "every": every}
+        data["scheduler"] = {**reference_to(options["scheduler"]), "every": every}
     data |= {"knowledge": options["knowledge"]} if "knowledge" in options else {}
     for key in ("strategy", "seed", "listen", "checkpoint_every_s", "deterministic", "engine"):
         if key in options:
             data[key] = options[key]
-    job = parse_job(data, "coterie.train")
-    if not is_in_process(job):
-        _check_importable({**task_spec, "optimizer": data.get("optimizer", {})})
-    return job
+    return data
 
 
 def _has_main_file() -> bool:
@@ -278,8 +278,8 @@ def _as_job_value(value: Any) -> Any:
         case NamedTask():
             return _task_spec(value)
         case LossWeighting() | GradientConflictRule():
-            return _reference_to(functools.partial(type(value), **asdict(value)))
-    return _reference_to(value)
+            return reference_to(functools.partial(type(value), **asdict(value)))
+    return reference_to(value)
 
 
 def _iter_references(section: Mapping[str, Any], key_name: str = "") -> Iterator[tuple[str, str]]:
@@ -292,7 +292,7 @@ def _iter_references(section: Mapping[str, Any], key_name: str = "") -> Iterator
             yield from _iter_references(subsection, key)
 
 
-def _reference_to(target: Any) -> dict[str, Any]:
+def reference_to(target: Any) -> dict[str, Any]:
     """An object's name in a job file; `this.process:…` if it has none."""
     kwargs: dict[str, Any] = {}
     if isinstance(target, functools.partial) and not target.args:

@@ -51,6 +51,7 @@ def goals(state: ScreenState) -> list[tuple[str, float]]:
     reached = {
         "epochs": samples / num_train if samples and num_train else data_epoch,
         "steps": number_of(progress, "steps") or 0.0,
+        "rounds": number_of(progress, "round") or 0.0,
         "minutes": (number_of(progress, "elapsed_s") or 0.0) / 60,
         **state.metrics,
     }

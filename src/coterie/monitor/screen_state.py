@@ -19,10 +19,10 @@ from coterie.runs.event_text import (
 
 MAX_EVENT_ROWS = 6
 PRESENT_STATES = frozenset({"ready", "healed", "rejoined"})
-GONE_STATES = frozenset({"lost", "refused"})
+GONE_STATES = frozenset({"lost", "refused", "left"})
 STYLES = {
     **dict.fromkeys(("lost", "refused", "error"), "red"),
-    **dict.fromkeys(("warning", "fault", "rejected", "store"), "yellow"),
+    **dict.fromkeys(("warning", "fault", "rejected", "store", "quarantine"), "yellow"),
     **dict.fromkeys(("training", "healed", "rejoined", "handover", "moved"), "green"),
 }
 SHOWN_LABELS = {

@@ -11,6 +11,7 @@ from coterie.runs.event_text import (
     format_duration,
     format_number,
     join_some,
+    mapping_of,
     number_of,
     numbers_of,
     text_of,
@@ -36,6 +37,7 @@ def summary_rows(summary: Event) -> list[tuple[str, str]]:
         + [texts.get("seconds", "")],
         "knowledge": [texts.get(name, "") for name in knowledge_keys]
         + [f"{format_number(num / 1e6)} MB of {method}" for method, num in sent_bytes.items()],
+        "guests": _guest_texts(summary),
         "speed": [texts.get("ideal_fraction", ""), texts.get("vs_equal", "")],
         "failures": [texts.get(name, "") for name in failure_keys],
         "shares": [
@@ -49,6 +51,17 @@ def summary_rows(summary: Event) -> list[tuple[str, str]]:
     }
     lines = {heading: ", ".join(filter(None, parts)) for heading, parts in rows.items()}
     return [(heading, line) for heading, line in lines.items() if line]
+
+
+def _guest_texts(summary: Event) -> list[str]:
+    """The range of each score on the guests' own data, and how many messages were refused."""
+    by_guest, values = mapping_of(summary, "guest_scores"), dict[str, list[float]]()
+    for guest in by_guest:
+        for name, value in numbers_of(by_guest, guest).items():
+            values.setdefault(name, []).append(value)
+    texts = [f"{k} {format_number(min(v))} to {format_number(max(v))}" for k, v in values.items()]
+    num_refused = number_of(summary, "refusals")
+    return [*texts, f"{format_number(num_refused)} messages refused" if num_refused else ""]
 
 
 def _best_text(best: Event) -> str:

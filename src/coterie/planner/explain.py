@@ -14,7 +14,8 @@ Event = Mapping[str, Any]
 
 MAX_LISTED_LINKS = 6  # more are summarised
 COMMON_FIELDS = frozenset({"seq", "time_s", "kind", "decision"})
-OBSERVATION_KINDS = frozenset({"trust", "grant", "doubt", "reach", "waiting"})  # between decisions
+# Events between decisions.
+OBSERVATION_KINDS = frozenset({"trust", "grant", "doubt", "reach", "waiting", "quarantine"})
 # Events that belong to a decision, and the key under which it lists their texts.
 LISTED_KINDS = {"trial": "trials", "handover": "handovers", "kept": "kept"}
 

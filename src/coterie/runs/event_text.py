@@ -229,6 +229,7 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "noise": lambda e: text_of(e, "text"),
     "kept": lambda e: text_of(e, "text"),
     "handover": lambda e: f"{text_of(e, 'text')} ({text_of(e, 'reason')})",
+    "quarantine": lambda e: text_of(e, "text"),
     "quorum": lambda e: text_of(e, "text"),
     "homes": lambda e: f"{text_of(e, 'text')} ({text_of(e, 'cause')})",
     "rehomed": lambda e: (

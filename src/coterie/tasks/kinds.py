@@ -68,12 +68,22 @@ def from_spec(name: str, spec: AnySpec, root: str) -> NamedTask:
         return validate_task(_build_task(name, spec, root))
 
 
+def from_spec_on(name: str, spec: AnySpec, root: str, train: Any, test: Any) -> NamedTask:
+    """A supervised task or an autoencoder on other samples than those that its job names."""
+    if isinstance(spec, AutoencoderSpec):
+        return _build_autoencoder(
+            name, spec, root, lambda ref: train if ref is spec.train else test
+        )
+    assert isinstance(spec, TaskSpec)
+    return _build_supervised(name, spec, root, lambda ref: train if ref is spec.train else test)
+
+
 def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
     match spec:
         case TaskSpec():
             return _build_supervised(name, spec, root, functools.partial(instantiate, root=root))
         case AutoencoderSpec():
-            return _build_autoencoder(name, spec, root)
+            return _build_autoencoder(name, spec, root, functools.partial(instantiate, root=root))
         case ContrastiveSpec():
             return _build_contrastive(name, spec, root)
         case ClustersSpec():
@@ -106,12 +116,14 @@ def _build_supervised(
     )
 
 
-def _build_autoencoder(name: str, spec: AutoencoderSpec, root: str) -> Autoencoder:
+def _build_autoencoder(
+    name: str, spec: AutoencoderSpec, root: str, load_dataset: Callable[[CallableRef], Any]
+) -> Autoencoder:
     return Autoencoder(
         name,
         model_source(spec.model, root),
-        instantiate(spec.train, root),
-        instantiate(spec.test, root),
+        load_dataset(spec.train),
+        load_dataset(spec.test),
         anomalies=instantiate(spec.anomalies, root) if spec.anomalies else None,
         error=_resolve_function(spec.error, root) if spec.error else squared_error,
         collate=_resolve_function(spec.collate, root),
