@@ -83,6 +83,8 @@ class Federation(JobSection):
     """No guest counts for more samples than so many times the median."""
     max_norm_ratio: Ratio = 3.0
     """Updates are clipped at so many times the median length, and refused at 30 times that."""
+    masked_norm: Positive = 10.0
+    """With secure aggregation, which hides lengths: the length at which guests clip updates."""
     evaluate_every: AtLeastOne | None = None
     """Rounds between scores on the guests' held-out data; by default at the end only."""
     share_scores: Flag | None = None

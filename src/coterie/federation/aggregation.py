@@ -69,7 +69,7 @@ class Aggregation:
             state.control_P = state.control_P.lerp(drift_P, len(rows) / self.settings.num_guests)
         trusted_N = self.trusted_update(state) if self.settings.rule == "fltrust" else None
         if trusted_N is None:
-            parts = [self._by_rule(rows, weight_M), self._statistics(ordered)]
+            parts = [self._by_rule(rows, weight_M), self._statistics(ordered, caps.statistics_norm)]
         else:
             parts = [combine.fltrust(rows, weight_M, trusted_N[:num]), trusted_N[num:]]
         self.step(state, torch.cat(parts))
@@ -107,9 +107,10 @@ class Aggregation:
             return combine.trimmed_mean(rows, equal_M, faulty)
         return combine.multi_krum(rows, equal_M, faulty, keep=1 if rule == "krum" else None)
 
-    def _statistics(self, updates: Sequence[CheckedUpdate]) -> Tensor:
-        """The median, since their scale is that of the data, which no cap knows."""
+    def _statistics(self, updates: Sequence[CheckedUpdate], cap: float) -> Tensor:
+        """The median of the running statistics, clipped apart: their scale is that of the data."""
         num = self.layout.num_parameters
         if num == self.layout.size:
             return torch.empty(0)
-        return combine.median([update.values_N[num:] for update in updates], [1.0] * len(updates))
+        rows = [u.values_N[num:] * min(1.0, cap / (u.statistics_norm or 1.0)) for u in updates]
+        return combine.median(rows, [1.0] * len(rows))

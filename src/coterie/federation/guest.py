@@ -52,18 +52,23 @@ class Guest:
         self.trainer.values.load(self._vectors(request)[0])
 
     def _learn(self, request: Train) -> FederationMessage:
-        trainer, every = self.trainer, self.trainer.settings.evaluate_every
+        every = self.trainer.settings.evaluate_every
         is_due = every and request.round > 1 and (request.round - 1) % every == 0
         scores = self._score(request) if is_due else {}
-        payload = to_bytes(self._update(request))
+        return self._message(request.ticket, self._update(request), scores)
+
+    def _message(
+        self, ticket: int, update_N: Tensor, scores: dict[str, float]
+    ) -> FederationMessage:
+        trainer = self.trainer
         shares_loss = shares_scores(trainer.job) and abs(self.loss or 0.0) < MAX_FIGURE
         return Update(
-            ticket=request.ticket,
+            ticket=ticket,
             layout=trainer.values.layout.digest,
-            num_samples=self._stated_samples(),
+            num_samples=self.task.num_train,
             loss=self.loss if shares_loss else None,
             scores=scores,
-            payload=payload,
+            payload=to_bytes(update_N),
         )
 
     def _update(self, request: Train) -> Tensor:
@@ -86,9 +91,6 @@ class Guest:
 
     def _gradients(self, request: Train) -> Iterable[object]:
         return self.trainer.gradients(self.task, self.name, request.round)
-
-    def _stated_samples(self) -> int:
-        return self.task.num_train
 
     def _score(self, request: Train | FinalModel) -> dict[str, float]:
         """Score a model on the held-out data; the scores that may be sent."""

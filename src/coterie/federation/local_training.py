@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from coterie.config.installed import require_package
 from coterie.config.job import Job
 from coterie.errors import JobError
 from coterie.federation.shared_values import SharedValues
@@ -26,6 +27,7 @@ from coterie.tasks.references import instantiate
 from coterie.tasks.samples import accept_single_sample
 from coterie.training.optimizer_state import needs_closure
 from coterie.training.random_state import initial_seed
+from coterie.training.record_privacy import check_private_model
 from coterie.training.serialization import copy_to_cpu
 
 MakeOptimizer = Callable[[list[nn.Parameter]], Optimizer]
@@ -40,6 +42,10 @@ class LocalTrainer:
         self.job, self.settings, self._device = job, job.federation, best_device()
         with initial_seed(job.seed):
             self.model = task.build().to(self._device)
+        for package in job.privacy.packages if job.privacy else ():
+            require_package(package, "privacy")
+        if job.privacy and job.privacy.epsilon:
+            check_private_model(self.model)
         self.values = SharedValues(self.model, self.settings.personal)
         self.first_personal = self.values.read_personal()
         self._trainable = trainable = [p for p in self.model.parameters() if p.requires_grad]

@@ -100,7 +100,7 @@ class Update(FederationMessage):
 
 
 class Receipt(FederationMessage):
-    """The guest has the final model."""
+    """The guest has the final model, or an update that it will send under masks."""
 
     kind: Literal["receipt"] = "receipt"
     scores: dict[str, Figure] = Field(default_factory=dict)

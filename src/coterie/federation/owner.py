@@ -46,6 +46,7 @@ class OwnerAgent:
         self.first_values_N = self.trainer.values.read()
         if trusted is None and self.settings.trusted is not None:
             trusted = instantiate(self.settings.trusted, job.root)
+        self._last_trusted: tuple[int, Tensor] | None = None
         self._trusted = task if trusted is None else validate_task(on_data(task, trusted))
 
     @property
@@ -93,6 +94,8 @@ class OwnerAgent:
         self.trainer.values.load_personal(self.personal)
 
     def _trusted_update(self, state: FederationState) -> Tensor:
+        if self._last_trusted is not None and self._last_trusted[0] == state.round:
+            return self._last_trusted[1]
         self._load(state)
         gradients = self.trainer.gradients(self._trusted, state.round)
         update_N, loss = self.trainer.train(state.values_N, gradients)
@@ -101,4 +104,5 @@ class OwnerAgent:
                 f"expected a finite update from federation.trusted, found a loss of {loss}; lower "
                 "the learning rate, or look for broken samples"
             )
+        self._last_trusted = state.round, update_N
         return update_N

@@ -123,7 +123,7 @@ class Roster:
         try:
             if isinstance(answer, BudgetUsed):
                 self.out_of_budget.add(name)
-                self._log_about(name, "agent", state="resting", reason="its privacy budget is used")
+                self._log_about(name, "agent", state="resting", reason="its budget is spent")
             elif isinstance(answer, expected.kind):
                 expected.accept(name, answer)
             else:

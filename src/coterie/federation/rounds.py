@@ -7,8 +7,9 @@ import functools
 import math
 import random
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from statistics import median
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from coterie.config.job import Job
 from coterie.config.task_specs import TEST_LOSS
@@ -19,8 +20,9 @@ from coterie.federation.shared_values import to_bytes
 from coterie.federation.state import FederationState
 from coterie.federation.terms import shares_scores
 from coterie.federation.validation import Caps, CheckedUpdate, check_scores, check_update
+from coterie.sync.privacy.ledger import Ledger
 
-NEVER_COUNTED = (0, 1.0)
+MIN_VOTES = 3  # for a median that no single guest determines
 
 
 class RoundResult(NamedTuple):
@@ -64,9 +66,9 @@ class Rounds(abc.ABC):
 
     def hand_out_model(self) -> Waits[None]:
         """Give the final model to all who are present."""
-        payload, counted = to_bytes(self.state.values_N), self.state.counted
+        payload = to_bytes(self.state.values_N)
         requests = {
-            name: FinalModel(payload=payload, counted=counted.get(name, NEVER_COUNTED))
+            name: FinalModel(payload=payload, counted=self._counted(name))
             for name in self.roster.present
         }
         take = functools.partial(self._take_scores, self.state.round)
@@ -74,16 +76,21 @@ class Rounds(abc.ABC):
 
     def stop_reason(self) -> str:
         """Why there can be no further round; empty if there can."""
+        if self.job.privacy is None or not self.job.privacy.protects_records:
+            return ""
         num_left = self.settings.num_guests - len(self.roster.out_of_budget)
-        return "the guests' privacy budgets are used" if num_left < self._num_needed() else ""
+        return "the guests' privacy budgets are spent" if num_left < self._num_needed() else ""
 
-    def privacy_fields(self) -> dict[str, Any]:
-        """What checkpoints and events say of the privacy that was spent."""
-        return {}
+    def ledger(self) -> Ledger | None:
+        """What the coordinator has spent of a privacy budget, if it has one."""
+        return None
 
     @abc.abstractmethod
     def _learn(self) -> Waits[RoundResult | None]:
         """Have a cohort learn, and move the model."""
+
+    def _counted(self, name: str) -> tuple[int, float]:
+        return self.state.counted.get(name, (0, 1.0))
 
     def _num_needed(self) -> int:
         return self.settings.min_updates
@@ -103,7 +110,7 @@ class Rounds(abc.ABC):
         state = self.state
         payload = b"".join(to_bytes(v) for v in (state.values_N, state.control_P) if v is not None)
         order = functools.partial(Train, round=state.round + 1, payload=payload)
-        return {name: order(counted=state.counted.get(name, NEVER_COUNTED)) for name in cohort}
+        return {name: order(counted=self._counted(name)) for name in cohort}
 
     def _take_scores(self, round_number: int, name: str, answer: Update | Receipt) -> None:
         if answer.scores:
@@ -129,9 +136,12 @@ class PlainRounds(Rounds):
         accept = functools.partial(self._accept, self.state.round + 1)
         roster.send(self._orders(cohort), Expected(Update, accept))
         roster.awaited |= at_work
+        goal = settings.buffer or math.inf
+        if not self.state.round:  # else the fastest guest alone would say what is usual
+            goal = max(goal, MIN_VOTES, settings.cohort_size // 2 + 1)
 
         def is_full() -> bool:
-            return not roster.awaited or len(updates) >= (settings.buffer or math.inf)
+            return not roster.awaited or len(updates) >= goal
 
         yield Wait(is_full, settings.deadline_s, lambda: roster.awaited)
         if not is_full():
@@ -153,10 +163,14 @@ class PlainRounds(Rounds):
 
     def _screen(self) -> Caps:
         """Refuse updates that are far longer than is usual; the caps for the others."""
-        if self.settings.rule == "fltrust":  # it scales all, and must not believe a majority
-            return Caps(math.inf, math.inf)
-        self.state.sizes |= {name: (u.norm, u.num_samples) for name, u in self._updates.items()}
+        self.state.sizes |= {name: u.sizes for name, u in self._updates.items()}
         caps = Caps.among(self.state.sizes.values(), self.settings)
+        if self.settings.rule == "fltrust":  # a majority of short updates must not oust the rest
+            trusted_P = self.aggregation.trusted_update(self.state)[
+                : self.aggregation.layout.num_parameters
+            ]
+            least = self.settings.max_norm_ratio * math.sqrt(float(trusted_P @ trusted_P))
+            caps = replace(caps, norm=max(caps.norm, least))
         for name in sorted(self._updates):
             if refusal := caps.refusal(self._updates[name]):
                 del self._updates[name]

@@ -30,8 +30,8 @@ class FederationState:
     control_P: Tensor | None = None  # of SCAFFOLD: the mean movement of guests in a local step
     # By guest: its last round that counted, and the factor by which that update was clipped.
     counted: dict[str, tuple[int, float]] = field(default_factory=dict)
-    # By guest: the length and samples of its newest update. Each has one vote on what is usual.
-    sizes: dict[str, tuple[float, int]] = field(default_factory=dict)
+    # By guest: the sizes of its newest update. Each has one vote on what is usual.
+    sizes: dict[str, tuple[float, int, float]] = field(default_factory=dict)
     reputations: dict[str, Reputation] = field(default_factory=dict)  # of those ever refused
 
     def to_bytes(self) -> bytes:

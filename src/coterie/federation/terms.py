@@ -19,7 +19,7 @@ from coterie.types import BYTES_PER_VALUE
 _JOB_KEYS = {"name", "task", "optimizer", "batch", "seed", "deterministic", "privacy"}
 _FEDERATION_KEYS = {
     *("algorithm", "local_epochs", "local_steps", "proximal_mu", "personal"),
-    *("evaluate_every", "share_scores", "label"),
+    *("evaluate_every", "share_scores", "label", "masked_norm"),
 }
 
 
@@ -81,7 +81,14 @@ class Terms(WireMessage):
 def shares_scores(job: Job) -> bool:
     """Whether guests send their loss and their scores."""
     assert job.federation is not None
-    return job.federation.share_scores is not False
+    return job.privacy is None and job.federation.share_scores is not False
+
+
+def summed_norm(job: Job) -> float:
+    """The length at which guests clip updates of which only the sum is used."""
+    assert job.federation is not None
+    assert job.privacy is not None
+    return job.privacy.clip if job.privacy.protects_guests else job.federation.masked_norm
 
 
 def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
@@ -90,17 +97,18 @@ def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
     assert job.task is not None
     megabytes = terms.num_values * BYTES_PER_VALUE / 1e6
     sent = [f"the change of {terms.num_values:,} values of the model ({megabytes:.2g} MB) a round"]
-    sent.append("the number of your samples")
+    if job.privacy is None or not job.privacy.hides_updates:
+        sent.append("the number of your samples")
     if shares_scores(job):
         scores = ", ".join([*job.task.scores, "loss"])
         sent.append(f"the training loss, and on your held-out samples: {scores}")
-    promises = ["none: the owner can infer things about your samples from the updates"]
+    unprotected = ["none: the owner can infer things about your samples from the updates"]
     sections = {
         "Runs here": [", ".join(called_names(job))],
         "Reads": [join_some(terms.signature.columns, ", ")] * bool(terms.signature.columns),
         "Leaves": sent,
         "Stays": [", ".join(["your samples", *job.federation.personal])],
-        "Privacy": promises,
+        "Privacy": job.privacy.describe() if job.privacy else unprotected,
     }
     planned = f", for {terms.num_rounds:,} rounds as planned now" if terms.num_rounds else ""
     lines = [f"The federation {job.name} invites you as {name}{planned}."]

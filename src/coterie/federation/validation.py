@@ -31,7 +31,13 @@ class CheckedUpdate(NamedTuple):
     values_N: Tensor
     norm: float  # of its parameters
     num_samples: int
+    statistics_norm: float
     loss: float | None
+
+    @property
+    def sizes(self) -> tuple[float, int, float]:
+        """What is compared with other guests."""
+        return self.norm, self.num_samples, self.statistics_norm
 
 
 def check_update(update: Update, round_number: int, layout: SharedLayout) -> CheckedUpdate:
@@ -42,14 +48,14 @@ def check_update(update: Update, round_number: int, layout: SharedLayout) -> Che
         raise Refusal("values", f"{num_bytes:,} bytes of float32", f"{len(update.payload):,}")
     values_N = from_bytes(update.payload)
     norm = _norm(values_N[: layout.num_parameters])
-    whole = norm if layout.num_parameters == layout.size else _norm(values_N)
-    if not math.isfinite(whole):
+    rest = 0.0 if layout.num_parameters == layout.size else _norm(values_N[layout.num_parameters :])
+    if not math.isfinite(norm + rest):
         views = layout.whole.views(values_N)
         name = next(name for name, part in views.items() if not part.isfinite().all())
         raise Refusal(name, "finite values", views[name][~views[name].isfinite()][0].item())
-    if norm > MAX_NORM or whole > MAX_STATISTIC:
-        raise Refusal("values", f"a length of at most {MAX_NORM:g}", f"{whole:.3g}")
-    return CheckedUpdate(round_number, values_N, norm, update.num_samples, update.loss)
+    if norm > MAX_NORM or rest > MAX_STATISTIC:
+        raise Refusal("values", f"a length of at most {MAX_NORM:g}", f"{max(norm, rest):.3g}")
+    return CheckedUpdate(round_number, values_N, norm, update.num_samples, rest, update.loss)
 
 
 def check_scores(scores: Mapping[str, float], known: Collection[str]) -> None:
@@ -62,20 +68,20 @@ def check_scores(scores: Mapping[str, float], known: Collection[str]) -> None:
 class Caps:
     """How much one guest may count, given what is usual among all.
 
-    >>> Caps.among([(1.0, 100), (2.0, 50), (900.0, 10**9)], Federation(guests=3))
-    Caps(norm=6.0, num_samples=300.0)
+    >>> Caps.among([(1.0, 100, 0.0), (2.0, 50, 0.0), (900.0, 10**9, 0.0)], Federation(guests=3))
+    Caps(norm=6.0, num_samples=300.0, statistics_norm=0.0)
     """
 
-    norm: float
-    num_samples: float
+    norm: float = math.inf
+    num_samples: float = math.inf
+    statistics_norm: float = math.inf
 
     @classmethod
-    def among(cls, sizes: Collection[tuple[float, int]], settings: Federation) -> Caps:
+    def among(cls, sizes: Collection[tuple[float, int, float]], settings: Federation) -> Caps:
         """The caps for guests with these lengths of updates and numbers of samples."""
-        norms, counts = zip(*sizes, strict=True)
-        return cls(
-            settings.max_norm_ratio * median(norms), settings.max_weight_ratio * median(counts)
-        )
+        norm, count, rest = map(median, zip(*sizes, strict=True))
+        ratio = settings.max_norm_ratio
+        return cls(ratio * norm, settings.max_weight_ratio * count, ratio * rest)
 
     def refusal(self, update: CheckedUpdate) -> Refusal | None:
         """Why an update is too long to be honest; None if it is not."""

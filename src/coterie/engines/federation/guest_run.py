@@ -10,15 +10,16 @@ from coterie.config.job import dump_job
 from coterie.config.named_code import THIS_PROCESS
 from coterie.engines.federation.connection import FederationConnection
 from coterie.errors import JobError, quoted
-from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
-from coterie.federation.messages import FederationMessage, FinalModel, Train
+from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
 from coterie.federation.own_data import OwnData
+from coterie.federation.private_guest import PrivateGuest, make_guest
 from coterie.runs import checkpoint
 from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.event_text import format_number
 from coterie.runs.run_lock import exclusive_use
 from coterie.runs.signature import SIGNATURE_EVENT
+from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.allowed_calls import check_calls
 from coterie.tasks.kinds import from_spec_on
 from coterie.training.random_state import repeatable
@@ -84,13 +85,15 @@ class GuestRun:
             finally:
                 if self._newest is not None:
                     self._say(f"The {'final' if is_done else 'newest'} model is {self._save()}")
-                    self._say(f"Use it with: coterie predict {self._folder} FILE")
+                    self._say(f"Use it with: coterie predict {self._folder} FILE --step latest")
                 self._log.write("stopped", reason=reason, ok=is_done, resumable=False)
 
     def _begin(self) -> None:
         job, file = self._data.job, self._data.file
         assert job.task is not None
-        self._guest = Guest(self._name, self._task, self._has_test, self._trainer)
+        self._guest = make_guest(
+            self._name, self._task, self._has_test, self._trainer, self._folder / LEDGER_FILE
+        )
         if checkpoint.run_checkpoints(self._folder):
             saved, _ = checkpoint.load_resumable(self._folder)
             self._guest.memory, self._num_saves = unpack_state(saved.files[MEMORY_FILE]), saved.step
@@ -127,10 +130,17 @@ class GuestRun:
             self._log.write("scores", member=self._name, metrics=guest.scores)
             self._say(f"On your held-out samples: {', '.join(figures)}")
         if isinstance(request, Train):
-            self._say(f"round {request.round}: loss {format_number(guest.loss)}")
+            self._say(f"round {request.round}: {self._describe(answer)}")
             if guest.memory:  # before the answer can count
                 self._save()
         return answer
+
+    def _describe(self, answer: FederationMessage) -> str:
+        if isinstance(answer, BudgetUsed):
+            return "left out, as the privacy budget is spent"
+        if isinstance(self._guest, PrivateGuest) and self._guest.records is not None:
+            return f"epsilon {self._guest.records.ledger_file.ledger.epsilon:.3g} spent"
+        return f"loss {format_number(self._guest.loss)}"
 
     def _save(self) -> Path:
         assert self._newest is not None

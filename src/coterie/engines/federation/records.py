@@ -65,7 +65,14 @@ class RunRecords:
         self.log(SIGNATURE_EVENT, **describe_data(self._owner.task).model_dump())
         reasons = ["Guests keep their data, and send updates."]
         chosen = {"strategy": strategy}
-        self.log("decision", number=1, cause="the job says so", chosen=chosen, reasons=reasons)
+        self.log(
+            "decision",
+            number=1,
+            text="federated rounds",
+            cause="the job has guests",
+            chosen=chosen,
+            reasons=reasons,
+        )
 
     def after_round(self, state: FederationState, result: RoundResult, **fields: Any) -> None:
         """Log a round, and score its model if that is due."""
@@ -85,7 +92,7 @@ class RunRecords:
         began_s, number = time.monotonic(), state.round
         self.metrics, self._scored_round = self._owner.score(state), number
         fields = {"metrics": self.metrics, "seconds": time.monotonic() - began_s, "epochs": number}
-        self.log("scores", member=OWNER, round=number, **fields)
+        self.log("scores", member=OWNER, round=number, steps=number, **fields)
         score = best_weights.BestScore.of(self.metrics, self._best, number, number)
         if score.beats(self._best_value):
             self._best_value, self._unwritten_best = (
@@ -119,11 +126,14 @@ class RunRecords:
             STATE_FILE: state.to_bytes(),
             PARTIES_FILE: pack_state({**link_state, "personal": owner.personal}),
         }
+        job, ledger = self._job.model_dump(by_alias=True, mode="json"), rounds.ledger()
         meta: dict[str, Any] = {
             "round": state.round,
             "algorithm": owner.settings.algorithm,
             "layout": checkpoint.describe_layout(owner.layout.whole),
-            "job": self._job.model_dump(by_alias=True, mode="json"),
+            "job": job,
+            "privacy": job["privacy"],
+            "ledger": ledger and ledger.as_json(),
         }
         path = checkpoint.save(self._folder, state.round, files, meta, self._job.keep_checkpoints)
         if is_logged:
@@ -139,6 +149,10 @@ class RunRecords:
             checkpoint.newest_checkpoint(self._folder),
         )
         self.log("outcome", decision=1, achieved_per_s=progress["per_s"])
+        if (privacy := self._job.privacy) and privacy.epsilon:
+            ledger = rounds.ledger()  # of records each guest has its own, within the budget
+            epsilon = ledger.epsilon if ledger else privacy.epsilon
+            fields["privacy"] = {"unit": privacy.unit, "epsilon": epsilon, "delta": privacy.delta}
         return self.log(
             "summary",
             metrics=self.metrics,

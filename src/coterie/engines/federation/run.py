@@ -20,12 +20,13 @@ from coterie.errors import (
     quoted,
 )
 from coterie.federation.owner import OwnerAgent
+from coterie.federation.private_rounds import make_rounds
 from coterie.federation.roster import Roster, Wait, Waits
-from coterie.federation.rounds import PlainRounds, Rounds
 from coterie.federation.state import FederationState
 from coterie.runs import checkpoint
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_text import EventCallback, join_some
+from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tracebacks import traceback_of
 from coterie.training.random_state import initial_seed, repeatable
 from coterie.training.serialization import unpack_state
@@ -111,7 +112,10 @@ class FederatedRun:
         self._owner, self._link, self._records, self._folder = owner, link, records, folder
         self._state, parties = _starting_point(owner, saved)
         owner.personal = parties.get("personal", owner.personal)
-        self._rounds: Rounds = PlainRounds(owner.job, owner.aggregation, self._state, records.log)
+        committed = saved.meta.get("ledger") if saved else None
+        self._rounds = make_rounds(
+            owner.job, owner.aggregation, self._state, records.log, folder / LEDGER_FILE, committed
+        )
         self._run_fields = link.open(folder, parties)
         if saved is not None:
             self._run_fields |= {"resumed_from": f"round {saved.step}", "resumed_round": saved.step}
@@ -137,7 +141,7 @@ class FederatedRun:
         reason = "" if self._is_interrupted else self._stop_reason()
         records.score(self._state)
         records.save(rounds, link.state(rounds.roster), is_logged=True)
-        fields = {**link.round_fields(), **rounds.privacy_fields()}
+        fields = link.round_fields()
         if reason:
             with suppress(_Stopped):
                 self._drive(rounds.hand_out_model())
@@ -169,8 +173,13 @@ class FederatedRun:
                 self._drive(self._after_failure(), is_timed=True)
                 continue
             self._owner.follow(state)
-            # Real guests never see a model that a successor of this process would not know.
-            if (is_due := records.is_checkpoint_due) or self._link.is_real:
+            # Real guests never see a model that a successor of this process would not know,
+            # and no privacy is spent on a model that is lost.
+            if (
+                (is_due := records.is_checkpoint_due)
+                or self._link.is_real
+                or self._owner.job.privacy
+            ):
                 self._save(is_logged=is_due)
             records.after_round(state, result, **self._link.round_fields())
 
@@ -247,6 +256,12 @@ def _starting_point(
         raise CheckpointError(
             f"expected a checkpoint of a federation with {owner.settings.algorithm} in "
             f"{saved.folder}, found one of {found}; resume with its own job, or start a new run"
+        )
+    privacy = owner.job.model_dump(mode="json")["privacy"]
+    if (stored := saved.meta.get("privacy")) != privacy:
+        raise CheckpointError(
+            f"expected the privacy of the run's earlier rounds, {stored}, found {privacy}; a "
+            "promise has to hold for all rounds: keep it, or start a new run"
         )
     checkpoint.check_layout(owner.layout.whole, saved.meta)
     state = FederationState.from_bytes(saved.files[STATE_FILE])

@@ -14,8 +14,10 @@ from coterie.federation.attacks import tamper
 from coterie.federation.guest import Guest
 from coterie.federation.messages import FederationMessage, Notice, Train, encode
 from coterie.federation.owner import OwnerAgent, on_data
+from coterie.federation.private_guest import make_guest
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.splits import GuestData, hold_out, split_among
+from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.references import instantiate
 from coterie.tasks.samples import resolve_dataset
 
@@ -62,7 +64,10 @@ class SimulatedLink:
         """Make the guests, with what they had kept; the fields of the run's first event."""
         for name, (train, test) in self._data.items():
             task = on_data(self._owner.task, train, test)
-            self.guests[name] = Guest(name, task, test is not None, self._owner.trainer)
+            ledger = folder and folder / f"{name}.{LEDGER_FILE}"
+            self.guests[name] = make_guest(
+                name, task, test is not None, self._owner.trainer, ledger
+            )
             self.guests[name].memory = saved.get("memories", {}).get(name, {})
         self.now_s = saved.get("now_s", 0.0)
         return {"simulated": True}

@@ -1,0 +1,106 @@
+"""A guest of a job with privacy. It keeps to the terms that it agreed to, whatever it is asked."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import torch
+from torch import Tensor
+
+from coterie.federation.guest import Guest
+from coterie.federation.local_training import LocalTrainer
+from coterie.federation.messages import BudgetUsed, FederationMessage, Receipt, SecureStep, Train
+from coterie.federation.terms import summed_norm
+from coterie.sync.privacy.ledger import BudgetSpent
+from coterie.sync.privacy.mechanism import GRID, clip_to_grid
+from coterie.tasks.base import IndexedTask
+from coterie.training.record_privacy import RecordPrivacy
+
+if TYPE_CHECKING:
+    from coterie.sync.privacy.secure_sum import SumClient
+
+
+class PrivateGuest(Guest):
+    """Hides its records by noise, its update by masks, or just clips it for the coordinator."""
+
+    def __init__(
+        self,
+        name: str,
+        task: IndexedTask,
+        has_test: bool,
+        trainer: LocalTrainer,
+        ledger_path: Path | None,
+    ) -> None:
+        super().__init__(name, task, has_test, trainer)
+        job = trainer.job
+        assert job.privacy is not None
+        self._privacy, self._num_steps = (
+            job.privacy,
+            trainer.settings.num_steps(task.num_train, job.batch),
+        )
+        self._sum: SumClient | None = None
+        self._noisy: tuple[object, Tensor] | None = None  # the last request, and its update
+        self.records: RecordPrivacy | None = None
+        if job.privacy.protects_records:
+            planned = self._num_steps * math.ceil(job.until.get("rounds", 1))
+            self.records = RecordPrivacy(job.privacy, task, job.batch, planned, ledger_path)
+
+    def answer(self, request: FederationMessage) -> FederationMessage:
+        if isinstance(request, SecureStep) and self._privacy.secure_aggregation:
+            return SecureStep(ticket=request.ticket, payload=self._secure_step(request.payload))
+        try:
+            return super().answer(request)
+        except BudgetSpent:
+            return BudgetUsed(ticket=request.ticket)
+
+    def _message(
+        self, ticket: int, update_N: Tensor, scores: dict[str, float]
+    ) -> FederationMessage:
+        if not self._privacy.hides_updates:
+            return super()._message(ticket, update_N, scores)
+        # What is not finite becomes zero: a refusal would tell something about the data.
+        limit = summed_norm(self.trainer.job)
+        grid_N = clip_to_grid(update_N.numpy(), limit)
+        if not self._privacy.secure_aggregation:
+            message = super()._message(ticket, torch.from_numpy(grid_N * (limit / GRID)), scores)
+            return message.model_copy(update={"num_samples": 1})
+        from coterie.sync.privacy.secure_sum import SumClient
+
+        self._sum = SumClient(grid_N)
+        return Receipt(ticket=ticket)
+
+    def _secure_step(self, request: bytes) -> bytes:
+        """Its part of a phase; nothing if it cannot take part, as after its own restart."""
+        from coterie.sync.privacy.secure_sum import ProtocolError
+
+        with suppress(ProtocolError):
+            return b"" if self._sum is None else self._sum.answer(request)
+        return b""
+
+    def _update(self, request: Train) -> Tensor:
+        if self.records is None:
+            return super()._update(request)
+        # New noise for a round that is repeated would cost budget a second time.
+        key = request.round, hashlib.sha256(request.payload).digest()
+        if self._noisy is None or self._noisy[0] != key:
+            self._noisy = key, super()._update(request)
+        return self._noisy[1]
+
+    def _gradients(self, request: Train) -> Iterable[object]:
+        if self.records is None:
+            return super()._gradients(request)
+        return self.records.gradients(self.trainer.model, self._num_steps)
+
+
+def make_guest(
+    name: str, task: IndexedTask, has_test: bool, trainer: LocalTrainer, ledger_path: Path | None
+) -> Guest:
+    """The guest that a job's privacy calls for."""
+    if trainer.job.privacy is None:
+        return Guest(name, task, has_test, trainer)
+    return PrivateGuest(name, task, has_test, trainer, ledger_path)

@@ -1,0 +1,181 @@
+"""Rounds that use only the sum of updates: with noise that hides guests, with masks, or both.
+
+Legend: N shared values.
+"""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from coterie.config.job import Job
+from coterie.config.privacy import MIN_SECURE_GUESTS
+from coterie.federation.aggregation import Aggregation
+from coterie.federation.messages import Receipt, Refusal, SecureStep, Update
+from coterie.federation.roster import Expected, Log, Waits
+from coterie.federation.rounds import PlainRounds, RoundResult, Rounds
+from coterie.federation.state import FederationState
+from coterie.federation.terms import summed_norm
+from coterie.federation.validation import check_update
+from coterie.sync.privacy.accountant import Releases, budget_of, noise_of
+from coterie.sync.privacy.ledger import Ledger, LedgerFile
+from coterie.sync.privacy.mechanism import GRID, Floats, GuestMechanism, Integers
+
+NOISE_MARGIN = 8  # standard deviations by which the length of noise may exceed its mean
+
+
+class GuestNoise:
+    """Guest-level privacy: the mechanism, and the ledger that is charged before each release."""
+
+    def __init__(self, job: Job, ledger_path: Path | None, committed: Any) -> None:
+        privacy, settings = job.privacy, job.federation
+        assert privacy is not None
+        assert settings is not None
+        rate = settings.cohort_size / settings.num_guests
+        num_rounds = math.ceil(job.until.get("rounds", 1))
+        noise = noise_of(privacy, rate, num_rounds)
+        self.mechanism = GuestMechanism(privacy.clip, noise, rate, settings.num_guests)
+        self.ledger_file = LedgerFile(ledger_path, budget_of(privacy), committed)
+        # One question to the accountant instead of one a round.
+        num_left = max(1, num_rounds - self.ledger_file.ledger.num_releases)
+        if privacy.noise is None:
+            self.ledger_file.allows(Releases(noise, rate, num_left))
+
+    def release(self, sum_N: Integers) -> Floats:
+        """The noisy mean."""
+        self.ledger_file.charge(self.mechanism.releases)
+        return self.mechanism.release(sum_N)
+
+    def max_noise_norm(self, num_values: int) -> float:
+        """What the noise adds to the length of a mean of all guests, at most."""
+        deviation = self.mechanism.noise * self.mechanism.clip / self.mechanism.num_guests
+        return deviation * (math.sqrt(num_values) + NOISE_MARGIN)
+
+
+class _SummedRounds(Rounds):
+    def __init__(
+        self,
+        job: Job,
+        aggregation: Aggregation,
+        state: FederationState,
+        log: Log,
+        noise: GuestNoise | None,
+    ) -> None:
+        super().__init__(job, aggregation, state, log)
+        self._noise = noise
+
+    def stop_reason(self) -> str:
+        noise = self._noise
+        if noise is not None and not noise.ledger_file.allows(noise.mechanism.releases):
+            return "the privacy budget is spent"
+        return super().stop_reason()
+
+    def ledger(self) -> Ledger | None:
+        return None if self._noise is None else self._noise.ledger_file.ledger
+
+    def _counted(self, name: str) -> tuple[int, float]:
+        return self.state.round, 1.0  # checkpoints must not say who was drawn
+
+
+class NoisyRounds(_SummedRounds):
+    """A secret cohort, and a noisy mean of whatever it has sent, even if that is nothing."""
+
+    has_quarantine = False
+
+    def _learn(self) -> Waits[RoundResult | None]:
+        assert self._noise is not None
+        mechanism, layout = self._noise.mechanism, self.aggregation.layout
+        sum_N = np.zeros(layout.size, np.int64)
+
+        def accept(name: str, update: Update) -> None:
+            checked = check_update(update, self.state.round + 1, layout)
+            sum_N[:] += mechanism.encode(checked.values_N.numpy())
+
+        orders = self._orders(self.roster.free() & set(mechanism.sample(self.settings.names)))
+        for wait in self.roster.ask(orders, Expected(Update, accept), self.settings.deadline_s):
+            yield wait._replace(missing=tuple)
+        self.aggregation.step(self.state, torch.from_numpy(self._noise.release(sum_N)).float())
+        return RoundResult()
+
+
+class SecureRounds(_SummedRounds):
+    """A cohort learns, and those who are done in time add up their updates under masks."""
+
+    def _num_needed(self) -> int:
+        return max(MIN_SECURE_GUESTS, self.settings.min_updates)
+
+    def _learn(self) -> Waits[RoundResult | None]:
+        from coterie.sync.privacy.secure_sum import RoundAbandoned
+
+        done: list[str] = []
+        orders = self._orders(self._draw(self.roster.free(), self.settings.cohort_size))
+        expected = Expected(Receipt, lambda name, _: done.append(name))
+        yield from self.roster.ask(orders, expected, self.settings.deadline_s)
+        if len(done) < self._num_needed():
+            return None
+        try:
+            sum_N, survivors = yield from self._secure_sum(sorted(done))
+        except RoundAbandoned as error:
+            self.log("warning", text=f"secure aggregation: {error}")
+            if error.culprit is not None:
+                self.roster.refuse(error.culprit, Refusal("shares", "those of its seed", "others"))
+            return None
+        return self._close(sum_N, survivors)
+
+    def _secure_sum(self, names: list[str]) -> Waits[tuple[Integers, list[str]]]:
+        from coterie.sync.privacy.secure_sum import PHASES, ProtocolError, SumServer
+
+        server = SumServer(names, self.aggregation.layout.size, self._num_needed())
+
+        def accept(name: str, step: SecureStep) -> None:
+            try:
+                server.accept(name, step.payload)
+            except ProtocolError as error:  # a guest that cannot go on sends nothing
+                raise Refusal(
+                    error.field, error.expected, error.found, bool(step.payload)
+                ) from None
+
+        for _ in PHASES:
+            requests = {name: SecureStep(payload=data) for name, data in server.requests().items()}
+            yield from self.roster.ask(
+                requests, Expected(SecureStep, accept), self.settings.deadline_s
+            )
+            server.close_phase()
+        return server.unmask(), server.survivors
+
+    def _close(self, sum_N: Integers, survivors: list[str]) -> RoundResult | None:
+        limit = summed_norm(self.job)
+        if self._noise is None:
+            mean_N = sum_N * (limit / GRID / len(survivors))
+        else:  # the test comes after the noise, or its outcome would be a release of its own
+            mean_N = self._noise.release(sum_N)
+            limit += self._noise.max_noise_norm(len(sum_N))
+        if (norm := float(np.linalg.norm(mean_N))) > limit * (1 + 1 / GRID):
+            text = f"expected a mean of length {limit:.3g} at most, found {norm:.3g}"
+            self.log(
+                "warning", text=f"secure aggregation: {text}; the masks hide whose fault it is"
+            )
+            return None
+        self.aggregation.step(self.state, torch.from_numpy(mean_N).float())
+        return RoundResult(survivors if self._noise is None else ())
+
+
+def make_rounds(
+    job: Job,
+    aggregation: Aggregation,
+    state: FederationState,
+    log: Log,
+    ledger_path: Path | None = None,
+    committed: Any = None,
+) -> Rounds:
+    """The rounds that a job's privacy calls for; `committed` is the ledger of a checkpoint."""
+    privacy = job.privacy
+    if privacy is None or not privacy.hides_updates:
+        return PlainRounds(job, aggregation, state, log)
+    noise = GuestNoise(job, ledger_path, committed) if privacy.protects_guests else None
+    kind = SecureRounds if privacy.secure_aggregation else NoisyRounds
+    return kind(job, aggregation, state, log, noise)

@@ -1,0 +1,89 @@
+"""Federations of real processes, with the example's tables."""
+
+import json
+import shutil
+import signal
+from pathlib import Path
+
+import pytest
+
+from coterie.runs import checkpoint
+
+pytestmark = pytest.mark.processes
+EXAMPLE = Path(__file__).parents[2] / "examples" / "19_federated"
+CLINICS = ("north", "south", "harbour")
+
+
+@pytest.fixture
+def clinics(desk):
+    shutil.copytree(EXAMPLE, desk.folder, dirs_exist_ok=True)
+    assert desk.finish(desk.python("owner_data.py")).code == 0
+    return desk
+
+
+def federate(desk, *settings):
+    return desk.start("federate", "job.yaml", "--json", *(f"--set={each}" for each in settings))
+
+
+def join(desk, name, *flags):
+    endpoint = desk.await_event(lambda event: event["kind"] == "run", "clinics")["endpoint"]
+    key = f"runs/clinics/{name}.guest.key"
+    return desk.start("join", endpoint, "--key", key, "--data", f"{name}.csv", *flags)
+
+
+def model_of(desk, pattern):
+    (folder,) = desk.runs.glob(pattern)
+    return checkpoint.load(folder).files["model.safetensors"]
+
+
+def test_guests_outlast_a_killed_coordinator_and_keep_the_model(clinics):
+    owner = federate(clinics, "federation.guests=[north, south]")
+    unasked = clinics.finish(join(clinics, "north"))
+    assert "the number of your samples" in unasked.out
+    assert "expected your consent" in unasked.err
+    guests = [join(clinics, "north", "--yes")]
+    clinics.await_event(lambda event: event["kind"] == "agent", "clinics")
+    owner.kill()
+    owner.wait()
+    owner = clinics.start("federate", "runs/clinics/job.yaml", "--resume", "--json")
+    clinics.await_event(lambda event: "resumed_from" in event, "clinics")
+    guests.append(join(clinics, "south", "--yes"))
+    summary = clinics.finish(owner).answer
+    assert [clinics.finish(guest).code for guest in guests] == [0, 0]
+    assert summary["metrics"]["accuracy"] > 0.9
+    assert summary["guest_scores"].keys() == {"north", "south"}
+    assert model_of(clinics, "clinics-north-*") == model_of(clinics, "clinics")
+
+
+@pytest.mark.long
+def test_guests_leave_and_die_and_the_run_goes_on(clinics):
+    owner = federate(clinics, "until.rounds=300", "federation.quorum=1")
+    north, south, harbour = (join(clinics, name, "--yes") for name in CLINICS)
+    clinics.await_event(lambda event: event["kind"] == "round", "clinics")
+    north.send_signal(signal.SIGTERM)
+    south.kill()
+    assert "The newest model is" in clinics.finish(north).out
+    assert clinics.finish(owner).answer["rounds"] == 300
+    assert clinics.finish(harbour).code == 0
+    states = {e["member"]: e["state"] for e in clinics.events("clinics") if e["kind"] == "agent"}
+    assert (states["north"], states["south"]) == ("left", "lost")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("unit", "is_secure"), [("record", True), ("guest", True), ("guest", False)]
+)
+def test_privacy(clinics, unit, is_secure):
+    privacy = {"epsilon": 8, "unit": unit, "secure_aggregation": is_secure}
+    owner = federate(clinics, f"privacy={json.dumps(privacy)}", "until.rounds=10")
+    guests = [join(clinics, name, "--yes") for name in CLINICS]
+    summary = clinics.finish(owner).answer
+    assert [clinics.finish(guest).code for guest in guests] == [0, 0, 0]
+    assert (summary["rounds"], summary["refusals"], summary["guest_scores"]) == (10, 0, {})
+    assert 7.5 < summary["privacy"]["epsilon"] <= 8
+    assert len([*clinics.runs.glob("*/privacy.json")]) == (3 if unit == "record" else 1)
+    (north,) = clinics.runs.glob("clinics-north-*")
+    sent = {e["message"]["kind"] for e in clinics.events(north.name) if e["kind"] == "sent"}
+    assert sent == {"receipt", "secure-step" if is_secure else "update"}
+    if unit == "record":
+        assert summary["metrics"]["accuracy"] > 0.8

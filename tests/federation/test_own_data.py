@@ -1,0 +1,83 @@
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from coterie.config.guest_data import GuestDataFile
+from coterie.errors import JobError
+from coterie.federation.own_data import OwnData
+from coterie.federation.owner import OwnerAgent
+from coterie.tasks.autoencoder import Autoencoder
+from coterie.tasks.supervised import Supervised
+from tests.support.federations import small_job
+
+CLASSES = torch.tensor([0, 1])
+
+
+def pictures(targets=CLASSES, **names):
+    data = TensorDataset(torch.zeros(2, 1, 1, 2), targets)
+    vars(data).update(names)
+    return data
+
+
+def load(owners, path, task=None, loss=nn.functional.cross_entropy, **file):
+    task = task or Supervised(
+        "t", nn.Sequential(nn.Flatten(), nn.Linear(2, 2)), owners, owners, loss
+    )
+    owner = OwnerAgent(small_job({"guests": 1}), task)
+    own = OwnData(GuestDataFile(train=str(path), **file), owner.terms(), owner.job)
+    own.check(task, owner.trainer.model, data := own.load())
+    return [[part.tolist() for part in data[0][n]] for n in range(len(data[0]))]
+
+
+@pytest.fixture
+def table(tmp_path):
+    (tmp_path / "t.csv").write_text("b,mine,label,high,real\n2,1,1,7,0.5\n")
+    return tmp_path / "t.csv"
+
+
+def test_rows_get_the_shape_and_the_types_of_the_owners_samples(table):
+    assert load(pictures(columns=["a", "b"]), table, columns={"a": "mine"}) == [[[[[1, 2]]], 1]]
+    owners = pictures(torch.zeros(2, 1), columns=["mine", "b"])
+    file = {"columns": {"label": "real"}, "transform": "torch:neg"}
+    assert load(owners, table, loss=torch.dist, **file) == [[[[[-1, -2]]], [0.5]]]
+
+
+def test_an_autoencoder_needs_no_label(table):
+    owners = pictures(columns=["high", "b"])
+    assert load(owners, table, Autoencoder("t", nn.Linear(2, 2), owners, owners)) == [[[[[7, 2]]]]]
+
+
+@pytest.mark.parametrize(
+    ("columns", "error"),
+    [
+        ({"label": "high"}, "7 is out of bounds"),
+        ({"label": "real"}, "whole"),
+        ({"x": "b"}, "THEIR"),
+    ],
+)
+def test_wrong_labels_are_found_before_anything_is_learned(table, columns, error):
+    with pytest.raises(JobError, match=error):
+        load(pictures(columns=["mine", "b"]), table, columns=columns)
+
+
+def test_folders_of_images_get_the_federations_class_numbers(tmp_path):
+    from PIL import Image
+
+    (tmp_path / "Dog").mkdir()
+    Image.new("RGBA", (9, 9), "white").save(tmp_path / "Dog" / "a.PNG")
+    (tmp_path / "Dog" / "._a.png").write_text("of macOS")
+    owners = pictures(classes=["cat", "dog"])
+    assert load(owners, tmp_path) == [[[[[1, 1]]], 1]]
+    (tmp_path / "Dog" / "b.png").write_text("cut short")
+    with pytest.raises(JobError, match=r"b\.png"):
+        load(owners, tmp_path)
+
+
+def swapped():
+    return pictures(classes=["dog", "cat"])
+
+
+def test_a_data_set_with_classes_in_another_order_is_refused():
+    with pytest.raises(JobError, match="classes cat, dog, found dog, cat"):
+        load(pictures(classes=["cat", "dog"]), f"{__name__}:swapped")
