@@ -31,6 +31,7 @@ EXTRAS = {  # by package: what pip calls it, and the extra that brings it
     "peft": ("peft", "libraries"),
     "orjson": ("orjson", "serve"),
     "prometheus_client": ("prometheus-client", "serve"),
+    "pyarrow": ("pyarrow", "parquet"),
     "ray": ("ray", "ray"),
     "sklearn": ("scikit-learn", "demo"),
     "transformers": ("transformers", "libraries"),

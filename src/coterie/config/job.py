@@ -22,6 +22,7 @@ from coterie.config.federation import (
 from coterie.config.fields import SLUG, CallableRef, Flag, JobSection, Positive, with_short_form
 from coterie.config.knowledge import KnowledgeSettings, check_separate, check_zero_priority
 from coterie.config.overrides import with_overrides
+from coterie.config.privacy import Privacy, check_privacy
 from coterie.config.reinforcement_specs import with_learning_defaults
 from coterie.config.script import Script
 from coterie.config.task_owners import check_agents, check_task_owners
@@ -183,6 +184,8 @@ class Job(JobSection):
     """How separate tasks exchange knowledge updates; without it each learns alone."""
     federation: Federation | None = None
     """Guests that learn on data of their own, such as {guests: 3}; for `coterie federate`."""
+    privacy: Privacy | None = None
+    """What a federation hides, such as {epsilon: 8} or {secure_aggregation: true}."""
     agents: Agents = Agents()
     """The agents; a number is that many on this machine."""
     engine: Engine = Engine()
@@ -282,6 +285,8 @@ class Job(JobSection):
     def _check_consistency(self) -> Job:
         if self.federation is not None:
             check_federated(self)
+        if self.privacy is not None:
+            check_privacy(self.privacy, self.federation, self.until, self.deterministic)
         budgets = FEDERATED_BUDGETS if self.federation else BUDGETS
         possible = (*budgets, *(self.task.scores if self.task else ()))
         unknown = [name for name in self.until if name not in possible]

@@ -38,6 +38,7 @@ def summary_rows(summary: Event) -> list[tuple[str, str]]:
         "knowledge": [texts.get(name, "") for name in knowledge_keys]
         + [f"{format_number(num / 1e6)} MB of {method}" for method, num in sent_bytes.items()],
         "guests": _guest_texts(summary),
+        "privacy": [f"{k} {v:.3g}" for k, v in numbers_of(summary, "privacy").items()],
         "speed": [texts.get("ideal_fraction", ""), texts.get("vs_equal", "")],
         "failures": [texts.get(name, "") for name in failure_keys],
         "shares": [

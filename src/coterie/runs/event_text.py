@@ -157,7 +157,7 @@ def _format_link(event: Event) -> str:
 def _format_decision(event: Event) -> str:
     shares, cause = numbers_of(mapping_of(event, "chosen"), "shares"), text_of(event, "cause")
     listed = join_some([f"{member} {share:g}" for member, share in shares.items() if share], ", ")
-    return (listed or "no shares") + (f" ({cause})" if cause else "")
+    return (listed or text_of(event, "text") or "no shares") + (f" ({cause})" if cause else "")
 
 
 def _format_membership(event: Event) -> str:
