@@ -60,3 +60,17 @@ def test_running_statistics_are_shared_and_cannot_be_spoiled(buffer):
     run.change_answers("guest-0", huge_variance)
     variance = run.values_after(8)[-4:]
     assert ((variance > 0.3) & (variance < 2) & (variance != 1)).all()
+
+
+def test_of_two_guests_neither_can_blow_up_the_model():
+    run = SmallFederation(2)
+    for _ in range(2):
+        run.change_answers("guest-0", lambda d: spoil("sign flip x1000", d, run.owner.layout.whole))
+    assert list(run.play()[0].guests) == ["guest-1"]
+
+
+def test_frozen_statistics_are_not_shared():
+    assert (
+        SmallFederation(model=lambda: nn.Sequential(nn.BatchNorm1d(4).eval())).owner.layout.size
+        == 8
+    )

@@ -60,7 +60,8 @@ class OwnerAgent:
         terms, use = Terms.of(self.job), getattr(self.job.task, "use", None)
         names = {k: tuple(v) for k in ("columns", "classes") if (v := getattr(use, k, None))}
         data, target = self.task.fetch([0]).data, None
-        if isinstance(data, tuple | list) and len(data) == 2 and isinstance(data[1], Tensor):
+        is_pair = isinstance(data, tuple | list) and len(data) == 2
+        if self.task.kind == "supervised" and is_pair and isinstance(data[1], Tensor):
             target = Target(is_integer=not data[1].is_floating_point(), shape=data[1].shape[1:])
         known = {
             "code": digests(read_sources(terms.job_at(self.job.root))),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import secrets
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Generator, Mapping
@@ -57,8 +56,6 @@ class Roster:
         self._reputations = {} if reputations is None else reputations
         self._num_events: Counter[str] = Counter()
         self._withdrawn: dict[str, int] = {}  # tickets of requests that another has replaced
-        # Answers to a coordinator that was killed must fit no request of its successor.
-        self._tickets = itertools.count(1 + secrets.randbits(60))
 
     def free(self) -> set[str]:
         """Those who could learn now."""
@@ -86,7 +83,8 @@ class Roster:
         for name in sorted(self.awaited):
             if name in self.pending:
                 self._withdrawn[name] = self.pending[name][0].ticket
-            request = requests[name].model_copy(update={"ticket": next(self._tickets)})
+            # A counter would tell how many were drawn, and begin again after a restart.
+            request = requests[name].model_copy(update={"ticket": 1 + secrets.randbits(52)})
             self.pending[name] = request, expected
             self.outbox.append((name, request))
 

@@ -53,7 +53,9 @@ class SharedValues:
 
     def __init__(self, model: nn.Module, personal: Sequence[str] = ()) -> None:
         named: dict[str, Tensor] = {n: p for n, p in model.named_parameters() if p.requires_grad}
-        named |= {n: b for n, b in model.named_buffers() if n.endswith(STATISTICS)}
+        for name, buffer in model.named_buffers():
+            if name.endswith(STATISTICS) and model.get_submodule(name.rpartition(".")[0]).training:
+                named[name] = buffer
         for pattern in personal:
             Layout.of_parameters([*named.items()]).select(pattern)  # raises if nothing matches
         self._personal = {

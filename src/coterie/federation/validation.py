@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from statistics import median
+from statistics import median, median_low
 from typing import NamedTuple
 
 import torch
@@ -21,6 +21,7 @@ from coterie.types import BYTES_PER_VALUE
 
 MAX_NORM = 1e12  # squares, and their sums, stay far within float32
 MAX_STATISTIC = 1e30
+MAX_MEDIAN_SPREAD = 10
 REFUSED_BEYOND_CLIP = 30  # a guest with much data takes long steps, and is only clipped
 
 
@@ -79,7 +80,7 @@ class Caps:
     @classmethod
     def among(cls, sizes: Collection[tuple[float, int, float]], settings: Federation) -> Caps:
         """The caps for guests with these lengths of updates and numbers of samples."""
-        norm, count, rest = map(median, zip(*sizes, strict=True))
+        norm, count, rest = map(_usual, zip(*sizes, strict=True))
         ratio = settings.max_norm_ratio
         return cls(ratio * norm, settings.max_weight_ratio * count, ratio * rest)
 
@@ -93,6 +94,11 @@ class Caps:
     def clip_factor(self, update: CheckedUpdate) -> float:
         """What an update is multiplied by."""
         return 1.0 if update.norm <= self.norm else self.norm / update.norm
+
+
+def _usual(values: Collection[float]) -> float:
+    """The median; of two, the larger must not determine it."""
+    return min(median(values), MAX_MEDIAN_SPREAD * median_low(values))
 
 
 def _norm(values: Tensor) -> float:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import queue
 import secrets
+import socket
 import struct
 import threading
 import time
@@ -29,6 +30,9 @@ CHUNK_BYTES = 1 << 16
 HEARTBEAT_S = 1.0
 PING_TIMEOUT_MS = 30_000
 QUEUED_MESSAGES = 4  # for a guest that does not read; further ones are discarded
+# ZeroMQ limits frames, but keeps any number of them until their message ends. More than its queue
+# and the buffers of TCP hold.
+MAX_UNREAD_BYTES = 64 << 20
 _POSITION = struct.Struct("!QQ")  # a chunk's offset, and the length of its message
 
 
@@ -99,14 +103,19 @@ class GuestServer:
         router.router_handover = True
         router.sndhwm = QUEUED_MESSAGES * (max_bytes // CHUNK_BYTES + 1)
         port = router.bind_to_random_port(f"tcp://{LOOPBACK}")
-        self._forwarder = PortForwarder(listen_socket, port)
+        self._forwarder = PortForwarder(listen_socket, port, MAX_UNREAD_BYTES)
         self.endpoint = self._forwarder.endpoint
 
     def receive(self, timeout_s: float) -> Arrival | None:
         """What arrives next; None after the timeout."""
         if not self._socket.poll(int(1000 * timeout_s)):
             return None
-        connection, *_, chunk = self._socket.recv_multipart(copy=False)
+        connection, chunk = (self._socket.recv(copy=False) for _ in range(2))
+        if chunk.more:  # no guest sends several frames
+            self._socket.recv_multipart()
+            return None
+        with suppress(OSError, zmq.ZMQError):  # the connection is gone
+            self._forwarder.mark_read(_source_port(chunk))
         name = self._names[str(chunk.get("User-Id")).encode()]
         return Arrival(name, connection.bytes, self._joiners[name].add(chunk.bytes))
 
@@ -183,6 +192,14 @@ class GuestClient:
                     dealer.send(b"", zmq.NOBLOCK)
         dealer.disable_monitor()
         dealer.close(linger=channel.LINGER_MS)
+
+
+def _source_port(frame: zmq.Frame) -> int:
+    source = socket.socket(fileno=int(frame.get(zmq.SRCFD)))
+    try:
+        return int(source.getpeername()[1]) if source.family == socket.AF_INET else 0
+    finally:
+        source.detach()  # it is ZeroMQ's
 
 
 def _make_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:

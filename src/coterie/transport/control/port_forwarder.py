@@ -6,6 +6,7 @@ It reads the first bytes of a connection, which are in clear, and copies the enc
 from __future__ import annotations
 
 import asyncio
+import math
 import socket
 import threading
 from contextlib import suppress
@@ -55,7 +56,12 @@ class PortForwarder:
     >>> forwarder.close()
     """
 
-    def __init__(self, listen_socket: socket.socket, control_port: int) -> None:
+    def __init__(
+        self, listen_socket: socket.socket, control_port: int, max_unread_bytes: float = math.inf
+    ) -> None:
+        """A client is cut off once it has sent `max_unread_bytes` since its last `mark_read`."""
+        self._max_unread_bytes = max_unread_bytes
+        self._from_clients: dict[int, _OneWayCopy] = {}  # by the port that the target sees
         self._listen_socket, self._control_port = listen_socket, control_port
         self._server_port = 0
         self.endpoint = "{}:{}".format(*listen_socket.getsockname())
@@ -75,6 +81,11 @@ class PortForwarder:
         Connections to it wait until there is one.
         """
         self._server_port = server_port(address)
+
+    def mark_read(self, port: int) -> None:
+        """The target has read a whole message of the client that it sees at this port."""
+        if (copy := self._from_clients.get(port)) is not None:
+            copy.allowed_bytes = self._max_unread_bytes
 
     def close(self) -> None:
         """Accept no more connections, deliver what is on its way, and close the others."""
@@ -148,12 +159,15 @@ class PortForwarder:
     async def _copy_both_ways(self, client: socket.socket, target: socket.socket) -> None:
         for end in (client, target):
             end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        copies = [_OneWayCopy(*ends).done for ends in ((client, target), (target, client))]
+        port = target.getsockname()[1]
+        self._from_clients[port] = _OneWayCopy(client, target, self._max_unread_bytes)
+        copies = [self._from_clients[port].done, _OneWayCopy(target, client).done]
         try:
             done, _ = await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
             if not any(copy.exception() for copy in done):
                 await asyncio.wait(copies, timeout=DRAIN_TIMEOUT_S)
         finally:
+            self._from_clients.pop(port, None)
             await _cancel_all(*copies)
 
 
@@ -163,7 +177,10 @@ class _OneWayCopy:
     By callbacks, which cost 0.55 CPU s/GB; coroutines cost 1.35.
     """
 
-    def __init__(self, source: socket.socket, sink: socket.socket) -> None:
+    def __init__(
+        self, source: socket.socket, sink: socket.socket, allowed_bytes: float = math.inf
+    ) -> None:
+        self.allowed_bytes = allowed_bytes
         self._loop, self._source, self._sink = asyncio.get_running_loop(), source, sink
         self._pending = memoryview(b"")
         self._stall_timer: asyncio.TimerHandle | None = None  # while the sink accepts nothing
@@ -191,6 +208,9 @@ class _OneWayCopy:
     def _copy(self) -> None:
         if not self._pending:
             self._pending = memoryview(self._source.recv(COPY_BYTES))
+            self.allowed_bytes -= len(self._pending)
+            if self.allowed_bytes < 0:
+                raise ConnectionError("the message does not end")
         if self._pending:
             self._pending = self._pending[self._sink.send(self._pending) :]
         else:
