@@ -29,6 +29,7 @@ from typer.testing import CliRunner
 import coterie
 from coterie.cli import app
 from coterie.config.cluster import load_cluster
+from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import Job, load_job
 from coterie.engines.in_process.separate_tasks import SeparateTasksEngine
 from coterie.engines.train import TrainOptions
@@ -198,6 +199,9 @@ def check_file(text, folder):
     if data.keys() & {"machines", "links"}:
         path.write_text(text)
         load_cluster(path)
+        return
+    if "train" in data:
+        GuestDataFile.model_validate(data)
         return
     job = {**JOB, **data}
     path.write_text(yaml.safe_dump(job))
