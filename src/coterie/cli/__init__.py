@@ -19,6 +19,7 @@ import typer
 
 from coterie import __version__
 from coterie.cli import (
+    dashboard,
     evaluate,
     examples,
     export,
@@ -104,6 +105,7 @@ for module in (init, examples, train, evaluate, inspect_run, predict, export, pl
     for command in module.COMMANDS:
         app.command()(command)
 app.command()(federate.federate)
+app.command()(dashboard.dashboard)
 app.command()(serve.serve)
 app.command(context_settings=up.CONTEXT_SETTINGS)(up.up)
 app.command(context_settings=run.CONTEXT_SETTINGS)(run.run)

@@ -34,6 +34,7 @@ EXTRAS = {  # by package: what pip calls it, and the extra that brings it
     "pyarrow": ("pyarrow", "parquet"),
     "ray": ("ray", "ray"),
     "sklearn": ("scikit-learn", "demo"),
+    "starlette": ("starlette", "dashboard"),
     "transformers": ("transformers", "libraries"),
     "uvicorn": ("uvicorn", "serve"),
 }
