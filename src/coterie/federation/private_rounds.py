@@ -5,9 +5,10 @@ Legend: N shared values.
 
 from __future__ import annotations
 
+import functools
 import math
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -19,11 +20,15 @@ from coterie.federation.messages import Receipt, Refusal, SecureStep, Update
 from coterie.federation.roster import Expected, Log, Waits
 from coterie.federation.rounds import PlainRounds, RoundResult, Rounds
 from coterie.federation.state import FederationState
+from coterie.federation.suspects import Suspects
 from coterie.federation.terms import summed_norm
 from coterie.federation.validation import check_update
 from coterie.sync.privacy.accountant import Releases, budget_of, noise_of
 from coterie.sync.privacy.ledger import Ledger, LedgerFile
 from coterie.sync.privacy.mechanism import GRID, Floats, GuestMechanism, Integers
+
+if TYPE_CHECKING:
+    from coterie.sync.privacy.secure_sum import SumServer
 
 NOISE_MARGIN = 8  # standard deviations by which the length of noise may exceed its mean
 
@@ -105,6 +110,10 @@ class NoisyRounds(_SummedRounds):
 class SecureRounds(_SummedRounds):
     """A cohort learns, and those who are done in time add up their updates under masks."""
 
+    @functools.cached_property
+    def _suspects(self) -> Suspects:
+        return Suspects()
+
     def _num_needed(self) -> int:
         return max(MIN_SECURE_GUESTS, self.settings.min_updates)
 
@@ -112,21 +121,26 @@ class SecureRounds(_SummedRounds):
         from coterie.sync.privacy.secure_sum import RoundAbandoned
 
         done: list[str] = []
-        orders = self._orders(self._draw(self.roster.free(), self.settings.cohort_size))
+        candidates = self._suspects.admit(self.roster.free(), self._num_needed())
+        orders = self._orders(self._draw(candidates, self.settings.cohort_size))
         expected = Expected(Receipt, lambda name, _: done.append(name))
         yield from self.roster.ask(orders, expected, self.settings.deadline_s)
         if len(done) < self._num_needed():
             return None
+        server = None
         try:
-            sum_N, survivors = yield from self._secure_sum(sorted(done))
+            server = yield from self._run_phases(sorted(done))
+            mean_N = self._checked_mean(server)
         except RoundAbandoned as error:
             self.log("warning", text=f"secure aggregation: {error}")
-            if error.culprit is not None:
-                self.roster.refuse(error.culprit, Refusal("shares", "those of its seed", "others"))
+            if server is not None and (name := error.culprit or self._suspects.accuse(done)):
+                self.roster.refuse(name, Refusal("secure sum", "a good one", "it spoiled"))
             return None
-        return self._close(sum_N, survivors)
+        self._suspects.clear(server.survivors)
+        self.aggregation.step(self.state, torch.from_numpy(mean_N).float())
+        return RoundResult(server.survivors)
 
-    def _secure_sum(self, names: list[str]) -> Waits[tuple[Integers, list[str]]]:
+    def _run_phases(self, names: list[str]) -> Waits[SumServer]:
         from coterie.sync.privacy.secure_sum import PHASES, ProtocolError, SumServer
 
         server = SumServer(names, self.aggregation.layout.size, self._num_needed())
@@ -145,23 +159,20 @@ class SecureRounds(_SummedRounds):
                 requests, Expected(SecureStep, accept), self.settings.deadline_s
             )
             server.close_phase()
-        return server.unmask(), server.survivors
+        return server
 
-    def _close(self, sum_N: Integers, survivors: list[str]) -> RoundResult | None:
-        limit = summed_norm(self.job)
+    def _checked_mean(self, server: SumServer) -> Floats:
+        from coterie.sync.privacy.secure_sum import RoundAbandoned
+
+        sum_N, limit = server.unmask(), summed_norm(self.job)
         if self._noise is None:
-            mean_N = sum_N * (limit / GRID / len(survivors))
+            mean_N = sum_N * (limit / GRID / len(server.survivors))
         else:  # the test comes after the noise, or its outcome would be a release of its own
             mean_N = self._noise.release(sum_N)
             limit += self._noise.max_noise_norm(len(sum_N))
         if (norm := float(np.linalg.norm(mean_N))) > limit * (1 + 1 / GRID):
-            text = f"expected a mean of length {limit:.3g} at most, found {norm:.3g}"
-            self.log(
-                "warning", text=f"secure aggregation: {text}; the masks hide whose fault it is"
-            )
-            return None
-        self.aggregation.step(self.state, torch.from_numpy(mean_N).float())
-        return RoundResult(survivors if self._noise is None else ())
+            raise RoundAbandoned(f"expected a mean of length {limit:.3g} at most, found {norm:.3g}")
+        return mean_N
 
 
 def make_rounds(

@@ -1,0 +1,66 @@
+import pytest
+
+from coterie.config.job import dump_job, parse_job
+from coterie.config.yaml_io import read_yaml
+from coterie.errors import JobError
+
+GUEST, RECORD = {"epsilon": 8}, {"epsilon": 8, "unit": "record"}
+SECURE = {"secure_aggregation": True}
+
+
+def job_with(privacy, settings=(), **keys):
+    task = {"model": "m:net", "train": "m:train", "test": "m:test"}
+    job = {"name": "x", "task": task, "optimizer": "torch.optim:SGD", "batch": 8}
+    job |= {"until": {"rounds": 3}, "federation": {"guests": 10, **dict(settings)}}
+    return parse_job({**job, "privacy": privacy, **keys})
+
+
+@pytest.mark.parametrize(
+    ("privacy", "settings", "reason"),
+    [
+        (GUEST, {"rule": "median"}, "rule: median with guest-level privacy.*plain mean only"),
+        (SECURE, {"rule": "krum"}, "which the masks hide"),
+        (SECURE, {"max_norm_ratio": 2}, "which the masks hide"),
+        *((each, {"share_scores": True}, "in clear") for each in (GUEST, RECORD, SECURE)),
+        (GUEST, {"algorithm": "scaffold"}, "more than the sum"),
+        (SECURE, {"algorithm": "fednova"}, "more than the sum"),
+        (GUEST, {"buffer": 3}, "round it was drawn for"),
+        (SECURE, {"max_staleness": 1}, "round it was drawn for"),
+        (GUEST, {"quorum": 3}, "how many were drawn"),
+        (GUEST | SECURE, {"cohort": 5}, "has to be secret"),
+        (SECURE, {"guests": 2}, "3 to 50"),
+        (SECURE, {"guests": 51}, "3 to 50"),
+        (GUEST | {"delta": 0.01}, {"guests": 100}, "below one in 100"),
+        (SECURE | {"noise": 1}, {}, "epsilon beside noise"),
+        ({}, {}, "found neither"),
+    ],
+)
+def test_contradictions_are_refused_with_their_reason(privacy, settings, reason):
+    with pytest.raises(JobError, match=reason):
+        job_with(privacy, settings)
+
+
+@pytest.mark.parametrize(
+    ("keys", "reason"),
+    [
+        ({"deterministic": True}, "can be subtracted"),
+        ({"until": {"minutes": 1}}, "expected until.rounds"),
+        ({"federation": None, "until": {"epochs": 1}}, "no federation"),
+    ],
+)
+def test_other_keys_of_the_job_can_contradict_too(keys, reason):
+    with pytest.raises(JobError, match=reason):
+        job_with(GUEST, **keys)
+
+
+@pytest.mark.parametrize(
+    ("privacy", "settings"),
+    [
+        (RECORD, {"rule": "median", "buffer": 3}),
+        (GUEST, {"cohort": 5, "algorithm": "fedadam", "share_scores": False, "max_staleness": 0}),
+        (SECURE, {"guests": 100, "cohort": 10}),
+    ],
+)
+def test_what_fits_is_read_and_stored(privacy, settings):
+    job = job_with(privacy, settings)
+    assert parse_job(read_yaml(dump_job(job), "job.yaml")) == job
