@@ -112,3 +112,9 @@ def test_a_run_cannot_resume_with_less_privacy(tmp_path, privacy):
     folder = federate(tmp_path, FOUR_ROUNDS, 1).folder
     with pytest.raises(CoterieError, match="a promise has to hold"):
         federate(tmp_path, privacy, 2, resume=folder)
+
+
+@pytest.mark.parametrize("unit", ["guest", "record"])
+def test_noise_that_allows_no_round_is_refused(tmp_path, unit):
+    with pytest.raises(CoterieError, match=r"one costs 4\.38; raise privacy\.noise"):
+        federate(tmp_path, {"epsilon": 1, "noise": 1, "unit": unit}, 2)

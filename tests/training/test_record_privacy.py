@@ -101,7 +101,14 @@ def test_neither_a_buffer_nor_a_broken_record_shows():
     assert not model[1].last.any()
 
 
-def test_batch_norm_is_refused():
-    task = task_with(nn.BatchNorm1d(4))
-    with pytest.raises(JobError, match="BatchNorm1d '1'; replace it by GroupNorm"):
+@pytest.mark.parametrize(
+    ("layer", "reason"),
+    [
+        (nn.BatchNorm1d(4), "BatchNorm1d '1'; replace it by GroupNorm"),
+        (nn.Embedding(4, 4, max_norm=1), "no max_norm"),
+    ],
+)
+def test_layers_that_learn_without_gradients_are_refused(layer, reason):
+    task = task_with(layer)
+    with pytest.raises(JobError, match=reason):
         next(RecordPrivacy(PRIVACY, task, 4, 1).gradients(task.build(), 1))

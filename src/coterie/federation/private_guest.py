@@ -16,6 +16,7 @@ from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import BudgetUsed, FederationMessage, Receipt, SecureStep, Train
 from coterie.federation.terms import summed_norm
+from coterie.sync.privacy.accountant import budget_of, check_one_round
 from coterie.sync.privacy.ledger import BudgetSpent
 from coterie.sync.privacy.mechanism import GRID, clip_to_grid
 from coterie.tasks.base import IndexedTask
@@ -49,6 +50,7 @@ class PrivateGuest(Guest):
         if job.privacy.protects_records:
             planned = self._num_steps * math.ceil(job.until.get("rounds", 1))
             self.records = RecordPrivacy(job.privacy, task, job.batch, planned, ledger_path)
+            check_one_round(budget_of(job.privacy), self.records.releases(self._num_steps))
 
     def answer(self, request: FederationMessage) -> FederationMessage:
         if isinstance(request, SecureStep) and self._privacy.secure_aggregation:

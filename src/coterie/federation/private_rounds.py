@@ -23,7 +23,7 @@ from coterie.federation.state import FederationState
 from coterie.federation.suspects import Suspects
 from coterie.federation.terms import summed_norm
 from coterie.federation.validation import check_update
-from coterie.sync.privacy.accountant import Releases, budget_of, noise_of
+from coterie.sync.privacy.accountant import Releases, budget_of, check_one_round, noise_of
 from coterie.sync.privacy.ledger import Ledger, LedgerFile
 from coterie.sync.privacy.mechanism import GRID, Floats, GuestMechanism, Integers
 
@@ -44,6 +44,7 @@ class GuestNoise:
         num_rounds = math.ceil(job.until.get("rounds", 1))
         noise = noise_of(privacy, rate, num_rounds)
         self.mechanism = GuestMechanism(privacy.clip, noise, rate, settings.num_guests)
+        check_one_round(budget_of(privacy), self.mechanism.releases)
         self.ledger_file = LedgerFile(ledger_path, budget_of(privacy), committed)
         # One question to the accountant instead of one a round.
         num_left = max(1, num_rounds - self.ledger_file.ledger.num_releases)

@@ -50,19 +50,19 @@ class RecordPrivacy:
         self.noise = noise_of(privacy, self._rate, planned_steps)
         self.ledger_file = LedgerFile(ledger_path, budget_of(privacy))
         self.uses_opacus: bool | None = None  # known after the first step
-        if privacy.noise is None:
-            self.allows(planned_steps)  # one question to the accountant instead of one a round
+        if privacy.noise is None:  # one question to the accountant instead of one a round
+            self.ledger_file.allows(self.releases(planned_steps))
 
-    def allows(self, num_steps: int) -> bool:
-        """Whether the budget has room for so many steps."""
-        return self.ledger_file.allows(Releases(self.noise, self._rate, num_steps))
+    def releases(self, num_steps: int) -> Releases:
+        """What so many steps are charged."""
+        return Releases(self.noise, self._rate, num_steps)
 
     def gradients(self, model: nn.Module, num_steps: int) -> Iterator[None]:
         """Charge all steps, then set the model's gradients for each; raises BudgetSpent."""
         if self.uses_opacus is None:
             check_private_model(model)
             self.uses_opacus = self._agrees_with_opacus(model)
-        self.ledger_file.charge(Releases(self.noise, self._rate, num_steps))
+        self.ledger_file.charge(self.releases(num_steps))
         with _opacus_hooks(model) if self.uses_opacus else nullcontext():
             for _ in range(num_steps):
                 self._set_gradients(model)
@@ -125,13 +125,18 @@ class RecordPrivacy:
 
 
 def check_private_model(model: nn.Module) -> None:
-    """Raise JobError for a layer that keeps or uses statistics of several records."""
+    """Raise JobError for a layer that learns from records otherwise than by gradients."""
     for name, module in model.named_modules():
         is_batch_norm = isinstance(module, nn.modules.batchnorm._BatchNorm)
         if module.training and (is_batch_norm or getattr(module, "track_running_stats", False)):
             raise JobError(
                 f"expected no statistics of batches with privacy.epsilon, found the "
                 f"{type(module).__name__} '{name}'; replace it by GroupNorm or LayerNorm"
+            )
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
+            raise JobError(
+                f"expected no max_norm with privacy.epsilon, found it in '{name}'; it shortens "
+                "the rows that are looked up, which shows them: remove it"
             )
 
 

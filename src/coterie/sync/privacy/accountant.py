@@ -85,6 +85,15 @@ def noise_of(privacy: Privacy, rate: float, count: int) -> float:
     return privacy.noise or calibrate(budget_of(privacy), rate, count)
 
 
+def check_one_round(budget: Budget, releases: Releases) -> None:
+    """Raise JobError if the budget does not even allow the releases of one round."""
+    if (epsilon := spent_epsilon((releases,), budget.delta)) > budget.epsilon:
+        raise JobError(
+            f"expected a round within privacy.epsilon {budget.epsilon:g}, found that one costs "
+            f"{epsilon:.3g}; raise privacy.noise, or leave it out"
+        )
+
+
 def _interval(releases: Releases) -> float:
     """A grid finer than the typical loss of one release, unless that takes too many points."""
     noise, rate = releases.noise, releases.rate
