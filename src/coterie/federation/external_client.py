@@ -1,0 +1,128 @@
+"""Local training for another framework's server, which exchanges whole models as arrays."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from numpy.typing import NDArray
+
+from coterie.config.job import Job, parse_job
+from coterie.config.overrides import with_overrides
+from coterie.config.privacy import MAX_SECURE_GUESTS
+from coterie.config.yaml_io import read_mapping
+from coterie.errors import JobError, NonFiniteError
+from coterie.federation.local_training import LocalTrainer
+from coterie.federation.terms import shares_scores
+from coterie.runs.event_text import join_some, printable
+from coterie.runs.run_lock import exclusive_use
+from coterie.sync.privacy.ledger import LEDGER_FILE
+from coterie.tasks.kinds import from_spec
+from coterie.tasks.passes import as_map_style
+from coterie.training.record_privacy import RecordPrivacy
+
+Array = NDArray[Any]
+_SERVER_KEYS = ("strategy", "agents", "engine", "baselines", "drill")
+
+
+class ModelMismatch(JobError):
+    """A server has sent another model than the job's."""
+
+
+class ExternalClient:
+    """A job file's task. Arrays are those of the model's `state_dict`, by name or numbered from 0.
+
+    Between rounds it keeps nothing but its privacy ledger, in a folder beside the job file.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._job = job = _client_job(path)
+        assert job.task is not None
+        self._task = from_spec(job.name, job.task, job.root)
+        self._trainer = LocalTrainer(job, self._task)
+        self._settings = self._trainer.settings
+        self._ledger_folder = path.resolve().with_name(f"{job.name}-ledger")
+        self.first_arrays = [values.numpy() for values in self._trainer.weights().values()]
+        self.num_train = self._task.num_train
+        self.num_test = len(as_map_style("test", self._task.args["test"]))
+
+    def train(
+        self, arrays: Mapping[str, Array], proximal_mu: float | None = None
+    ) -> tuple[dict[str, Array], dict[str, float]]:
+        """The model after a round's local steps, and the figures that may be sent."""
+        trainer, names = self._trainer, self._load(arrays)
+        proximal = {"algorithm": "fedprox", "proximal_mu": proximal_mu} if proximal_mu else {}
+        trainer.settings = self._settings.model_copy(update=proximal)
+        values_N = trainer.values.read()
+        seed = zlib.crc32(values_N.numpy().data)  # not every server numbers its rounds
+        update_N, loss = trainer.train(values_N, self._gradients(seed))
+        if not update_N.isfinite().all():  # the server may average it unchecked
+            raise NonFiniteError("expected a finite update, found none; lower the learning rate")
+        weights = trainer.weights()
+        figures = {"train_loss": loss} if loss is not None and shares_scores(self._job) else {}
+        return {key: weights[name].numpy() for key, name in names.items()}, figures
+
+    def evaluate(self, arrays: Mapping[str, Array]) -> dict[str, float]:
+        """A model's scores on the test data, if they may be sent."""
+        self._load(arrays)
+        return self._task.score(self._trainer.model) if shares_scores(self._job) else {}
+
+    def _gradients(self, seed: int) -> Iterator[object]:
+        job = self._job
+        if job.privacy is None:
+            yield from self._trainer.gradients(self._task, seed)
+            return
+        num_steps = self._settings.num_steps(self.num_train, job.batch)
+        planned = num_steps * math.ceil(job.until.get("rounds", 1))
+        self._ledger_folder.mkdir(exist_ok=True)
+        with exclusive_use(self._ledger_folder):  # a node may serve several runs at once
+            path = self._ledger_folder / LEDGER_FILE
+            private = RecordPrivacy(job.privacy, self._task, job.batch, planned, path)
+            yield from private.gradients(self._trainer.model, num_steps)
+
+    def _load(self, arrays: Mapping[str, Array]) -> dict[str, str]:
+        """Give the model these values; its own name for each key."""
+        own = self._trainer.model.state_dict()
+        names = {name: name for name in arrays}
+        if names.keys() != own.keys():
+            names = {str(number): name for number, name in enumerate(own)}
+        if names.keys() != arrays.keys():
+            raise _mismatch(join_some(list(own), ", "), printable(join_some(list(arrays), ", ")))
+        for key, name in names.items():
+            if arrays[key].shape != own[name].shape:
+                raise _mismatch(f"{name} of shape {tuple(own[name].shape)}", arrays[key].shape)
+        self._trainer.model.load_state_dict({n: torch.tensor(arrays[k]) for k, n in names.items()})
+        return names
+
+
+def _mismatch(expected: str, found: object) -> ModelMismatch:
+    return ModelMismatch(
+        f"expected from the server {expected}, found {found}; name its model in task.model"
+    )
+
+
+def _client_job(path: Path) -> Job:
+    """Any job of one task; who takes part, and for how long, is for the server to say."""
+    values = {key: v for key, v in read_mapping(path, "job").items() if key not in _SERVER_KEYS}
+    until = values.get("until")
+    if not (isinstance(until, dict) and "rounds" in until):  # a budget is spread over them
+        values["until"] = {"minutes": 1}
+    values["root"] = str((path.parent / str(values.get("root") or ".")).resolve())
+    # Enough guests that secure aggregation is refused below, for the right reason.
+    job = parse_job(with_overrides(values, [f"federation.guests={MAX_SECURE_GUESTS}"]), str(path))
+    assert job.federation is not None
+    if job.privacy is not None and job.privacy.hides_updates:
+        raise JobError(
+            f"{path}: expected privacy that a client gives by itself, found one that needs "
+            "Coterie's coordinator; set privacy.unit: record, without secure_aggregation"
+        )
+    if job.federation.personal or job.federation.algorithm not in ("fedavg", "fedprox"):
+        raise JobError(
+            f"{path}: expected fedavg or fedprox without personal parameters, found more; remove "
+            "it: the server gets whole models, and decides how they are combined"
+        )
+    return job
