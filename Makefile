@@ -7,7 +7,7 @@ READY := $(VENV)/.stamp
 SOURCES := src tests $(wildcard examples) $(wildcard benchmarks)
 PAGES := docs $(wildcard README.md)
 # Ray has an environment of its own.
-BENCHES := $(sort $(filter-out %/bench_ray.py,$(wildcard benchmarks/bench_*.py)))
+BENCHES := $(sort $(filter-out %/bench_ray.py %/bench_flower.py,$(wildcard benchmarks/bench_*.py)))
 
 .PHONY: demo test test-processes test-long test-libraries test-ray check lint types arrows doctests fmt clean
 .PHONY: bench bench-sync bench-faults bench-decide bench-own-loop bench-knowledge bench-ray
@@ -39,6 +39,18 @@ RAY_VENV ?= .venv-ray
 test-ray: $(RAY_VENV)/.stamp
 	$(if $(SPARK),$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt $(SPARK))
 	$(RAY_VENV)/bin/python -m pytest tests/faults/test_ray.py tests/e2e/test_ray.py tests/e2e/test_spark.py -q -rs --durations=5
+
+# Flower pins other versions of the web server and of Ray, so only torch's pin holds there.
+FLOWER_VENV ?= .venv-flower
+.PHONY: test-flower bench-flower
+test-flower: $(FLOWER_VENV)/.stamp
+	$(FLOWER_VENV)/bin/python -m pytest tests/test_flower.py -q
+bench-flower: $(FLOWER_VENV)/.stamp
+	$(FLOWER_VENV)/bin/python -m benchmarks.bench_flower
+$(FLOWER_VENV)/.stamp: pyproject.toml constraints.txt
+	$(PYTHON) -m venv $(FLOWER_VENV)
+	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr[simulation]==1.42.0" pytest hypothesis -e ".[demo,flower]"
+	touch $@
 
 check: lint types arrows doctests
 
@@ -94,7 +106,7 @@ fmt: $(READY)
 	$(BIN)/ruff format $(SOURCES)
 
 clean:
-	rm -rf $(VENV) $(LIBRARIES) $(RAY_VENV) build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) $(LIBRARIES) $(RAY_VENV) $(FLOWER_VENV) build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find src tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # The build tool comes first and pinned, so that an environment once made can be refreshed offline.
