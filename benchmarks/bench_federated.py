@@ -261,9 +261,7 @@ def real(runs: Path) -> None:
     for num, privacy in ((3, None), (10, None), (10, {"secure_aggregation": True})):
         events = RealRun(runs, job_of(30, guests=num) | {"privacy": privacy}).finish()
         ends_s = [event["time_s"] for event in events if event["kind"] == "round"]
-        print(
-            f"{num} guests, privacy {privacy}: {spread(b - a for a, b in itertools.pairwise(ends_s))} s"
-        )
+        print(f"{num} guests, {privacy}: {spread(b - a for a, b in itertools.pairwise(ends_s))} s")
 
 
 def kills(runs: Path) -> None:

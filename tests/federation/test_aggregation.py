@@ -82,7 +82,7 @@ def test_fltrust_needs_no_honest_majority():
     scores = {}
     for rule in ("fltrust", "median"):
         run = SmallFederation(rule=rule, simulation=attacks)
-        run.play(15)
+        run.play(30)  # at the pace of the trusted set: a step a round
         scores[rule] = run.owner.score(run.state)["accuracy"]
     assert scores["median"] < 0.6 < 0.8 < scores["fltrust"]
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coterie.cli.dashboard import WithDashboard, events_to_dashboard
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -39,6 +40,7 @@ class FederateFlags:
     simulate: Annotated[
         bool, typer.Option("--simulate", help="Simulate the guests in this process.")
     ] = False
+    dashboard: WithDashboard = False
     changed_keys: Overrides = None
     resume: ResumeOption = False
     resume_from: ResumeFromOption = None
@@ -58,7 +60,10 @@ def federate(
         resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
         from coterie.engines.federation.launch import launch_federation
 
-        with lazy_screen(screen_factory(as_json, as_lines)) as on_screen:
+        with (
+            lazy_screen(screen_factory(as_json, as_lines)) as screen,
+            events_to_dashboard(options.dashboard, screen, write_output) as on_screen,
+        ):
 
             def show(event: dict[str, Any]) -> None:
                 if event["kind"] == "run" and not options.simulate:

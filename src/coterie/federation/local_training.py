@@ -55,6 +55,7 @@ class LocalTrainer:
         self._first_state = dict(self._optimizer.state)  # Adagrad has one from the start
         self._keras_parts = KerasParts(self.model, self._optimizer)
         self._check_optimizer()
+        self._step = quick_step(self._optimizer)
 
     def gradients(self, task: IndexedTask, *seed: object) -> Iterator[float]:
         """The loss of each local step of a round; its gradient is left in the parameters."""
@@ -89,7 +90,7 @@ class LocalTrainer:
                 if parameter.grad is not None:
                     pull = (parameter.detach() - centre) * self.settings.proximal_mu
                     parameter.grad = pull.add_(parameter.grad)
-            self._optimizer.step()
+            self._step()
             for parameter, correction in zip(parameters, corrections, strict=False):
                 parameter.detach().sub_(correction)
             if isinstance(loss, float):
@@ -102,7 +103,7 @@ class LocalTrainer:
         for _ in gradients:
             for parameter in self.values.parameters:
                 parameter.grad = None
-            self._optimizer.step()
+            self._step()
         self.values.load(values_N)  # the statistics have moved
 
     def weights(self) -> dict[str, Tensor]:
@@ -133,6 +134,23 @@ class LocalTrainer:
                 f"gradients, found {name}{' with momentum' * has_momentum}; change it, or take "
                 "fedprox"
             )
+
+
+def quick_step(optimizer: Optimizer) -> Callable[[], object]:
+    """The optimizer's step; of plain SGD without its wrappers, a fifth of a small model's step."""
+    group, *others = optimizer.param_groups
+    has_options = any(group.get(key) for key in ("momentum", "weight_decay", "maximize"))
+    has_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
+    if type(optimizer) is not torch.optim.SGD or others or has_options or has_hooks:
+        return optimizer.step
+    pairs = [(parameter.detach(), parameter) for parameter in group["params"]]
+
+    def step() -> None:
+        for values, parameter in pairs:
+            if parameter.grad is not None:
+                values.add_(parameter.grad, alpha=-group["lr"])
+
+    return step
 
 
 def _batches(num_samples: int, batch: int) -> Iterator[list[int]]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
@@ -26,6 +27,7 @@ from coterie.federation.state import FederationState
 from coterie.runs import checkpoint
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_text import EventCallback, join_some
+from coterie.runs.requests import take_request
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tracebacks import traceback_of
 from coterie.training.random_state import initial_seed, repeatable
@@ -34,6 +36,7 @@ from coterie.training.serialization import unpack_state
 T = TypeVar("T")
 
 LONG_WAIT_S = 10.0  # after which a run says whom it waits for
+REQUESTS_S = 0.25
 MAX_PAUSE_S = 60  # between tries of a round
 MAX_SIMULATED_FAILURES = 20  # real guests may be mended meanwhile, so that run goes on trying
 
@@ -120,6 +123,7 @@ class FederatedRun:
         if saved is not None:
             self._run_fields |= {"resumed_from": f"round {saved.step}", "resumed_round": saved.step}
         self.is_over = self._is_interrupted = False
+        self._next_poll_s = 0.0
 
     def interrupt(self) -> None:
         """Give up the present round, and save; the second call stops at once."""
@@ -234,6 +238,13 @@ class FederatedRun:
             self._records.log("waiting", text="the wait is over", members=missing, over=True)
 
     def _should_stop(self) -> bool:
+        """Whether the user has interrupted the run; it also answers the dashboard's buttons."""
+        if (now_s := time.monotonic()) >= self._next_poll_s:
+            self._next_poll_s = now_s + REQUESTS_S
+            if take_request(self._folder, "stop"):
+                self._is_interrupted = True
+            if take_request(self._folder, "save"):
+                self._save(is_logged=True)
         return self._is_interrupted
 
     def _stop_reason(self) -> str:
