@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
@@ -266,13 +267,8 @@ def device_of(model: nn.Module) -> torch.device:
     >>> device_of(nn.Identity())
     device(type='cpu')
     """
-    tensors = (*model.parameters(), *model.buffers())
-    return tensors[0].device if tensors else torch.device("cpu")
-
-
-@runtime_checkable
-class _DeviceMovable(Protocol):
-    def to(self, device: torch.device, /) -> Any: ...
+    first = next(itertools.chain(model.parameters(), model.buffers()), None)
+    return torch.device("cpu") if first is None else first.device
 
 
 def to_device(data: Any, device: torch.device) -> Any:
@@ -284,7 +280,7 @@ def to_device(data: Any, device: torch.device) -> Any:
     match data:
         case Tensor():
             return keep_mask(data, data.to(device), lambda mask: mask.to(device))
-        case _DeviceMovable():  # batches of graphs or packed sequences
+        case _ if callable(getattr(data, "to", None)):  # batches of graphs or packed sequences
             return data.to(device)
         case Mapping():
             return {key: to_device(value, device) for key, value in data.items()}
