@@ -8,17 +8,19 @@ from benchmarks.bad_replies import BAD_REPLIES, spoil
 from coterie.config.federation import Rule
 from coterie.federation.messages import FROM_GUEST, decode, encode
 from coterie.federation.shared_values import from_bytes, to_bytes
-from tests.support.federations import SmallFederation
+from tests.support.federations import SmallFederation, samples
+
+SIX = {f"guest-{number}": samples(8, number) for number in range(6)}  # Krum needs five
 
 
 @pytest.mark.parametrize("rule", get_args(Rule))
 def test_each_of_16_bad_replies_costs_its_own_update_and_nothing_else(rule):
-    without = SmallFederation(10, rule=rule)
+    without = SmallFederation(data=SIX, rule=rule)
     without.roster.leave("guest-3", "left")
     expected_N, layout = without.values_after(1), without.owner.layout.whole
     assert len(BAD_REPLIES) == 16
     for kind in BAD_REPLIES:
-        run = SmallFederation(10, rule=rule)
+        run = SmallFederation(data=SIX, rule=rule)
         run.change_answers("guest-3", lambda data, kind=kind: spoil(kind, data, layout))
         assert torch.equal(run.values_after(1), expected_N), kind
         (offence,) = run.events("offence")

@@ -18,7 +18,7 @@ def test_bad_arguments_leave_no_folder(tmp_path, guests, options, text):
 
 
 def test_an_autoencoder_is_learned(tmp_path):
-    task, events = coterie.Autoencoder("a", torch.nn.Linear(4, 4), samples, samples), []
+    task, events = coterie.Autoencoder("a", torch.nn.Linear(4, 4), samples(32), samples), []
     coterie.federate(task, torch.optim.SGD, 8, {"rounds": 2}, 2, runs=tmp_path, show=events.append)
     first, second = (e["metrics"]["negative_loss"] for e in events if e["kind"] == "scores")
     assert second > first
