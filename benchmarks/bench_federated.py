@@ -1,6 +1,8 @@
 """Federated rounds on digits: their cost, and what they survive.
 
-    python -m benchmarks.bench_federated [loop] [thousand] [replies] [attacks] [slow] [real] [kills]
+    python -m benchmarks.bench_federated [PART ...]
+
+Parts: loop, thousand, replies, attacks, slow, slow_real, real, kills.
 
 Ten guests with classes split by Dirichlet(0.3), a network of 64-64-10, SGD at 0.1, batches of 32.
 """
@@ -58,6 +60,17 @@ def parts() -> list[TensorDataset]:
 def part(number: int) -> TensorDataset:
     """Those of one."""
     return parts()[number]
+
+
+def slow_part(number: int) -> TensorDataset:
+    """The same, where a batch takes 10 ms to read; for the first guest 100 ms."""
+
+    class Slow(TensorDataset):
+        def __getitems__(self, indices):
+            time.sleep(0.01 if number else 0.1)
+            return [self[index] for index in indices]
+
+    return Slow(*part(number).tensors)
 
 
 TASK = Supervised(
@@ -216,7 +229,7 @@ def slow(runs: Path) -> None:
 class RealRun:
     """`coterie federate` and `coterie join`, each in a process of its own."""
 
-    def __init__(self, runs: Path, job: dict) -> None:
+    def __init__(self, runs: Path, job: dict, source: str = "part") -> None:
         self.runs, self.processes = Path(tempfile.mkdtemp(dir=runs)), []
         self.folder, self.job_file = self.runs / "digits", self.runs / "job.yaml"
         self.job_file.write_text(yaml.safe_dump(job))
@@ -229,7 +242,7 @@ class RealRun:
         endpoint = self.next_event("run")["endpoint"]
         for number in range(job["federation"]["guests"]):
             data, key = self.runs / f"{number}.yaml", self.folder / f"guest-{number}.guest.key"
-            data.write_text(f"train: {{call: '{MODULE}:part', with: {{number: {number}}}}}")
+            data.write_text(f"train: {{call: '{MODULE}:{source}', with: {{number: {number}}}}}")
             self.start("join", endpoint, "--key", key, "--data", data, "--root", ROOT, "--yes")
 
     def start(self, *words: object):
@@ -258,10 +271,25 @@ class RealRun:
 
 def real(runs: Path) -> None:
     """Seconds of a round with real processes, its checkpoint included."""
-    for num, privacy in ((3, None), (10, None), (10, {"secure_aggregation": True})):
+    masks, noise = {"secure_aggregation": True}, {"epsilon": 8}
+    records = masks | noise | {"unit": "record"}
+    for num, privacy in ((3, None), (10, None), (10, noise), (10, masks), (3, records)):
         events = RealRun(runs, job_of(30, guests=num) | {"privacy": privacy}).finish()
         ends_s = [event["time_s"] for event in events if event["kind"] == "round"]
         print(f"{num} guests, {privacy}: {spread(b - a for a, b in itertools.pairwise(ends_s))} s")
+
+
+def slow_real(runs: Path) -> None:
+    """Seconds to an accuracy of 0.9 with real processes, one of ten being ten times slower."""
+    seconds = {None: [], 3: []}
+    for seed, buffer in itertools.product(range(3), seconds):
+        job = job_of(999, guests=10, buffer=buffer, local_steps=5) | {"seed": seed}
+        job["until"]["accuracy"] = 0.9
+        summary = RealRun(runs, job, "slow_part").finish()[-2]
+        assert summary["metrics"]["accuracy"] >= 0.9
+        seconds[buffer].append(summary["seconds"])
+    print(*(f"buffer {buffer}: {spread(each)} s" for buffer, each in seconds.items()), sep="\n")
+    print("times sooner:", spread(a / b for a, b in zip(*seconds.values(), strict=True)))
 
 
 def kills(runs: Path) -> None:
@@ -292,7 +320,10 @@ def kills(runs: Path) -> None:
 def main() -> None:
     """Run the parts that are named, or all."""
     torch.set_num_threads(1)
-    known = {each.__name__: each for each in (loop, thousand, replies, attacks, slow, real, kills)}
+    known = {
+        each.__name__: each
+        for each in (loop, thousand, replies, attacks, slow, slow_real, real, kills)
+    }
     with tempfile.TemporaryDirectory() as runs:
         simulate(Path(runs), {"rounds": 1})  # imports
         for name in sys.argv[1:] or known:

@@ -11,6 +11,7 @@ from coterie.errors import JoinError
 from coterie.federation.messages import Receipt, Train
 from coterie.federation.roster import Expected, Roster, Wait
 from coterie.federation.terms import Terms
+from coterie.transport.control.channel import check_join_key
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from tests.support.federations import small_job
 
@@ -93,3 +94,8 @@ def test_a_silent_guest_is_lost_and_returns_with_its_next_sign_of_life(host, mon
     host.until(lambda: not host.roster.present)
     monkeypatch.undo()
     host.until(lambda: host.roster.present)
+
+
+def test_an_agent_is_told_to_bring_data(host):
+    with pytest.raises(JoinError, match="add --data"):
+        host.result_of(lambda: check_join_key(host.endpoint, host.key, "pi", 60))

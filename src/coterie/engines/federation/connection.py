@@ -76,7 +76,8 @@ class FederationConnection:
                     f"expected a model, found {received.num_bytes:,} bytes; do not join"
                 )
             elif not isinstance(message := self._decode(received), Notice):
-                return message
+                if not (isinstance(message, Offer) and isinstance(self._greeting, Join)):
+                    return message  # an offer comes twice if the first connection broke
             elif message.is_dismissal:
                 raise JoinError(
                     f"the federation has sent this guest away: {printable(message.text)}"
@@ -97,7 +98,10 @@ class FederationConnection:
         try:
             return messages.decode(messages.TO_GUEST, data)
         except messages.Refusal as refusal:
-            raise JoinError(f"{refusal}; check that {self._endpoint} is a federation") from None
+            raise JoinError(
+                f"expected a federation at {self._endpoint}, found another kind of run, or another "
+                "version; leave out --data to join as an agent"
+            ) from refusal
 
     def _on_handshake(self, result: Handshake) -> None:
         if result is Handshake.ACCEPTED:

@@ -22,6 +22,7 @@ from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.transport.control import channel
 from coterie.transport.control.admission import Admission
+from coterie.transport.control.encoding import encode_refusal
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
@@ -33,6 +34,7 @@ QUEUED_MESSAGES = 4  # for a guest that does not read; further ones are discarde
 # ZeroMQ limits frames, but keeps any number of them until their message ends. More than its queue
 # and the buffers of TCP hold.
 MAX_UNREAD_BYTES = 64 << 20
+_OF_AGENTS = b'{"kind":'  # how messages of the control channel begin, and no chunk does
 _POSITION = struct.Struct("!QQ")  # a chunk's offset, and the length of its message
 
 
@@ -116,6 +118,10 @@ class GuestServer:
             return None
         with suppress(OSError, zmq.ZMQError):  # the connection is gone
             self._forwarder.mark_read(_source_port(chunk))
+        if chunk.bytes.startswith(_OF_AGENTS):
+            refusal = encode_refusal("a federation, which takes guests only; add --data FILE")
+            self._socket.send_multipart([connection, *refusal])
+            return None
         name = self._names[str(chunk.get("User-Id")).encode()]
         return Arrival(name, connection.bytes, self._joiners[name].add(chunk.bytes))
 
@@ -162,6 +168,10 @@ class GuestClient:
         self._thread.join()
         self._context.destroy(linger=0)
 
+    def _take(self, chunk: bytes) -> None:
+        if received := chunk if chunk.startswith(_OF_AGENTS) else self.joiner.add(chunk):
+            self._inbox.put(received)
+
     def _run(self, endpoint: str, key: JoinKey) -> None:
         dealer = _make_socket(self._context, zmq.DEALER)
         dealer.identity = secrets.token_hex(16).encode()
@@ -180,8 +190,8 @@ class GuestClient:
             if handshakes.socket in ready:
                 self._inbox.put(handshakes.read())
             with suppress(zmq.Again):  # the key was refused
-                if dealer in ready and (received := self.joiner.add(dealer.recv(zmq.NOBLOCK))):
-                    self._inbox.put(received)
+                if dealer in ready:
+                    self._take(dealer.recv(zmq.NOBLOCK))
                 if outgoing in ready:
                     if (message := outgoing.recv()) == channel.CLOSE_FRAME:
                         break
