@@ -276,6 +276,8 @@ def _single_threaded() -> Iterator[None]:
 
 def on_all_machines(job: Job, cluster: Cluster) -> Job:
     """The job with every machine of the cluster as an agent, without settings for this machine."""
+    if job.federation is not None:
+        raise JobError("expected a job for agents, found guests; use coterie federate --simulate")
     _check_names(cluster)
     data = job.model_dump(by_alias=True, mode="json")
     kept = {key: data["agents"][key] for key in ("join_timeout_s", "use_all")}
