@@ -10,6 +10,7 @@ import sys
 import time
 from pathlib import Path
 
+import numpy as np
 import psutil
 import pytest
 
@@ -153,6 +154,24 @@ def test_a_job_learns_for_a_server_of_the_older_interface(programs):
     programs.await_port(port)
     programs.start("python", "-c", OLDER_CLIENT, address)
     assert programs.scores()["accuracy"] > 0.85
+
+
+def test_the_app_answers_messages_and_names_a_missing_job(programs, tmp_path, monkeypatch):
+    monkeypatch.setenv("FLWR_TELEMETRY_ENABLED", "0")
+    from flwr.app import ArrayRecord, Context, Message, Metadata, RecordDict
+
+    def ask(kind, arrays, **node_config):
+        metadata = Metadata(1, "1", 0, 1, "", "", time.time(), 600.0, kind)
+        message = Message(content=RecordDict({"model": arrays}), metadata=metadata)
+        return flower.client_app()(message, Context(1, 1, node_config, RecordDict(), {})).content
+
+    job, zeros = str(tmp_path / "job.yaml"), ArrayRecord([np.zeros((10, 64)), np.zeros(10)])
+    trained = ask("train", zeros, job=job)
+    scores = ask("evaluate", trained["model"], job=job)["metrics"]
+    assert (trained["metrics"]["num-examples"], scores["num-examples"]) == (1437, 360)
+    assert scores["accuracy"] > 0.7
+    with pytest.raises(JobError, match="--node-config"):
+        ask("train", zeros)
 
 
 def test_the_text_of_an_error_stays_in_the_clients_log(caplog):
