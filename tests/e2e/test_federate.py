@@ -1,6 +1,8 @@
 """Federations of real processes, with the example's tables."""
 
+import contextlib
 import json
+import runpy
 import shutil
 import signal
 from pathlib import Path
@@ -17,7 +19,8 @@ CLINICS = ("north", "south", "harbour")
 @pytest.fixture
 def clinics(desk):
     shutil.copytree(EXAMPLE, desk.folder, dirs_exist_ok=True)
-    assert desk.finish(desk.python("owner_data.py")).code == 0
+    with contextlib.chdir(desk.folder):
+        runpy.run_path("owner_data.py", run_name="__main__")
     return desk
 
 
@@ -37,18 +40,16 @@ def model_of(desk, pattern):
 
 
 def test_guests_outlast_a_killed_coordinator_and_keep_the_model(clinics):
-    owner = federate(clinics, "federation.guests=[north, south]")
+    owner = federate(clinics, "federation.guests=[north, south]", "until.rounds=1000000")
     unasked = clinics.finish(join(clinics, "north"))
     assert "the number of your samples" in unasked.out
     assert "expected your consent" in unasked.err
-    guests = [join(clinics, "north", "--yes")]
-    clinics.await_event(lambda event: event["kind"] == "agent", "clinics")
+    guests = [join(clinics, name, "--yes") for name in ("north", "south")]
+    clinics.await_event(lambda event: event["kind"] == "round", "clinics")
     owner.kill()
     owner.wait()
-    owner = clinics.start("federate", "runs/clinics/job.yaml", "--resume", "--json")
-    clinics.await_event(lambda event: "resumed_from" in event, "clinics")
-    guests.append(join(clinics, "south", "--yes"))
-    summary = clinics.finish(owner).answer
+    until = f"--set=until.rounds={checkpoint.load(clinics.runs / 'clinics').step + 10}"
+    summary = clinics.run("federate", "runs/clinics/job.yaml", "--resume", until, "--json").answer
     assert [clinics.finish(guest).code for guest in guests] == [0, 0]
     assert summary["metrics"]["accuracy"] > 0.9
     assert summary["guest_scores"].keys() == {"north", "south"}
