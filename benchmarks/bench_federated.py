@@ -196,16 +196,20 @@ def replies(runs: Path) -> None:
 
 
 def attacks(runs: Path) -> None:
-    """Accuracy after 25 rounds: without attack, and with 2 of 10 that flip their sign."""
-    for rule in get_args(Rule):
+    """Accuracy after 25 rounds of 5 steps: without attack, and with 2 of 10 that flip their sign."""
+    for rule in ("mean", "median", "multi-krum", "fltrust"):
         cells = []
         for attackers in ((), ("guest-0", "guest-1")):
             simulation = {"dirichlet": 0.3, "attacks": dict.fromkeys(attackers, "sign-flip")}
-            run = functools.partial(simulate, runs, {"rounds": 25}, rule=rule, faulty=2)
+            run = functools.partial(
+                simulate, runs, {"rounds": 25}, rule=rule, faulty=2, local_steps=5
+            )
             cells.append(
-                spread(run(seed=s, simulation=simulation)["metrics"]["accuracy"] for s in SEEDS)
+                spread(run(seed=s, simulation=simulation)["metrics"]["accuracy"] for s in range(3))
             )
         print(f"| `{rule}` | {' | '.join(cells)} |")
+    alone = (simulate(runs, {"rounds": 25}, {"owner": TRUSTED}, s, local_steps=5) for s in range(3))
+    print("the trusted samples alone:", spread(end["metrics"]["accuracy"] for end in alone))
 
 
 def slow(runs: Path) -> None:

@@ -157,27 +157,29 @@ def centred_clip(
 
 
 def fltrust(rows: Sequence[Tensor], weight_M: Sequence[float], trusted_N: Tensor) -> Tensor:
-    """The mean of rows scaled to a trusted row's length, weighted by their cosine with it.
+    """The rows' mean direction, weighted by their cosine with a trusted row, at its length.
 
     Cao et al. 2021, FLTrust. Weights only select the rows. Those that point away from the trusted
-    row count for nothing; if all do, it is the result. It needs no honest majority.
+    row count for nothing; if all do, it is the result. It needs no honest majority. The paper
+    scales only the rows; where their data differ they mostly cancel, and learning is slow.
 
     >>> import torch
     >>> rows = [torch.tensor([30.0, 40.0]), torch.tensor([-9e9, 0.0]), torch.tensor([-9e9, 1.0])]
     >>> fltrust(rows, [1, 1, 1], trusted_N=torch.tensor([5.0, 0.0]))
     tensor([3., 4.])
+    >>> fltrust([rows[0], torch.tensor([3.0, -4.0])], [1, 1], torch.tensor([5.0, 0.0]))[0]
+    tensor(5.)
     """
     rows, _ = drop_zero_weights(rows, weight_M)
     reference_N = trusted_N.double()
-    sum_N, total = reference_N.new_zeros(reference_N.shape), 0.0
+    sum_N = reference_N.new_zeros(reference_N.shape)
     for row_N in rows:
         unit_N = row_N.double() / row_N.double().square().sum().sqrt().clamp(min=TINY)
         trust = max(0.0, float(unit_N @ reference_N))
         sum_N.add_(unit_N, alpha=trust)
-        total += trust
-    if not total:
+    if not (length := float(sum_N.square().sum().sqrt())):
         return trusted_N.clone()
-    return (sum_N * (reference_N.square().sum().sqrt() / total)).to(trusted_N.dtype)
+    return (sum_N * (reference_N.square().sum().sqrt() / length)).to(trusted_N.dtype)
 
 
 def kin(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
