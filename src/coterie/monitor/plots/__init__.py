@@ -1,0 +1,1 @@
+"""Curves of runs as pictures and tables, and live in a notebook."""

@@ -1,0 +1,134 @@
+"""Runs side by side: which curves are shown, their last values, and settings that differ."""
+
+from __future__ import annotations
+
+import csv
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from difflib import get_close_matches
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import IO, Any
+
+from coterie.errors import JobError
+from coterie.monitor.curves import Curves, Point
+from coterie.monitor.settings import Settings, differing, read_settings
+from coterie.runs.event_log import follow
+from coterie.runs.event_text import BLANK, format_duration, format_number, join_some, printable
+from coterie.runs.find_run import EVENTS_FILE
+
+NUM_DEFAULT_CURVES = 4
+
+
+@dataclass(frozen=True)
+class RunCurves:
+    """A run as it is compared."""
+
+    name: str
+    points: Mapping[str, Sequence[Point]]
+    settings: Settings
+
+    @property
+    def end(self) -> Point:
+        """The point that is furthest on."""
+        return max((points[-1] for points in self.points.values()), default=Point(0, 0.0, 0.0))
+
+
+def read_runs(folders: Sequence[Path]) -> list[RunCurves]:
+    """The runs in these folders, each once; by their paths where names are alike."""
+    paths = list(dict.fromkeys(folder.resolve() for folder in folders))
+    are_names_unique = len({path.name for path in paths}) == len(paths)
+    return [
+        RunCurves(
+            printable(path.name if are_names_unique else os.path.relpath(path)),
+            Curves(follow(path / EVENTS_FILE, until=lambda: True)).points,
+            read_settings(path),
+        )
+        for path in paths
+    ]
+
+
+def curve_names(runs: Sequence[RunCurves]) -> list[str]:
+    """The names of all curves."""
+    return list(dict.fromkeys(name for run in runs for name in run.points))
+
+
+def default_curves(runs: Sequence[RunCurves]) -> list[str]:
+    """The loss, by batch or by epoch, whichever has more points, and the first scores."""
+    names = curve_names(runs)
+    losses = sorted(
+        (name for name in ("train/loss", "train/epoch_loss") if name in names),
+        key=lambda name: -min(len(run.points.get(name, ())) for run in runs),
+    )
+    scores = [name for name in names if name.startswith(("eval/", "serving/"))]
+    scores.sort(key=lambda name: (name.count("/"), name.endswith("loss")))
+    return [*losses[:1], *scores][:NUM_DEFAULT_CURVES]
+
+
+def choose_curves(runs: Sequence[RunCurves], wanted: Sequence[str]) -> list[str]:
+    """The curves that names, their ends or patterns mean; JobError if there are none.
+
+    >>> run = RunCurves("a", {"train/loss": [], "eval/f1": [], "eval/test_loss": []}, {})
+    >>> choose_curves([run], ["F1", "train/*"])
+    ['eval/f1', 'train/loss']
+    """
+    if not (names := curve_names(runs)):
+        raise JobError(
+            f"expected losses or scores in {join_some([run.name for run in runs], ', ')}, found "
+            "none; wait for the first steps, or name another run"
+        )
+    chosen = dict.fromkeys(name for pattern in wanted for name in _matching(names, pattern))
+    return list(chosen) or default_curves(runs) or names[:NUM_DEFAULT_CURVES]
+
+
+def _matching(names: Sequence[str], pattern: str) -> list[str]:
+    end = f"*/{pattern.lower().replace('[', '[[]')}"
+    if found := [name for name in names if fnmatchcase(f"/{name.lower()}", end)]:
+        return found
+    ends = list(dict.fromkeys(name.rpartition("/")[2] for name in names))
+    similar = get_close_matches(pattern, [*ends, *names], n=1)
+    advice = f"did you mean {similar[0]}?" if similar else f"there are {', '.join(ends)}"
+    raise JobError(f"expected the name of a curve, found {pattern!r}; {advice}")
+
+
+def as_dict(runs: Sequence[RunCurves], names: Sequence[str]) -> dict[str, Any]:
+    """How far each run came, its last values, and its settings that differ from others'."""
+    keys = differing([run.settings for run in runs])
+    return {
+        run.name: {
+            "steps": run.end.step,
+            "elapsed_s": run.end.elapsed_s,
+            "last": {name: run.points[name][-1].value for name in names if name in run.points},
+            "settings": {key: run.settings.get(key) for key in keys},
+        }
+        for run in runs
+    }
+
+
+def table_lines(runs: Sequence[RunCurves], names: Sequence[str]) -> list[str]:
+    """The same as a table, with a column for each run."""
+    keys = differing([run.settings for run in runs])
+    columns = [["", *map(printable, keys), "steps", "time", *names]] + [
+        [
+            run.name,
+            *(printable(run.settings.get(key, BLANK)) for key in keys),
+            f"{run.end.step:,}",
+            format_duration(run.end.elapsed_s),
+            *(format_number(run.points[n][-1].value) if n in run.points else BLANK for n in names),
+        ]
+        for run in runs
+    ]
+    padded = [[cell.ljust(max(map(len, column))) for cell in column] for column in columns]
+    return ["  ".join(row).rstrip() for row in zip(*padded, strict=True)]
+
+
+def write_csv(runs: Sequence[RunCurves], names: Sequence[str], file: IO[str]) -> None:
+    """Write a line for each point."""
+    writer = csv.writer(file)
+    writer.writerow(["run", "curve", *Point._fields])
+    for run in runs:
+        is_formula = run.name.startswith(("=", "+", "-", "@"))  # to a spreadsheet
+        label = f"'{run.name}" if is_formula else run.name
+        for name in names:
+            writer.writerows([label, name, *point] for point in run.points.get(name, ()))

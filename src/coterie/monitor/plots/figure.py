@@ -1,0 +1,112 @@
+"""Draws curves of runs: a row for each name, by step on the left and by time on the right."""
+
+from __future__ import annotations
+
+import io
+import math
+from collections.abc import Sequence
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+from matplotlib.ticker import EngFormatter, MaxNLocator
+
+from coterie.errors import JobError
+from coterie.monitor.curves import Point
+from coterie.monitor.plots.comparison import RunCurves
+from coterie.monitor.settings import differing
+from coterie.runs.event_text import BLANK, printable
+
+MAX_CURVES, MAX_RUNS = 16, 40
+MAX_POINTS = 300  # of a line; more are averaged
+MAX_MARKED_POINTS = 30
+MAX_LABEL_CHARS = 120
+LOG_RATIO = 100  # of the highest loss to the lowest, from which the axis is logarithmic
+LINE_STYLES = ("-", "--", ":", "-.")  # after all ten colours
+
+
+class CurvesFigure(Figure):
+    """A figure that notebooks show although pyplot is not in use."""
+
+    def png(self) -> bytes:
+        """The picture."""
+        file = io.BytesIO()
+        self.savefig(file, format="png")
+        return file.getvalue()
+
+    _repr_png_ = png
+
+
+def draw(runs: Sequence[RunCurves], names: Sequence[str]) -> CurvesFigure:
+    """The figure of these curves; JobError for more than can be read."""
+    if len(names) > MAX_CURVES or len(runs) > MAX_RUNS:
+        raise JobError(
+            f"expected at most {MAX_CURVES} curves of {MAX_RUNS} runs in a picture, found "
+            f"{len(names)} of {len(runs)}; name fewer, or write a .csv file"
+        )
+    height_inches = 0.6 + 2.1 * len(names) + 0.22 * len(runs)
+    figure = CurvesFigure(figsize=(10, height_inches), layout="constrained")
+    grid = figure.subplots(len(names), 2, sharex="col", sharey="row", squeeze=False)
+    unit, unit_s = time_unit(max(run.end.elapsed_s for run in runs))
+    styles = [f"C{number % 10}{LINE_STYLES[number // 10]}" for number in range(len(runs))]
+    lines: list[Line2D] = [grid[0, 0].plot([], [], style)[0] for style in styles]
+    for name, row in zip(names, grid, strict=True):
+        for run, style in zip(runs, styles, strict=True):
+            if points := run.points.get(name):
+                _draw_curve(row, points, unit_s, style)
+        row[0].set_title(name, loc="left", fontsize="medium", weight="bold", parse_math=False)
+        low, high = row[0].dataLim.intervaly
+        if name.endswith("loss") and 0 < LOG_RATIO * low < high:
+            row[0].set_yscale("log")
+    for axes in grid.flat:
+        axes.grid(alpha=0.25)
+        axes.spines[["top", "right"]].set_visible(False)
+        axes.set_xlim(left=0)
+    grid[-1, 0].set_xlabel("step")
+    grid[-1, 0].xaxis.set_major_locator(MaxNLocator(7, integer=True, steps=[1, 2, 5, 10]))
+    grid[-1, 0].xaxis.set_major_formatter(EngFormatter(sep=""))
+    grid[-1, 1].set_xlabel(f"{unit} of training")
+    legend = figure.legend(lines, labels(runs), loc="outside upper left", frameon=False)
+    for text in legend.get_texts():
+        text.set_parse_math(False)
+    return figure
+
+
+def _draw_curve(row: Sequence[Axes], points: Sequence[Point], unit_s: float, style: str) -> None:
+    """Draw points; of many, the means of neighbours, and their range as a band."""
+    size = math.ceil(len(points) / MAX_POINTS)
+    parts = np.split(np.array(points), range(size, len(points), size))
+    steps, seconds, values = np.array([part.mean(axis=0) for part in parts]).T
+    marker = "." if len(points) <= MAX_MARKED_POINTS else ""
+    for axes, places in zip(row, (steps, seconds / unit_s), strict=True):
+        (line,) = axes.plot(places, values, style, marker=marker, linewidth=1.4)
+        if size > 1:
+            lows, highs = np.array([(part[:, 2].min(), part[:, 2].max()) for part in parts]).T
+            axes.fill_between(places, lows, highs, color=line.get_color(), alpha=0.2, linewidth=0)
+
+
+def time_unit(longest_s: float) -> tuple[str, float]:
+    """The unit of a time axis, and its seconds.
+
+    >>> time_unit(90), time_unit(900)
+    (('seconds', 1), ('minutes', 60))
+    """
+    if longest_s < 300:
+        return "seconds", 1
+    return ("minutes", 60) if longest_s < 3 * 3600 else ("hours", 3600)
+
+
+def labels(runs: Sequence[RunCurves]) -> list[str]:
+    """The name of each run, with its settings that differ from others'.
+
+    >>> labels([RunCurves("a", {}, {"optimizer.with.lr": 0.1}), RunCurves("b", {}, {})])
+    ['a   optimizer.lr=0.1', 'b   optimizer.lr=–']
+    """
+    keys = differing([run.settings for run in runs])
+    short = {key: key.replace(".with.", ".").removeprefix("script.args.") for key in keys}
+    texts = (
+        printable("   ".join([run.name, *(f"{short[k]}={run.settings.get(k, BLANK)}" for k in keys)]))
+        for run in runs
+    )
+    return [t if len(t) <= MAX_LABEL_CHARS else f"{t[:MAX_LABEL_CHARS]}…" for t in texts]

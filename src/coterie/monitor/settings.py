@@ -1,0 +1,83 @@
+"""The settings of runs as flat `a.b: value` pairs, and those in which runs differ."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from coterie.config.yaml_io import read_mapping
+from coterie.runs.event_log import follow
+from coterie.runs.event_text import mapping_of, texts_of
+from coterie.runs.find_run import EVENTS_FILE
+
+Settings = dict[str, str | float]
+
+HIDDEN = "***"
+SECRET_KEY = re.compile(r"(token|password|secret|(api|access|secret|private)[-_]?key)$", re.I)
+URL_LOGIN = re.compile(r"(?<=://)[^/@\s]+(?=@)")
+OPTION = re.compile(r"--?([A-Za-z][\w.-]*)(?:=(.*))?", re.DOTALL)
+NOT_COMPARED = frozenset({"name", "root", "listen", "track"})  # they do not change what is learned
+
+
+def read_settings(folder: Path) -> Settings:
+    """The job of a run; of a script that ran alone, what its first event says."""
+    if (job_file := folder / "job.yaml").exists():
+        return flatten_job(read_mapping(job_file, "job"))
+    first = next(follow(folder / EVENTS_FILE, until=lambda: True), {})
+    return flatten_job(mapping_of(first, "settings"))
+
+
+def flatten_job(job: Mapping[str, Any]) -> Settings:
+    """The values of a job and its script's options, without what is named like a secret.
+
+    >>> flatten_job({"until": {"epochs": 3}, "script": {"args": ["--lr", "0.1", "--token=abc"]}})
+    {'until.epochs': 3, 'script.args.lr': '0.1', 'script.args.token': '***'}
+    """
+    if script := mapping_of(job, "script"):
+        job = {**job, "script": {**script, "args": _options(texts_of(script, "args"))}}
+        if job.get("batch") == 1:  # a placeholder: the script's loader has the batch
+            job = {**job, "batch": None}
+    return _flatten("", job)
+
+
+def _flatten(key: str, value: object) -> Settings:
+    if value is None or value == []:
+        return {}
+    if SECRET_KEY.search(key):
+        return {key: HIDDEN}
+    if isinstance(value, list) and any(isinstance(part, Mapping) for part in value):
+        value = dict(enumerate(value))
+    if isinstance(value, Mapping):
+        parts = (_flatten(f"{key}.{name}".lstrip("."), part) for name, part in value.items())
+        return {name: each for part in parts for name, each in part.items()}
+    if isinstance(value, int | float):
+        return {key: value}
+    text = value if isinstance(value, str) else json.dumps(value, default=str, ensure_ascii=False)
+    return {key: URL_LOGIN.sub(HIDDEN, text)}
+
+
+def _options(args: Sequence[str]) -> dict[str, str | bool]:
+    """Arguments of a script by their option's name, others by their place."""
+    found: dict[str, str | bool] = {}
+    for place, (before, word) in enumerate(pairwise(["", *args])):
+        if (option := OPTION.fullmatch(before)) and not option[2] and not OPTION.fullmatch(word):
+            found[option[1]] = word
+        elif option := OPTION.fullmatch(f"--{word.lstrip('-')}" if "=" in word else word):
+            found[option[1]] = option[2] or True
+        else:
+            found[str(place)] = word
+    return found
+
+
+def differing(settings: Sequence[Settings]) -> list[str]:
+    """The keys whose values are not the same in all runs.
+
+    >>> differing([{"name": "a", "batch": 8, "seed": 0}, {"name": "b", "batch": 16, "seed": 0}])
+    ['batch']
+    """
+    keys = dict.fromkeys(key for each in settings for key in each if key not in NOT_COMPARED)
+    return [key for key in keys if len({each.get(key) for each in settings}) > 1]

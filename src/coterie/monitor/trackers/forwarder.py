@@ -1,0 +1,92 @@
+"""Passes a run's events on to a tracker, and remembers how far it came."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from pathlib import Path
+
+from coterie.monitor.curves import Position, scalars
+from coterie.monitor.settings import read_settings
+from coterie.monitor.trackers.base import Outcome, Row, TrackedRun, Tracker
+from coterie.runs.checkpoint import run_checkpoints
+from coterie.runs.event_text import Event
+from coterie.runs.stored_weights import WEIGHTS_FILE
+
+MAX_ROWS = 200  # sent at once
+
+
+class Forwarder:
+    """Takes all events of a run from the first one, and sends those that a tracker lacks.
+
+    The tracker is opened with the first numbers, so a job that is refused leaves nothing there.
+    """
+
+    def __init__(
+        self, folder: Path, name: str, open_tracker: Callable[[TrackedRun], Tracker]
+    ) -> None:
+        self._folder, self._open_tracker = folder, open_tracker
+        self._state_file = folder / f"tracker-{name}.json"
+        self._tracker: Tracker | None = None
+        self._position, self._rows = Position(), list[Row]()
+        self._seq = self._sent_seq = -1
+        self._outcome: Outcome = "failed"
+        self._has_error = False
+
+    def add(self, event: Event) -> None:
+        """Take in the next event."""
+        self._position, self._seq = self._position.after(event), event["seq"]
+        match event["kind"]:
+            case "run" | "error":
+                self._outcome, self._has_error = "failed", event["kind"] == "error"
+            case "stopped" if not self._has_error:
+                self._outcome = "finished" if event.get("ok") else "interrupted"
+        if not (values := scalars(event)):
+            return
+        self._tracker = self._tracker or self._open()
+        if self._seq > self._sent_seq:
+            self._rows.append(Row(self._position.step, event["time_s"], values))
+        if len(self._rows) >= MAX_ROWS:
+            self.flush()
+
+    def flush(self, machine: Callable[[], Mapping[str, float]] = dict) -> None:
+        """Send what has come, with the figures that the `machine` has now."""
+        if self._tracker is None or not self._rows:
+            return
+        *earlier, last = self._rows
+        self._tracker.log([*earlier, Row(last.step, last.time_s, {**last.values, **machine()})])
+        self._rows, self._sent_seq = [], self._seq
+        self._save(self._tracker)
+
+    def finish(self) -> None:
+        """Send the rest and the weights, and end the tracker's run."""
+        self.flush()
+        if self._tracker is not None:
+            self._tracker.finish(self._outcome, weight_files(self._folder))
+
+    def _open(self) -> Tracker:
+        try:
+            state = json.loads(self._state_file.read_text())
+            known_id, sent_seq = str(state["run_id"]), int(state["seq"])
+        except (FileNotFoundError, ValueError, LookupError, TypeError):
+            known_id, sent_seq = "", -1
+        settings = read_settings(self._folder)
+        tracker = self._open_tracker(TrackedRun(self._folder, settings, known_id))
+        self._sent_seq = sent_seq if tracker.run_id == known_id else -1
+        self._save(tracker)
+        return tracker
+
+    def _save(self, tracker: Tracker) -> None:
+        partial = self._state_file.with_suffix(".partial")
+        partial.write_text(json.dumps({"run_id": tracker.run_id, "seq": self._sent_seq}))
+        partial.replace(self._state_file)
+
+
+def weight_files(folder: Path) -> dict[str, Path]:
+    """The final and the best weights of a run, by the names under which trackers keep them."""
+    beside = [*folder.glob("best*.safetensors"), *folder.glob("final.safetensors")]
+    return {path.name: path for path in beside} | {
+        path.relative_to(newest).as_posix(): path
+        for newest in run_checkpoints(folder)[:1]
+        for path in newest.rglob(WEIGHTS_FILE)
+    }

@@ -1,0 +1,85 @@
+"""MLflow: the server or database of MLFLOW_TRACKING_URI, else MLflow's default."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path, PurePosixPath
+from typing import Any
+
+from coterie.monitor.trackers.base import Outcome, Row, TrackedRun
+
+STATUS = {"finished": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
+MAX_NAME_CHARS, MAX_VALUE_CHARS = 240, 6000
+
+
+class MLflow:
+    """A run in MLflow. Parameters cannot change there: later values are tags, `resumed.KEY`."""
+
+    def __init__(self, run: TrackedRun) -> None:
+        import mlflow
+        from mlflow.entities import Param, RunTag
+
+        self._client = mlflow.MlflowClient()
+        stored = self._find(run.known_id) or self._create(run)
+        self.run_id: str = stored.info.run_id
+        self._client.update_run(self.run_id, "RUNNING")
+        now = {valid_name(key): str(value)[:MAX_VALUE_CHARS] for key, value in run.settings.items()}
+        first, tags = stored.data.params, stored.data.tags
+        self._client.log_batch(
+            self.run_id,
+            params=[Param(key, value) for key, value in now.items() if key not in first],
+            tags=[
+                RunTag(f"resumed.{key}", value)
+                for key, value in now.items()
+                if tags.get(f"resumed.{key}", first.get(key, value)) != value
+            ],
+        )
+
+    def _find(self, run_id: str) -> Any:
+        """A run, unless it was deleted or is in another store."""
+        from mlflow.exceptions import MlflowException
+
+        try:
+            stored = self._client.get_run(run_id) if run_id else None
+        except MlflowException as error:
+            if error.error_code != "RESOURCE_DOES_NOT_EXIST":
+                raise
+            return None
+        return stored if stored and stored.info.lifecycle_stage == "active" else None
+
+    def _create(self, run: TrackedRun) -> Any:
+        import mlflow
+
+        name = os.environ.get("MLFLOW_EXPERIMENT_NAME") or run.project
+        number = os.environ.get("MLFLOW_EXPERIMENT_ID") or mlflow.set_experiment(name).experiment_id
+        return self._client.create_run(number, run_name=run.folder.name)
+
+    def log(self, rows: Sequence[Row]) -> None:
+        """Add values to curves."""
+        from mlflow.entities import Metric
+
+        metrics = [
+            Metric(valid_name(name), value, round(row.time_s * 1000), row.step)
+            for row in rows
+            for name, value in row.values.items()
+        ]
+        self._client.log_batch(self.run_id, metrics, synchronous=True)
+
+    def finish(self, outcome: Outcome, weights: Mapping[str, Path]) -> None:
+        """Keep the weights as artifacts under `model`, and end the run."""
+        for name, path in weights.items():
+            folder = PurePosixPath("model", name).parent
+            self._client.log_artifact(self.run_id, str(path), str(folder))
+        self._client.set_terminated(self.run_id, STATUS[outcome])
+
+
+def valid_name(name: str) -> str:
+    """A name as MLflow takes it: like a plain path, of few kinds of characters.
+
+    >>> valid_name("eval/recall@10"), valid_name("eval/../a")
+    ('eval/recall_10', 'eval/_/a')
+    """
+    parts = re.sub(r"[^\w./ -]", "_", name[:MAX_NAME_CHARS]).split("/")
+    return "/".join(part if part.strip(".") else "_" for part in parts)

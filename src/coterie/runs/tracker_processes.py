@@ -1,0 +1,125 @@
+"""Starts a process for each experiment tracker of a run, and again if it fails.
+
+The processes read the run folder, so no tracker can block or crash those that train.
+"""
+
+from __future__ import annotations
+
+import shlex
+import subprocess
+import sys
+import threading
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.event_text import EventCallback, printable, texts_of
+
+# -P: a file of the user's, such as mlflow.py, is not to hide a package.
+COMMAND = (sys.executable, "-P", "-m", "coterie.monitor.trackers")
+RETRY_S, MAX_RETRY_S = 30.0, 600.0
+QUIET_WAIT_S = 5.0  # at the end, before it is said what for
+ERROR_PREFIX = "tracker failed: "  # of the line in which a process says why it ends
+
+
+class TrackerProcesses:
+    """The trackers of one run."""
+
+    def __init__(
+        self, folder: Path, names: Iterable[str] = (), command: Sequence[str] = COMMAND
+    ) -> None:
+        self._folder, self._command, self._cwd = folder, command, Path.cwd()
+        self._threads: dict[str, threading.Thread] = {}
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}
+        self._has_ended, self._is_abandoned = threading.Event(), False
+        self._complete: set[str] = set()
+        self.start(names)
+
+    def start(self, names: Iterable[str]) -> None:
+        """Start those that are not running yet."""
+        for name in names:
+            if name not in self._threads:
+                self._threads[name] = threading.Thread(target=self._keep, args=(name,), daemon=True)
+                self._threads[name].start()
+
+    def watching(self, show: EventCallback) -> EventCallback:
+        """`show`, which also starts the trackers that a script asks for."""
+
+        def start_and_show(event: dict[str, Any]) -> None:
+            if event["kind"] == "track":
+                self.start(texts_of(event, "trackers"))
+            show(event)
+
+        return start_and_show
+
+    def close(self) -> list[str]:
+        """Wait until trackers have the whole run, or for Ctrl-C; the names of those without it."""
+        self._has_ended.set()
+        try:
+            for process in list(self._processes.values()):
+                _report_end(process)
+            for name, thread in self._threads.items():
+                thread.join(QUIET_WAIT_S)
+                if thread.is_alive():
+                    print(f"waiting for {name}…; press Ctrl-C to leave it", file=sys.stderr)
+                    thread.join()
+        except KeyboardInterrupt:
+            self._is_abandoned = True
+            for process in list(self._processes.values()):
+                process.kill()
+        if missing := [name for name in self._threads if name not in self._complete]:
+            command = shlex.join(["coterie", "track", str(self._folder), *missing])
+            _warn(f"not all of the run has reached {', '.join(missing)}; send it with: {command}")
+        return missing
+
+    def _keep(self, name: str) -> None:
+        retry_s, known_reason = RETRY_S, ""
+        while reason := self._run(name):
+            if reason != known_reason and not self._is_abandoned:
+                _warn(f"{name} failed: {reason}; see {self._log(name)}. Training is not affected")
+            if self._has_ended.is_set():
+                return
+            self._has_ended.wait(retry_s)
+            retry_s, known_reason = min(2 * retry_s, MAX_RETRY_S), reason
+        self._complete.add(name)
+
+    def _log(self, name: str) -> Path:
+        return self._folder / f"tracker-{name}.log"
+
+    def _run(self, name: str) -> str:
+        """Run a tracker's process to its end; why it failed, or nothing."""
+        try:
+            with (self._cwd / self._log(name)).open("a+b") as log:
+                start_bytes = log.tell()
+                with subprocess.Popen(
+                    [*self._command, name, str(self._folder)],
+                    bufsize=0,
+                    stdin=subprocess.PIPE,
+                    stdout=log,
+                    stderr=log,
+                    cwd=self._cwd,
+                    start_new_session=True,  # Ctrl-C stops the run, whose end is then tracked too
+                ) as process:
+                    self._processes[name] = process
+                    if self._has_ended.is_set():
+                        _report_end(process)
+                    if (exit_code := process.wait()) == 0:
+                        return ""
+                log.seek(start_bytes)
+                reason = log.read().decode(errors="replace").partition(ERROR_PREFIX)[2]
+        except OSError as error:
+            return str(error)
+        return printable(reason.partition("\n")[0]) or f"its process ended with code {exit_code}"
+
+
+def _report_end(process: subprocess.Popen[bytes]) -> None:
+    """Send a byte: to close the pipe would not do while forked loaders of data hold it too."""
+    assert process.stdin is not None
+    with suppress(OSError, ValueError):  # it has ended already
+        process.stdin.write(b"\n")
+
+
+def _warn(text: str) -> None:
+    print(f"{WARNING_PREFIX}{text}", file=sys.stderr, flush=True)
