@@ -77,9 +77,10 @@ class TrackerProcesses:
     def _keep(self, name: str) -> None:
         retry_s, known_reason = RETRY_S, ""
         while reason := self._run(name):
+            was_last = self._has_ended.is_set()
             if reason != known_reason and not self._is_abandoned:
                 _warn(f"{name} failed: {reason}; see {self._log(name)}. Training is not affected")
-            if self._has_ended.is_set():
+            if was_last:
                 return
             self._has_ended.wait(retry_s)
             retry_s, known_reason = min(2 * retry_s, MAX_RETRY_S), reason

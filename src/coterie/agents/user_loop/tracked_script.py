@@ -9,6 +9,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from coterie.agents.user_loop.best_weights import (
@@ -52,7 +53,8 @@ class TrackedScript(SingleScores):
         open_run.enter_context(exclusive_use(folder.absolute()))
         open_run.callback(TrackerProcesses(folder, trackers).close)
         self._log = open_run.enter_context(BufferedEventLog(folder / EVENTS_FILE))
-        self._seen, self._told, self._last = SeenLoss(), None, SeenLoss()
+        self._seen, self._last = SeenLoss(), SeenLoss()
+        self._told: SeenLoss | None = None
         self._num_steps = self._logged_steps = 0
         self._began_s = self._logged_s = time.monotonic()
         self._earlier_error = getattr(sys, "last_value", None)
@@ -60,8 +62,6 @@ class TrackedScript(SingleScores):
         follow_script(self._note_loss)
         open_run.callback(self._finish, prepared.uncompiled_model)
         open_run.enter_context(optimizer.register_step_post_hook(self._count_step))
-
-    _told: SeenLoss | None
 
     def tell(self, loss: Tensor | float) -> None:
         """Take this as the loss of the step, in place of what `backward` was called on."""
@@ -92,11 +92,9 @@ class TrackedScript(SingleScores):
             self._logged_s, self._logged_steps = now_s, self._num_steps
 
     def _write(self, kind: str, fields: Mapping[str, Any]) -> None:
-        if not self._is_open:
-            return super()._write(kind, fields)
-        self._log_progress()
-        self._log.write(kind, **fields, steps=self._num_steps)
-        return None
+        if self._is_open:
+            self._log_progress()
+            self._log.write(kind, **fields, steps=self._num_steps)
 
     def _finish(self, model: nn.Module) -> None:
         self._is_open = False

@@ -106,7 +106,9 @@ def labels(runs: Sequence[RunCurves]) -> list[str]:
     keys = differing([run.settings for run in runs])
     short = {key: key.replace(".with.", ".").removeprefix("script.args.") for key in keys}
     texts = (
-        printable("   ".join([run.name, *(f"{short[k]}={run.settings.get(k, BLANK)}" for k in keys)]))
+        printable(
+            "   ".join([run.name, *(f"{short[k]}={run.settings.get(k, BLANK)}" for k in keys)])
+        )
         for run in runs
     )
     return [t if len(t) <= MAX_LABEL_CHARS else f"{t[:MAX_LABEL_CHARS]}…" for t in texts]

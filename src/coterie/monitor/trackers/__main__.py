@@ -11,6 +11,7 @@ from pathlib import Path
 
 import psutil
 
+from coterie.config.installed import require_package
 from coterie.errors import EXIT_FAILED, quoted
 from coterie.monitor.trackers.base import TrackedRun, Tracker
 from coterie.monitor.trackers.forwarder import Forwarder, weight_files
@@ -78,6 +79,7 @@ def main(name: str, folder: Path) -> None:
             watchdog.has_run_ended.wait(SEND_EVERY_S)
 
     try:
+        require_package(name, "track")  # a script on another machine may have named it
         for event in follow(folder / EVENTS_FILE, watchdog.has_run_ended.is_set, send_and_wait):
             forwarder.add(event)
             watchdog.extend()
