@@ -31,7 +31,7 @@ LIBRARIES ?= .venv-libraries
 test-libraries:
 	test -x $(LIBRARIES)/bin/python || $(PYTHON) -m venv $(LIBRARIES)
 	$(LIBRARIES)/bin/python -m pip install --quiet -c constraints.txt setuptools
-	$(LIBRARIES)/bin/python -m pip install --quiet -c constraints.txt -c constraints-libraries.txt --no-build-isolation -e ".[dev,libraries]"
+	$(LIBRARIES)/bin/python -m pip install --quiet -c constraints.txt -c constraints-libraries.txt --no-build-isolation -e ".[dev,libraries,track]" ipykernel nbclient
 	KERAS_BACKEND=torch HF_HUB_OFFLINE=1 $(LIBRARIES)/bin/python -m pytest tests/libraries -q -rs
 
 # With Ray, in an environment of its own; its tests skip without it. SPARK=pyspark brings Spark along, half a GB; it needs Java.

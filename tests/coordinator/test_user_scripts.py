@@ -7,7 +7,7 @@ import pytest
 from coterie.coordinator.rounds.schedule import issue_block
 from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.transport.control import messages
-from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue
+from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
 from tests.support.coordinator_harness import SCRIPT_JOB
 
 RAISED = ScriptEndedEarly(reason="the script raised NameError", output="Traceback\nNameError")
@@ -141,3 +141,12 @@ def test_all_scripts_receive_the_value_of_the_first(harness):
     other = SharedValue(key="2.0", value="3")
     h.send("b", other)
     assert h.messages_of(SharedValue, to="b")[-1] == other
+
+
+def test_only_the_owner_s_scripts_name_trackers(harness):
+    h = harness(**SCRIPT_JOB)
+    h.run.own_agents = ("b",)
+    h.connect()
+    h.send("a", TrackersWanted(trackers=["wandb"]))
+    h.send("b", TrackersWanted(trackers=["mlflow"]))
+    assert [event["trackers"] for event in h.events_of("track")] == [["mlflow"]]

@@ -25,6 +25,7 @@ from coterie.cli import (
     init,
     inspect_run,
     plan,
+    plot,
     predict,
     run,
     runs,
@@ -99,7 +100,7 @@ def coterie(
     """Train PyTorch models on unequal machines that come and go."""
 
 
-for module in (init, examples, train, evaluate, inspect_run, predict, export, plan):
+for module in (init, examples, train, evaluate, inspect_run, plot, predict, export, plan):
     for command in module.COMMANDS:
         app.command()(command)
 app.command()(serve.serve)

@@ -90,8 +90,8 @@ def _commands(path: Path) -> list[str]:
 
 
 def _text(path: Path) -> str:
-    """The file that says what an example is: the first job or cluster file, if it is a folder."""
-    file = next(iter(sorted(path.glob("*.yaml"))), path) if path.is_dir() else path
+    """The file that says what an example is: of a folder, its README or first YAML file."""
+    file = next(iter([*path.glob("README.md"), *sorted(path.glob("*.yaml"))]), path)
     return file.read_text(encoding="utf-8")
 
 

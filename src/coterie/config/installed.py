@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coterie.config.job import Job
+from coterie.config.trackers import TRACKERS, tracker_names
 from coterie.config.user_code import called_names, read_sources
 from coterie.errors import JobError
 
@@ -30,15 +31,25 @@ EXTRAS = {  # by package: what pip calls it, and the extra that brings it
     "sklearn": ("scikit-learn", "demo"),
     "transformers": ("transformers", "libraries"),
     "uvicorn": ("uvicorn", "serve"),
+    **{name: (name, "track") for name in TRACKERS},
 }
 
 
 def check_installed(job: Job) -> None:
     """Raise JobError for a package that agents of this machine need and do not have."""
+    installed_trackers(job.track)
     if job.agents.local == 0 or job.engine.kind == "ray":
         return
     for package, user in _needed_packages(job):
         require_package(package, user)
+
+
+def installed_trackers(given: object) -> list[str]:
+    """The trackers in a list or a text; JobError for one that is unknown or not installed."""
+    names: list[str] = [*tracker_names(given)]
+    for name in names:
+        require_package(name, "track")
+    return names
 
 
 def require_package(package: str, user: str) -> None:

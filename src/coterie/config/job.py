@@ -20,6 +20,7 @@ from coterie.config.reinforcement_specs import with_learning_defaults
 from coterie.config.script import Script
 from coterie.config.task_owners import check_agents, check_task_owners
 from coterie.config.task_specs import BUDGETS, AnySpec, MultiSpec, SeparateSpec, TaskSpec, with_kind
+from coterie.config.trackers import TrackerNames
 from coterie.config.validation import validate
 from coterie.config.yaml_io import read_mapping, write_yaml
 from coterie.errors import JobError
@@ -193,6 +194,8 @@ class Job(JobSection):
     with the highest first metric, or else with the lowest test loss."""
     baselines: list[Literal["solo", "equal"]] = Field(default_factory=list)
     """What to compare the run with while it trains: solo (one agent), equal (equal shares)."""
+    track: TrackerNames = Field(default_factory=list)
+    """Experiment trackers that get the run: tensorboard, mlflow, trackio, wandb."""
     drill: Drill | None = None
     """A simulated failure, such as {kill: agent-1, at: 0.35, restart_after_s: 1.0}."""
     root: str = "."

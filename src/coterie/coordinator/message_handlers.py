@@ -31,7 +31,7 @@ from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.error_messages import CodeRaised
 from coterie.transport.control.messages import SERVER
-from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue
+from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
 from coterie.world import Layer, Link
 
 MAX_SKIPPED_ROUNDS = 3  # in a row
@@ -64,6 +64,7 @@ def handle_message(run: Run, name: str, message: Any) -> None:
             | messages.ScriptOutput()
             | SharedValue()
             | ScriptEndedEarly()
+            | TrackersWanted()
             | messages.RunFailed()
         ):
             user_scripts.handle_script_message(run, name, message)

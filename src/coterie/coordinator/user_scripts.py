@@ -6,7 +6,7 @@ from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
 from coterie.tracebacks import split_traceback
 from coterie.transport.control import messages
-from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue
+from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
 
 ScriptMessage = (
     messages.UserEpochStarted
@@ -14,6 +14,7 @@ ScriptMessage = (
     | messages.ScriptOutput
     | SharedValue
     | ScriptEndedEarly
+    | TrackersWanted
     | messages.RunFailed
 )
 
@@ -23,6 +24,8 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
     match message:
         case messages.ScriptOutput():
             run.outbox.log_event("said", member=name, text=message.text)
+        case TrackersWanted() if run.job.script is not None:
+            _request_trackers(run, name, message)
         case SharedValue():
             _share_value(run, name, message)
         case ScriptEndedEarly():
@@ -34,6 +37,18 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
             _handle_epoch_started(run, message.data_epoch)
         case messages.UserLoopEnded():
             _handle_loop_ended(run, name)
+
+
+def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
+    """Trackers use the owner's accounts, so only agents that the run has started may name them."""
+    trackers = sorted({*message.trackers})
+    if not run.is_guest(name):
+        run.outbox.log_event("track", member=name, trackers=trackers)
+    elif not run.own_agents and not run.job.track:
+        advice = f"start the run with --set track={','.join(trackers)}"
+        run.outbox.log_event(
+            "warning", text=f"{name} has joined and cannot name trackers; {advice}"
+        )
 
 
 def _share_value(run: Run, name: str, message: SharedValue) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +30,7 @@ from coterie.machine.resources import visible_gpus
 from coterie.planner.deterministic import check_deterministic
 from coterie.runs import checkpoint
 from coterie.runs.event_text import EventCallback
+from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.sync.parser import parse
 from coterie.tracebacks import is_of_user_code, traceback_of
 
@@ -52,9 +54,12 @@ def launch(
     check_named_code(job)
     check_installed(job)
     resume_point = find_resume_point(job, resume)
-    with open_run_folder(job, runs, resume) as run_folder:
+    with (
+        open_run_folder(job, runs, resume) as run_folder,
+        closing(TrackerProcesses(run_folder, job.track)) as trackers,
+    ):
         if not is_in_process(job):
-            return supervise_run(run_folder, resume, show)
+            return supervise_run(run_folder, resume, trackers.watching(show))
         if isinstance(job.task, SeparateSpec):
             return _run_separate_tasks(job, run_folder, resume_point, show, setups)
         return _run_single_device(job, run_folder, resume_point, show, setups)

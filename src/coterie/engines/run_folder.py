@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,11 +15,13 @@ from coterie.config.task_specs import SeparateSpec
 from coterie.errors import CoterieError
 from coterie.runs import checkpoint
 from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.find_run import find_run
 from coterie.runs.folders import OWN_FILES, reserve_folder
 from coterie.runs.run_lock import check_unused, exclusive_use
 from coterie.runs.run_meta import check_run_meta
 
 if TYPE_CHECKING:
+    from matplotlib.figure import Figure
     from torch import Tensor
 
 
@@ -52,6 +54,22 @@ class RunResult:
         from coterie.training.snapshot import MODEL_FILE
 
         return load(checkpoint.load(self.folder).files[MODEL_FILE])
+
+    def plot(
+        self,
+        *others: RunResult | str | Path,
+        metrics: str | Sequence[str] = (),
+        out: str | Path | None = None,
+    ) -> Figure:
+        """The curves of this run and others as a figure; `out` is a file to write them to."""
+        from coterie.monitor.plots import comparison, files
+
+        named = (str(run.folder if isinstance(run, RunResult) else run) for run in (self, *others))
+        runs = comparison.read_runs([find_run(name, self.folder.parent) for name in named])
+        wanted = [metrics] if isinstance(metrics, str) else metrics
+        if out is not None:
+            files.write_curves(runs, wanted, Path(out))
+        return files.figure_of(runs, wanted)
 
 
 class RunRefused(CoterieError):

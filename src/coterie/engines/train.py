@@ -58,6 +58,7 @@ class TrainOptions(TypedDict, total=False):
     knowledge: Mapping[str, Any]  # of several tasks: how they share knowledge
     priority: Mapping[str, float]  # of several tasks: the weight of each, by its name
     engine: Mapping[str, Any]
+    track: str | Sequence[str]  # experiment trackers
     show: EventCallback  # called with every event; a screen by default
 
 
@@ -197,6 +198,7 @@ def _make_job(
         every = options.get("scheduler_every", "epoch")
         data["scheduler"] = {**_reference_to(options["scheduler"]), "every": every}
     data |= {"knowledge": options["knowledge"]} if "knowledge" in options else {}
+    data |= {"track": options["track"]} if "track" in options else {}
     for key in ("strategy", "seed", "listen", "checkpoint_every_s", "deterministic", "engine"):
         if key in options:
             data[key] = options[key]

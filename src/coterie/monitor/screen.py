@@ -284,10 +284,14 @@ class PlainScreen:
 
 
 def choose_screen(console: Console) -> Screen:
-    """A live screen on an interactive terminal, a plain one elsewhere.
+    """A live screen in a notebook and on an interactive terminal, a plain one elsewhere.
 
     >>> import io
     >>> isinstance(choose_screen(Console(file=io.StringIO())), PlainScreen)
     True
     """
+    if console.is_jupyter:
+        from coterie.monitor.plots.notebook import NotebookScreen
+
+        return NotebookScreen(render_screen)
     return LiveScreen(console) if console.is_interactive else PlainScreen(console.file)

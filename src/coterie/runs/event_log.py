@@ -134,7 +134,8 @@ def follow(
         is_last = until()
         with contextlib.suppress(FileNotFoundError):  # nothing is written yet
             whole = _whole_lines(path, offset_bytes)
-            yield from _parse(whole.splitlines(), path)
+            for line in whole.splitlines():  # all events of a long run would take gigabytes
+                yield from _parse([line], path)
             offset_bytes += len(whole)
         if is_last:
             return

@@ -9,6 +9,7 @@ from pathlib import Path
 OWN_FILES = re.compile(
     r"job\.yaml|events\.jsonl|latest|graph\.json|(join|own|guest|coordinator)\.key|guests"
     r"|\.in-use|(agent-\d+|coordinator|hub|spare)\.log(\.1)?|best(-.+)?\.safetensors"
+    r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
 )
 
 

@@ -22,7 +22,9 @@ from coterie.agents.user_loop.gradient_accumulation import wrap_for_accumulation
 from coterie.agents.user_loop.gradient_clipping import clip_norm
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
+from coterie.agents.user_loop.tracked_script import TrackedScript, open_run
 from coterie.agents.user_loop.wrappers import DeviceLoader, PreparedObjects
+from coterie.config.installed import installed_trackers
 from coterie.errors import CheckpointError, JobError
 from coterie.machine.torch_device import best_device
 from coterie.tasks.passes import Streamed
@@ -86,6 +88,10 @@ class ScriptAgent(ABC):
         """
         model = self._require_prepared().uncompiled_model
         self._set_max_norm(parse_max_norm(given if max_norm is None else (*given, max_norm), model))
+
+    @abstractmethod
+    def _track(self, trackers: str | Sequence[str]) -> None:
+        """Have the run sent to these experiment trackers."""
 
     @abstractmethod
     def _set_max_norm(self, max_norm: float) -> None:
@@ -209,9 +215,15 @@ class SingleAgent(ScriptAgent):
     _max_norm: float | None = None
     _weights: MicroBatchWeights | None = None
     _scores: SingleScores | None = None
+    _trackers: Sequence[str] = ()
 
     def tell(self, loss: Tensor | float) -> None:
-        """There is no screen to report to."""
+        """There is no screen to report to, but there may be trackers."""
+        if isinstance(self._scores, TrackedScript):
+            self._scores.tell(loss)
+
+    def _track(self, trackers: str | Sequence[str]) -> None:
+        self._trackers = installed_trackers(trackers)
 
     def weigh(self, weight: float) -> None:
         """It matters where several batches make one step."""
@@ -248,6 +260,9 @@ class SingleAgent(ScriptAgent):
         loader: DataLoader[Any] = prepared.loader
         if isinstance(loader.dataset, Streamed):
             prepared.validated()  # shuffled, it would be read from its start for every sample
+        open_run.close()
+        if self._trackers:
+            self._scores = TrackedScript(prepared, accumulate, self._trackers)
         needs_wrapping = DeviceLoader.is_needed(loader, self.device)
         wrapped_loader: Any = DeviceLoader(loader, self.device) if needs_wrapping else loader
         if accumulate > 1:
@@ -283,10 +298,13 @@ def parse_max_norm(given: Sequence[Any], model: nn.Module) -> float:
     )
 
 
-def join() -> ScriptAgent:
-    """This agent: one of several, or the only one.
+def join(track: str | Sequence[str] = ()) -> ScriptAgent:
+    """This agent: one of several, or the only one. `track` names experiment trackers.
 
     >>> join().is_first
     True
     """
-    return current_agent.get(SingleAgent)()
+    agent = current_agent.get(SingleAgent)()
+    if track:
+        agent._track(track)
+    return agent

@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -38,7 +39,8 @@ def as_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
     return numbers
 
 
-def _copy_weights(model: nn.Module) -> dict[str, Tensor]:
+def copy_weights(model: nn.Module) -> dict[str, Tensor]:
+    """The weights as they are now, on the CPU."""
     return {name: copy_to_cpu(values) for name, values in model.state_dict().items()}
 
 
@@ -66,7 +68,7 @@ class GroupScores:
         self._execute(effects.SendMessage(scores))
         if is_best:
             self._best_value = score.value
-            if self._sender.offer(round_number, _copy_weights(model), score):
+            if self._sender.offer(round_number, copy_weights(model), score):
                 self._execute(effects.SendInBackground(self._sender.messages))
 
     def wait(self) -> None:
@@ -83,19 +85,30 @@ class SingleScores:
 
     def report(self, model: nn.Module, metrics: Mapping[str, float]) -> None:
         """Log scores, and write the weights if they are the best."""
-        folder = self._folder or self._open_folder()
+        folder = self._folder = self._folder or start_run_folder()
+        if not self._num_scores:
+            print(f"The best weights are kept in {folder / BEST_FILE}", file=sys.stderr, flush=True)
         self._num_scores += 1
         score = BestScore.of(metrics, best_metric_of(None, [*metrics]), 0, self._num_scores)
-        with EventLog(folder / "events.jsonl") as log:
-            log.write("scores", metrics=metrics, member="alone", round=self._num_scores)
-            data = b"".join(tensor_parts(_copy_weights(model), score.to_metadata()))
-            if math.isfinite(score.value) and keep_if_better(folder, BEST_FILE, data):
-                log.write("best", **event_fields(folder / BEST_FILE, score))
+        self._write("scores", {"metrics": metrics, "member": "alone", "round": self._num_scores})
+        data = b"".join(tensor_parts(copy_weights(model), score.to_metadata()))
+        if math.isfinite(score.value) and keep_if_better(folder, BEST_FILE, data):
+            self._write("best", event_fields(folder / BEST_FILE, score))
 
-    def _open_folder(self) -> Path:
-        name = re.sub(r"[^A-Za-z0-9_-]", "-", Path(sys.argv[0] or "script").stem)
-        self._folder = folder = reserve_folder(Path("runs"), name)
-        with EventLog(folder / "events.jsonl") as log:
-            log.write("run", name=folder.name, folder=folder, agents=1)
-        print(f"The best weights are kept in {folder / BEST_FILE}", file=sys.stderr, flush=True)
-        return folder
+    def _write(self, kind: str, fields: Mapping[str, Any]) -> None:
+        assert self._folder is not None
+        with EventLog(self._folder / "events.jsonl") as log:
+            log.write(kind, **fields)
+
+
+def script_name() -> str:
+    """The name of the running script, as a job may have it."""
+    return re.sub(r"[^A-Za-z0-9_-]", "-", Path(sys.argv[0] or "script").stem)
+
+
+def start_run_folder(**fields: Any) -> Path:
+    """A new run folder for a script that runs alone, with these fields in its first event."""
+    folder = reserve_folder(Path("runs"), script_name())
+    with EventLog(folder / "events.jsonl") as log:
+        log.write("run", name=folder.name, folder=folder, agents=1, **fields)
+    return folder

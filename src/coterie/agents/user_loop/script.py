@@ -6,7 +6,7 @@ import json
 import runpy
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
@@ -35,6 +35,7 @@ from coterie.agents.user_loop.wrappers import (
     wrap_optimizers,
 )
 from coterie.config.job import Job
+from coterie.config.trackers import tracker_names
 from coterie.errors import CoterieError, JobError, TrainingError, quoted
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.out_of_memory import is_out_of_memory
@@ -50,7 +51,7 @@ from coterie.transport.control.messages import (
     ScriptOutput,
     WireMessage,
 )
-from coterie.transport.control.script_messages import ScriptEndedEarly
+from coterie.transport.control.script_messages import ScriptEndedEarly, TrackersWanted
 
 MAX_LINE_CHARS = 2000
 MAX_OUTPUT_CHARS = 8000  # of a script that ended, to report
@@ -142,6 +143,9 @@ class GroupAgent(ScriptAgent):
             worker = self._worker
             counts = worker.committed_round, worker.learner.num_steps, self._loop.num_epochs
         self._scores.report(model, metrics, counts)
+
+    def _track(self, trackers: str | Sequence[str]) -> None:
+        self._context.send(TrackersWanted(trackers=tracker_names(trackers)))
 
     def _set_max_norm(self, max_norm: float) -> None:
         assert self._loop is not None

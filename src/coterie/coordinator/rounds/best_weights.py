@@ -29,6 +29,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     results = run.results
     results.scores = scores
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
+    figures["steps"] = run.progress.ledger.num_steps
     num_epochs = run.progress.ledger.num_whole_epochs_learned
     run.outbox.log_event("scores", **figures, epochs=num_epochs, member=name)
     if scores.has_best_weights:

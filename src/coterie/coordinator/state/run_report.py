@@ -139,9 +139,11 @@ def log_final(run: Run) -> None:
             data_epoch=done.data_epoch,
             leases=leases,
         )
+    ledger = run.progress.ledger
+    num_steps = ledger.num_steps - sum(each.num_steps for each in ledger.provisional.values())
     for data_epoch in finished:
         loss = run.progress.take_epoch_loss(data_epoch)
-        run.outbox.log_event("epoch", data_epoch=data_epoch, loss=loss)
+        run.outbox.log_event("epoch", data_epoch=data_epoch, loss=loss, steps=num_steps)
 
 
 def log_ledger(run: Run) -> None:

@@ -166,7 +166,7 @@ class SingleDeviceRun:
             del self.unlearned_spans[data_epoch]
             self.num_epochs += 1
             epoch_loss = loss_sum / max(1, num_done)
-            self._log_event("epoch", data_epoch=data_epoch, loss=epoch_loss)
+            self._log_event("epoch", data_epoch=data_epoch, loss=epoch_loss, steps=self.num_steps)
             is_due = self.num_epochs - self._last_scored_epoch >= self.job.score_every
             if is_due or followed_by(learner.scheduler) == "scores":
                 self._evaluate()
@@ -235,6 +235,7 @@ class SingleDeviceRun:
             "metrics": self.metrics,
             "seconds": time.monotonic() - began_s,
             "epochs": self.num_epochs,
+            "steps": self.num_steps,
         }
         self._log_event("scores", round=self.num_steps, member=AGENT_NAME, **score_fields)
         self._last_scored_epoch, self._last_scored_step = self.num_epochs, self.num_steps

@@ -16,12 +16,20 @@ from coterie.transport.control.messages import (
     Stop,
     WireMessage,
 )
-from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue
+from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
 from coterie.transport.control.task_messages import AssignLearners, LearnerMessage
 
 _BY_KIND = Field(discriminator="kind")
 _AGENT_MESSAGE: TypeAdapter[Any] = TypeAdapter(
-    Annotated[AgentMessage | LearnerMessage | SharedValue | ScriptEndedEarly | CodeRaised, _BY_KIND]
+    Annotated[
+        AgentMessage
+        | LearnerMessage
+        | SharedValue
+        | ScriptEndedEarly
+        | TrackersWanted
+        | CodeRaised,
+        _BY_KIND,
+    ]
 )
 _COORDINATOR_MESSAGE: TypeAdapter[Any] = TypeAdapter(
     Annotated[CoordinatorMessage | AssignLearners | SharedValue, _BY_KIND]

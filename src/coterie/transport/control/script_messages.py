@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from coterie.config.trackers import TrackerName
 from coterie.transport.control.messages import WireMessage
 
 
@@ -16,6 +17,13 @@ class SharedValue(WireMessage):
     kind: Literal["shared-value"] = "shared-value"
     key: str  # the same on all agents
     value: str  # as JSON
+
+
+class TrackersWanted(WireMessage):
+    """The script has named experiment trackers in `coterie.join`."""
+
+    kind: Literal["trackers-wanted"] = "trackers-wanted"
+    trackers: list[TrackerName]
 
 
 class ScriptEndedEarly(WireMessage):
