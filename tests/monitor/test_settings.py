@@ -1,8 +1,10 @@
 """Settings of runs are flat, comparable, and free of secrets."""
 
+from pathlib import Path
+
 import pytest
 
-from coterie.monitor.settings import flatten_job
+from coterie.monitor.settings import flatten_job, read_settings
 
 
 @pytest.mark.parametrize(
@@ -19,6 +21,11 @@ def test_secrets_are_hidden(job):
     (value,) = flatten_job(job).values()
     assert "***" in value
     assert "s3cret" not in value
+
+
+def test_a_run_of_the_first_release_has_the_defaults_of_newer_keys():
+    folder = Path(__file__).parents[1] / "compat/version_1/digits/runs/digits"
+    assert read_settings(folder)["score_every"] == 1
 
 
 def test_arguments_of_a_script_are_named_by_their_options():

@@ -15,7 +15,9 @@ from coterie.config.trackers import TRACKERS, tracker_names
 from coterie.config.user_code import called_names, read_sources
 from coterie.errors import JobError
 
-EXTRAS = {  # by package: what pip calls it, and the extra that brings it
+EXTRAS: dict[
+    str, tuple[str, str]
+] = {  # by package: what pip calls it, and the extra that brings it
     "PIL": ("pillow", "images"),
     "confluent_kafka": ("confluent-kafka", "kafka"),
     "datasets": ("datasets", "libraries"),

@@ -15,6 +15,7 @@ FIELDS: Mapping[str, Mapping[str, str]] = {  # by kind of event: each field's na
         "ideal_per_s": "system/ideal_samples_per_s",
     },
     "epoch": {"loss": "train/epoch_loss"},
+    "round": {"loss": "train/round_loss"},
     "checkpoint": {"seconds": "system/checkpoint_s"},
     "pause": {"seconds": "system/recovery_pause_s"},
     "serving": {
@@ -24,8 +25,11 @@ FIELDS: Mapping[str, Mapping[str, str]] = {  # by kind of event: each field's na
         "batch": "serving/batch",
     },
 }
-PACE_FIELDS = {"batch": "batch", "step_s": "step_s", "meeting_s": "sync_s"}
-STEP_KINDS = frozenset({"progress", "epoch", "scores", "learned"})
+AGENT_FIELDS: Mapping[str, Mapping[str, str]] = {
+    "pace": {"batch": "batch", "step_s": "step_s", "meeting_s": "sync_s"},
+    "memory": {"used_bytes": "memory_bytes"},
+}
+STEP_KINDS = frozenset({"progress", "epoch", "round", "scores", "learned"})
 START_KINDS = STEP_KINDS | {"decision", "homes", "serving"}  # the first one starts the clock
 
 
@@ -49,8 +53,9 @@ def scalars(event: Event) -> dict[str, float]:
             found |= _under("eval", numbers_of(event, "metrics"))
         case "learned":
             found |= _under(f"eval/{text_of(event, 'pupil')}", numbers_of(event, "metrics"))
-        case "pace":
-            found |= _under(f"agents/{text_of(event, 'member')}", _renamed(event, PACE_FIELDS))
+        case "pace" | "memory":
+            values = _renamed(event, AGENT_FIELDS[kind])
+            found |= _under(f"agents/{text_of(event, 'member')}", values)
         case "term" if isinstance(members := event.get("members"), list):
             found["system/agents"] = len(members)
     return found
@@ -96,7 +101,7 @@ class Position:
 
     def _counts(self, event: Event) -> tuple[int, float]:
         steps, number = number_of(event, "steps"), number_of(event, "round")
-        if steps is None and number is not None:  # scores of the first release have rounds alone
+        if steps is None and number is not None:  # as in scores of the first release
             steps = number * (self.step / self.round if self.round else 1)
         return self.step if steps is None else round(steps), number or self.round
 

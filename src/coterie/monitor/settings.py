@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from coterie.config.job import parse_job
 from coterie.config.yaml_io import read_mapping
+from coterie.errors import JobError
 from coterie.runs.event_log import follow
 from coterie.runs.event_text import mapping_of, texts_of
 from coterie.runs.find_run import EVENTS_FILE
@@ -26,7 +29,10 @@ NOT_COMPARED = frozenset({"name", "root", "listen", "track"})  # they do not cha
 def read_settings(folder: Path) -> Settings:
     """The job of a run; of a script that ran alone, what its first event says."""
     if (job_file := folder / "job.yaml").exists():
-        return flatten_job(read_mapping(job_file, "job"))
+        job = read_mapping(job_file, "job")
+        with suppress(JobError):  # keys that an earlier release lacked get their defaults
+            job = parse_job(job).model_dump(by_alias=True, mode="json")
+        return flatten_job(job)
     first = next(follow(folder / EVENTS_FILE, until=lambda: True), {})
     return flatten_job(mapping_of(first, "settings"))
 

@@ -49,8 +49,8 @@ def test_figures_of_the_machine_go_with_the_newest_row(tmp_path):
     assert [row.values.get("cpu") for row in tracker.rows] == [None, 7]
 
 
-def test_a_run_without_numbers_is_not_opened(tmp_path):
-    send(tmp_path, Memory(), [{"seq": 0, "time_s": 0, "kind": "run"}])
+def test_a_run_that_never_trained_is_not_opened(tmp_path):
+    send(tmp_path, Memory(), [{"seq": 0, "time_s": 0, "kind": "memory", "used_bytes": 9}])
     assert not list(tmp_path.iterdir())
 
 

@@ -19,6 +19,7 @@ from coterie.runs.event_text import BLANK, format_duration, format_number, join_
 from coterie.runs.find_run import EVENTS_FILE
 
 NUM_DEFAULT_CURVES = 4
+LOSSES = ("train/loss", "train/epoch_loss", "train/round_loss")
 
 
 @dataclass(frozen=True)
@@ -55,10 +56,10 @@ def curve_names(runs: Sequence[RunCurves]) -> list[str]:
 
 
 def default_curves(runs: Sequence[RunCurves]) -> list[str]:
-    """The loss, by batch or by epoch, whichever has more points, and the first scores."""
+    """The loss, by batch, epoch or round, whichever has most points, and the first scores."""
     names = curve_names(runs)
     losses = sorted(
-        (name for name in ("train/loss", "train/epoch_loss") if name in names),
+        (name for name in LOSSES if name in names),
         key=lambda name: -min(len(run.points.get(name, ())) for run in runs),
     )
     scores = [name for name in names if name.startswith(("eval/", "serving/"))]

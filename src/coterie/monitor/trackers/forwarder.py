@@ -19,7 +19,7 @@ MAX_ROWS = 200  # sent at once
 class Forwarder:
     """Takes all events of a run from the first one, and sends those that a tracker lacks.
 
-    The tracker is opened with the first numbers, so a job that is refused leaves nothing there.
+    The tracker is opened once training has begun, so a job that is refused leaves nothing there.
     """
 
     def __init__(
@@ -28,24 +28,25 @@ class Forwarder:
         self._folder, self._open_tracker = folder, open_tracker
         self._state_file = folder / f"tracker-{name}.json"
         self._tracker: Tracker | None = None
-        self._position, self._rows = Position(), list[Row]()
-        self._seq = self._sent_seq = -1
+        self._position = Position()
+        self._rows: dict[int, Row] = {}  # by the `seq` of their events
+        self._sent_seq = -1
         self._outcome: Outcome = "failed"
         self._has_error = False
 
     def add(self, event: Event) -> None:
         """Take in the next event."""
-        self._position, self._seq = self._position.after(event), event["seq"]
+        self._position = self._position.after(event)
         match event["kind"]:
             case "run" | "error":
                 self._outcome, self._has_error = "failed", event["kind"] == "error"
             case "stopped" if not self._has_error:
                 self._outcome = "finished" if event.get("ok") else "interrupted"
-        if not (values := scalars(event)):
-            return
-        self._tracker = self._tracker or self._open()
-        if self._seq > self._sent_seq:
-            self._rows.append(Row(self._position.step, event["time_s"], values))
+        if self._tracker is None and self._position.time_s is not None:
+            self._tracker = self._open()
+            self._rows = {seq: row for seq, row in self._rows.items() if seq > self._sent_seq}
+        if event["seq"] > self._sent_seq and (values := scalars(event)):
+            self._rows[event["seq"]] = Row(self._position.step, event["time_s"], values)
         if len(self._rows) >= MAX_ROWS:
             self.flush()
 
@@ -53,9 +54,9 @@ class Forwarder:
         """Send what has come, with the figures that the `machine` has now."""
         if self._tracker is None or not self._rows:
             return
-        *earlier, last = self._rows
+        *earlier, last = self._rows.values()
         self._tracker.log([*earlier, Row(last.step, last.time_s, {**last.values, **machine()})])
-        self._rows, self._sent_seq = [], self._seq
+        self._rows, self._sent_seq = {}, max(self._rows)
         self._save(self._tracker)
 
     def finish(self) -> None:
