@@ -133,6 +133,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         "evaluate": ["run", "--episodes", "--render", "--seed", "--runs", "--json"],
         "schema": ["file", "--json"],
         "demo": ["what", "--dashboard", "--runs", "--json", "--plain"],
+        "plot": ["names", "--out", "--metric", "--runs", "--json"],
+        "track": ["run", "trackers", "--runs", "--json"],
         "examples": ["name", "--to", "--json"],
         "runs": ["--runs", "--json"],
         "train": [

@@ -66,7 +66,8 @@ class TrackedScript(SingleScores):
     def tell(self, loss: Tensor | float) -> None:
         """Take this as the loss of the step, in place of what `backward` was called on."""
         self._told = SeenLoss()
-        self._told.note(torch.as_tensor(loss).detach(), is_next_scaled=False)
+        value = loss if isinstance(loss, Tensor) else torch.tensor(loss, dtype=torch.float64)
+        self._told.note(value.detach(), is_next_scaled=False)
 
     def _note_loss(self, loss: Tensor, is_next_scaled: bool) -> None:
         if self._is_open:
