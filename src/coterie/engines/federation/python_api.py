@@ -31,6 +31,7 @@ class FederateOptions(TypedDict, total=False):
     privacy: Mapping[str, Any]
     seed: int
     score_every: int
+    track: str | Sequence[str]  # experiment trackers
     runs: str | Path
     resume: str | Path
     show: EventCallback  # called with every event; a screen by default

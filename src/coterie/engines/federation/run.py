@@ -8,6 +8,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from coterie.config.installed import installed_trackers
 from coterie.engines.federation.records import PARTIES_FILE, STATE_FILE, RunRecords
 from coterie.engines.processes.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.engines.processes.signals import call_on_interrupt
@@ -28,6 +29,7 @@ from coterie.runs import checkpoint
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_text import EventCallback, join_some
 from coterie.runs.requests import take_request
+from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tracebacks import traceback_of
 from coterie.training.random_state import initial_seed, repeatable
@@ -73,7 +75,7 @@ def run_federation(
     owner: OwnerAgent, link: GuestLink, runs: Path, resume: Path | None, show: EventCallback
 ) -> RunResult:
     """Run a job in a new folder under `runs`, or resume; bad input raises a CoterieError."""
-    job = owner.job
+    job, trackers = owner.job, installed_trackers(owner.job.track)
     if owner.personal and not owner.has_train_data:
         raise JobError(
             "expected task.train with federation.personal, on which the owner fits its own "
@@ -82,6 +84,7 @@ def run_federation(
     saved, warning = checkpoint.load_resumable(resume) if resume else (None, "")
     with (
         open_run_folder(job, runs, resume) as folder,
+        closing(TrackerProcesses(folder, trackers)),
         closing(RunRecords(owner, folder, show)) as records,
     ):
         try:
