@@ -196,7 +196,7 @@ def replies(runs: Path) -> None:
 
 
 def attacks(runs: Path) -> None:
-    """Accuracy after 25 rounds of 5 steps: without attack, and with 2 of 10 that flip their sign."""
+    """Accuracy after 25 rounds of 5 steps: without attack, and with two that flip their sign."""
     for rule in ("mean", "median", "multi-krum", "fltrust"):
         cells = []
         for attackers in ((), ("guest-0", "guest-1")):

@@ -165,7 +165,14 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("path", "--cluster", "--set", "--kill", "--failures", "--dashboard"),
             *("--runs", "--json"),
         ],
-        "join": ["endpoint", "--key", "--name", "--root", "--threads", "--accept-code", "--allow"],
+        "join": [
+            *("endpoint", "--key", "--name", "--root", "--threads", "--allow", "--data", "--yes"),
+            *("--runs", "--accept-code"),
+        ],
+        "federate": [
+            *("path", "--simulate", "--dashboard", "--set", "--resume", "--resume-from", "--runs"),
+            *("--json", "--plain"),
+        ],
         "up": [
             *("path", "args", "--set", *LEARN, "--wait", "--listen", "--ship", "--key-minutes"),
             *("--resume", "--resume-from", "--runs", "--json"),

@@ -56,6 +56,7 @@ PUBLIC = [
     "UserCodeError",
     "__version__",
     "chain",
+    "federate",
     "join",
     "load",
     "load_job",
