@@ -133,6 +133,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         "evaluate": ["run", "--episodes", "--render", "--seed", "--runs", "--json"],
         "schema": ["file", "--json"],
         "demo": ["what", "--dashboard", "--runs", "--json", "--plain"],
+        "plot": ["names", "--out", "--metric", "--runs", "--json"],
+        "track": ["run", "trackers", "--runs", "--json"],
         "examples": ["name", "--to", "--json"],
         "runs": ["--runs", "--json"],
         "train": [
@@ -163,7 +165,14 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("path", "--cluster", "--set", "--kill", "--failures", "--dashboard"),
             *("--runs", "--json"),
         ],
-        "join": ["endpoint", "--key", "--name", "--root", "--threads", "--accept-code", "--allow"],
+        "join": [
+            *("endpoint", "--key", "--name", "--root", "--threads", "--allow", "--data", "--yes"),
+            *("--runs", "--accept-code"),
+        ],
+        "federate": [
+            *("path", "--simulate", "--dashboard", "--set", "--resume", "--resume-from", "--runs"),
+            *("--json", "--plain"),
+        ],
         "up": [
             *("path", "args", "--set", *LEARN, "--wait", "--listen", "--ship", "--key-minutes"),
             *("--resume", "--resume-from", "--runs", "--json"),

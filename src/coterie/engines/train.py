@@ -58,6 +58,7 @@ class TrainOptions(TypedDict, total=False):
     knowledge: Mapping[str, Any]  # of several tasks: how they share knowledge
     priority: Mapping[str, float]  # of several tasks: the weight of each, by its name
     engine: Mapping[str, Any]
+    track: str | Sequence[str]  # experiment trackers
     show: EventCallback  # called with every event; a screen by default
 
 
@@ -200,6 +201,7 @@ def describe_job(
         every = options.get("scheduler_every", "epoch")
         data["scheduler"] = {**reference_to(options["scheduler"]), "every": every}
     data |= {"knowledge": options["knowledge"]} if "knowledge" in options else {}
+    data |= {"track": options["track"]} if "track" in options else {}
     for key in ("strategy", "seed", "listen", "checkpoint_every_s", "deterministic", "engine"):
         if key in options:
             data[key] = options[key]

@@ -10,6 +10,7 @@ OWN_FILES = re.compile(
     r"job\.yaml|events\.jsonl|latest|graph\.json|(join|own|guest|coordinator)\.key|guests"
     r"|\.in-use|(agent-\d+|coordinator|hub|spare)\.log(\.1)?|best(-.+)?\.safetensors"
     r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json"
+    r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
     r"|\.save|\.stop|events\.index(\.[0-9a-f]{8})?"
 )
 
