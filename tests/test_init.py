@@ -61,6 +61,7 @@ PUBLIC = [
     "UserCodeError",
     "__version__",
     "chain",
+    "federate",
     "join",
     "load",
     "load_job",

@@ -23,9 +23,11 @@ from coterie.cli import (
     evaluate,
     examples,
     export,
+    federate,
     init,
     inspect_run,
     plan,
+    plot,
     predict,
     run,
     runs,
@@ -100,9 +102,10 @@ def coterie(
     """Train PyTorch models on unequal machines that come and go."""
 
 
-for module in (init, examples, train, evaluate, inspect_run, predict, export, plan):
+for module in (init, examples, train, evaluate, inspect_run, plot, predict, export, plan):
     for command in module.COMMANDS:
         app.command()(command)
+app.command()(federate.federate)
 app.command()(dashboard.dashboard)
 app.command()(serve.serve)
 app.command(context_settings=up.CONTEXT_SETTINGS)(up.up)

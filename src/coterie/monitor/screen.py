@@ -51,6 +51,7 @@ def goals(state: ScreenState) -> list[tuple[str, float]]:
     reached = {
         "epochs": samples / num_train if samples and num_train else data_epoch,
         "steps": number_of(progress, "steps") or 0.0,
+        "rounds": number_of(progress, "round") or 0.0,
         "minutes": (number_of(progress, "elapsed_s") or 0.0) / 60,
         **state.metrics,
     }
@@ -284,10 +285,14 @@ class PlainScreen:
 
 
 def choose_screen(console: Console) -> Screen:
-    """A live screen on an interactive terminal, a plain one elsewhere.
+    """A live screen in a notebook and on an interactive terminal, a plain one elsewhere.
 
     >>> import io
     >>> isinstance(choose_screen(Console(file=io.StringIO())), PlainScreen)
     True
     """
+    if console.is_jupyter:
+        from coterie.monitor.plots.notebook import NotebookScreen
+
+        return NotebookScreen(render_screen)
     return LiveScreen(console) if console.is_interactive else PlainScreen(console.file)

@@ -1,0 +1,105 @@
+"""Checks an update before it counts: by itself, and then beside those of the other guests.
+
+Legend: N shared values.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from statistics import median, median_low
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from coterie.config.federation import Federation
+from coterie.federation.messages import Refusal, Update
+from coterie.federation.shared_values import SharedLayout, from_bytes
+from coterie.types import BYTES_PER_VALUE
+
+MAX_NORM = 1e12  # squares, and their sums, stay far within float32
+MAX_STATISTIC = 1e30
+MAX_MEDIAN_SPREAD = 10
+REFUSED_BEYOND_CLIP = 30  # a guest with much data takes long steps, and is only clipped
+
+
+class CheckedUpdate(NamedTuple):
+    """An update that is finite and fits the model."""
+
+    round: int  # in which it was asked for
+    values_N: Tensor
+    norm: float  # of its parameters
+    num_samples: int
+    statistics_norm: float
+    loss: float | None
+
+    @property
+    def sizes(self) -> tuple[float, int, float]:
+        """What is compared with other guests."""
+        return self.norm, self.num_samples, self.statistics_norm
+
+
+def check_update(update: Update, round_number: int, layout: SharedLayout) -> CheckedUpdate:
+    """The values of a message; raises Refusal."""
+    if update.layout != layout.digest:
+        raise Refusal("layout", f"the names and shapes of digest {layout.digest}", update.layout)
+    if len(update.payload) != (num_bytes := layout.size * BYTES_PER_VALUE):
+        raise Refusal("values", f"{num_bytes:,} bytes of float32", f"{len(update.payload):,}")
+    values_N = from_bytes(update.payload)
+    norm = _norm(values_N[: layout.num_parameters])
+    rest = 0.0 if layout.num_parameters == layout.size else _norm(values_N[layout.num_parameters :])
+    if not math.isfinite(norm + rest):
+        views = layout.whole.views(values_N)
+        name = next(name for name, part in views.items() if not part.isfinite().all())
+        raise Refusal(name, "finite values", views[name][~views[name].isfinite()][0].item())
+    if norm > MAX_NORM or rest > MAX_STATISTIC:
+        raise Refusal("values", f"a length of at most {MAX_NORM:g}", f"{max(norm, rest):.3g}")
+    return CheckedUpdate(round_number, values_N, norm, update.num_samples, rest, update.loss)
+
+
+def check_scores(scores: Mapping[str, float], known: Collection[str]) -> None:
+    """Raise Refusal for scores that the job does not ask for."""
+    if unknown := scores.keys() - known:
+        raise Refusal("scores", ", ".join(known) or "none", min(unknown))
+
+
+@dataclass(frozen=True)
+class Caps:
+    """How much one guest may count, given what is usual among all.
+
+    >>> Caps.among([(1.0, 100, 0.0), (2.0, 50, 0.0), (900.0, 10**9, 0.0)], Federation(guests=3))
+    Caps(norm=6.0, num_samples=300.0, statistics_norm=0.0)
+    """
+
+    norm: float = math.inf
+    num_samples: float = math.inf
+    statistics_norm: float = math.inf
+
+    @classmethod
+    def among(cls, sizes: Collection[tuple[float, int, float]], settings: Federation) -> Caps:
+        """The caps for guests with these lengths of updates and numbers of samples."""
+        norm, count, rest = map(_usual, zip(*sizes, strict=True))
+        ratio = settings.max_norm_ratio
+        return cls(ratio * norm, settings.max_weight_ratio * count, ratio * rest)
+
+    def refusal(self, update: CheckedUpdate) -> Refusal | None:
+        """Why an update is too long to be honest; None if it is not."""
+        if update.norm <= (limit := REFUSED_BEYOND_CLIP * self.norm):
+            return None
+        expected = f"a length of at most {limit:.3g}, by those of the other guests"
+        return Refusal("values", expected, f"{update.norm:.3g}")
+
+    def clip_factor(self, update: CheckedUpdate) -> float:
+        """What an update is multiplied by."""
+        return 1.0 if update.norm <= self.norm else self.norm / update.norm
+
+
+def _usual(values: Collection[float]) -> float:
+    """The median; of two, the larger must not determine it."""
+    return min(median(values), MAX_MEDIAN_SPREAD * median_low(values))
+
+
+def _norm(values: Tensor) -> float:
+    return float(torch.linalg.vector_norm(values, dtype=torch.float64))
