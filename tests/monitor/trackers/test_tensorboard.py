@@ -50,6 +50,20 @@ def test_a_run_is_sent_afterwards_and_goes_on_when_resumed(tmp_path):
 
 
 @pytest.mark.processes
+def test_a_federation_is_tracked(tmp_path):
+    import torch
+
+    import coterie
+
+    pairs = torch.utils.data.TensorDataset(torch.eye(4), torch.arange(4))
+    task = coterie.Supervised("eye", torch.nn.Linear(4, 4), pairs, pairs)
+    options = {"runs": tmp_path, "track": "tensorboard"}
+    folder = coterie.federate(task, torch.optim.SGD, 2, {"rounds": 3}, 2, **options).folder
+    check_losses(folder)
+    assert [step for step, _ in curve(folder, "train/round_loss")] == [1, 2, 3]
+
+
+@pytest.mark.processes
 def test_a_script_alone_is_tracked(tmp_path, monkeypatch):
     from coterie.agents.user_loop.tracked_script import open_run
 
