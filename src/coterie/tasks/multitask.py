@@ -298,15 +298,15 @@ class MultiTask(DatasetTask):
     def _judge(
         self, model: MultiTaskNet, groups: Sequence[SourceBatch], features: Sequence[Any], size: int
     ) -> dict[str, TaskLoss]:
-        parts = {}
+        parts, device, num_train = {}, device_of(model), self.num_train
         for group, encoded in zip(groups, features, strict=True):
             for name, (answered, targets) in group.answers.items():
                 task, num = self.tasks[name], group.size if answered is None else len(answered)
                 if not num:
                     continue
                 inputs = encoded if answered is None else select_rows(encoded, answered)
-                loss = task.judge(model.heads[name](inputs), targets, device_of(model))
-                parts[name] = TaskLoss(loss, self.num_train / task.num_train * num / size)
+                loss = task.judge(model.heads[name](inputs), targets, device)
+                parts[name] = TaskLoss(loss, num_train / task.num_train * num / size)
         return parts
 
     def _collate(self, source: SampleSource, indices: Sequence[int]) -> SourceBatch:
