@@ -2,6 +2,7 @@ from __future__ import annotations
 
 import json
 import math
+import tracemalloc
 from collections.abc import Iterator
 from fractions import Fraction
 from pathlib import Path
@@ -10,7 +11,7 @@ from typing import Any
 import pytest
 
 from coterie.errors import CoterieError
-from coterie.runs.event_log import EventLog, follow, read
+from coterie.runs.event_log import EventLog, StoredEvents, follow, read
 
 
 @pytest.fixture
@@ -148,3 +149,35 @@ def test_follow_yields_new_events_until_the_end(path: Path) -> None:
 
     followed = follow(path, lambda: last[0] is over, wait)
     assert [event["kind"] for event in followed] == ["a", "b", "c"]
+
+
+def test_stored_events_are_those_of_the_moment_and_can_be_read_again(tmp_path):
+    path = tmp_path / "events.jsonl"
+    with EventLog(path) as log:
+        empty, first = StoredEvents(path), log.write("run", text="x" * 10_000)
+        events = StoredEvents(path)
+        log.write("epoch")
+    assert not empty
+    assert list(events) == list(events) == [first]
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda path: EventLog(path).close(),
+        lambda path: sum(1 for _ in StoredEvents(path)),
+        lambda path: sum(1 for _ in follow(path, until=lambda: True)),
+    ],
+)
+def test_a_log_is_not_held_in_memory(tmp_path, use):
+    path = tmp_path / "events.jsonl"
+    with EventLog(path) as log:
+        for _ in range(200):
+            log.write("warning", text="x" * 10_000)
+    tracemalloc.start()
+    try:
+        use(path)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < path.stat().st_size / 4

@@ -50,10 +50,10 @@ def explain(
     with command_output(as_json) as write_output:
         from coterie.monitor import agent_report, knowledge_report
         from coterie.planner import explain as decision_report
-        from coterie.runs.event_log import read
+        from coterie.runs.event_log import StoredEvents
 
         folder = find_run(run, runs)
-        events = read(folder / EVENTS_FILE)
+        events = StoredEvents(folder / EVENTS_FILE)
         decisions = decision_report.explain(events)
         lines = decision_report.describe_decisions(decisions)
         lines += knowledge_report.describe_knowledge(events)
@@ -128,9 +128,9 @@ def _interference_view(folder: Path) -> _GraphView | None:
 def _transfer_view(folder: Path) -> _GraphView:
     """Which tasks sent knowledge updates to which."""
     from coterie.monitor.knowledge_report import TransferGraph
-    from coterie.runs.event_log import read
+    from coterie.runs.event_log import StoredEvents
 
-    transfers = TransferGraph.of(read(folder / EVENTS_FILE))
+    transfers = TransferGraph.of(StoredEvents(folder / EVENTS_FILE))
 
     def save(out: Path) -> Path:
         if out.suffix != ".png":
@@ -150,10 +150,10 @@ def audit(
     """Check that each sample of each finished epoch was trained exactly once."""
     with command_output(as_json) as write_output:
         from coterie.runs.audit import audit as audit_events
-        from coterie.runs.event_log import read
+        from coterie.runs.event_log import StoredEvents
 
         folder = find_run(run, runs)
-        sample_audit = audit_events(read(folder / EVENTS_FILE))
+        sample_audit = audit_events(StoredEvents(folder / EVENTS_FILE))
         report = {
             "folder": str(folder),
             "exact": sample_audit.is_exact,

@@ -6,7 +6,7 @@ and carry out what is in the run's outbox.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from coterie.config.job import Job
@@ -55,7 +55,7 @@ class Coordinator:
         job: Job,
         num_agents: int,
         resume: ResumeState | None = None,
-        past_events: Sequence[Mapping[str, Any]] = (),
+        past_events: Iterable[Mapping[str, Any]] = (),
     ) -> None:
         self.run = Run(job, num_agents, resume)
         restore_run(self.run, past_events)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 
 from coterie.coordinator.state.agents import PROBED_FIELDS
@@ -20,15 +21,15 @@ from coterie.world import Device, Link
 Event = Mapping[str, Any]
 
 
-def restore_run(run: Run, events: Sequence[Event]) -> None:
+def restore_run(run: Run, events: Iterable[Event]) -> None:
     """Apply the events since the last start of the run; its members then reconnect.
 
     Little is lost: members report the rounds again that they committed last, and measurements
-    since the last decision are repeated.
+    since the last decision are repeated. The events are read twice.
     """
     run_start = max((at for at, event in enumerate(events) if event["kind"] == "run"), default=0)
     absent: set[str] = set()  # agents that were lost or suspected, and have not returned
-    for event in events[run_start:]:
+    for event in islice(events, run_start, None):
         if event["kind"] == "agent":
             _restore_agent(run, event, absent)
         else:

@@ -11,7 +11,7 @@ import random
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -40,7 +40,7 @@ from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
 from coterie.runs import checkpoint
 from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.event_log import read
+from coterie.runs.event_log import StoredEvents
 from coterie.runs.event_text import Event, printable
 from coterie.runs.process_logs import trim_logs
 from coterie.transport.control.admission import Admission
@@ -61,7 +61,7 @@ class CoordinatorProcess:
         run_folder: Path,
         launcher_pid: int,
         resume: LoadedCheckpoint | None,
-        past_events: Sequence[Event] = (),
+        past_events: Iterable[Event] = (),
         after_model_loss: bool = False,
     ) -> None:
         self.job = load_job(run_folder / "job.yaml")
@@ -124,15 +124,11 @@ class CoordinatorProcess:
     def _take_over(self) -> None:
         """Continue for a coordinator that died: the processes that it started still run."""
         self._log.write("coordinator", state="returned", pid=os.getpid())
-        pids = {
-            e["member"]: e["pid"] for e in self._past_events if e["kind"] == "agent" and "pid" in e
-        }
-        self._agents.adopt(pids)
-        if server_pids := [
-            e["pid"] for e in self._past_events if e["kind"] == "server" and "pid" in e
-        ]:
+        events = [e for e in self._past_events if "pid" in e or e["kind"] == "fault"]
+        self._agents.adopt({e["member"]: e["pid"] for e in events if e["kind"] == "agent"})
+        if server_pids := [e["pid"] for e in events if e["kind"] == "server"]:
             self._parameter_server.adopt(server_pids[-1])
-        if any(event["kind"] == "fault" for event in self._past_events):
+        if any(event["kind"] == "fault" for event in events):
             self._kill_at_s = float("inf")  # the drill took place already
 
     def _on_signal(self, number: int) -> None:
@@ -309,7 +305,7 @@ class CoordinatorProcess:
 
 
 def _open_control_server(
-    job: Job, run_folder: Path, past_events: Sequence[Event], own_names: Sequence[str]
+    job: Job, run_folder: Path, past_events: Iterable[Event], own_names: Sequence[str]
 ) -> ControlServer:
     """Where agents connect: for a run that goes on, as before and with the same keys."""
     is_new_run = not past_events
@@ -324,7 +320,7 @@ def _open_control_server(
     return ControlServer(_previous_endpoint(past_events) or job.listen, keys, admission)
 
 
-def _previous_endpoint(past_events: Sequence[Event]) -> str:
+def _previous_endpoint(past_events: Iterable[Event]) -> str:
     """The address of the earlier coordinator, to which agents reconnect."""
     endpoints = [event["endpoint"] for event in past_events if event["kind"] == "run"]
     return str(endpoints[-1]) if endpoints else ""
@@ -342,7 +338,7 @@ def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str
         start_checkpoint, skipped_warning = (
             checkpoint.load_resumable(Path(resume)) if resume else (None, "")
         )
-        past_events = read(Path(run_folder) / "events.jsonl") if restart_mode else ()
+        past_events = StoredEvents(Path(run_folder) / "events.jsonl") if restart_mode else ()
         process = CoordinatorProcess(
             Path(run_folder),
             int(launcher_pid),

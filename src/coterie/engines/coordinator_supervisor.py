@@ -23,7 +23,7 @@ from coterie.engines.run_keys import remove_keys
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
 from coterie.runs import checkpoint
 from coterie.runs.buffered_log import WARNING_PREFIX
-from coterie.runs.event_log import follow, read
+from coterie.runs.event_log import count_events, follow
 from coterie.runs.event_text import EventCallback
 from coterie.runs.process_logs import COORDINATOR, append_line
 from coterie.runs.run_lock import descriptors_to_inherit
@@ -39,8 +39,8 @@ NEW_PROCESS_GROUP: int = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
 def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) -> RunResult:
     """Start the coordinator of a run and show the run's events until it ends."""
     events_file = run_folder / "events.jsonl"
-    num_old_events = events_file.read_bytes().count(b"\n") if events_file.exists() else 0
-    num_seen, summary = num_old_events, dict[str, Any]()
+    num_seen, summary = count_events(events_file), dict[str, Any]()
+    has_decided = False  # before a first decision, agents hold nothing that could be lost
     coordinator = _CoordinatorSupervisor(run_folder, resume)
     with call_on_interrupt(coordinator.interrupt), closing(coordinator):
         while True:
@@ -49,17 +49,18 @@ def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) ->
                     continue
                 num_seen = event["seq"] + 1
                 show(event)
+                has_decided |= event["kind"] in ("decision", "homes")
                 if event["kind"] == "summary":
                     summary = event
             error_output = coordinator.wait_for_error_output()
-            if not coordinator.restart_if_needed(_has_decided(events_file, num_old_events)):
+            if not coordinator.restart_if_needed(has_decided):
                 break
     exit_code = coordinator.popen.returncode
     if coordinator.is_stop_requested and exit_code < 0:  # before it could handle the signal
         exit_code = EXIT_INTERRUPTED
     if exit_code in (EXIT_MODEL_LOST, EXIT_INTERRUPTED):  # nobody needs the keys to restart it
         remove_keys(run_folder)
-    if exit_code == EXIT_REFUSED and not _has_decided(events_file, num_old_events):
+    if exit_code == EXIT_REFUSED and not has_decided:
         raise RunRefused(error_output)
     if exit_code == EXIT_INTERRUPTED or summary:
         result_summary = {**summary, "error": error_output} if exit_code == EXIT_FAILED else summary
@@ -69,12 +70,6 @@ def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) ->
         f"expected the coordinator of {run_folder} to finish the run, found: {found}; "
         f"resume from its last checkpoint with --resume-from {run_folder}"
     )
-
-
-def _has_decided(events_file: Path, num_old_events: int) -> bool:
-    """Whether a first decision was taken; before it, agents hold nothing that could be lost."""
-    new_events = read(events_file)[num_old_events:] if events_file.exists() else []
-    return any(event["kind"] in ("decision", "homes") for event in new_events)
 
 
 class _CoordinatorSupervisor:

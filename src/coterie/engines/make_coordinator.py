@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -24,12 +25,12 @@ from coterie.runs import checkpoint
 from coterie.runs.audit import audit
 from coterie.runs.best_weights import known_value
 from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.event_log import read
+from coterie.runs.event_log import StoredEvents
 from coterie.runs.event_text import Event
 
 
 def create_coordinator(
-    job: Job, run_folder: Path, resume: ResumeState | None, past_events: Sequence[Event]
+    job: Job, run_folder: Path, resume: ResumeState | None, past_events: Iterable[Event]
 ) -> Coordinator | SeparateCoordinator:
     """The coordinator of a group with one model, or of agents with separate tasks."""
     num_agents = job.agents.num_requested
@@ -105,7 +106,7 @@ def final_summary(
     if isinstance(coordinator, SeparateCoordinator):
         save_graph(run_folder)
         return {**coordinator.run.summary(), **files}
-    sample_audit = audit([*read(run_folder / "events.jsonl"), *unwritten_events])
+    sample_audit = audit(chain(StoredEvents(run_folder / "events.jsonl"), unwritten_events))
     audit_fields = {
         "samples_lost": sample_audit.num_lost,
         "samples_repeated": sample_audit.num_repeated,

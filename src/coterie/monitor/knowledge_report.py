@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree as xml
 
 from coterie.errors import JobError
-from coterie.runs.event_log import read
+from coterie.runs.event_log import StoredEvents
 from coterie.runs.event_text import Event, format_number, number_of, text_of
 
 GRAPHML_NAMESPACE = "http://graphml.graphdrawing.org/xmlns"
@@ -191,10 +191,10 @@ def save_graph(run_folder: Path) -> Path:
     path = run_folder / GRAPH_FILE
     if path.is_symlink():  # it leads to a file of others
         path.unlink()
-    return TransferGraph.of(read(run_folder / "events.jsonl")).save(path)
+    return TransferGraph.of(StoredEvents(run_folder / "events.jsonl")).save(path)
 
 
-def describe_knowledge(events: Sequence[Event]) -> Iterator[str]:
+def describe_knowledge(events: Iterable[Event]) -> Iterator[str]:
     """Each knowledge update and each move of a separate task, then a line for each pair of tasks.
 
     >>> taken = {"kind": "lesson_taken", "teacher": "ann", "pupil": "bob", "currency": "labels",

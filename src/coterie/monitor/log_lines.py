@@ -48,7 +48,7 @@ def read_transcript(run_folder: Path, agent_name: str | None = None) -> RunTrans
     formatter = _EventFormatter(agent_name)
     event_lines = [
         line
-        for event in event_log.read(run_folder / EVENTS_FILE)
+        for event in event_log.StoredEvents(run_folder / EVENTS_FILE)
         for line in formatter.lines(event)
     ]
     return RunTranscript(
@@ -96,10 +96,8 @@ class _EventFormatter:
 
 def _check_agent_name(run_folder: Path, agent_name: str | None) -> None:
     """Raise JobError for a name that is not in the run."""
-    members = {text_of(event, "member") for event in event_log.read(run_folder / EVENTS_FILE)} - {
-        ""
-    }
-    known = sorted(members | set(list_log_names(run_folder)))
+    events = event_log.StoredEvents(run_folder / EVENTS_FILE)
+    members = {text_of(event, "member") for event in events} - {""}
     if agent_name is not None and agent_name not in known:
         raise JobError(
             f"expected the name of an agent of {run_folder.name}, found {agent_name!r}; "

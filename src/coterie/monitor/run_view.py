@@ -16,7 +16,7 @@ from rich.text import Text
 from coterie.errors import StrategyError
 from coterie.monitor.screen import MAX_DEVICE_ROWS, render_screen
 from coterie.monitor.screen_state import GONE_STATES, ScreenState
-from coterie.runs.event_log import follow, read
+from coterie.runs.event_log import StoredEvents, follow
 from coterie.runs.event_text import (
     BLANK,
     Event,
@@ -230,7 +230,7 @@ def work_table(view: RunView) -> Table:
 def read_run_view(path: Path) -> RunView:
     """The view after all events of a log."""
     view = RunView()
-    for event in read(path):
+    for event in StoredEvents(path):
         view = view.after(event)
     return view
 

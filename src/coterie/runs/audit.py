@@ -164,6 +164,7 @@ class _TrainingRecord:
 
     num_train: int = 0
     committed: list[tuple[int, int, list[Span]]] = field(default_factory=list)  # round, data epoch
+    last_round: int = 0  # the highest of these
     finished: dict[int, _FinishedEpoch] = field(default_factory=dict)
     learners: Event = field(default_factory=dict)  # of separate tasks, by their last report
     is_logged: bool = True  # whether the present run logs samples
@@ -181,11 +182,11 @@ class _TrainingRecord:
         elif kind == "committed":
             spans = [(start, stop) for lease in event["leases"].values() for start, stop in lease]
             self.committed.append((event.get("last_round", 0), event["data_epoch"], spans))
+            self.last_round = max(self.last_round, event.get("last_round", 0))
             self.is_logged = True
         elif kind == "epoch":
-            last_round = max((entry[0] for entry in self.committed), default=0)
             has_gap = self.has_gap or not self.is_logged
-            epoch = _FinishedEpoch(last_round, self.num_train, has_gap)
+            epoch = _FinishedEpoch(self.last_round, self.num_train, has_gap)
             self.finished[event["data_epoch"]] = epoch
             self.has_gap = not self.is_logged
         elif kind == "checkpoint":
@@ -195,6 +196,7 @@ class _TrainingRecord:
 
     def _undo_after(self, round: float) -> None:
         self.committed = [entry for entry in self.committed if entry[0] <= round]
+        self.last_round = max((entry[0] for entry in self.committed), default=0)
         self.finished = {n: epoch for n, epoch in self.finished.items() if epoch.round <= round}
 
 

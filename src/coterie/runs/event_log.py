@@ -12,7 +12,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from numbers import Integral, Real
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from typing import Any
 from coterie.errors import CoterieError
 
 POLL_S = 0.05
+SEARCH_BYTES = 1 << 12  # read at once in search of the last line
 
 
 class EventLog:
@@ -39,11 +40,10 @@ class EventLog:
         with self._wrapped_errors():
             self._path.parent.mkdir(parents=True, exist_ok=True)
             self._file = self._path.open("ab", buffering=0)
-            whole = _whole_lines(self._path)
-            self._file.truncate(len(whole))
-        events = _parse(whole.splitlines()[-1:], self._path)
-        self._end_bytes = len(whole)
-        self._next_seq: int = events[-1]["seq"] + 1 if events else 0
+            self._end_bytes = _line_start(self._path, self._path.stat().st_size)
+            self._file.truncate(self._end_bytes)
+            last = next(_lines(self._path, _line_start(self._path, self._end_bytes - 1)), None)
+        self._next_seq: int = _parse(last, self._path)["seq"] + 1 if last else 0
 
     def write(self, kind: str, **fields: Any) -> dict[str, Any]:
         """Append an event, and return it as `read` will.
@@ -97,10 +97,46 @@ class EventLog:
             ) from error
 
 
+class StoredEvents:
+    """The events that a log has now; each iteration reads them again, one at a time.
+
+    Raises CoterieError when there is no such file, or a line is not an event.
+    """
+
+    def __init__(self, path: Path | str) -> None:
+        self._path = Path(path)
+        with self._wrapped_errors():
+            self._end_bytes = _line_start(self._path, self._path.stat().st_size)
+
+    def __bool__(self) -> bool:
+        return self._end_bytes > 0
+
+    def __iter__(self) -> Iterator[dict[str, Any]]:
+        with self._wrapped_errors():
+            for line in _lines(self._path, 0, self._end_bytes):
+                yield _parse(line, self._path)
+
+    @contextlib.contextmanager
+    def _wrapped_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise CoterieError(
+                f"expected the events of a run at {self._path}, found: {error.strerror or error}; "
+                "give the events.jsonl in the folder of a run"
+            ) from error
+
+
+def count_events(path: Path) -> int:
+    """How many events a log has; 0 if there is none yet."""
+    return sum(1 for _ in _lines(path)) if path.exists() else 0
+
+
 def read(path: Path | str) -> list[dict[str, Any]]:
     """All events of a log, in order, without an incomplete last line.
 
-    Raises CoterieError when there is no such file, or a line is not an event.
+    They take ten times the file's size in memory, where `StoredEvents` takes none. Raises
+    CoterieError when there is no such file, or a line is not an event.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -109,14 +145,7 @@ def read(path: Path | str) -> list[dict[str, Any]]:
     ...     [event["kind"] for event in read(path)]
     ['epoch']
     """
-    try:
-        whole = _whole_lines(Path(path))
-    except OSError as error:
-        raise CoterieError(
-            f"expected the events of a run at {path}, found: {error.strerror or error}; "
-            "give the events.jsonl in the folder of a run"
-        ) from error
-    return _parse(whole.splitlines(), Path(path))
+    return list(StoredEvents(path))
 
 
 def follow(
@@ -133,36 +162,45 @@ def follow(
     while True:
         is_last = until()
         with contextlib.suppress(FileNotFoundError):  # nothing is written yet
-            whole = _whole_lines(path, offset_bytes)
-            yield from _parse(whole.splitlines(), path)
-            offset_bytes += len(whole)
+            for line in _lines(path, offset_bytes):
+                offset_bytes += len(line)
+                yield _parse(line, path)
         if is_last:
             return
         sleep(POLL_S)
 
 
-def _whole_lines(path: Path, offset_bytes: int = 0) -> bytes:
-    """The content of a file from an offset to its last newline."""
+def _lines(path: Path, offset_bytes: int = 0, end_bytes: float = math.inf) -> Iterator[bytes]:
+    """The lines from an offset on that are complete now: a writer may still replace the rest."""
+    end_bytes = min(end_bytes, _line_start(path, path.stat().st_size))
     with path.open("rb") as file:
         file.seek(offset_bytes)
-        data = file.read()
-    return data[: data.rfind(b"\n") + 1]
+        while offset_bytes < end_bytes and (line := file.readline()):
+            offset_bytes += len(line)
+            yield line
 
 
-def _parse(lines: Sequence[bytes], path: Path) -> list[dict[str, Any]]:
-    events = []
-    for line in lines:
-        try:
-            event = json.loads(line)
-        except ValueError:  # not JSON, or not text
-            event = None
-        if not isinstance(event, dict) or not {"seq", "time_s", "kind"} <= event.keys():
-            raise CoterieError(
-                f"expected a JSON object with seq, time_s and kind on every line of {path}, "
-                f"found {line[:60]!r}; restore the file, or remove that line"
-            )
-        events.append(event)
-    return events
+def _line_start(path: Path, offset_bytes: int) -> int:
+    """The position after the last newline before an offset; 0 if there is none."""
+    with path.open("rb") as file:
+        for stop in range(offset_bytes, 0, -SEARCH_BYTES):
+            start = file.seek(max(0, stop - SEARCH_BYTES))
+            if (at := file.read(stop - start).rfind(b"\n")) >= 0:
+                return start + at + 1
+    return 0
+
+
+def _parse(line: bytes, path: Path) -> dict[str, Any]:
+    try:
+        event = json.loads(line)
+    except ValueError:  # not JSON, or not text
+        event = None
+    if not isinstance(event, dict) or not {"seq", "time_s", "kind"} <= event.keys():
+        raise CoterieError(
+            f"expected a JSON object with seq, time_s and kind on every line of {path}, "
+            f"found {line.rstrip()[:60]!r}; restore the file, or remove that line"
+        )
+    return event
 
 
 def _json_value(value: Any) -> Any:

@@ -20,7 +20,7 @@ from typing import Any
 import psutil
 
 from coterie.errors import CoterieError
-from coterie.runs.event_log import read
+from coterie.runs.event_log import StoredEvents
 
 try:
     import fcntl
@@ -155,7 +155,8 @@ def _endpoint(run_folder: Path) -> str:
     if not (run_folder / JOIN_KEY_FILE).exists():
         return ""
     try:
-        events = read(run_folder / "events.jsonl")
+        events = StoredEvents(run_folder / "events.jsonl")
+        endpoints = [str(event["endpoint"]) for event in events if event.get("endpoint")]
     except CoterieError:
         return ""
-    return next((str(e["endpoint"]) for e in reversed(events) if e.get("endpoint")), "")
+    return endpoints[-1] if endpoints else ""

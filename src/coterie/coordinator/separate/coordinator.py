@@ -7,7 +7,7 @@ agents continue, and report to the next one.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie.config.job import Job
@@ -61,7 +61,7 @@ class SeparateCoordinator:
         job: Job,
         num_agents: int,
         resume: ResumeState | None = None,
-        past_events: Sequence[Mapping[str, Any]] = (),
+        past_events: Iterable[Mapping[str, Any]] = (),
     ) -> None:
         self.run = SeparateRun(job, num_agents)
         self._is_restarted = bool(past_events)

@@ -27,7 +27,7 @@ from coterie.machine.torch_device import fork_random_state
 from coterie.planner.cost.goodput import fit_device, sizes_to_time
 from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs.audit import audit
-from coterie.runs.event_log import EventLog, read
+from coterie.runs.event_log import EventLog, StoredEvents
 from coterie.runs.event_text import Event, EventCallback
 from coterie.runs.folders import reserve_folder
 from coterie.sync.parser import parse
@@ -228,7 +228,7 @@ class _SimulatedRunLog:
 
     def audit_samples(self) -> dict[str, Any]:
         """Count lost and repeated samples in the log."""
-        sample_audit = audit(read(self.folder / "events.jsonl"))
+        sample_audit = audit(StoredEvents(self.folder / "events.jsonl"))
         counts = {
             "samples_lost": sample_audit.num_lost,
             "samples_repeated": sample_audit.num_repeated,
