@@ -304,3 +304,10 @@ def test_every_core_dependency_is_pinned() -> None:
     pins = (ROOT / "constraints.txt").read_text().lower()
     names = [re.split(r"[<>=!~\[; ]", line)[0].lower() for line in project()["dependencies"]]
     assert [name for name in names if not re.search(rf"^{name}==", pins, re.MULTILINE)] == []
+
+
+def test_no_package_is_pinned_twice():
+    """Pins that differ make an environment impossible, which CI does not build."""
+    text = "".join(path.read_text() for path in ROOT.glob("constraints*.txt"))
+    names = [line.partition("==")[0].lower() for line in text.splitlines() if "==" in line]
+    assert [name for name in set(names) if names.count(name) > 1] == []
