@@ -98,11 +98,13 @@ clean:
 	find src tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # The build tool comes first and pinned, so that an environment once made can be refreshed offline.
+# Sources are compiled as an installed package is: where Python may not cache them, each agent would.
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "expected Python 3.11 or newer, found %d.%d: set PYTHON=" % sys.version_info[:2])'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet -c constraints.txt setuptools
 	$(BIN)/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[dev]"
+	$(BIN)/python -m compileall -q src
 	touch $@
 
 $(RAY_VENV)/.stamp: pyproject.toml constraints.txt

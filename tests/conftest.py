@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import subprocess
@@ -214,6 +215,10 @@ def _set_up(folder: Path) -> Iterator[Desk]:
         yield desk
     finally:
         desk.clear()
+
+
+def pytest_collection_finish():
+    gc.freeze()  # else each full collection searches all modules and tests: half a second
 
 
 @pytest.fixture(autouse=True)

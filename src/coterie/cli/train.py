@@ -33,6 +33,7 @@ from coterie.cli.output import (
 )
 from coterie.errors import JobError
 from coterie.machine.listen_address import parse_join_address
+from coterie.machine.torch_import import import_torch
 from coterie.tracebacks import split_traceback
 
 if TYPE_CHECKING:
@@ -152,6 +153,8 @@ def join(
         rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
         if not int(pid):
             _check_access(endpoint, join_key, agent_name)
+        else:  # others may join a server, which needs less of torch
+            import_torch()
         from coterie.agents import process as agent
 
         allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # its own run's
@@ -184,6 +187,7 @@ def stand_by(
     """Build the task and wait, as a spare, to replace an agent that dies."""
     with command_output(as_json=False):
         watch = _watch_parent(beside)
+        import_torch()
         from coterie.agents import process as agent
         from coterie.machine.throttle import DutyCycle
 

@@ -26,6 +26,7 @@ from coterie.engines.run_folder import (
 )
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.machine.resources import visible_gpus
+from coterie.machine.torch_import import import_torch
 from coterie.planner.deterministic import check_deterministic
 from coterie.runs import checkpoint
 from coterie.runs.event_text import EventCallback
@@ -55,6 +56,7 @@ def launch(
     with open_run_folder(job, runs, resume) as run_folder:
         if not is_in_process(job):
             return supervise_run(run_folder, resume, show)
+        import_torch()
         if isinstance(job.task, SeparateSpec):
             return _run_separate_tasks(job, run_folder, resume_point, show, setups)
         return _run_single_device(job, run_folder, resume_point, show, setups)

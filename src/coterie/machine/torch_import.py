@@ -1,0 +1,23 @@
+"""Imports torch for a process that will train, without the garbage collector's work."""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import sys
+
+
+def import_torch() -> None:
+    """Import torch and what every optimizer imports, unless somebody else has begun to.
+
+    Their objects last as long as the process. The collector would search them for garbage many
+    times meanwhile, in pauses during training, and for a second at the exit.
+    """
+    if "torch" in sys.modules or not gc.isenabled():
+        return
+    gc.disable()
+    try:
+        importlib.import_module("torch._dynamo")
+        gc.freeze()
+    finally:
+        gc.enable()
