@@ -128,7 +128,9 @@ def simulate(
     world = World(devices, links, batch=1, num_train=1)
     result = simulation.simulate(job, setup_from_job(job, "cpu"), world)
     assert coordinator.run.is_done, f"{strategy} did not end: {coordinator.received[-9:]}"
-    return {name: result.workers[name].snapshot() for name in members}
+    return {
+        name: Snapshot.from_bytes(result.workers[name].snapshot().to_bytes()) for name in members
+    }
 
 
 def max_difference(left: Any, right: Any) -> float:

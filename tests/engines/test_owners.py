@@ -258,7 +258,7 @@ def test_any_strategy_learns_each_sample_once_and_ends_with_equal_heads(
     assert is_exact(outcome)
     assert outcome.summary["kills_survived"] == 2
     members = outcome.workers.values()
-    weights = [worker.learner.weights(worker.global_params()) for worker in members]
+    weights = [worker.learner.weight_views(worker.global_params()) for worker in members]
     assert len(weights) > 1
     for name in weights[0]:
         if "Gossip" not in strategy or not name.startswith("trunk."):

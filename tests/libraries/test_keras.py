@@ -173,7 +173,10 @@ def test_saved_weights_keep_to_constraints_that_a_mean_does_not() -> None:
     worker = group.workers["a"]
     norms = [
         weights["dense-kernel"].norm(dim=0)
-        for weights in (worker.learner.weights(worker.global_params()), worker.snapshot().weights)
+        for weights in (
+            worker.learner.weight_views(worker.global_params()),
+            worker.snapshot().weights,
+        )
     ]
     assert (norms[0] - 1).abs().max() > 1e-3
     torch.testing.assert_close(norms[1], torch.ones(4))

@@ -12,6 +12,7 @@ from typing import Any
 from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.errors import CheckpointError
 from coterie.runs import best_weights, checkpoint
+from coterie.runs.file_data import FileData
 
 
 @dataclass(frozen=True)
@@ -72,7 +73,7 @@ class CheckpointWriter:
                 finished.append(future.result())
         return finished
 
-    def add_best(self, name: str, data: bytes) -> None:
+    def add_best(self, name: str, data: FileData) -> None:
         """Write a file of best weights, unless the run has better ones."""
         self._pending_best.append(self._thread.submit(self._write_best, name, data))
 
@@ -89,7 +90,7 @@ class CheckpointWriter:
         self._thread.shutdown()
         return finished
 
-    def _write_best(self, name: str, data: bytes) -> list[tuple[str, dict[str, Any]]]:
+    def _write_best(self, name: str, data: FileData) -> list[tuple[str, dict[str, Any]]]:
         try:
             score = best_weights.keep_if_better(self._run_folder, name, data)
         except CheckpointError as failure:

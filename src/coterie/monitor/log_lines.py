@@ -98,6 +98,7 @@ def _check_agent_name(run_folder: Path, agent_name: str | None) -> None:
     """Raise JobError for a name that is not in the run."""
     events = event_log.StoredEvents(run_folder / EVENTS_FILE)
     members = {text_of(event, "member") for event in events} - {""}
+    known = sorted(members | set(list_log_names(run_folder)))
     if agent_name is not None and agent_name not in known:
         raise JobError(
             f"expected the name of an agent of {run_folder.name}, found {agent_name!r}; "

@@ -23,6 +23,7 @@ from safetensors import SafetensorError, safe_open
 from coterie.config.best_metric import BestMetric
 from coterie.errors import CheckpointError
 from coterie.runs.checkpoint import free_path, write_synced
+from coterie.runs.file_data import FileData
 
 BEST_FILE = "best.safetensors"
 _SCORE_KEY = "coterie.best"
@@ -101,7 +102,7 @@ def all_scores(run: Path) -> dict[Path, BestScore]:
     return {path: score for path in paths if (score := read_score(path)) is not None}
 
 
-def keep_if_better(run: Path, name: str, data: bytes) -> BestScore | None:
+def keep_if_better(run: Path, name: str, data: FileData) -> BestScore | None:
     """Write a file of best weights, unless the run has better ones; the scores if it was written.
 
     Raises CheckpointError if the disk fails or the data is damaged: the earlier file is kept.

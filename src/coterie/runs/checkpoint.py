@@ -22,7 +22,15 @@ from pathlib import Path, PurePosixPath
 from typing import Any, cast
 
 from coterie.errors import CheckpointError
-from coterie.runs.manifest import JSON, META_FILE, encode_meta, read_meta, verified_files
+from coterie.runs.file_data import FileData, blocks_of
+from coterie.runs.manifest import (
+    JSON,
+    META_FILE,
+    encode_meta,
+    read_meta,
+    verified_files,
+    verify_files,
+)
 from coterie.types import Layout
 
 _STEP_FOLDER = re.compile(r"step-(\d+)")
@@ -41,7 +49,7 @@ class LoadedCheckpoint:
 
 
 def save(
-    run: Path, step: int, files: Mapping[str, bytes], meta: Mapping[str, JSON], keep: int = 3
+    run: Path, step: int, files: Mapping[str, FileData], meta: Mapping[str, JSON], keep: int = 3
 ) -> Path:
     """Write the checkpoint of a step, point `latest` to it, and remove old ones; its folder.
 
@@ -229,10 +237,10 @@ def _first_good(folders: Sequence[Path]) -> Path | None:
 
 
 def _is_good(folder: Path) -> bool:
-    try:
-        return all(True for _ in verified_files(folder, read_meta(folder)[2]))
-    except CheckpointError:
-        return False
+    with suppress(CheckpointError):
+        verify_files(folder, read_meta(folder)[2])
+        return True
+    return False
 
 
 def _damage_error(damage: CheckpointError, older: Path | None) -> CheckpointError:
@@ -247,7 +255,7 @@ def _damage_error(damage: CheckpointError, older: Path | None) -> CheckpointErro
 # -- writing: everything into a temporary folder, then renames -----------------------------------
 
 
-def _write(partial: Path, contents: Mapping[str, bytes]) -> None:
+def _write(partial: Path, contents: Mapping[str, FileData]) -> None:
     partial.mkdir()
     for name, data in contents.items():
         file = partial / name
@@ -275,10 +283,11 @@ def _commit(run: Path, step: int) -> None:
         raise
 
 
-def write_synced(path: Path, data: bytes) -> None:
+def write_synced(path: Path, data: FileData) -> None:
     """Write a file, and wait until it is on the disk."""
     with path.open("wb") as file:
-        file.write(data)
+        for block in blocks_of(data):
+            file.write(block)
         file.flush()
         os.fsync(file.fileno())
 

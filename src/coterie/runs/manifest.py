@@ -6,12 +6,15 @@ import hashlib
 import json
 import stat
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from io import BufferedReader
 from pathlib import Path, PurePosixPath
 from typing import Any, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from coterie.errors import CheckpointError
+from coterie.runs.file_data import FileData, blocks_of
 
 JSON: TypeAlias = "bool | int | float | str | Sequence[JSON] | Mapping[str, JSON] | None"
 
@@ -36,16 +39,19 @@ class _Manifest(BaseModel):
     files: dict[str, FileEntry]
 
 
-def digest(data: bytes) -> str:
+def digest(data: FileData) -> str:
     """The SHA-256 of some bytes, as 64 hexadecimal digits.
 
     >>> digest(b"")[:16]
     'e3b0c44298fc1c14'
     """
-    return hashlib.sha256(data).hexdigest()
+    sha256 = hashlib.sha256()
+    for block in blocks_of(data):
+        sha256.update(block)
+    return sha256.hexdigest()
 
 
-def encode_meta(step: int, files: Mapping[str, bytes], meta: Mapping[str, JSON]) -> bytes:
+def encode_meta(step: int, files: Mapping[str, FileData], meta: Mapping[str, JSON]) -> bytes:
     """The content of meta.json; raises CheckpointError for file names that lead elsewhere."""
     for name in files:
         _check_name(name)
@@ -63,7 +69,8 @@ def encode_meta(step: int, files: Mapping[str, bytes], meta: Mapping[str, JSON])
 
 def read_meta(folder: Path) -> tuple[int, dict[str, JSON], dict[str, FileEntry]]:
     """Step, meta and manifest of a checkpoint; raises CheckpointError if meta.json is damaged."""
-    data = _read(folder, META_FILE)
+    with _open(folder / META_FILE) as file:
+        data = file.read()
     head, _, _ = data.rpartition(_HASH_FIELD)
     if data != head + _hash_line(head):
         raise CheckpointError(f"{folder / META_FILE} is damaged: it differs from its own SHA-256")
@@ -92,19 +99,31 @@ def _parse_manifest(data: bytes, path: Path) -> _Manifest:
 def verified_files(folder: Path, manifest: Mapping[str, FileEntry]) -> Iterator[tuple[str, bytes]]:
     """Each file of a manifest with its bytes, one in memory at a time; raises CheckpointError."""
     for name, entry in manifest.items():
-        data = _read(folder, name, entry.bytes)
-        if digest(data) != entry.sha256:
-            raise CheckpointError(f"{folder / name} is damaged: it differs from its SHA-256")
+        with _open(folder / name, entry.bytes) as file:
+            data = file.read()
+        _check_digest(folder / name, digest(data), entry)
         yield name, data
+
+
+def verify_files(folder: Path, manifest: Mapping[str, FileEntry]) -> None:
+    """Raise CheckpointError if a file of a manifest is damaged; none is held in memory."""
+    for name, entry in manifest.items():
+        with _open(folder / name, entry.bytes) as file:
+            _check_digest(folder / name, hashlib.file_digest(file, "sha256").hexdigest(), entry)
+
+
+def _check_digest(path: Path, found: str, entry: FileEntry) -> None:
+    if found != entry.sha256:
+        raise CheckpointError(f"{path} is damaged: it differs from its SHA-256")
 
 
 def _hash_line(head: bytes) -> bytes:
     return _HASH_FIELD + f'{digest(head)}"\n}}\n'.encode()
 
 
-def _read(folder: Path, name: str, num_bytes: int | None = None) -> bytes:
-    """The content of a file, which must have this size; devices and pipes are not opened."""
-    path = folder / name
+@contextmanager
+def _open(path: Path, num_bytes: int | None = None) -> Iterator[BufferedReader]:
+    """Open a file, which must have this size; devices and pipes are not opened."""
     try:
         status = path.stat()
         if not stat.S_ISREG(status.st_mode):
@@ -113,7 +132,8 @@ def _read(folder: Path, name: str, num_bytes: int | None = None) -> bytes:
             raise CheckpointError(
                 f"{path} is damaged: expected {num_bytes:,} bytes, found {status.st_size:,}"
             )
-        return path.read_bytes()
+        with path.open("rb") as file:
+            yield file
     except OSError as error:
         raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
 

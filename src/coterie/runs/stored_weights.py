@@ -12,7 +12,7 @@ from pathlib import Path
 from coterie.errors import CheckpointError, JobError
 from coterie.runs.best_weights import best_file, read_score
 from coterie.runs.checkpoint import run_checkpoints
-from coterie.runs.manifest import read_meta, verified_files
+from coterie.runs.manifest import read_meta, verify_files
 
 BEST, LATEST = "best", "latest"
 WEIGHTS_FILE = "model.safetensors"
@@ -105,6 +105,5 @@ def _verified(folder: Path, learner: str) -> StoredWeights:
     step, _, manifest = read_meta(folder)
     if name not in manifest:
         raise CheckpointError(f"expected {name} in {folder}, found {', '.join(manifest)}")
-    for _ in verified_files(folder, {name: manifest[name]}):
-        pass  # it raises for a damaged file
+    verify_files(folder, {name: manifest[name]})
     return StoredWeights(folder / name, str(step))

@@ -368,15 +368,15 @@ class ModelLearner:
         with fork_random_state():
             return ModelLearner(replace(self.setup, user_loop=None))
 
-    def weights(self, vector_N: Tensor | None = None) -> dict[str, Tensor]:
-        """Parameters and buffers by name, as a plain torch model loads them.
+    def weights(self) -> dict[str, Tensor]:
+        """Copies of parameters and buffers by name, as a plain torch model loads them."""
+        return {name: copy_to_cpu(value) for name, value in self.weight_views().items()}
 
-        They are copies; with `vector_N`, the parameters are views of it instead.
-        """
-        values_N = self.vector() if vector_N is None else vector_N
-        parts = {id(p): values for p, values in self.trained.split(values_N)}
+    def weight_views(self, vector_N: Tensor | None = None) -> dict[str, Tensor]:
+        """The same, not copied; with `vector_N`, the parameters are parts of it."""
+        parts = {} if vector_N is None else {id(p): v for p, v in self.trained.split(vector_N)}
         state = self.model.state_dict(keep_vars=True)  # where one parameter has two names, both
-        return {k: parts[id(v)] if id(v) in parts else copy_to_cpu(v) for k, v in state.items()}
+        return {name: parts.get(id(value), value) for name, value in state.items()}
 
     def private_state(self) -> dict[str, Any]:
         """This member's own state: optimizer, schedule, counts, random numbers."""

@@ -112,9 +112,12 @@ class ParameterVector:
 
     def values(self) -> Tensor:
         """A copy of the parameters, on the CPU."""
+        return torch.cat(self.value_parts()).cpu()
+
+    def value_parts(self) -> list[Tensor]:
+        """What `values` joins: where possible the parameters' own memory, which steps change."""
         dtype = self.dtype
-        with torch.no_grad():
-            return torch.cat([as_real(p).reshape(-1).to(dtype) for p in self.parameters]).cpu()
+        return [as_real(p.detach()).reshape(-1).to(dtype) for p in self.parameters]
 
     def load(self, vector_N: Tensor) -> None:
         """Set the parameters."""
@@ -141,6 +144,15 @@ class ParameterVector:
         gradient_N = torch.cat(blocks)
         self.mark_missing(gradient_N, range(len(blocks)), missing)
         return gradient_N
+
+    def gradient_products(self, other_N: Tensor) -> tuple[float, float]:
+        """The gradient's product with itself and with a vector, without a copy of it."""
+        products = other_N.new_zeros(2)
+        for index, span in enumerate(self.spans):
+            if self.parameters[index].grad is not None:
+                own = self._real_gradient(index).reshape(-1).to(other_N)
+                products += torch.stack([own.dot(own), own.dot(other_N[span])])
+        return float(products[0]), float(products[1])
 
     def copy_gradients(self, views: Sequence[Tensor], which: range) -> list[int]:
         """Copy the gradients of some parameters into their views; which of them have none."""

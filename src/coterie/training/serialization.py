@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import json
 from collections import Counter, OrderedDict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -43,6 +44,35 @@ _SAFETENSORS_DTYPES = {  # names in safetensors; other dtypes are stored as byte
 }
 
 
+@dataclass(frozen=True)
+class Concatenation:
+    """Vectors of one dtype that are packed as one, which is never made in memory.
+
+    >>> unpack_state(pack_state(Concatenation([torch.ones(2), torch.zeros(1)])))
+    tensor([1., 1., 0.])
+    """
+
+    vectors: Sequence[Tensor]
+
+    @property
+    def dtype(self) -> torch.dtype:
+        """That of all its vectors."""
+        return self.vectors[0].dtype
+
+    @property
+    def shape(self) -> tuple[int]:
+        """That of the whole."""
+        return (sum(map(len, self.vectors)),)
+
+
+Stored = dict[str, Tensor | Concatenation]
+
+
+def as_vector(vector: Tensor | Concatenation) -> Tensor:
+    """The vector in one piece of memory."""
+    return vector if isinstance(vector, Tensor) else torch.cat([*vector.vectors]).cpu()
+
+
 def pack_state(tree: object) -> bytes:
     """A tree of tensors and plain values as safetensors bytes; equal trees give equal bytes.
 
@@ -62,7 +92,7 @@ def state_parts(tree: object) -> list[memoryview]:
 
     Nothing is copied, so that other threads are not blocked meanwhile.
     """
-    tensors: dict[str, Tensor] = {}
+    tensors: Stored = {}
     try:
         structure = json.dumps(_describe(tree, (), tensors))
     except (RecursionError, ValueError) as error:
@@ -79,8 +109,10 @@ def state_parts(tree: object) -> list[memoryview]:
     return [head, *rest]
 
 
-def tensor_parts(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> list[memoryview]:
-    """A safetensors file of dense tensors on the CPU, in the order that the format requires.
+def tensor_parts(
+    tensors: Mapping[str, Tensor | Concatenation], metadata: Mapping[str, str]
+) -> list[memoryview]:
+    """A safetensors file of dense tensors, in the order that the format requires.
 
     >>> data = b"".join(tensor_parts({"w": torch.ones(2)}, {}))
     >>> load(data)
@@ -88,15 +120,21 @@ def tensor_parts(tensors: Mapping[str, Tensor], metadata: Mapping[str, str]) -> 
     """
     entries: dict[str, Any] = {_RESERVED_NAME: dict(metadata)} if metadata else {}
     stop, parts = 0, []
-    for name in sorted(tensors, key=lambda name: (-tensors[name].element_size(), name)):
-        data_B = tensors[name].reshape(-1).view(torch.uint8)
-        start, stop = stop, stop + data_B.numel()
-        kind, shape = _SAFETENSORS_DTYPES[tensors[name].dtype], list(tensors[name].shape)
+    for name in sorted(tensors, key=lambda name: (-tensors[name].dtype.itemsize, name)):
+        tensor, start = tensors[name], stop
+        for values in tensor.vectors if isinstance(tensor, Concatenation) else [tensor]:
+            parts.append(bytes_of(values))
+            stop += len(parts[-1])
+        kind, shape = _SAFETENSORS_DTYPES[tensor.dtype], list(tensor.shape)
         entries[name] = {"dtype": kind, "shape": shape, "data_offsets": [start, stop]}
-        parts.append(data_B.numpy().data)
     head = json.dumps(entries, separators=(",", ":")).encode()
     head += b" " * (-len(head) % 8)
     return [memoryview(len(head).to_bytes(8, "little") + head), *parts]
+
+
+def bytes_of(values: Tensor) -> memoryview:
+    """The values in row-major order; the tensor's own memory where it holds them so."""
+    return values.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
 
 
 def copy_to_cpu(tree: Any) -> Any:
@@ -147,14 +185,14 @@ def _header_bytes(packed: bytes) -> int:
     return int.from_bytes(packed[:8], "little")
 
 
-def _describe(value: object, path: TreePath, tensors: dict[str, Tensor]) -> Any:
+def _describe(value: object, path: TreePath, tensors: Stored) -> Any:
     """The value as JSON, which names the tensors that are put into `tensors`.
 
     Scalars, lists and None are themselves; all else is an object whose key is its kind.
     """
     if value is None or isinstance(value, (bool, int, float, str)):
         return value
-    if isinstance(value, Tensor):
+    if isinstance(value, Tensor | Concatenation):
         return _store_tensor(value, path, tensors)
     # Exact types only: a named tuple or a default dict would lose its type.
     if type(value) is list:
@@ -169,26 +207,26 @@ def _describe(value: object, path: TreePath, tensors: dict[str, Tensor]) -> Any:
 
 
 def _describe_items(
-    items: list[object] | tuple[object, ...], path: TreePath, tensors: dict[str, Tensor]
+    items: list[object] | tuple[object, ...], path: TreePath, tensors: Stored
 ) -> list[Any]:
     return [_describe(item, (*path, str(i)), tensors) for i, item in enumerate(items)]
 
 
-def _describe_pairs(
-    pairs: Mapping[object, object], path: TreePath, tensors: dict[str, Tensor]
-) -> list[Any]:
+def _describe_pairs(pairs: Mapping[object, object], path: TreePath, tensors: Stored) -> list[Any]:
     for key in pairs:
         if type(key) not in (str, int):
             raise _unsupported_error(type(key), (*path, f"<key {key!r}>"))
     return [[key, _describe(value, (*path, str(key)), tensors)] for key, value in pairs.items()]
 
 
-def _store_tensor(tensor: Tensor, path: TreePath, tensors: dict[str, Tensor]) -> dict[str, Any]:
-    dense = _dense_on_cpu(tensor, path)
+def _store_tensor(
+    tensor: Tensor | Concatenation, path: TreePath, tensors: Stored
+) -> dict[str, Any]:
+    dense = _dense_on_cpu(tensor, path) if isinstance(tensor, Tensor) else tensor
     name = ".".join(path)
     while name in tensors or name == _RESERVED_NAME:  # {"a.b": x} beside {"a": {"b": y}}
         name += "~"
-    if dense.dtype in _SAFETENSORS_DTYPES:
+    if isinstance(dense, Concatenation) or dense.dtype in _SAFETENSORS_DTYPES:
         tensors[name] = dense
         return {"tensor": name}
     tensors[name] = dense.reshape(-1).view(torch.uint8)

@@ -14,7 +14,14 @@ from safetensors import SafetensorError
 from torch import Tensor
 
 from coterie.errors import CheckpointError
-from coterie.training.serialization import pack_state, state_parts, tensor_parts, unpack_state
+from coterie.runs.file_data import FileData, copy_parts
+from coterie.training.serialization import (
+    Concatenation,
+    pack_state,
+    state_parts,
+    tensor_parts,
+    unpack_state,
+)
 
 MODEL_FILE = "model.safetensors"
 
@@ -32,16 +39,16 @@ def state_file(member: str) -> str:
 class Snapshot:
     """A member's state between two rounds: parameters, buffers, optimizer, strategy's memory.
 
-    All of it is copied, so that the member can go on while it is packed.
+    It may share memory with the member, so it is packed before the member goes on.
     """
 
     round: int
     strategy: str  # that the memory belongs to; empty if there was none yet
     memory: tuple[Any, ...]
-    agreed_N: Tensor
+    agreed_N: Tensor | Concatenation  # always a tensor once it was packed
     weights: dict[str, Tensor]
     private: dict[str, Any]
-    here_N: Tensor | None = None  # its local parameters, if they differ
+    here_N: Tensor | Concatenation | None = None  # its local parameters, if they differ
 
     def to_bytes(self) -> bytes:
         """The whole snapshot, without pickle."""
@@ -52,22 +59,11 @@ class Snapshot:
         """Read what `to_bytes` wrote."""
         return cls(**unpack_state(data))
 
-    def files(self, member: str) -> dict[str, bytes]:
+    def files(self, member: str, includes_model: bool = True) -> dict[str, FileData]:
         """The model as a plain safetensors file, and the rest as this member's state file."""
-        return {
-            MODEL_FILE: b"".join(self.model_parts()),
-            state_file(member): b"".join(self.private_parts()),
-        }
-
-    def model_parts(self) -> list[memoryview]:
-        """The parts of the model's file."""
-        return tensor_parts(self.weights, {})
-
-    def private_parts(self) -> list[memoryview]:
-        """The parts of this member's state file."""
-        return state_parts(
-            {f.name: getattr(self, f.name) for f in fields(self) if f.name != "weights"}
-        )
+        model = {MODEL_FILE: copy_parts(tensor_parts(self.weights, {}))} if includes_model else {}
+        rest = {f.name: getattr(self, f.name) for f in fields(self) if f.name != "weights"}
+        return model | {state_file(member): copy_parts(state_parts(rest))}
 
     @classmethod
     def from_files(cls, files: Mapping[str, bytes], member: str) -> Snapshot:

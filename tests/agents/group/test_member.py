@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from coterie.errors import TrainingError
+from coterie.runs import file_data
 
 
 def member(env: Any) -> Any:
@@ -55,15 +56,17 @@ def test_a_damaged_state_is_refused(env: Any) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "diloco-int8(1)", "streaming-diloco(4, 2, 1)"])
-def test_a_snapshot_does_not_change_while_its_member_goes_on(env: Any, strategy: str) -> None:
+def test_state_files_do_not_change_while_their_member_goes_on(env, strategy, monkeypatch):
     group = env.pair()
     group.send(env.block(1, 1, 16, strategy=strategy))
     mine = group.workers["a"]
-    snapshot = mine.snapshot()
-    before = snapshot.to_bytes()
+    before = mine.snapshot().files("a")
+    monkeypatch.setattr(file_data, "MAX_MEMORY_BYTES", 0)
+    spooled = mine.snapshot().files("a")
     group.send(env.block(1, 3, 32, strategy=strategy))
-    assert mine.snapshot().to_bytes() != before
-    assert snapshot.to_bytes() == before
+    monkeypatch.undo()
+    assert mine.snapshot().files("a") != before
+    assert {name: b"".join(data.blocks()) for name, data in spooled.items()} == before
 
 
 def test_a_parameter_of_two_names_is_saved_as_agreed_by_both(env: Any) -> None:

@@ -658,3 +658,14 @@ def test_a_shared_value_reaches_a_thread_that_waits_for_it(
     server.send(identity, Stop(reason="the run failed", at_once=True))
     with pytest.raises(TrainingError, match="the run failed"):
         client.share_value(SharedValue(key="2.0", value="1"))
+
+
+def test_a_sender_can_wait_until_its_message_has_left(listen, dial, receive):
+    endpoint, message = free_port(), RunFailed(reason="x" * 100)
+    sender = threading.Thread(target=dial(endpoint).send_and_wait, args=(message,), daemon=True)
+    sender.start()
+    sender.join(0.05)
+    assert sender.is_alive()  # nobody listens yet
+    assert receive(listen(endpoint), 1) == [(b"ann", message)]
+    sender.join(DEADLINE_S)
+    assert not sender.is_alive()

@@ -19,30 +19,30 @@ UpdateNorms = tuple[float, float, float, float, float]  # see RoundReport
 def update_norms(
     member: GroupMember,
     work: RoundWork,
-    own_N: Tensor,
+    own_N: Tensor | None,
     agreed_K: Tensor,
     weights: Mapping[str, float],
 ) -> UpdateNorms | None:
     """Squared lengths of own and agreed vector, their product, own samples, own part of all weight.
 
     None where the two cannot be compared. To be called before the agreed vector is applied.
+    Without `own_N`, the own vector is the whole gradient as it lies in the parameters.
     """
     strategy, layout = member.active_strategy, member.layout
     if not strategy.exchange.has_consensus or not work.num_samples:
         return None
-    own_K = fragments.take(own_N, layout, strategy.shared(layout, work.round))
+    shared = strategy.shared(layout, work.round)
     counted = {name: weight for name, weight in weights.items() if weight > 0}
-    if own_K.shape != agreed_K.shape or member.name not in counted:
+    if agreed_K.shape != (shared.size,) or member.name not in counted:
         return None
+    if own_N is None:
+        square, product = member.learner.trained.gradient_products(agreed_K)
+    else:
+        own_K = fragments.take(own_N, layout, shared)
+        square, product = float(own_K.dot(own_K)), float(own_K.dot(agreed_K))
     weight_fraction = (
         counted[member.name] / sum(counted.values())
         if strategy.exchange.weighted
         else 1 / len(counted)
     )
-    return (
-        float(own_K.dot(own_K)),
-        float(agreed_K.dot(agreed_K)),
-        float(own_K.dot(agreed_K)),
-        float(work.num_samples),
-        weight_fraction,
-    )
+    return square, float(agreed_K.dot(agreed_K)), product, float(work.num_samples), weight_fraction

@@ -107,8 +107,7 @@ def step_on_mean_gradient(
     if is_committed := is_complete and bool(mean_N.sum().isfinite()):
         member.cohort, member.last_result = counted, RoundResult(work.round, mean_N, weights)
         if now_s > report_due_s:
-            own_N = learner.gradient_vector()
-            member.pending_report.norms = update_norms(member, work, own_N, mean_N, weights)
+            member.pending_report.norms = update_norms(member, work, None, mean_N, weights)
         learner.apply_gradient(
             _transform_mean(member, work, mean_N, leases) if has_transforms else mean_N
         )

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -28,7 +28,7 @@ from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner
 from coterie.training.remarks import Remarks
 from coterie.training.sample_order import sample_order_of
-from coterie.training.serialization import copy_to_cpu, pack_state
+from coterie.training.serialization import Concatenation, as_vector, bytes_of, state_parts
 from coterie.training.snapshot import Snapshot, state_file
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
@@ -203,16 +203,17 @@ class GroupMember:
         """The parameters that all members agreed on last."""
         return self.learner.vector() if self.global_params_N is None else self.global_params_N
 
-    def constrained(self, global_params_N: Tensor) -> Tensor:
+    def constrained_params(self) -> Tensor | None:
         """The global parameters as they are scored and saved: as the model's constraints allow.
 
-        Each local step keeps to these, but a mean, or a step of an outer optimizer, may not.
+        Each local step keeps to these, but a mean, or a step of an outer optimizer, may not. None
+        where gradients are exchanged: the learner has them then.
         """
         learner, keras_parts = self.learner, self.learner.keras_parts
         if self.global_params_N is None or not keras_parts.has_constraints:
-            return global_params_N
+            return self.global_params_N
         local_params_N = learner.vector()
-        learner.load_vector(global_params_N)
+        learner.load_vector(self.global_params_N)
         keras_parts.apply_constraints()
         constrained_N = learner.vector()
         learner.load_vector(local_params_N)
@@ -220,18 +221,23 @@ class GroupMember:
 
     def digest(self) -> int:
         """A hash of the parameters that members share; private ones differ, and should."""
-        agreed_N = self.global_params()
+        shared = self.layout
         if self.strategy is not None and not self.strategy.exchange.has_consensus:
             return 0  # members are meant to differ
         if self.strategy is not None and self.owned_task is None:  # else all members hold all
             shared = self.strategy.narrowed(self.layout)
-            agreed_N = fragments.take(agreed_N, self.layout, shared)
-        return _hash_to_int(agreed_N.numpy().tobytes())
+        parts = dict(zip(self.layout.names, self._global_parts(), strict=True))
+        return _hash_to_int(bytes_of(parts[name]) for name in shared.names)
+
+    def _global_parts(self) -> list[Tensor]:
+        if self.global_params_N is None:
+            return self.learner.trained.value_parts()
+        return [self.global_params_N[span] for span in self.learner.trained.spans]
 
     def full_digest(self) -> int:
         """A hash of all that a step on a given gradient depends on, such as the optimizer."""
         private = {k: v for k, v in self.learner.private_state().items() if k != "draws"}
-        return _hash_to_int(pack_state([self.global_params(), private]))
+        return _hash_to_int(state_parts([Concatenation(self._global_parts()), private]))
 
     def report_due_s(self, round_number: int) -> float:
         """When to report after this round, with a comparison to what was agreed."""
@@ -272,28 +278,33 @@ class GroupMember:
             self.incoming = FileAssembler()
 
     def snapshot(self) -> Snapshot:
-        """A copy of this member's whole state, as of the last committed round."""
-        local_params_N = self.learner.vector()
-        agreed_N = local_params_N if self.global_params_N is None else self.global_params_N.clone()
+        """This member's whole state, as of the last committed round."""
+        agreed, local = self._global_parts(), self.learner.trained.value_parts()
+        is_local_agreed = self.global_params_N is None or all(
+            torch.equal(own.cpu(), other) for own, other in zip(local, agreed, strict=True)
+        )
         return Snapshot(
             round=self.committed_round,
             strategy=repr(self.strategy) if self.strategy else "",
-            memory=copy_to_cpu(self.memory),
-            agreed_N=agreed_N,
-            weights=self.learner.weights(self.constrained(agreed_N)),
-            private=copy_to_cpu(self.learner.private_state()),
-            here_N=None if torch.equal(local_params_N, agreed_N) else local_params_N,
+            memory=self.memory,
+            agreed_N=Concatenation(agreed),
+            weights=self.learner.weight_views(self.constrained_params()),
+            private=self.learner.private_state(),
+            here_N=None if is_local_agreed else Concatenation(local),
         )
 
     def restore_snapshot(self, snapshot: Snapshot) -> None:
         """Return to the state in which the snapshot was taken."""
         self.learner.restore(snapshot.weights, snapshot.private)
-        self.learner.load_vector(snapshot.agreed_N if snapshot.here_N is None else snapshot.here_N)
+        agreed_N = as_vector(snapshot.agreed_N)
+        self.learner.load_vector(
+            agreed_N if snapshot.here_N is None else as_vector(snapshot.here_N)
+        )
         self.committed_round = snapshot.round
         self.strategy = parse(snapshot.strategy) if snapshot.strategy else None
         self.memory = tuple(snapshot.memory)
         has_local_steps = self.strategy is not None and self.strategy.has_local_steps
-        self.global_params_N = snapshot.agreed_N if has_local_steps else None
+        self.global_params_N = agreed_N if has_local_steps else None
         self.drop_pending()
 
     def copy_peer(self, snapshot: Snapshot) -> None:
@@ -326,5 +337,8 @@ def _extend_memory(old: Any, fresh: Any, old_layout: Layout, layout: Layout) -> 
     return fresh
 
 
-def _hash_to_int(data: bytes) -> int:
-    return int.from_bytes(hashlib.sha256(data).digest()[:7], "big")
+def _hash_to_int(parts: Iterable[memoryview]) -> int:
+    sha256 = hashlib.sha256()
+    for part in parts:
+        sha256.update(part)
+    return int.from_bytes(sha256.digest()[:7], "big")

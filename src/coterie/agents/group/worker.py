@@ -32,8 +32,8 @@ from coterie.config.best_metric import WantedWeights
 from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
 from coterie.runs.best_weights import BestScore
+from coterie.runs.file_data import FileData
 from coterie.tracebacks import is_of_user_code
-from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
 from coterie.training.user_loop import LoopEnded
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import (
@@ -159,8 +159,10 @@ class Worker(GroupMember):
         yield from pull_latest_params(self)
 
         def evaluate() -> dict[str, float]:
+            if (global_params_N := self.constrained_params()) is None:
+                return self.learner.score()
             local_params_N = self.learner.vector()
-            self.learner.load_vector(self.constrained(self.global_params()))
+            self.learner.load_vector(global_params_N)
             metrics = self.learner.score()
             self.learner.load_vector(local_params_N)
             return metrics
@@ -172,7 +174,7 @@ class Worker(GroupMember):
         scores = {"metrics": metrics, "seconds": seconds, "has_best_weights": score is not None}
         yield effects.SendMessage(Scores(round=self.committed_round, **scores))
         if score is not None:
-            weights = self.learner.weights(self.global_params().clone())
+            weights = self.learner.weight_views(self.constrained_params())
             if self.best_sender.offer(self.committed_round, weights, score):
                 yield effects.SendInBackground(self.best_sender.messages)
 
@@ -284,18 +286,18 @@ class Worker(GroupMember):
     # -- state ------------------------------------------------------------------------------------
 
     def _save_state(self, order: SendState) -> effects.EffectGenerator[None]:
-        """Copy this member's state, and go on: the copy is packed and sent in the background."""
+        """Copy this member's state, and go on: the copy is sent in the background."""
         began_s = yield effects.Now()
         yield from finish_sync(self)
         yield from pull_latest_params(self)
         if order.next_epoch is not None:
             self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
-        snapshot = self.snapshot()
+        files = self.snapshot().files(self.name, order.includes_model)
         pause_s = (yield effects.Now()) - began_s
         yield effects.SendMessage(StateCopied(ticket=order.ticket, pause_s=pause_s))
         if order.next_epoch is not None:
             self.learner.hooks.finish()
-        yield effects.SendInBackground(lambda: _state_chunks(snapshot, self.name, order))
+        yield effects.SendInBackground(lambda: _state_chunks(files, order.ticket))
 
 
 def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -> BestScore | None:
@@ -306,8 +308,7 @@ def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -
     return score if score.beats(wanted.known_value) else None
 
 
-def _state_chunks(snapshot: Snapshot, member: str, order: SendState) -> Iterator[StateChunk]:
+def _state_chunks(files: Mapping[str, FileData], ticket: int) -> Iterator[StateChunk]:
     """A member's part of a checkpoint, in chunks."""
-    if order.includes_model:
-        yield from split_file(order.ticket, MODEL_FILE, *snapshot.model_parts())
-    yield from split_file(order.ticket, state_file(member), *snapshot.private_parts())
+    for name, data in files.items():
+        yield from split_file(ticket, name, data)

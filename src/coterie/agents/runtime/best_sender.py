@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from torch import Tensor
 
 from coterie.runs.best_weights import BEST_FILE, BestScore
+from coterie.runs.file_data import FileData, copy_parts
 from coterie.training.serialization import tensor_parts
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import StateChunk
@@ -28,28 +29,29 @@ class BestSender:
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._waiting: tuple[int, Mapping[str, Tensor], BestScore] | None = None
+        self._waiting: tuple[int, FileData] | None = None
         self._is_sending = False
 
     def offer(self, ticket: int, weights: Mapping[str, Tensor], score: BestScore) -> bool:
-        """Send copied weights; true if nothing sends `messages` yet, so that somebody has to."""
+        """Send a copy of weights; true if nothing sends `messages` yet, so that somebody has to."""
+        data = copy_parts(tensor_parts(weights, score.to_metadata()))
         with self._changed:
-            self._waiting = ticket, weights, score
+            self._waiting = ticket, data
             was_sending, self._is_sending = self._is_sending, True
         return not was_sending
 
     def messages(self) -> Iterator[StateChunk]:
         """The weights in chunks, until none wait."""
         while (waiting := self._take()) is not None:
-            ticket, weights, score = waiting
-            yield from split_file(ticket, BEST_FILE, *tensor_parts(weights, score.to_metadata()))
+            ticket, data = waiting
+            yield from split_file(ticket, BEST_FILE, data)
 
     def wait(self) -> None:
         """Wait until all is sent, before the process ends."""
         with self._changed:
             self._changed.wait_for(lambda: not self._is_sending, MAX_WAIT_S)
 
-    def _take(self) -> tuple[int, Mapping[str, Tensor], BestScore] | None:
+    def _take(self) -> tuple[int, FileData] | None:
         with self._changed:
             waiting, self._waiting = self._waiting, None
             self._is_sending = waiting is not None

@@ -30,6 +30,7 @@ from coterie.transport.data.relay_collectives import RelayCollectives
 from coterie.transport.data.relay_mailbox import Mailbox
 
 SEND_PAUSE_S = 2e-4  # between messages in the background: Python runs one thread at a time
+MAX_QUEUED = 64  # of them, 4 MiB: more would fill memory, and delay heartbeats on a slow link
 
 
 def run_effects(run_loop: Generator[Any, Any, str], execute: Callable[[Any], Any]) -> str:
@@ -190,8 +191,11 @@ class AgentEffectExecutor:
     def _send_in_background(self, make_messages: Callable[[], Iterable[WireMessage]]) -> None:
         def send_all() -> None:
             try:
-                for message in make_messages():
-                    self._client.send(message)
+                for number, message in enumerate(make_messages(), start=1):
+                    if number % MAX_QUEUED:
+                        self._client.send(message)
+                    else:
+                        self._client.send_and_wait(message)
                     time.sleep(SEND_PAUSE_S)
             except Exception as error:  # nobody waits for this thread, so report it
                 self._client.send(RunFailed(reason=f"{self._name}: {error}"))

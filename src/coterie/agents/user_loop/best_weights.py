@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from torch import Tensor, nn
+from torch import nn
 
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
@@ -16,8 +16,9 @@ from coterie.config.best_metric import BestMetric, best_metric_of
 from coterie.errors import JobError
 from coterie.runs.best_weights import BEST_FILE, BestScore, event_fields, keep_if_better
 from coterie.runs.event_log import EventLog
+from coterie.runs.file_data import copy_parts
 from coterie.runs.folders import reserve_folder
-from coterie.training.serialization import copy_to_cpu, tensor_parts
+from coterie.training.serialization import tensor_parts
 from coterie.transport.control.messages import Scores
 
 
@@ -36,10 +37,6 @@ def as_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
     if not numbers:
         raise JobError("expected a metric in me.score, such as me.score(accuracy=0.9), found none")
     return numbers
-
-
-def _copy_weights(model: nn.Module) -> dict[str, Tensor]:
-    return {name: copy_to_cpu(values) for name, values in model.state_dict().items()}
 
 
 class GroupScores:
@@ -66,7 +63,7 @@ class GroupScores:
         self._execute(effects.SendMessage(scores))
         if is_best:
             self._best_value = score.value
-            if self._sender.offer(round_number, _copy_weights(model), score):
+            if self._sender.offer(round_number, model.state_dict(), score):
                 self._execute(effects.SendInBackground(self._sender.messages))
 
     def wait(self) -> None:
@@ -88,7 +85,7 @@ class SingleScores:
         score = BestScore.of(metrics, best_metric_of(None, [*metrics]), 0, self._num_scores)
         with EventLog(folder / "events.jsonl") as log:
             log.write("scores", metrics=metrics, member="alone", round=self._num_scores)
-            data = b"".join(tensor_parts(_copy_weights(model), score.to_metadata()))
+            data = copy_parts(tensor_parts(model.state_dict(), score.to_metadata()))
             if math.isfinite(score.value) and keep_if_better(folder, BEST_FILE, data):
                 log.write("best", **event_fields(folder / BEST_FILE, score))
 

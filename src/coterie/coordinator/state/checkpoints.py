@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from coterie.runs.file_data import FileData, blocks_of
 from coterie.transport.control.file_chunks import FileAssembler
 
 
@@ -22,9 +23,14 @@ class CheckpointData:
     """A complete checkpoint, for the engine to write."""
 
     step: int
-    files: Mapping[str, bytes]
+    files: Mapping[str, FileData]
     meta: Mapping[str, Any]
     pause_s: float = 0.0  # of the member that paused longest for it
+
+    def to_resume_state(self) -> ResumeState:
+        """What reading it from disk would give."""
+        files = {name: b"".join(blocks_of(data)) for name, data in self.files.items()}
+        return ResumeState(files, self.meta)
 
 
 @dataclass(frozen=True)

@@ -281,7 +281,7 @@ class SeparateTasksEngine:
     def _replace_coordinator(self) -> None:
         """Start another coordinator from the last checkpoint and the events."""
         saved = self._newest_checkpoint
-        resume = None if saved is None else ResumeState(saved.files, saved.meta)
+        resume = None if saved is None else saved.to_resume_state()
         self.coordinator = SeparateCoordinator(
             self.job, len(self._agent_names), resume, self.events
         )

@@ -37,6 +37,7 @@ from coterie.runs.best_weights import BEST_FILE, BestScore, known_value
 from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_text import EventCallback
+from coterie.runs.file_data import copy_parts
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.tasks.data_signature import describe_data
 from coterie.training.learner import LearnerSetup, ModelLearner
@@ -44,7 +45,7 @@ from coterie.training.optimizer_state import followed_by
 from coterie.training.random_state import repeatable
 from coterie.training.remarks import Remarks
 from coterie.training.sample_order import sample_order_of
-from coterie.training.serialization import copy_to_cpu, tensor_parts
+from coterie.training.serialization import Concatenation, tensor_parts
 from coterie.training.snapshot import Snapshot
 
 AGENT_NAME = "agent-0"
@@ -136,6 +137,8 @@ class SingleDeviceRun:
 
     def _end_callbacks(self) -> bool:
         """Whether callbacks have changed the weights at the end, as to the best ones."""
+        if self._callbacks is not self.show:  # there are none, and a copy costs memory
+            return False
         params_N = self.learner.vector()
         self._callbacks.end_training()
         return not torch.equal(self.learner.vector(), params_N)
@@ -241,21 +244,20 @@ class SingleDeviceRun:
         score = BestScore.of(self.metrics, self._best, self.num_steps, self._epochs_done())
         if score.beats(self._best_value):
             self._best_value = score.value
-            parts = tensor_parts(self.learner.weights(), score.to_metadata())
-            self._writer.add_best(BEST_FILE, b"".join(parts))
+            parts = tensor_parts(self.learner.weight_views(), score.to_metadata())
+            self._writer.add_best(BEST_FILE, copy_parts(parts))
 
     def _save(self) -> None:
         """Copy the learner's state; a thread writes it while training continues."""
         self._last_saved_step = self.num_steps
         learner, began_s = self.learner, time.monotonic()
-        local_params_N = learner.vector()
         snapshot = Snapshot(
             round=self.num_steps,
             strategy="",
             memory=(),
-            agreed_N=local_params_N,
-            weights=learner.weights(local_params_N),
-            private=copy_to_cpu(learner.private_state()),
+            agreed_N=Concatenation(learner.trained.value_parts()),
+            weights=learner.weight_views(),
+            private=learner.private_state(),
         )
         meta: dict[str, Any] = {
             "round": self.num_steps,

@@ -127,6 +127,17 @@ class ControlClient:
             if not self._is_closed:
                 self._outgoing.send_multipart(frames)
 
+    def send_and_wait(self, message: WireMessage) -> None:
+        """Send a message, and wait until it has left the queue, which has no limit."""
+        *frames, last = encode(message)
+        tracked = zmq.Frame(last, track=True, copy=False)
+        tracker = zmq.MessageTracker(tracked)
+        with self._send_lock:
+            if not self._is_closed:
+                self._outgoing.send_multipart([*frames, tracked])
+        del tracked  # the tracker waits for every holder of the frame
+        tracker.wait()
+
     def next_message(self, timeout_s: float | None = None) -> Any | None:
         """The next message; None if there is neither one nor a connection after `timeout_s`.
 
@@ -174,10 +185,11 @@ class ControlClient:
             if handshakes.socket in ready:
                 self._on_handshake(handshakes.read())
             if outgoing in ready:
-                frames = outgoing.recv_multipart()
-                if frames == [CLOSE_FRAME]:
+                frames = outgoing.recv_multipart(copy=False)  # a copy would not be tracked
+                if frames[0].bytes == CLOSE_FRAME:
                     break
                 _send_if_connected(dealer, frames)
+                frames.clear()
             if dealer in ready:
                 self.last_received_s = time.monotonic()
                 self._receive(dealer.recv_multipart())
@@ -357,7 +369,7 @@ class ControlServer:
         self.port_forwarder.close()
 
 
-def _send_if_connected(dealer: zmq.Socket[bytes], frames: list[bytes]) -> None:
+def _send_if_connected(dealer: zmq.Socket[bytes], frames: list[bytes] | list[zmq.Frame]) -> None:
     # After a refusal ZeroMQ does not reconnect, so a blocking send would never return.
     with contextlib.suppress(zmq.Again):
         dealer.send_multipart(frames, zmq.NOBLOCK)

@@ -2,30 +2,29 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
+from coterie.runs.file_data import FileData, blocks_of
 from coterie.transport.control.messages import StateChunk
 
 CHUNK_BYTES = 1 << 16  # a slow link sends it between two heartbeats
 
 
-def split_file(ticket: int, file: str, *buffers: bytes | memoryview) -> Iterator[StateChunk]:
+def split_file(ticket: int, file: str, *buffers: FileData | memoryview) -> Iterator[StateChunk]:
     """A file, given as several buffers, as chunks of at most 64 KiB.
 
     >>> [len(chunk.blob) for chunk in split_file(0, "model", b"head", bytes(CHUNK_BYTES))]
     [65536, 4]
     """
     num_chunks = max(1, -(-sum(map(len, buffers)) // CHUNK_BYTES))
-    remaining = deque(memoryview(buffer) for buffer in buffers)
+    blocks = (memoryview(block) for buffer in buffers for block in blocks_of(buffer) if len(block))
+    rest: memoryview | None = None
     for index in range(num_chunks):
         chunk = bytearray()
-        while remaining and len(chunk) < CHUNK_BYTES:
-            buffer, space = remaining.popleft(), CHUNK_BYTES - len(chunk)
-            chunk += buffer[:space]
-            if len(buffer) > space:
-                remaining.appendleft(buffer[space:])
+        while (space := CHUNK_BYTES - len(chunk)) and (rest := rest or next(blocks, None)):
+            chunk += rest[:space]
+            rest = rest[space:]
         blob = bytes(chunk)
         yield StateChunk(ticket=ticket, file=file, index=index, total=num_chunks, blob=blob)
 

@@ -1,0 +1,99 @@
+"""Peak memory of training a large model with AdamW: plain PyTorch, one agent, and two.
+
+    python benchmarks/bench_memory.py [--millions 100] [ARM ...]
+
+An arm is `plain`, `alone`, or a strategy for two agents. Runs score, keep their best weights and
+write a checkpoint. The floor is 16 bytes a parameter: itself, its gradient and two moments.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+import torch
+import yaml
+from torch import nn
+from torch.utils.data import TensorDataset
+
+WIDTH, BATCH, NUM_STEPS = 1000, 8, 6
+
+
+def net(millions: int) -> nn.Module:
+    return nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(millions)))
+
+
+def samples() -> TensorDataset:
+    inputs = torch.randn(3 * BATCH, WIDTH, generator=torch.Generator().manual_seed(0))
+    return TensorDataset(inputs, inputs.argmax(1))
+
+
+def train_plain(millions: int) -> None:
+    torch.set_flush_denormal(True)
+    model, (inputs, targets) = net(millions), samples()[:BATCH]
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
+    for _ in range(NUM_STEPS):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+
+
+def command_of(arm: str, millions: int, folder: Path) -> list[str]:
+    if arm == "plain":
+        return ["-c", f"import bench_memory; bench_memory.train_plain({millions})"]
+    model = {"call": "bench_memory:net", "with": {"millions": millions}}
+    job = {
+        "name": "large",
+        "task": {"model": model, "train": "bench_memory:samples", "test": "bench_memory:samples"},
+        "optimizer": {"call": "torch.optim:AdamW", "with": {"lr": 1e-5}},
+        "batch": BATCH,
+        "until": {"steps": NUM_STEPS},
+        **({"agents": 1} if arm == "alone" else {"agents": 2, "strategy": arm}),
+    }
+    (folder / "job.yaml").write_text(yaml.safe_dump(job))
+    return ["-m", "coterie.cli", "train", "job.yaml"]
+
+
+def peak_bytes(arm: str, millions: int) -> dict[str, int]:
+    """The highest resident memory of a process that trains, and of the coordinator."""
+    peaks: dict[str, int] = {}
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        (folder / "bench_memory.py").write_text(Path(__file__).read_text())
+        command = [sys.executable, *command_of(arm, millions, folder)]
+        env = os.environ | {"OMP_NUM_THREADS": "1"}
+        parent = psutil.Popen(command, cwd=folder, env=env, stdout=subprocess.DEVNULL)
+        while parent.poll() is None:
+            with suppress(psutil.Error, OSError):
+                for process in [parent, *parent.children(recursive=True)]:
+                    is_coordinator = "coordinator_process" in " ".join(process.cmdline())
+                    role = "coordinator" if is_coordinator else "learner"
+                    status = Path(f"/proc/{process.pid}/status").read_text()
+                    if found := re.search(r"VmHWM:\s+(\d+)", status):
+                        peaks[role] = max(peaks.get(role, 0), 1024 * int(found[1]))
+            time.sleep(0.2)
+        assert parent.returncode == 0, f"{arm} ended with {parent.returncode}"
+    return peaks
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("arms", nargs="*", default=["plain", "alone", "all-reduce"])
+    parser.add_argument("--millions", type=int, default=100)
+    args = parser.parse_args()
+    for arm in args.arms:
+        for role, peak in peak_bytes(arm, args.millions).items():
+            per_parameter = peak / (args.millions * WIDTH * (WIDTH + 1))
+            print(f"{arm:12} {role:12} {peak / 1e9:.2f} GB, {per_parameter:.1f} bytes a parameter")
+
+
+if __name__ == "__main__":
+    main()

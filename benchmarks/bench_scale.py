@@ -1,0 +1,141 @@
+"""How CPU time grows with the work: each part at its usual size and at ten times that, in turns.
+
+    python benchmarks/bench_scale.py [--turns 3] [PART ...]
+
+The floor of each ratio is 10, or what plain PyTorch shows for the same work.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import torch
+import yaml
+from torch import nn
+from torch.utils.data import TensorDataset
+from typer.testing import CliRunner
+
+import coterie
+from coterie.cli import app
+from coterie.runs.event_log import EventLog
+
+Work = Callable[[], object]
+NUM_STEPS = 10
+
+
+def net() -> nn.Module:
+    return nn.Sequential(nn.Linear(16, 64), nn.ReLU(), nn.Linear(64, 4))
+
+
+def samples(num: int = 256, seed: int = 0) -> TensorDataset:
+    inputs = torch.randn(num, 16, generator=torch.Generator().manual_seed(seed))
+    return TensorDataset(inputs, inputs[:, :4].argmax(1))
+
+
+def command(*words: object) -> None:
+    result = CliRunner().invoke(app, list(map(str, words)))
+    assert result.exit_code == 0, result.output
+
+
+def audit(num_epochs: int, folder: Path) -> Work:
+    with EventLog(folder / "events.jsonl") as log:
+        log.write("run", num_train=100)
+        for epoch in range(num_epochs):
+            log.write("committed", data_epoch=epoch, last_round=epoch, leases={"a": [(0, 100)]})
+            log.write("epoch", data_epoch=epoch)
+    return partial(command, "audit", folder, "--json")
+
+
+def simulate(num_machines: int, folder: Path) -> Work:
+    train = {"call": "bench_scale:samples", "with": {"num": 80 * num_machines}}
+    job = {
+        "name": "many",
+        "task": {"model": "bench_scale:net", "train": train, "test": "bench_scale:samples"},
+        "optimizer": {"call": "torch.optim:SGD", "with": {"lr": 0.1}},
+        "batch": 8 * num_machines,
+        "until": {"steps": NUM_STEPS},
+        "strategy": "all-reduce",
+    }
+    cluster = {
+        "machines": [{"name": "pi", "count": num_machines, "overhead_ms": 1, "per_sample_ms": 10}],
+        "links": {"default": {"mbit_per_s": 1000, "latency_ms": 0.01}},
+    }
+    job_file, cluster_file = folder / "job.yaml", folder / "cluster.yaml"
+    job_file.write_text(yaml.safe_dump(job))
+    cluster_file.write_text(yaml.safe_dump(cluster))
+    return partial(command, "simulate", job_file, "--cluster", cluster_file, "--runs", folder)
+
+
+def losses(balance: str | None, num_losses: int, _: Path) -> Work:
+    """Gradients of many heads on one trunk; without a balance, by plain PyTorch."""
+    torch.manual_seed(0)
+    inputs, mse = torch.randn(64, 16), nn.functional.mse_loss
+    answers = {f"t{index}": inputs @ torch.randn(16, 1) for index in range(num_losses)}
+    table = coterie.Table(inputs, answers)
+    heads = [coterie.Supervised(name, nn.Linear(64, 1), table, table, loss=mse) for name in answers]
+    task = coterie.MultiTask("many", net()[:2], heads, balance or "equal")
+    model, rows = task.build(), list(range(64))
+
+    def plain_loss() -> torch.Tensor:
+        at = torch.tensor(rows)
+        return sum(mse(output, answers[name][at]) for name, output in model(inputs[at]).items())
+
+    def work() -> None:
+        for _ in range(NUM_STEPS):
+            model.zero_grad()
+            (task.loss(model, task.fetch(rows)) if balance else plain_loss()).backward()
+
+    return work
+
+
+def separate(knowledge: dict[str, int] | None, num_tasks: int, folder: Path) -> Work:
+    tasks = [coterie.Supervised(f"t{n}", net, samples(seed=n), samples()) for n in range(num_tasks)]
+    options = {"batch": 16, "until": {"steps": 30}, "runs": folder, "knowledge": knowledge}
+    return partial(coterie.train, tasks, torch.optim.Adam, show=lambda event: None, **options)
+
+
+PARTS: dict[str, tuple[Callable[[int, Path], Work], int]] = {
+    "audit": (audit, 2_000),
+    "simulate": (simulate, 100),
+    "losses-plain": (partial(losses, None), 20),
+    "losses": (partial(losses, "equal"), 20),
+    "upgrad": (partial(losses, "upgrad"), 20),
+    "separate": (partial(separate, None), 10),
+    "separate-sharing": (partial(separate, {"every": 10}), 10),
+}
+
+
+def cpu_s(part: str, size: int) -> float:
+    with tempfile.TemporaryDirectory() as folder:
+        work = PARTS[part][0](size, Path(folder))
+        began_s = time.process_time()
+        work()
+        return time.process_time() - began_s
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("parts", nargs="*", default=list(PARTS), help=", ".join(PARTS))
+    parser.add_argument("--turns", type=int, default=3)
+    args = parser.parse_args()
+    torch.set_num_threads(1)
+    for part in args.parts:
+        size = PARTS[part][1]
+        cpu_s(part, 2)  # imports
+        turns = [(cpu_s(part, size), cpu_s(part, 10 * size)) for _ in range(args.turns)]
+        small_s, large_s = map(statistics.median, zip(*turns, strict=True))
+        ratios = [large / small for small, large in turns]
+        print(
+            f"{part:17} {size:>5}: {small_s:.3f} s  {10 * size:>6}: {large_s:.3f} s  ratio "
+            f"{statistics.median(ratios):.1f} ({min(ratios):.1f}, {max(ratios):.1f})"
+        )
+
+
+if __name__ == "__main__":
+    main()
