@@ -27,6 +27,7 @@ from coterie.engines.run_folder import (
 )
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.machine.resources import visible_gpus
+from coterie.machine.torch_import import import_torch
 from coterie.planner.deterministic import check_deterministic
 from coterie.runs import checkpoint
 from coterie.runs.event_text import EventCallback
@@ -62,6 +63,7 @@ def launch(
     ):
         if not is_in_process(job):
             return supervise_run(run_folder, resume, trackers.watching(show))
+        import_torch()
         if isinstance(job.task, SeparateSpec):
             return _run_separate_tasks(job, run_folder, resume_point, show, setups)
         return _run_single_device(job, run_folder, resume_point, show, setups)

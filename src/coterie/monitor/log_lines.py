@@ -48,7 +48,7 @@ def read_transcript(run_folder: Path, agent_name: str | None = None) -> RunTrans
     formatter = _EventFormatter(agent_name)
     event_lines = [
         line
-        for event in event_log.read(run_folder / EVENTS_FILE)
+        for event in event_log.StoredEvents(run_folder / EVENTS_FILE)
         for line in formatter.lines(event)
     ]
     return RunTranscript(
@@ -96,9 +96,8 @@ class _EventFormatter:
 
 def _check_agent_name(run_folder: Path, agent_name: str | None) -> None:
     """Raise JobError for a name that is not in the run."""
-    members = {text_of(event, "member") for event in event_log.read(run_folder / EVENTS_FILE)} - {
-        ""
-    }
+    events = event_log.StoredEvents(run_folder / EVENTS_FILE)
+    members = {text_of(event, "member") for event in events} - {""}
     known = sorted(members | set(list_log_names(run_folder)))
     if agent_name is not None and agent_name not in known:
         raise JobError(
