@@ -14,7 +14,6 @@ from torch import Tensor, nn
 
 from coterie.agents.user_loop.best_weights import (
     SingleScores,
-    copy_weights,
     script_name,
     start_run_folder,
 )
@@ -101,7 +100,8 @@ class TrackedScript(SingleScores):
         self._is_open = False
         self._log_progress()
         try:
-            self._final_file.write_bytes(b"".join(tensor_parts(copy_weights(model), {})))
+            with self._final_file.open("wb") as file:
+                file.writelines(tensor_parts(model.state_dict(), {}))
         except OSError as failure:
             self._final_file.unlink(missing_ok=True)
             self._log.write("warning", text=f"the final weights were not written: {failure}")

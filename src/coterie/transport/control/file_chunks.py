@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
@@ -30,6 +31,26 @@ def split_file(ticket: int, file: str, *buffers: FileData | memoryview) -> Itera
 
 
 @dataclass
+class _PartialFile:
+    """Grows chunk by chunk: joining gigabytes at the end would stall the receiver for seconds."""
+
+    data: io.BytesIO = field(default_factory=io.BytesIO)
+    starts_bytes: list[int] = field(default_factory=list)  # of the chunks in `data`
+    early: dict[int, bytes] = field(default_factory=dict)  # by index
+
+    def add(self, index: int, blob: bytes) -> None:
+        """Add a chunk, or replace one that is sent again."""
+        if index < len(self.starts_bytes):
+            self.data.seek(self.starts_bytes[index])
+            self.data.write(blob)
+            return
+        self.early[index] = blob
+        while (following := self.early.pop(len(self.starts_bytes), None)) is not None:
+            self.starts_bytes.append(self.data.seek(0, io.SEEK_END))
+            self.data.write(following)
+
+
+@dataclass
 class FileAssembler:
     """Joins files from chunks that arrive in any order.
 
@@ -37,12 +58,12 @@ class FileAssembler:
     """
 
     files: dict[str, bytes] = field(default_factory=dict)  # the complete ones
-    _chunks: dict[tuple[str, int], dict[int, bytes]] = field(default_factory=dict)
+    _partial: dict[tuple[str, int], _PartialFile] = field(default_factory=dict)
 
     def add(self, chunk: StateChunk) -> None:
         """Add a chunk; a complete file appears in `files`."""
-        chunks = self._chunks.setdefault((chunk.file, chunk.total), {})
-        chunks[chunk.index] = chunk.blob
-        if len(chunks) == chunk.total:
-            self.files[chunk.file] = b"".join(chunks[i] for i in range(chunk.total))
-            del self._chunks[chunk.file, chunk.total]
+        partial = self._partial.setdefault((chunk.file, chunk.total), _PartialFile())
+        partial.add(chunk.index, chunk.blob)
+        if len(partial.starts_bytes) == chunk.total:
+            self.files[chunk.file] = partial.data.getvalue()  # shares its memory
+            del self._partial[chunk.file, chunk.total]
