@@ -18,9 +18,9 @@ demo: $(READY)
 test: $(READY)
 	$(BIN)/python -m pytest tests -q -n 2 --dist worksteal -m "not processes" --ignore tests/libraries
 
-# Real agents, links and deaths: minutes that are mostly waiting, one test at a time.
+# Real agents, links and deaths: much of it is waiting, so two files run at once.
 test-processes: $(READY)
-	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries --durations=20
+	$(BIN)/python -m pytest tests -q -n 2 --dist loadfile -m "processes and not long" --ignore tests/libraries --durations=20
 
 # Deaths under strategies that virtual time plays too, in `make test`: CI has no time for them.
 test-long: $(READY)
@@ -110,13 +110,13 @@ clean:
 	find src tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 # The build tool comes first and pinned, so that an environment once made can be refreshed offline.
-# Sources are compiled as an installed package is: where Python may not cache them, each agent would.
+# Compiling uses all cores, which pip does not, and includes our sources; some files of torch are for newer Pythons.
 $(READY): pyproject.toml constraints.txt
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "expected Python 3.11 or newer, found %d.%d: set PYTHON=" % sys.version_info[:2])'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet -c constraints.txt setuptools
-	$(BIN)/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[dev]"
-	$(BIN)/python -m compileall -q src
+	$(BIN)/python -m pip install --quiet -c constraints.txt --no-build-isolation --no-compile -e ".[dev]"
+	$(BIN)/python -m compileall -qq -j 0 -x '/tests/' src $(VENV)/lib || true
 	touch $@
 
 $(RAY_VENV)/.stamp: pyproject.toml constraints.txt
