@@ -76,3 +76,8 @@ def test_every_candidate_can_be_parsed_and_needs_no_server() -> None:
         assert parse(repr(strategy)) == strategy
         assert strategy.exchange.transport == "peer-to-peer"
         assert not strategy.exchange.asynchronous
+
+
+def test_groups_that_share_gradients_are_not_offered_where_steps_must_be_local():
+    strategies = candidate_strategies(world(slow_link=1e7), needs_local_steps=True)
+    assert {strategy.worker_grouping for strategy in strategies} == {None}

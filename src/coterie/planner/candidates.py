@@ -55,8 +55,13 @@ def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple
     step_counts = tuple(_local_step_counts(world))
     if needs_local_steps:
         strategies = _strategies_for(world, step_counts or (1,))
-        return tuple(strategy for strategy in strategies if strategy.has_local_steps)
+        return tuple(filter(steps_on_own_gradients, strategies))
     return _strategies_for(world, step_counts)
+
+
+def steps_on_own_gradients(strategy: Strategy) -> bool:
+    """Whether each member takes whole steps by itself, which those of a worker group do not."""
+    return strategy.has_local_steps and strategy.worker_grouping is None
 
 
 def _strategies_for(world: World, step_counts: tuple[int, ...]) -> tuple[Strategy, ...]:

@@ -265,3 +265,12 @@ def test_a_requested_strategy_that_exchanges_nothing_is_reported(harness):
     assert len(h.run.planning.plan.shares) == 1
     (warning,) = h.events_of("warning")
     assert "power-sgd(2) exchanges nothing now: a alone is faster" in warning["text"]
+
+
+def test_an_optimizer_with_a_closure_refuses_groups_that_share_gradients(harness):
+    h = harness(2, strategy="chain(Every(4), Islands((('a', 'b'),)), Reduce(), Outer(1.0))")
+    for name in "ab":
+        h.send_hello(name)
+        h.send(name, h.task_ready(needs_closure=True))
+    with pytest.raises(AssertionError, match="cannot step on a shared gradient"):
+        h.run_until_sent(messages.Block)

@@ -27,7 +27,7 @@ from coterie.coordinator.state.run_report import decision_to_event
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import StrategyError
 from coterie.planner import decide as choices
-from coterie.planner.candidates import candidate_strategies
+from coterie.planner.candidates import candidate_strategies, steps_on_own_gradients
 from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
@@ -140,9 +140,9 @@ def _optimizer_needs(run: Run) -> tuple[bool, bool]:
 
 def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
-    if needs_local_steps and not requested.has_local_steps:
+    if needs_local_steps and not steps_on_own_gradients(requested):
         raise StrategyError(
-            "expected a strategy with local steps, such as local-sgd(8), found "
+            "expected a strategy with local steps of each agent, such as local-sgd(8), found "
             f"{run.job.strategy}: this optimizer or task evaluates the loss repeatedly, and cannot "
             "step on a shared gradient"
         )
