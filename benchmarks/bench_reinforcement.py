@@ -4,7 +4,8 @@
 
 The rule is in reinforcement_rule.py. Each run is a process of its own on one thread. The arm
 `command` is `coterie train` with the example's job, which tests by itself. Peers have to be
-installed. With `--results FILE`, runs that are in the file are not made again.
+installed, rejax with gymnax 0.0.9. With `--results FILE`, runs that are in the file are not made
+again.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from reinforcement_rule import GOALS, Race
 
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parent / "examples" / "17_reinforcement"
-ARMS = ("coterie", "command", "dqn", "sb3", "rlox")
+ARMS = ("coterie", "command", "dqn", "sb3", "sbx", "rlox", "skrl", "tianshou", "rejax")
 FIGURES = ("steps", "learning_cpu_s", "steps_per_cpu_s", "process_cpu_s", "process_s", "return")
 
 
