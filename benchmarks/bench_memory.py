@@ -56,7 +56,11 @@ def command_of(arm: str, millions: int, folder: Path) -> list[str]:
         "optimizer": {"call": "torch.optim:AdamW", "with": {"lr": 1e-5}},
         "batch": BATCH,
         "until": {"steps": NUM_STEPS},
-        **({"agents": 1} if arm == "alone" else {"agents": 2, "strategy": arm}),
+        **(
+            {"agents": 1}
+            if arm == "alone"
+            else {"agents": {"local": 2, "use_all": True}, "strategy": arm}
+        ),
     }
     (folder / "job.yaml").write_text(yaml.safe_dump(job))
     return ["-m", "coterie.cli", "train", "job.yaml"]

@@ -7,8 +7,8 @@ import importlib
 import sys
 
 
-def import_torch() -> None:
-    """Import torch and what every optimizer imports, unless somebody else has begun to.
+def import_torch(with_compiler: bool = True) -> None:
+    """Import torch, and the compiler that its optimizers import, unless somebody has begun to.
 
     Their objects last as long as the process. The collector would search them for garbage many
     times meanwhile, in pauses during training, and for a second at the exit.
@@ -17,7 +17,7 @@ def import_torch() -> None:
         return
     gc.disable()
     try:
-        importlib.import_module("torch._dynamo")
+        importlib.import_module("torch._dynamo" if with_compiler else "torch")
         gc.freeze()
     finally:
         gc.enable()

@@ -26,6 +26,7 @@ from coterie.transport.control.messages import Scores
 def as_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
     """The metrics of `me.score` as plain numbers; JobError for anything else.
 
+    >>> from torch import Tensor
     >>> as_numbers({"accuracy": Tensor([0.5])})
     {'accuracy': 0.5}
     """

@@ -142,9 +142,9 @@ def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
     if needs_local_steps and not steps_on_own_gradients(requested):
         raise StrategyError(
-            "expected a strategy with local steps of each agent, such as local-sgd(8), found "
+            "expected a strategy with local steps, such as local-sgd(8), found "
             f"{run.job.strategy}: this optimizer or task evaluates the loss repeatedly, and cannot "
-            "step on a shared gradient"
+            "step on a shared gradient, also not within a fast-link group or a pipeline"
         )
     if forbids_momentum and requested.momentum:
         raise StrategyError(
