@@ -7,6 +7,7 @@ K columns.
 from __future__ import annotations
 
 import math
+import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -38,7 +39,7 @@ def gramian(rows: Sequence[Tensor]) -> Array:
            [ 4., 25.]])
     """
     float32_like, float64_like = rows[0][:0].float(), rows[0][:0].double()
-    if rows[0].dtype == float64_like.dtype:
+    if rows[0].dtype == float64_like.dtype or _is_precision_reduced():
         return _inner_products(rows, float64_like)
     gram_MM = _inner_products(rows, float32_like)
     return (
@@ -46,6 +47,15 @@ def gramian(rows: Sequence[Tensor]) -> Array:
         if _is_well_conditioned(gram_MM, rows[0].numel())
         else _inner_products(rows, float64_like)
     )
+
+
+def _is_precision_reduced() -> bool:
+    """Whether torch is set to fewer digits on processors.
+
+    Some of them keep all digits of a product then, which passes the probe, and sum less exactly.
+    """
+    backends = sys.modules["torch"].backends  # loaded by whoever made the rows
+    return backends.mkldnn.matmul.fp32_precision in ("bf16", "tf32")
 
 
 def _inner_products(rows: Sequence[Tensor], like: Tensor) -> Array:
