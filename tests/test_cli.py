@@ -153,9 +153,10 @@ def test_commands_and_their_options_are_frozen() -> None:
         "serve": [
             *("source", *MODEL, "--port", "--host", "--name", "--token-file", "--tls-cert"),
             *("--tls-key", "--max-batch", "--max-body-mb", "--max-wait-s", "--replicas"),
-            *("--listen", "--stages", "--ship", "--runs", "--json"),
+            *("--listen", "--stages", "--ship", "--engine", "--ray-address", "--dashboard"),
+            *("--runs", "--json"),
         ],
-        "plan": ["paths", "--cluster", "--set", "--measure", "--serve", "--json"],
+        "plan": ["paths", "--cluster", "--set", "--measure", "--serve", "--epsilon", "--json"],
         "place": ["cluster", "--json"],
         "run": [
             *("words", *LEARN, "--resume", "--resume-from", "--alone"),

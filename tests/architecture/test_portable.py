@@ -12,7 +12,7 @@ POORER = """
 import importlib, os, pathlib, pkgutil, signal, socket, sys, tempfile, threading
 import psutil, pydantic, rich.live, safetensors.torch, scipy.optimize, torch, typer.testing
 import sklearn.base, sklearn.utils.validation, torch.distributed, yaml, zmq, zmq.auth.thread
-import uvicorn.protocols.http.httptools_impl, zmq.utils.monitor
+import gymnasium, matplotlib.figure, uvicorn.protocols.http.httptools_impl, zmq.utils.monitor
 from torch import nn
 
 net = nn.Linear(2, 2)  # torch loads more of itself with the first step

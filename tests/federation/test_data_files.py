@@ -23,7 +23,7 @@ def test_a_table_as_a_spreadsheet_saves_it(tmp_path, encoding):
         ("age,label\n1,no", "found no size among age, label"),
         ("age,size,label\n1,,no", "line 2, column size"),
         ("age,size,label\n1,2,no\n1,2,1", "classes no, yes, found '1' in line 3"),
-        ("age,size,label\n", "rows below the header"),
+        ("age,size,label\n", "samples below the header"),
     ],
 )
 def test_a_wrong_table_is_refused_with_the_place(tmp_path, text, error):

@@ -89,7 +89,7 @@ def _read_parquet(
 
 def _check_not_empty(num_rows: int) -> None:
     if not num_rows:
-        raise JobError("expected rows below the header, found none; check the file")
+        raise JobError("expected samples below the header, found none; add some")
 
 
 def _classes_in(labels: CsvTable, classes: Sequence[str]) -> Tensor:
