@@ -87,3 +87,20 @@ def test_a_failed_write_is_reported_and_the_next_checkpoint_is_tried(
     (tmp_path / "checkpoints").unlink()
     writer.add(point(2))
     assert [done.error for done in writer.close()] == [""]
+
+
+def test_ctrl_c_while_its_thread_starts_leaves_no_thread_behind(tmp_path, monkeypatch):
+    start, threads = threading.Thread.start, []
+
+    def interrupted_start(thread):
+        thread.daemon = True  # or a failure would keep the tests from ending
+        threads.append(thread)
+        start(thread)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(threading.Thread, "start", interrupted_start)
+    writer = CheckpointWriter(tmp_path, num_kept=1)
+    with pytest.raises(KeyboardInterrupt):
+        writer.add(CheckpointData(1, {"model": b"weights"}, {"round": 1}))
+    threads[0].join(60)
+    assert not threads[0].is_alive()

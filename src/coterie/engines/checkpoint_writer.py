@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -62,7 +63,7 @@ class CheckpointWriter:
         """Write a checkpoint, in place of one that still waits."""
         for future in self._pending:
             future.cancel()  # has no effect on the one that is being written
-        self._pending.append(self._thread.submit(self._write, new_checkpoint))
+        self._pending.append(self._submit(self._write, new_checkpoint))
 
     def take_finished(self, wait: bool = False) -> list[WrittenCheckpoint]:
         """Checkpoints finished since the last call; with `wait`, all of them."""
@@ -75,7 +76,7 @@ class CheckpointWriter:
 
     def add_best(self, name: str, data: FileData) -> None:
         """Write a file of best weights, unless the run has better ones."""
-        self._pending_best.append(self._thread.submit(self._write_best, name, data))
+        self._pending_best.append(self._submit(self._write_best, name, data))
 
     def take_best_events(self, wait: bool = False) -> list[tuple[str, dict[str, Any]]]:
         """Kind and fields of an event for each file of best weights that was written, or failed."""
@@ -89,6 +90,14 @@ class CheckpointWriter:
         finished = self.take_finished(wait=True)
         self._thread.shutdown()
         return finished
+
+    def _submit(self, write: Callable[..., Any], *args: object) -> Future[Any]:
+        try:
+            return self._thread.submit(write, *args)
+        except KeyboardInterrupt:
+            # A thread that was started but not yet registered would keep the process from ending.
+            self._thread.shutdown(wait=False)
+            raise
 
     def _write_best(self, name: str, data: FileData) -> list[tuple[str, dict[str, Any]]]:
         try:
