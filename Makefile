@@ -18,9 +18,9 @@ demo: $(READY)
 test: $(READY)
 	$(BIN)/python -m pytest tests -q -n 2 --dist worksteal -m "not processes" --ignore tests/libraries
 
-# Real agents, links and deaths: much of it is waiting, so two files run at once.
+# Real agents, links and deaths: one test at a time, since some of them judge by silence.
 test-processes: $(READY)
-	$(BIN)/python -m pytest tests -q -n 2 --dist loadfile -m "processes and not long" --ignore tests/libraries --durations=20
+	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries --durations=20
 
 # Deaths under strategies that virtual time plays too, in `make test`: CI has no time for them.
 test-long: $(READY)
