@@ -114,9 +114,12 @@ class NamespaceLinks:
         return ["nsenter", f"--net={NAMESPACES / self._space(host)}"]
 
     def shape(self, host: str, mbit: float) -> None:
-        """Limit both directions at once; raises BedError."""
-        batch(["tc"], [tbf_command(self._port[host], mbit)])
-        batch(["tc", "-n", self._space(host)], [tbf_command(DEVICE, mbit)])
+        """Limit both directions at once; raises BedError.
+
+        Queued packets are dropped: one that exceeds the new burst size would block the link.
+        """
+        for tool, device in (["tc"], self._port[host]), (["tc", "-n", self._space(host)], DEVICE):
+            batch(tool, [f"qdisc replace dev {device} root pfifo", tbf_command(device, mbit)])
 
     def switch(self, host: str, state: str) -> None:
         """Set a link to "down" or "up", which keeps rates and counters; raises BedError."""

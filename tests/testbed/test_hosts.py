@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -60,6 +61,15 @@ out = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 while True:
     out.sendto(b"x", (sys.argv[1], int(sys.argv[2])))
     time.sleep(0.005)
+"""
+
+# Sends as fast as it can, by a rule that keeps the link's queue filled.
+STREAM = """
+import socket, sys
+out = socket.create_connection((sys.argv[1], int(sys.argv[2])))
+out.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"reno")
+while True:
+    out.sendall(bytes(1 << 20))
 """
 
 
@@ -182,6 +192,26 @@ def test_changes_apply_to_running_programs(bed: Bed) -> None:
     await_value(lambda: tuple(measure_shares(bed, seconds=0.6).values()), near(0.25, 0.4))
     bed.change("a", mbit=20)
     bed.change("b", cores=0.1)
+
+
+@real
+@processes
+def test_a_busy_link_goes_on_when_its_rate_is_lowered(bed: Bed) -> None:
+    bed.change("a", mbit=200)
+    with socket.create_server((bed.address, 0)) as listener:
+        port = str(listener.getsockname()[1])
+        sender = bed.run("a", [sys.executable, "-I", "-S", "-c", STREAM, bed.address, port])
+        with listener.accept()[0] as connection, ThreadPoolExecutor(1) as pool:
+            connection.settimeout(DEADLINE_S)
+            stream = connection.makefile("rb")
+            stream.read(1 << 20)
+            lowering = pool.submit(bed.change, "a", mbit=20)
+            while not lowering.done():
+                stream.read(1 << 16)
+            lowering.result()
+            assert len(stream.read(1 << 21)) == 1 << 21
+            sender.kill()
+            sender.wait()
 
 
 @real
