@@ -28,7 +28,6 @@ from coterie.engines.processes.child_process import (
     last_log_line,
 )
 from coterie.errors import EXIT_REFUSED
-from coterie.machine.parent_process import is_alive
 from coterie.machine.resources import VISIBLE_GPUS_VARIABLE, granted_cores, visible_gpus
 from coterie.machine.throttle import DutyCycle, Throttle, make_throttles, remove_orphan_groups
 from coterie.transport.control.admission import OWN_KEY_FILE
@@ -96,7 +95,7 @@ class LocalAgents(AgentSupervisor):
         key_path = str(self.run_folder / OWN_KEY_FILE)
         for name, throttle in self._choose_throttles().items():
             pid = pids.get(name, 0)
-            is_ours = is_alive(pid) and key_path in psutil.Process(pid).cmdline()
+            is_ours = key_path in _command_line(pid)
             popen = AdoptedProcess(pid if is_ours else NO_PID)
             self.processes[name] = AgentProcess(name, popen, throttle)
             if is_ours:
@@ -217,6 +216,14 @@ class LocalAgents(AgentSupervisor):
             kill_and_wait(process.popen)
             if process.throttle is not None:
                 process.throttle.close()
+
+
+def _command_line(pid: int) -> list[str]:
+    """Empty for a process that has ended, or is another user's."""
+    try:
+        return psutil.Process(pid).cmdline()
+    except psutil.Error:
+        return []
 
 
 def _duty_cycle(throttle: Throttle | None) -> DutyCycle:

@@ -7,10 +7,9 @@ silence, which only the kernel sees: a machine that lives confirms what it recei
 
 from __future__ import annotations
 
-import os
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import psutil
 
@@ -34,12 +33,16 @@ def closed_when_silent() -> Iterator[None]:
     yield
     for connection in set(process.net_connections("tcp")) - before:
         if connection.fd >= 0 and connection.raddr:  # Windows does not tell the first
-            with socket.socket(fileno=os.dup(connection.fd)) as duplicate:
-                _limit_silence(duplicate)
+            with suppress(OSError):  # another thread has closed it since
+                _limit_silence(connection.fd)
 
 
-def _limit_silence(connection: socket.socket) -> None:
-    connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    for name, value in TCP_OPTIONS.items():
-        if (option := getattr(socket, name, None)) is not None:
-            connection.setsockopt(socket.IPPROTO_TCP, option, value)
+def _limit_silence(descriptor: int) -> None:
+    connection = socket.socket(fileno=descriptor)
+    try:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in TCP_OPTIONS.items():
+            if (option := getattr(socket, name, None)) is not None:
+                connection.setsockopt(socket.IPPROTO_TCP, option, value)
+    finally:
+        connection.detach()  # its owner closes it
