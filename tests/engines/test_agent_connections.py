@@ -111,3 +111,18 @@ def test_unknown_agents_are_not_asked_with_every_message(
     for _ in range(3):
         door.arrive(b"1", Heartbeat())
     assert door.server.sent == [(b"1", WhoAreYou())]
+
+
+def test_a_restarted_container_takes_over_its_silent_name(door, monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: door.h.run.now_s)
+    monkeypatch.setattr(agent_connections, "time", clock)
+    door.h.run.own_agents = ()
+    hello = door.hello("a")  # in containers even the process numbers are equal
+    door.arrive(b"1", hello)
+    assert door.arrive(b"2", hello) == []
+    clock.monotonic = lambda: door.h.run.now_s + 30
+    assert door.arrive(b"1", hello) == []
+    door.arrive(b"3", hello)
+    assert [e["state"] for e in door.h.events_of("agent")] == ["joined", "lost", "returned"]
+    assert door.arrive(b"1", Heartbeat()) == []
+    assert door.arrive(b"3", Heartbeat()) == [("a", Heartbeat())]

@@ -17,6 +17,7 @@ import torch
 from coterie.agents.group.worker import Worker
 from coterie.agents.runtime.error_output import errors_on_screen
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
+from coterie.agents.runtime.preemption import leave_on_sigterm
 from coterie.agents.runtime.raised_error import AgentFailed, describe_raised
 from coterie.agents.separate.process import run_separate_agent
 from coterie.agents.user_loop.script import ScriptContext, run_script
@@ -71,6 +72,7 @@ class JoinSettings:
     # Answers requests, where the run is a server: its offer, the folder of its code, key, name and
     # the port to connect to; returns why it ended.
     serve: Callable[[Mapping[str, Any], Path, JoinKey, str, str], str] | None = None
+    is_preemptible: bool = False  # whether SIGTERM is reported, since no engine sees the end
 
     @property
     def forwarder_endpoint(self) -> str:
@@ -115,9 +117,7 @@ def _join_once(
     _check_byte_order(sys.byteorder)
     key = settings.key if isinstance(settings.key, JoinKey) else JoinKey.read(settings.key)
     endpoint, forwarder = settings.endpoint, settings.forwarder_endpoint
-    client = ControlClient(endpoint, key, make_identity(name))
-    settings.watch.last_contact_s = lambda: client.last_received_s
-    client.memory_bytes = lambda: psutil.Process().memory_info().rss
+    client = _connect(name, key, settings)
     transports = None
     try:
         address = address_towards(endpoint)  # the only one that the agent listens on
@@ -140,6 +140,15 @@ def _join_once(
         if transports is not None:
             transports.close()
         client.close()
+
+
+def _connect(name: str, key: JoinKey, settings: JoinSettings) -> ControlClient:
+    client = ControlClient(settings.endpoint, key, make_identity(name))
+    settings.watch.last_contact_s = lambda: client.last_received_s
+    client.memory_bytes = lambda: psutil.Process().memory_info().rss
+    if settings.is_preemptible:
+        leave_on_sigterm(client)
+    return client
 
 
 def _run_job(

@@ -19,6 +19,7 @@ import typer
 
 from coterie import __version__
 from coterie.cli import (
+    containers,
     dashboard,
     evaluate,
     examples,
@@ -108,6 +109,8 @@ for module in (init, examples, train, evaluate, inspect_run, plot, predict, expo
 app.command()(federate.federate)
 app.command()(dashboard.dashboard)
 app.command()(serve.serve)
+app.command()(containers.keys)
+app.command()(containers.health)
 app.command(context_settings=up.CONTEXT_SETTINGS)(up.up)
 app.command(context_settings=run.CONTEXT_SETTINGS)(run.run)
 app.add_typer(runs.app, name="runs")

@@ -28,6 +28,7 @@ from coterie.cli.output import (
 from coterie.errors import JobError
 from coterie.machine.listen_address import MAX_PORT
 from coterie.runs.event_text import EventCallback
+from coterie.runs.liveness import mark_alive
 
 if TYPE_CHECKING:
     from coterie.monitor.dashboard.catalog import RunCatalog
@@ -121,6 +122,7 @@ def dashboard(
             end = "Ctrl-C ends the dashboard; runs go on."
             write_output({"url": url}, [f"Dashboard: {url}", *empty, end])
             while True:
+                mark_alive()
                 time.sleep(1)
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coterie.cli.containers import RestartOptions
 from coterie.cli.dashboard import WithDashboard, events_to_dashboard
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
@@ -34,7 +35,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class FederateFlags:
+class FederateFlags(RestartOptions):
     """The options of a federated run."""
 
     simulate: Annotated[
@@ -56,8 +57,9 @@ def federate(
 ) -> None:
     """Open a run for guests, who learn on data of their own."""
     with command_output(as_json) as write_output:
-        job = _load_job(path, options.changed_keys or [])
+        job = options.with_keys(_load_job(path, options.changed_keys or []))
         resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        resume = options.resume_or_exit(job, runs, resume, write_output)
         from coterie.engines.federation.launch import launch_federation
 
         with (
@@ -95,13 +97,14 @@ def _load_job(path: Path, overrides: list[str]) -> Job:
 
 def _invitation(event: Event, job: Job) -> list[str]:
     from coterie.config.user_code import read_sources
-    from coterie.engines.federation.keys import guest_key_file
     from coterie.federation.terms import Terms
+    from coterie.transport.control.key_files import guest_key_file
 
     assert job.federation is not None
     host, _, port = event["endpoint"].rpartition(":")
     address = f"{socket.gethostname() if host == '0.0.0.0' else host}:{port}"
-    folder, files = Path(event["folder"]), read_sources(Terms.of(job).job_at(job.root))
+    folder = job.given_keys or Path(event["folder"])
+    files = read_sources(Terms.of(job).job_at(job.root))
     key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
     who = (
         "Only guests on this machine (set listen for others)"

@@ -12,10 +12,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coterie.cli.containers import is_listening, wait_until
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, RunsFolder
 from coterie.errors import JobError, JoinError
+from coterie.machine.local_address import address_towards
 
 if TYPE_CHECKING:
+    from coterie.config.guest_data import GuestDataFile
+    from coterie.engines.federation.connection import FederationConnection
+    from coterie.engines.federation.edge_terms import AgreedTerms
     from coterie.transport.control.keys import JoinKey
 
 
@@ -42,6 +47,13 @@ class GuestOptions:
     yes: Annotated[
         bool, typer.Option("--yes", help="Agree to a federation's terms without being asked.")
     ] = False
+    wait: Annotated[
+        bool, typer.Option("--wait", help="Wait until the run is there, however long.")
+    ] = False
+    edge: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="Keep a model to serve here, and learn while cut off."),
+    ] = None
     runs: RunsFolder = DEFAULT_RUNS_FOLDER
 
 
@@ -52,30 +64,64 @@ def join_as_guest(
     from coterie.config.guest_data import load_guest_data
     from coterie.engines.federation.connection import FederationConnection
     from coterie.federation.terms import describe_terms
-    from coterie.machine.local_address import address_towards
     from coterie.transport.control.keys import JoinKey
 
-    file = load_guest_data(options.data or "")
+    if options.data is None:
+        raise JobError("expected --data beside --edge, found none; name this node's data")
+    file = load_guest_data(options.data)
     key = read_key(file.key and str(Path(file.root, file.key)))
     key = JoinKey.read(key) if isinstance(key, Path) else key
-    address_towards(endpoint)  # an unknown host is reported at once
+    if not (options.wait or options.edge):
+        address_towards(endpoint)  # an unknown host is reported at once
     with closing(FederationConnection(endpoint, key, print)) as connection:
-        name, terms = connection.ask_terms()
+        agreed = _find_terms(endpoint, connection, options)
+        name, terms = agreed.name, agreed.terms
         job = terms.job_at(str(options.root.resolve()))
         print(*describe_terms(terms, job, name), sep="\n")
         _check_code(options.root, terms.code)
         if not options.yes:
             _ask_consent()
-        import torch
+        _take_part(connection, agreed, file, options)
 
-        from coterie.engines.federation.guest_run import GuestRun
-        from coterie.federation.own_data import OwnData
 
-        torch.set_num_threads(options.threads or torch.get_num_threads())
-        folder = options.runs / f"{job.name}-{name}-{connection.run_id}"
-        run = GuestRun(name, OwnData(file, terms, job), options.allow or (), folder, print)
-        signal.signal(signal.SIGTERM, signal.default_int_handler)
-        run.take_part(connection)
+def _take_part(
+    connection: FederationConnection,
+    agreed: AgreedTerms,
+    file: GuestDataFile,
+    options: GuestOptions,
+) -> None:
+    import torch
+
+    from coterie.engines.federation.edge_run import EdgeRun
+    from coterie.engines.federation.guest_run import GuestRun
+    from coterie.federation.own_data import OwnData
+
+    name, terms = agreed.name, agreed.terms
+    job = terms.job_at(str(options.root.resolve()))
+    torch.set_num_threads(options.threads or torch.get_num_threads())
+    folder = options.edge or options.runs / f"{job.name}-{name}-{connection.run_id}"
+    make_run = EdgeRun if options.edge else GuestRun
+    run = make_run(name, OwnData(file, terms, job), options.allow or (), folder, print)
+    if options.edge:
+        agreed.write(folder)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    run.take_part(connection)
+
+
+def _find_terms(
+    endpoint: str, connection: FederationConnection, options: GuestOptions
+) -> AgreedTerms:
+    """The federation's terms; for an edge agent that cannot reach it, the last ones."""
+    from coterie.engines.federation.edge_terms import AgreedTerms
+
+    kept = AgreedTerms.read(options.edge, connection.run_id) if options.edge else None
+    if kept is not None and not is_listening(endpoint):
+        print(f"{endpoint} is out of reach; going on with the terms of the last time.")
+        return kept
+    if options.wait or options.edge:
+        wait_until(lambda: is_listening(endpoint), f"a federation at {endpoint}")
+    name, terms = connection.ask_terms()
+    return AgreedTerms(run_id=connection.run_id, name=name, terms=terms)
 
 
 def _check_code(root: Path, expected_digests: dict[str, str]) -> None:

@@ -39,6 +39,8 @@ def _join_instructions(event: Event, job: Job) -> list[str]:
         key_text = shlex.quote(JoinKey.read(key_file).text())
     except CoterieError:  # the run has ended already
         key_text = key_file.name
+    if job.given_keys and minutes is None:  # they outlive the run, and logs are collected
+        key_text = shlex.quote(str(job.given_keys / RUN_KEY_FILE))
     is_loopback = event["endpoint"].rpartition(":")[0] in LOOPBACK_HOSTS
     who_can_join = (
         "Only agents on this machine (set listen for others)" if is_loopback else "Other machines"

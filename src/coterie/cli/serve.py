@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coterie.cli.containers import wait_until
 from coterie.cli.dashboard import open_dashboard
 from coterie.cli.model_options import Source
 from coterie.cli.option_groups import expand_options
@@ -22,6 +23,8 @@ from coterie.cli.output import (
 from coterie.cli.serve_options import ServeOptions, ServeSession
 from coterie.cli.serve_replicas import serve_with_replicas
 from coterie.cli.serve_stages import serve_in_stages
+from coterie.errors import JobError
+from coterie.runs.find_run import is_run
 
 if TYPE_CHECKING:
     from coterie.serving import source as sources
@@ -51,6 +54,8 @@ def serve(
         from coterie.serving.serving_log import ServingLog
 
         access = Access.choose(options.host, options.token_file)
+        if options.wait:
+            wait_until(lambda: _has_weights(source, options.step, runs), f"weights in {source}")
         endpoint = Endpoint.open(options.host, options.port, options.tls_cert, options.tls_key)
         found = sources.Source.find(source, runs)
         with (
@@ -61,6 +66,18 @@ def serve(
                 show_run(log.folder)
             session = ServeSession(source, runs, options, access, endpoint, log, write_output)
             _serve(session, found)
+
+
+def _has_weights(source: str, step: str, runs: Path) -> bool:
+    from coterie.serving import source as sources
+
+    try:
+        found = sources.Source.find(source, runs)
+    except JobError:
+        if is_run(source, runs):  # waiting would not mend it
+            raise
+        return False
+    return bool(found.newest_version(step))
 
 
 def _serve(session: ServeSession, source: sources.Source) -> None:

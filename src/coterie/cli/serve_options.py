@@ -68,6 +68,7 @@ class ServeOptions(ModelOptions):
     ray_address: Annotated[
         str, typer.Option(metavar="HOST:PORT", help="Of the Ray cluster; local starts one here.")
     ] = ""
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until the run has weights.")] = False
     dashboard: WithDashboard = False
 
     def check(self) -> None:
@@ -127,7 +128,9 @@ class ServeSession:
             f"{name}, step {version}, answers at {url}; try it there in a browser.",
             f"Programs send inputs to {url}/v2/models/{name}/infer; Ctrl-C ends the server.",
         ]
-        if token:
+        if self.options.token_file:  # it outlives the server, and logs are collected
+            lines.append(f"Clients need the token in {self.options.token_file}")
+        elif token:
             lines.append(f"Clients need the token {token}")
         self.write_output({"url": url, "model": name, "version": version, "token": token}, lines)
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coterie.cli.containers import is_listening, wait_until
 from coterie.cli.dashboard import WithDashboard, events_to_dashboard
 from coterie.cli.guest import GuestOptions, join_as_guest
 from coterie.cli.invite import with_join_instructions
@@ -151,7 +152,7 @@ def join(
     """Join a run on another machine: as an agent, or with --data as a guest."""
     with command_output(as_json=False):
         parse_join_address(endpoint)
-        if options.data is not None:
+        if options.data is not None or options.edge:
             if options.accept_code or name:
                 raise JobError(_NOT_FOR_GUESTS)
             join_as_guest(endpoint, lambda own_key: _read_key(key or own_key), options)
@@ -162,7 +163,7 @@ def join(
 
         rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
         if not int(pid):
-            _check_access(endpoint, join_key, agent_name)
+            _check_access(endpoint, join_key, agent_name, options.wait)
         else:  # others may join a server, which needs less of torch
             import_torch()
         from coterie.agents import process as agent
@@ -171,6 +172,7 @@ def join(
         join_settings = agent.JoinSettings(
             *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
             serve=_serve,
+            is_preemptible=not int(pid),
         )
         raise typer.Exit(agent.main(agent_name, join_settings, options.threads, rest_s))
 
@@ -230,14 +232,16 @@ def _read_key(text_or_path: str | None) -> Path | JoinKey:
     )
 
 
-def _check_access(endpoint: str, key: Path | JoinKey, name: str) -> None:
+def _check_access(endpoint: str, key: Path | JoinKey, name: str, waits: bool) -> None:
     """Check the key before torch is loaded, which takes long."""
     from coterie.machine.local_address import address_towards
     from coterie.transport.control import channel
     from coterie.transport.control.keys import JoinKey
 
-    address_towards(endpoint)  # an unknown host is reported at once
     join_key = key if isinstance(key, JoinKey) else JoinKey.read(key)
+    if waits:
+        wait_until(lambda: is_listening(endpoint), f"a run at {endpoint}")
+    address_towards(endpoint)  # an unknown host is reported at once
     channel.check_join_key(endpoint, join_key, name, channel.CONNECT_TIMEOUT_S)
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from coterie.cli.containers import RestartOptions
 from coterie.cli.learn_options import LearnOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
@@ -31,7 +32,7 @@ ONE_DAY_S = 86_400.0  # for other agents to join, unless the job sets a time
 
 
 @dataclass(frozen=True)
-class OpenRunOptions(LearnOptions):
+class OpenRunOptions(RestartOptions, LearnOptions):
     """The options of a run that others join."""
 
     wait: Annotated[
@@ -54,6 +55,8 @@ class OpenRunOptions(LearnOptions):
         given = {"key_minutes": self.key_minutes}
         remote, ship = max(agents["remote"], self.wait), agents["ship"] or self.ship
         given_settings = {key: value for key, value in given.items() if value is not None}
+        if self.agents == 0:
+            agents = {**agents, "local": 0, "speeds": None, "spares": 0}
         return {**agents, "remote": remote, "ship": ship, **given_settings}
 
 
@@ -75,11 +78,14 @@ def up(
 ) -> None:
     """Start a run that other machines can join, and print the command for it."""
     with command_output(as_json) as write_output:
-        all_overrides = [*options.overrides(), *(overrides or ())]
+        # No job is valid without local agents until it has remote ones.
+        common = replace(options, agents=options.agents or None)
+        all_overrides = [*common.overrides(), *(overrides or ())]
         job = _open_to_others(
             _load_job_or_script(path, args or (), all_overrides), options, str(path)
         )
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
         open_screen = screen_factory(as_json, as_lines=False)
         run_job(job, runs, resume_path, open_screen, write_output, options.dashboard)
 
@@ -104,7 +110,7 @@ def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
     """The job with remote agents, at an address that they reach."""
     from coterie.config.job import parse_job
 
-    job_data = job.model_dump(by_alias=True)
+    job_data = options.with_keys(job).model_dump(by_alias=True)
     agents = options.agent_settings(job_data["agents"])
     if "join_timeout_s" not in job.agents.model_fields_set:
         agents["join_timeout_s"] = ONE_DAY_S

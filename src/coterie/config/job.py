@@ -194,6 +194,8 @@ class Job(JobSection):
     listen: str = "127.0.0.1:0"
     """HOST:PORT to which agents connect; port 0 is any free one. Agents on other machines need an
     address of this machine that they can reach."""
+    keys_folder: str | None = None
+    """A folder that `coterie keys` has written; by default the run makes keys of its own."""
     checkpoint_every_s: Positive | Literal["auto"] = "auto"
     """Seconds between checkpoints; auto balances their cost against that of a failure."""
     keep_checkpoints: Annotated[int, Field(strict=True, ge=1)] = 3
@@ -249,6 +251,11 @@ class Job(JobSection):
         if strategy.strip():
             return strategy
         raise JobError("expected auto, a recipe or a chain of transforms, found an empty text")
+
+    @property
+    def given_keys(self) -> Path | None:
+        """Where the keys are, if they were made before the run."""
+        return Path(self.root, self.keys_folder) if self.keys_folder else None
 
     @field_validator("listen")
     @classmethod

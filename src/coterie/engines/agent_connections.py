@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from coterie.coordinator.state.base_run import BaseRun
+from coterie.coordinator.state.failure_detector import Liveness
 from coterie.engines.identity_queries import IdentityQueries
 from coterie.engines.memory_events import MemoryEvents
 from coterie.transport.control.channel import ControlServer, name_of_agent
@@ -42,6 +43,8 @@ class AgentConnections:
             identity, message = received
             hello = message.hello if isinstance(message, Reconnected) else message
             if isinstance(hello, Hello):
+                if hello is message and self._is_restart(identity, hello.name):
+                    yield hello.name, Goodbye(reason="it was started again")
                 was_asked = hello.name in self._run.membership.awaiting_reconnect
                 if not was_asked and self._is_registered(identity, hello):
                     if not self._is_update(message):
@@ -75,6 +78,13 @@ class AgentConnections:
         """Take an agent's connection for unknown: if it sends again, it is asked who it is."""
         self._names = {i: n for i, n in self._names.items() if n != name}
         self._identities.pop(name, None)
+
+    def _is_restart(self, identity: bytes, name: str) -> bool:
+        """Whether a new process has the name of a silent one, whose end no engine reports."""
+        agent = self._run.membership.members.get(name)
+        if agent is None or identity in self._names or not self._run.is_guest(name):
+            return False
+        return agent.detector.liveness(time.monotonic()) is not Liveness.ALIVE
 
     def _is_registered(self, identity: bytes, hello: Hello) -> bool:
         return (

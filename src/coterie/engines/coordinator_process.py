@@ -42,6 +42,7 @@ from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_log import StoredEvents
 from coterie.runs.event_text import Event, printable
+from coterie.runs.liveness import mark_alive
 from coterie.runs.process_logs import trim_logs
 from coterie.runs.requests import take_request
 from coterie.transport.control.admission import Admission
@@ -219,6 +220,7 @@ class CoordinatorProcess:
         """Tell agents that the coordinator lives, see who lives of them, and trim logs."""
         if time.monotonic() >= self._next_heartbeat_s:
             self._next_heartbeat_s = time.monotonic() + HEARTBEAT_S
+            mark_alive()
             trim_logs(self._run_folder)
             server = {SERVER} if self._parameter_server.is_active() else set()
             self._record_signs_of_life(self._agents.active_agents() | server)
@@ -311,7 +313,7 @@ def _open_control_server(
 ) -> ControlServer:
     """Where agents connect: for a run that goes on, as before and with the same keys."""
     is_new_run = not past_events
-    keys = load_or_make_keys(run_folder, is_new_run=is_new_run)
+    keys = load_or_make_keys(run_folder, is_new_run, job.given_keys)
     admission = Admission.for_run(
         keys.join_key,
         run_folder,

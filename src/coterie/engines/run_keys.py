@@ -10,13 +10,14 @@ from coterie.transport.control.admission import (
     OWN_KEY_FILE,
     RUN_KEY_FILE,
 )
+from coterie.transport.control.key_files import COORDINATOR_KEY_FILE, read_key_files
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 
-COORDINATOR_KEY_FILE = "coordinator.key"
 
-
-def load_or_make_keys(run_folder: Path, is_new_run: bool) -> CoordinatorKeys:
-    """New keys for a new run, and those of the earlier coordinator for one that continues.
+def load_or_make_keys(
+    run_folder: Path, is_new_run: bool, given: Path | None = None
+) -> CoordinatorKeys:
+    """New or `given` keys for a new run, and the earlier coordinator's for one that continues.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as run:
@@ -25,6 +26,10 @@ def load_or_make_keys(run_folder: Path, is_new_run: bool) -> CoordinatorKeys:
     True
     """
     join_path, own_path = run_folder / RUN_KEY_FILE, run_folder / COORDINATOR_KEY_FILE
+    if given is not None:
+        (keys,) = read_key_files(given)
+        keys.join_key.write(join_path)  # the parameter server admits the keys of this folder
+        return keys
     if not is_new_run:
         return CoordinatorKeys.read(own_path, JoinKey.read(join_path))
     keys = CoordinatorKeys.make()

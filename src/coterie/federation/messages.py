@@ -12,6 +12,7 @@ from coterie.transport.control.message_base import Count, WireMessage
 
 MAX_HEADER_BYTES = 1 << 16
 MAX_SAMPLES = 10**9
+RUN_IS_OVER = "the run is over"  # the text of the last dismissal
 
 NumSamples = Annotated[int, Field(ge=1, le=MAX_SAMPLES)]
 Figure = Annotated[float, Field(gt=-1e30, lt=1e30, allow_inf_nan=False)]

@@ -11,7 +11,15 @@ import coterie
 from coterie.config.fields import SLUG
 from coterie.errors import JoinError
 from coterie.federation import messages
-from coterie.federation.messages import AskTerms, FederationMessage, Join, Leave, Notice, Offer
+from coterie.federation.messages import (
+    RUN_IS_OVER,
+    AskTerms,
+    FederationMessage,
+    Join,
+    Leave,
+    Notice,
+    Offer,
+)
 from coterie.federation.terms import Terms
 from coterie.runs.event_text import format_duration, printable
 from coterie.transport.control.channel import CONNECT_TIMEOUT_S
@@ -62,12 +70,18 @@ class FederationConnection:
         """Send without waiting."""
         self._client.send(messages.encode(message))
 
-    def receive(self) -> FederationMessage:
-        """The next request; raises JoinError if none can come."""
+    def receive(self, while_waiting: Callable[[bool], None] | None = None) -> FederationMessage:
+        """The next request; raises JoinError if none can come.
+
+        `while_waiting` is told again and again whether there is a connection. With it, the wait
+        has no limit, and outlasts the end of the run.
+        """
         absent_s = 0.0
         while absent_s < (PATIENCE_S if self._was_connected else CONNECT_TIMEOUT_S):
             received = self._client.receive(POLL_S)
-            if received is None:
+            if received is None and while_waiting:
+                while_waiting(self._is_connected)
+            elif received is None:
                 absent_s = 0.0 if self._is_connected else absent_s + POLL_S
             elif isinstance(received, Handshake):
                 self._on_handshake(received)
@@ -78,7 +92,7 @@ class FederationConnection:
             elif not isinstance(message := self._decode(received), Notice):
                 if not (isinstance(message, Offer) and isinstance(self._greeting, Join)):
                     return message  # an offer comes twice if the first connection broke
-            elif message.is_dismissal:
+            elif message.is_dismissal and not (while_waiting and message.text == RUN_IS_OVER):
                 raise JoinError(
                     f"the federation has sent this guest away: {printable(message.text)}"
                 )
@@ -109,7 +123,7 @@ class FederationConnection:
             self.send(self._greeting)
         elif result is Handshake.DISCONNECTED and self._is_connected:
             self._is_connected = False
-            self._say(f"the connection is lost; trying for {format_duration(PATIENCE_S)}")
+            self._say("the connection is lost; trying again")
         elif result is Handshake.KEY_REFUSED or (
             result is Handshake.WRONG_LISTENER and not self._was_connected
         ):

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
+from typing import Any
 
 from coterie.config.fields import CallableRef
 from coterie.config.job import dump_job
 from coterie.config.named_code import THIS_PROCESS
 from coterie.engines.federation.connection import FederationConnection
 from coterie.errors import JobError, quoted
+from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
 from coterie.federation.own_data import OwnData
@@ -91,12 +93,11 @@ class GuestRun:
     def _begin(self) -> None:
         job, file = self._data.job, self._data.file
         assert job.task is not None
-        self._guest = make_guest(
-            self._name, self._task, self._has_test, self._trainer, self._folder / LEDGER_FILE
-        )
+        self._guest = self._make_guest()
         if checkpoint.run_checkpoints(self._folder):
             saved, _ = checkpoint.load_resumable(self._folder)
-            self._guest.memory, self._num_saves = unpack_state(saved.files[MEMORY_FILE]), saved.step
+            self._num_saves = saved.step
+            self._restore(saved.files)
         source = file.source(file.test or file.train)
         named = (
             source
@@ -108,10 +109,19 @@ class GuestRun:
         self._log.write("run", name=self._folder.name, folder=self._folder, batch=job.batch)
         self._log.write(SIGNATURE_EVENT, **self._data.terms.signature.model_dump())
 
+    def _make_guest(self) -> Guest:
+        ledger = self._folder / LEDGER_FILE
+        return make_guest(self._name, self._task, self._has_test, self._trainer, ledger)
+
+    def _restore(self, files: Mapping[str, Any]) -> None:
+        self._guest.memory = unpack_state(files[MEMORY_FILE])
+
+    def _next_request(self, connection: FederationConnection) -> FederationMessage | None:
+        return None if isinstance(self._newest, FinalModel) else connection.receive()
+
     def _answer_all(self, connection: FederationConnection) -> None:
         answer: FederationMessage | None = None
-        while not isinstance(self._newest, FinalModel):
-            request = connection.receive()
+        while (request := self._next_request(connection)) is not None:
             if answer is None or answer.ticket != request.ticket:  # else the same bytes again
                 answer = self._answer(request)
             self._log.write("sent", message=answer.model_dump(), num_bytes=len(answer.payload))
@@ -144,10 +154,16 @@ class GuestRun:
 
     def _save(self) -> Path:
         assert self._newest is not None
-        self._guest.load_model(self._newest)
         self._num_saves += 1
-        files = {
+        files = self._files(self._newest)
+        return checkpoint.save(self._folder, self._num_saves, files, {}, keep=2) / MODEL_FILE
+
+    def _files(self, request: Train | FinalModel) -> dict[str, bytes]:
+        self._load_model(request)
+        return {
             MODEL_FILE: b"".join(tensor_parts(self._trainer.weights(), {})),
             MEMORY_FILE: pack_state(self._guest.memory),
         }
-        return checkpoint.save(self._folder, self._num_saves, files, {}, keep=2) / MODEL_FILE
+
+    def _load_model(self, request: Train | FinalModel) -> None:
+        self._guest.load_model(request)

@@ -5,17 +5,17 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from coterie.engines.run_keys import COORDINATOR_KEY_FILE
+from coterie.transport.control.key_files import COORDINATOR_KEY_FILE, guest_key_file, read_key_files
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 
 
-def guest_key_file(name: str) -> str:
-    """The name of a guest's key in the run folder."""
-    return f"{name}.guest.key"
-
-
-def load_or_make_guest_keys(folder: Path, names: Sequence[str]) -> tuple[bytes, dict[str, JoinKey]]:
-    """The coordinator's secret and each guest's key; those that the folder lacks are made."""
+def load_or_make_guest_keys(
+    folder: Path, names: Sequence[str], given: Path | None = None
+) -> tuple[bytes, dict[str, JoinKey]]:
+    """The coordinator's secret and each guest's key: `given`, in the folder, or else made."""
+    if given is not None:
+        pairs = read_key_files(given, names)
+        return pairs[0].server_secret, {n: p.join_key for n, p in zip(names, pairs, strict=True)}
     own_path, paths = folder / COORDINATOR_KEY_FILE, {n: folder / guest_key_file(n) for n in names}
     keys = {
         n: JoinKey.read(path) for n, path in paths.items() if path.exists() and own_path.exists()

@@ -23,6 +23,6 @@ def launch_federation(
     link: GuestLink = (
         SimulatedLink(owner, simulated_data(owner, None))
         if is_simulated
-        else NetworkLink(owner.terms(), owner.settings.names, job.listen)
+        else NetworkLink(owner.terms(), owner.settings.names, job.listen, job.given_keys)
     )
     return run_federation(owner, link, runs, resume, show)

@@ -9,8 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import coterie
-from coterie.engines.federation.keys import guest_key_file, load_or_make_guest_keys
-from coterie.engines.run_keys import COORDINATOR_KEY_FILE
+from coterie.engines.federation.keys import load_or_make_guest_keys
 from coterie.federation import messages
 from coterie.federation.messages import (
     AskTerms,
@@ -23,7 +22,9 @@ from coterie.federation.messages import (
 )
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.terms import Terms
+from coterie.runs.liveness import mark_alive
 from coterie.transport.control.guest_channel import Arrival, GuestServer, Oversized
+from coterie.transport.control.key_files import COORDINATOR_KEY_FILE, guest_key_file
 
 POLL_S = 0.1
 SILENT_S = 10.0  # after which a guest is lost; its heartbeats go on while it learns
@@ -35,7 +36,10 @@ class NetworkLink:
 
     is_real = True
 
-    def __init__(self, terms: Terms, names: Sequence[str], listen: str) -> None:
+    def __init__(
+        self, terms: Terms, names: Sequence[str], listen: str, given_keys: Path | None = None
+    ) -> None:
+        self._given_keys = given_keys
         self._terms, self._digest, self._names, self._listen = terms, terms.digest, names, listen
         self._max_bytes = messages.max_message_bytes(terms.num_values)
         self._connections: dict[str, bytes] = {}  # of guests that have agreed
@@ -47,8 +51,8 @@ class NetworkLink:
     def open(self, folder: Path, saved: Mapping[str, Any]) -> dict[str, Any]:
         """Listen; a resumed run does so with the same keys, on the same port."""
         host, _, port = self._listen.rpartition(":")
-        saved = saved if (folder / COORDINATOR_KEY_FILE).exists() else {}
-        secret, keys = load_or_make_guest_keys(folder, self._names)
+        saved = saved if self._given_keys or (folder / COORDINATOR_KEY_FILE).exists() else {}
+        secret, keys = load_or_make_guest_keys(folder, self._names, self._given_keys)
         names = {key.agent_public: name for name, key in keys.items()}
         listen = f"{host}:{int(port) or saved.get('port', 0)}"
         self._folder, self._server = folder, GuestServer(listen, secret, names, self._max_bytes)
@@ -89,7 +93,7 @@ class NetworkLink:
         """Close the port. Unless the run is over its keys stay, and its guests wait for it."""
         if is_over:
             for connection in self._connections.values():
-                self._dismiss(connection, "the run is over")
+                self._dismiss(connection, messages.RUN_IS_OVER)
             for name in (COORDINATOR_KEY_FILE, *map(guest_key_file, self._names)):
                 (self._folder / name).unlink(missing_ok=True)
         self._server.close()
@@ -132,6 +136,7 @@ class NetworkLink:
     def _each_second(self, roster: Roster) -> None:
         self._checked_s = self._listened_s
         self._num_greetings.clear()
+        mark_alive()
         for name in sorted(roster.present):
             if self._listened_s - self._heard_s[name] > SILENT_S:
                 roster.leave(name, "lost", f"silent for {SILENT_S:g} s")

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 import uvicorn
 from uvicorn.server import HANDLED_SIGNALS
 
+from coterie.runs.liveness import mark_alive
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.answer import Send, refusal_answer, send_answer
 from coterie.serving.http.body import Message, Receive
@@ -103,6 +104,11 @@ class Server(uvicorn.Server):
         self.servers = [_Listener(s, sock, serve_client) for s in self.servers]  # type: ignore[misc]
         self._silence_check = asyncio.create_task(self._close_silent())
         self._on_started()
+
+    async def on_tick(self, counter: int) -> bool:
+        if counter % 10 == 0:  # once a second
+            mark_alive()
+        return await super().on_tick(counter)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         self._app.is_ready = False

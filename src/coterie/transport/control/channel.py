@@ -21,6 +21,7 @@ import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import JoinError, TrainingError
+from coterie.runs.liveness import clear_mark, mark_alive
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.compatibility import incompatibility
 from coterie.transport.control.encoding import (
@@ -169,6 +170,7 @@ class ControlClient:
             self._is_closed = True
             self._outgoing.send(CLOSE_FRAME)
         self._thread.join()  # ZeroMQ may abort the process if a socket is closed while in use
+        clear_mark()
         self._context.destroy(linger=0)
 
     def _run(self, key: JoinKey, identity: str) -> None:
@@ -244,7 +246,9 @@ class ControlClient:
             with self._has_shared_value:
                 self._shared_values[message.key] = message.value
                 self._has_shared_value.notify_all()
-        elif not isinstance(message, Heartbeat):
+        elif isinstance(message, Heartbeat):
+            mark_alive()
+        else:
             self._put(message)
 
     def _check_silence(self) -> None:

@@ -20,6 +20,7 @@ from typing import NamedTuple
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
+from coterie.runs.liveness import mark_alive
 from coterie.transport.control import channel
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.encoding import encode_refusal
@@ -30,6 +31,7 @@ from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, op
 CHUNK_BYTES = 1 << 16
 HEARTBEAT_S = 1.0
 PING_TIMEOUT_MS = 30_000
+CONNECT_TIMEOUT_MS = 5000  # else TCP tries a link that has returned only a minute later
 QUEUED_MESSAGES = 4  # for a guest that does not read; further ones are discarded
 # ZeroMQ limits frames, but keeps any number of them until their message ends. More than its queue
 # and the buffers of TCP hold.
@@ -177,7 +179,7 @@ class GuestClient:
         dealer.identity = secrets.token_hex(16).encode()
         dealer.curve_serverkey = key.server_public
         dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
-        dealer.reconnect_ivl = channel.RECONNECT_MS
+        dealer.reconnect_ivl, dealer.connect_timeout = channel.RECONNECT_MS, CONNECT_TIMEOUT_MS
         handshakes = HandshakeMonitor(dealer)
         dealer.connect(f"tcp://{endpoint}")
         outgoing = self._context.socket(zmq.PULL)
@@ -200,6 +202,7 @@ class GuestClient:
                 if time.monotonic() >= next_heartbeat_s:
                     next_heartbeat_s = time.monotonic() + HEARTBEAT_S
                     dealer.send(b"", zmq.NOBLOCK)
+                    mark_alive()
         dealer.disable_monitor()
         dealer.close(linger=channel.LINGER_MS)
 

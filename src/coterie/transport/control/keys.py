@@ -127,7 +127,7 @@ class CoordinatorKeys:
     def read(cls, path: Path, join_key: JoinKey) -> CoordinatorKeys:
         """The keys of the previous coordinator; raises JoinError if they are missing or differ."""
         try:
-            secret = path.read_text().strip().encode()
+            secret = decode_text(path.read_bytes(), errors="replace").strip().encode()
         except OSError as error:
             raise JoinError(
                 f"expected the previous coordinator's key in {path}, found {error.strerror}; "

@@ -1,0 +1,60 @@
+"""The terms that an edge agent has agreed to, kept so that it can start while it is cut off."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from pydantic import BaseModel, ValidationError
+
+from coterie.errors import JobError
+from coterie.federation.terms import Terms
+from coterie.runs.find_run import EVENTS_FILE
+from coterie.transport.control.keys import write_secret
+
+TERMS_FILE = "terms.json"
+
+
+class AgreedTerms(BaseModel, frozen=True):
+    """With which federation, as which guest, and to what."""
+
+    run_id: str
+    name: str
+    terms: Terms
+
+    @classmethod
+    def read(cls, folder: Path, run_id: str) -> AgreedTerms | None:
+        """Those of a folder; None if it is new. JobError if it belongs to something else."""
+        try:
+            agreed = cls.model_validate_json((folder / TERMS_FILE).read_bytes())
+        except FileNotFoundError:
+            if any((folder / name).exists() for name in (EVENTS_FILE, "job.yaml", "checkpoints")):
+                raise _refusal(folder, "another run or job") from None
+            return None
+        except OSError as error:
+            raise _refusal(folder, error.strerror) from None
+        except ValidationError:
+            raise _refusal(folder, f"a damaged {TERMS_FILE}") from None
+        if agreed.run_id != run_id:
+            raise _refusal(folder, "that of a federation with other keys")
+        return agreed
+
+    def write(self, folder: Path) -> None:
+        """Keep them; JobError if what the folder holds was learned for something else."""
+        if (earlier := self.read(folder, self.run_id)) and earlier._subject() != self._subject():
+            raise _refusal(folder, "that of another guest, model or algorithm")
+        try:
+            folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+            if earlier != self:
+                write_secret(folder / TERMS_FILE, self.model_dump_json())
+        except OSError as error:
+            raise _refusal(folder, error.strerror) from None
+
+    def _subject(self) -> tuple[str, str, str]:
+        return self.name, self.terms.layout, self.terms.job["federation"]["algorithm"]
+
+
+def _refusal(folder: Path, found: str | None) -> JobError:
+    return JobError(
+        f"expected a new folder or this edge agent's own in {folder}, found {found}; name another "
+        "with --edge"
+    )
