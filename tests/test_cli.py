@@ -140,6 +140,8 @@ def test_commands_and_their_options_are_frozen() -> None:
         "train": [
             "path",
             *LEARN,
+            "--keys",
+            "--continue",
             "--set",
             "--engine",
             "--resume",

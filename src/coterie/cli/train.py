@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from coterie.cli.containers import is_listening, wait_until
+from coterie.cli.containers import RestartOptions, is_listening, wait_until
 from coterie.cli.dashboard import WithDashboard, events_to_dashboard
 from coterie.cli.guest import GuestOptions, join_as_guest
 from coterie.cli.invite import with_join_instructions
@@ -89,7 +89,7 @@ def demo(
 
 
 @dataclass(frozen=True)
-class TrainOptions(LearnOptions):
+class TrainOptions(RestartOptions, LearnOptions):
     """The options of a job's run."""
 
     changed_keys: EngineOverrides = None
@@ -110,8 +110,9 @@ def train(
         from coterie.config.job import load_job
 
         overrides = parse_overrides(options.changed_keys or ())
-        job = load_job(path, [*options.overrides(), *overrides])
+        job = options.with_keys(load_job(path, [*options.overrides(), *overrides]))
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
         run_job(
             job,
             runs,
