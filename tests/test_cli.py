@@ -158,7 +158,17 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--listen", "--stages", "--ship", "--engine", "--ray-address", "--wait"),
             *("--dashboard", "--runs", "--json"),
         ],
-        "plan": ["paths", "--cluster", "--set", "--measure", "--serve", "--epsilon", "--json"],
+        "plan": [
+            "paths",
+            "--cluster",
+            "--set",
+            "--measure",
+            "--serve",
+            "--budget",
+            "--epsilon",
+            "--json",
+        ],
+        "deploy": [],
         "place": ["cluster", "--json"],
         "run": [
             *("words", *LEARN, "--resume", "--resume-from", "--alone"),

@@ -144,11 +144,14 @@ def test_shell_commands_can_be_typed(page):
             assert set(words) <= set(targets), line
         elif program == "coterie":
             name, *words = words
-            commands()[name].make_context(name, words)  # exits for what it does not know
+            command = (
+                commands()[name].commands[words.pop(0)] if name == "deploy" else commands()[name]
+            )
+            command.make_context(name, words)  # exits for what it does not know
             for job in (word for word in words if word.startswith("examples/") and name == "train"):
                 load_job(ROOT / job)
         else:
-            assert program in ("git", "python"), line
+            assert program in ("git", "kubectl", "sbatch", "python"), line
 
 
 def test_the_page_of_commands_has_them_all_with_their_options_and_no_others():
@@ -156,7 +159,13 @@ def test_the_page_of_commands_has_them_all_with_their_options_and_no_others():
     option = re.compile(r"^\| `(--[\w-]+)`", re.MULTILINE)
     page = {section.split()[0]: set(option.findall(section)) for section in sections}
     shown = {
-        name: {word for p in command.params if not getattr(p, "hidden", False) for word in p.opts}
+        name: {
+            word
+            for each in (command, *getattr(command, "commands", {}).values())
+            for p in each.params
+            if not getattr(p, "hidden", False)
+            for word in p.opts
+        }
         for name, command in commands().items()
         if not command.hidden
     }

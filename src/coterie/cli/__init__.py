@@ -21,6 +21,7 @@ from coterie import __version__
 from coterie.cli import (
     containers,
     dashboard,
+    deploy,
     evaluate,
     examples,
     export,
@@ -114,6 +115,7 @@ app.command()(containers.health)
 app.command(context_settings=up.CONTEXT_SETTINGS)(up.up)
 app.command(context_settings=run.CONTEXT_SETTINGS)(run.run)
 app.add_typer(runs.app, name="runs")
+app.add_typer(deploy.app, name="deploy")
 app.command(hidden=True)(train.stand_by)
 app.command(hidden=True)(serve.replica)
 app.command(hidden=True)(serve_stages.stage)

@@ -44,12 +44,24 @@ EpsilonOption = Annotated[
 ]
 
 
+@dataclass(frozen=True)
+class PlanOptions:
+    """What is planned for a cluster."""
+
+    measure: MeasureOption = False
+    serve: ServeOption = False
+    budget: Annotated[
+        float | None,
+        typer.Option(metavar="PRICE", help="Say which machines pay off for this much an hour."),
+    ] = None
+
+
+@expand_options(PlanOptions)
 def plan(
     paths: JobFiles = None,
     cluster: Annotated[Path | None, typer.Option(metavar="FILE", help="The cluster file.")] = None,
     overrides: Overrides = None,
-    measure: MeasureOption = False,
-    serve: ServeOption = False,
+    options: PlanOptions = PlanOptions(),
     epsilon: EpsilonOption = None,
     as_json: AsJson = False,
 ) -> None:
@@ -58,10 +70,10 @@ def plan(
     Several jobs share its machines, by their priorities.
     """
     with command_output(as_json) as write_output:
-        if epsilon is not None and not (cluster or measure or serve):
+        if epsilon is not None and not cluster and options == PlanOptions():
             _plan_privacy(paths or [], epsilon, overrides or [], write_output)
         elif epsilon is None and paths and cluster:
-            _plan_jobs(paths, cluster, overrides or [], measure, serve, write_output)
+            _plan_jobs(paths, cluster, overrides or [], options, write_output)
         else:
             found = "both" if epsilon is not None else "no --cluster" if paths else "no job"
             raise JobError(
@@ -74,11 +86,10 @@ def _plan_jobs(
     paths: list[Path],
     cluster: Path,
     overrides: list[str],
-    measure: bool,
-    serve: bool,
+    options: PlanOptions,
     write_output: WriteOutput,
 ) -> None:
-    from coterie.capacity import allocation_report, forecast
+    from coterie.capacity import allocation_report, budget, forecast
     from coterie.config.cluster import load_cluster
     from coterie.config.job import load_job
     from coterie.engines.simulation import plan_and_simulate as planning
@@ -87,13 +98,19 @@ def _plan_jobs(
 
     described = load_cluster(cluster)
     jobs = [load_job(path, overrides) for path in paths]
-    if serve:
+    if options.budget is not None and (options.serve or len(jobs) > 1):
+        found = "--serve" if options.serve else f"{len(jobs)} jobs"
+        raise JobError(f"expected the training of one job with --budget, found {found}; plan one")
+    if options.serve:
         _plan_answers(jobs, described, write_output)
         return
-    if measure and (busy := check_cores(achieved_cores(), granted_cores())):
+    if options.measure and (busy := check_cores(achieved_cores(), granted_cores())):
         write_output(None, [f"warning: steps are timed too slow: {busy.found}; {busy.fix}"])
-    loads = [planning.measure(job) if measure else None for job in jobs]
-    if len(jobs) > 1:
+    loads = [planning.measure(job) if options.measure else None for job in jobs]
+    if options.budget is not None:
+        chosen = planning.plan_within(jobs[0], described, options.budget, loads[0])
+        write_output(chosen.as_dict(), list(budget.describe_budget_plan(chosen)))
+    elif len(jobs) > 1:
         allocation = planning.plan_several(jobs, described, loads)
         write_output(allocation.as_dict(), list(allocation_report.describe_allocation(allocation)))
     else:

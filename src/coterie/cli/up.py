@@ -82,7 +82,7 @@ def up(
         common = replace(options, agents=options.agents or None)
         all_overrides = [*common.overrides(), *(overrides or ())]
         job = _open_to_others(
-            _load_job_or_script(path, args or (), all_overrides), options, str(path)
+            load_job_or_script(path, args or (), all_overrides), options, str(path)
         )
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
         resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
@@ -90,7 +90,7 @@ def up(
         run_job(job, runs, resume_path, open_screen, write_output, options.dashboard)
 
 
-def _load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
+def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
     """The job of a file, or one that runs a script."""
     if path.suffix == ".py":
         from coterie.engines.launch import script_job

@@ -82,6 +82,7 @@ class MachineSpec(ClusterSection):
     site: Name | None = None
     uplink: LinkSpec | None = None
     behind_nat: bool = False  # only machines of its site can connect to it
+    price_per_h: NonNegative = 0.0  # of one, in any currency
 
     @model_validator(mode="after")
     def _check_speed(self) -> MachineSpec:

@@ -20,6 +20,7 @@ EXTRAS: dict[
 ] = {  # by package: what pip calls it, and the extra that brings it
     "Crypto": ("pycryptodome", "privacy"),
     "PIL": ("pillow", "images"),
+    "celpy": ("cel-python", "deploy"),
     "confluent_kafka": ("confluent-kafka", "kafka"),
     "cryptography": ("cryptography", "privacy"),
     "datasets": ("datasets", "libraries"),
@@ -29,6 +30,7 @@ EXTRAS: dict[
     "gymnasium": ("gymnasium", "rl"),
     "httptools": ("httptools", "serve"),
     "keras": ("keras", "libraries"),
+    "kubernetes_validate": ("kubernetes-validate", "deploy"),
     "lightning": ("lightning", "libraries"),
     "matplotlib": ("matplotlib", "plots"),
     "opacus": ("opacus", "privacy"),

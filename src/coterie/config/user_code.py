@@ -9,7 +9,7 @@ from __future__ import annotations
 import ast
 import hashlib
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -34,13 +34,19 @@ def read_sources(job: Job) -> dict[str, str]:
         name = job.script.path
         sources[name] = (root / name).read_text(encoding="utf-8", errors="replace")
         pending += _imports(sources[name], PurePosixPath(name))
+    return dict(sorted((sources | read_modules(root, pending)).items()))
+
+
+def read_modules(root: Path, modules: Iterable[str]) -> dict[str, str]:
+    """The text of each file below root that these modules consist of or import."""
+    pending, sources = list(modules), dict[str, str]()
     while pending:
         for path in module_files(root, pending.pop()):
             name = path.relative_to(root).as_posix()
             if name not in sources:
                 sources[name] = path.read_text(encoding="utf-8", errors="replace")
                 pending += _imports(sources[name], PurePosixPath(name))
-    return dict(sorted(sources.items()))
+    return sources
 
 
 def digests(files: Mapping[str, str]) -> dict[str, str]:

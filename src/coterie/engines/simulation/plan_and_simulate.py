@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from coterie.capacity.allocation_report import ClusterAllocation
+from coterie.capacity.budget import BudgetPlan, plan_budget
 from coterie.capacity.forecast import Forecast, JobOutline, forecast
 from coterie.capacity.job_allocation import JobRequest, allocate_machines
 from coterie.config.cluster import Cluster
@@ -58,6 +59,15 @@ def plan(job: Job, cluster: Cluster, load: JobStepCost | None = None) -> Forecas
     """
     request = _job_request(on_all_machines(job, cluster), cluster, load)
     return forecast(cluster, request.build_world, request.outline)
+
+
+def plan_within(
+    job: Job, cluster: Cluster, budget_per_h: float, load: JobStepCost | None = None
+) -> BudgetPlan:
+    """Choose the machines of a described cluster that pay off for a job."""
+    _check_has_agents(job)
+    _check_names(cluster)
+    return plan_budget(cluster, _job_request(job, cluster, load), budget_per_h)
 
 
 def plan_several(
@@ -276,14 +286,18 @@ def _single_threaded() -> Iterator[None]:
 
 def on_all_machines(job: Job, cluster: Cluster) -> Job:
     """The job with every machine of the cluster as an agent, without settings for this machine."""
-    if job.federation is not None:
-        raise JobError("expected a job for agents, found guests; use coterie federate --simulate")
+    _check_has_agents(job)
     _check_names(cluster)
     data = job.model_dump(by_alias=True, mode="json")
     kept = {key: data["agents"][key] for key in ("join_timeout_s", "use_all")}
     # Remote agents, so that the job may use the cluster's names for its machines.
     data["agents"] = {"local": 0, "remote": cluster.num_machines, **kept}
     return parse_job({**data, "baselines": [], "drill": None, "checkpoint_every_s": NEVER_S})
+
+
+def _check_has_agents(job: Job) -> None:
+    if job.federation is not None:
+        raise JobError("expected a job for agents, found guests; use coterie federate --simulate")
 
 
 def _check_names(cluster: Cluster) -> None:

@@ -1,0 +1,127 @@
+"""The commands that write and check files for clusters."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from coterie.cli.deploy_kubernetes_options import KubernetesOptions
+from coterie.cli.deploy_options import DeployOptions, OutFolder, ScriptArguments
+from coterie.cli.option_groups import expand_options
+from coterie.cli.output import AsJson, command_output
+from coterie.errors import EXIT_FAILED
+
+CHECK_PACKAGES = ("kubernetes_validate", "celpy", "orjson", "prometheus_client")
+
+app = typer.Typer(no_args_is_help=True, help="Write and check files for Kubernetes and Slurm.")
+
+
+@app.command()
+@expand_options(KubernetesOptions)
+def kubernetes(
+    source: Annotated[
+        str, typer.Argument(metavar="JOB|RUN", help="A job or script to train, or a run to serve.")
+    ],
+    out: OutFolder,
+    options: KubernetesOptions,
+    args: ScriptArguments = None,
+    as_json: AsJson = False,
+) -> None:
+    """Write YAML that trains a job or serves a run, for `kubectl apply -k`."""
+    with command_output(as_json) as write_output:
+        from coterie.cli.deploy_kubernetes import write_deployment
+        from coterie.deploy.kubernetes.generate import INSTRUCTIONS_FILE
+
+        files = write_deployment(source, args or (), options, out)
+        lines = [
+            f"Written to {out}: {', '.join(files)}",
+            *files[INSTRUCTIONS_FILE].splitlines()[1:],
+        ]
+        write_output({"folder": str(out), "files": list(files)}, lines)
+
+
+@app.command()
+def check(
+    ctx: typer.Context,
+    path: Annotated[Path, typer.Argument(metavar="DIR", help="A folder, or one file.")],
+    version: Annotated[
+        str,
+        typer.Option("--kubernetes", metavar="1.34", help="Its version; by default the newest."),
+    ] = "",
+    crds: Annotated[
+        list[Path] | None,
+        typer.Option(metavar="PATH", help="Definitions of custom resources; repeatable."),
+    ] = None,
+    as_json: AsJson = False,
+) -> None:
+    """Check files for Kubernetes without a cluster: schemas, references and commands."""
+    with command_output(as_json) as write_output:
+        from coterie.config.installed import require_package
+
+        for package in CHECK_PACKAGES:
+            require_package(package, "coterie deploy check")
+        from coterie.cli.deploy_commands import this_program
+        from coterie.deploy.check.report import check_folder
+
+        report = check_folder(path, this_program(ctx.find_root().command), version, crds or ())
+        write_output(asdict(report), report.describe())
+        raise typer.Exit(EXIT_FAILED if report.problems else 0)
+
+
+@dataclass(frozen=True)
+class SlurmOptions(DeployOptions):
+    """What Slurm is asked for."""
+
+    nodes: Annotated[
+        int | None, typer.Option(min=1, help="By default enough for the job's agents.")
+    ] = None
+    gpus: Annotated[int, typer.Option(min=0, help="Of each node; each gets an agent.")] = 0
+    minutes: Annotated[
+        int, typer.Option(min=5, help="The time limit; the run then saves, and queues again.")
+    ] = 240
+    sbatch: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME=VALUE", help="An option of sbatch, as partition=gpu; repeatable."
+        ),
+    ] = None
+
+
+@app.command()
+@expand_options(SlurmOptions)
+def slurm(
+    path: Annotated[Path, typer.Argument(metavar="JOB", help="The job file, or a script.")],
+    options: SlurmOptions,
+    args: ScriptArguments = None,
+    out: OutFolder = Path("slurm"),
+    as_json: AsJson = False,
+) -> None:
+    """Write a batch script that trains a job on several nodes, for `sbatch`."""
+    with command_output(as_json) as write_output:
+        from coterie.deploy.output_folder import write_folder
+        from coterie.deploy.slurm import SCRIPT_FILE, Allocation, Places, slurm_files
+
+        job = options.load_job(path, args or ())
+        needs = options.job_needs(job, on_gpu=options.gpus > 0)
+        allocation = Allocation(options.nodes, options.gpus, options.minutes, options.sbatch or ())
+        places = Places(sys.executable, out.resolve(), options.runs.resolve())
+        files = slurm_files(job, needs, allocation, places)
+        write_folder(out, lambda keys: files, (), options.force)
+        run = places.runs / job.name
+        state = (
+            "exists, and is continued; for a new one add --set name=NAME"
+            if run.exists()
+            else "is new"
+        )
+        lines = [
+            f"Resources of an agent: {needs.describe()}.",
+            f"All nodes have to see {places.folder}, {job.root} and {places.python}.",
+            f"The run {run} {state}.",
+            f"Submit it with: sbatch {shlex.quote(str(out / SCRIPT_FILE))}",
+        ]
+        write_output({"folder": str(out), "files": list(files)}, lines)

@@ -1,0 +1,71 @@
+"""Implements `coterie deploy check`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from coterie.deploy.check.commands import Program, check_commands
+from coterie.deploy.check.folder import read_manifests
+from coterie.deploy.check.manifests import Manifest, Problem
+from coterie.deploy.check.pods import check_pod
+from coterie.deploy.check.references import Namespace, check_references
+from coterie.deploy.check.schemas import DEFINITION, Note, Schemas
+from coterie.errors import JobError
+
+
+@dataclass(frozen=True)
+class CheckReport:
+    """What a check has found."""
+
+    kubernetes: str
+    num_objects: int
+    problems: list[Problem]
+    notes: list[Problem]
+
+    def describe(self) -> list[str]:
+        """A line for each finding, and the result."""
+        counts = f"Objects: {self.num_objects}. Problems: {len(self.problems) or 'none'}"
+        return [
+            *(f"note: {note}" for note in self.notes),
+            *map(str, self.problems),
+            f"{counts}, for Kubernetes {self.kubernetes}.",
+        ]
+
+
+def check_folder(
+    path: Path, program: Program, version: str = "", definitions: Sequence[Path] = ()
+) -> CheckReport:
+    """Check the objects of a folder or file; no cluster is asked."""
+    manifests, found = read_manifests(path)
+    given = [each for source in definitions for each in read_definitions(source)]
+    schemas = Schemas.load(version, [*given, *manifests])
+    found += [problem for manifest in manifests for problem in schemas.check(manifest)]
+    notes: list[Problem] = [each for each in found if isinstance(each, Note)]
+    # References among malformed objects would only repeat their problems.
+    problems = [each for each in found if each not in notes] or check_together(manifests, program)
+    return CheckReport(schemas.version, len(manifests), list(dict.fromkeys(problems)), notes)
+
+
+def check_together(manifests: Sequence[Manifest], program: Program) -> Iterator[Problem]:
+    """The problems of references and commands in objects that have passed their schemas."""
+    for manifest in manifests:
+        namespace = Namespace([each for each in manifests if each.namespace == manifest.namespace])
+        yield from check_references(manifest, namespace)
+        for pod in manifest.pods:
+            yield from check_pod(pod, namespace)
+        yield from check_commands(manifest, namespace, program)
+
+
+def read_definitions(path: Path) -> list[Manifest]:
+    """The definitions of custom resources in a file or folder; JobError if there are none."""
+    manifests, problems = read_manifests(path)
+    if problems:
+        raise JobError(str(problems[0]))
+    if definitions := [each for each in manifests if each.kind == DEFINITION]:
+        return definitions
+    raise JobError(
+        f"expected a {DEFINITION} in {path}, found none; write those of a cluster with: "
+        "kubectl get crd -o yaml > crds.yaml"
+    )

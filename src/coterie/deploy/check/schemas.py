@@ -1,0 +1,171 @@
+"""Checks each object by itself, against the schema of its kind."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cache
+from importlib.resources import files
+from pathlib import Path
+from typing import Any
+
+import yaml
+from jsonschema import Draft202012Validator, ValidationError, validators
+from kubernetes_validate.utils import all_versions, major_minor
+from referencing import Registry
+
+from coterie.config.validation import quoted_value
+from coterie.deploy.check import custom_resources
+from coterie.deploy.check.manifests import Manifest, Problem, unknown
+from coterie.deploy.manifest_yaml import Fields
+from coterie.errors import JobError
+
+DEFINITION = "CustomResourceDefinition"
+RAY_API = "ray.io/v1"
+ADD_DEFINITIONS = "correct it, or give the resource's definition with --crds"
+NAME = {"title": "small letters, digits, '-' and '.'", "pattern": r"^[a-z0-9][-a-z0-9.:]{0,252}$"}
+NAMED = {
+    "required": ["metadata"],
+    "properties": {"metadata": {"required": ["name"], "properties": {"name": NAME}}},
+}
+HEADER = {
+    "apiVersion": {},
+    "kind": {},
+    "metadata": {"$ref": "#/$defs/io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta"},
+}
+POD = {"$ref": "#/$defs/io.k8s.api.core.v1.PodTemplateSpec"}
+TYPE_WORDS = {
+    **{"string": "text", "integer": "a whole number", "number": "a number"},
+    **{"boolean": "true or false", "object": "a mapping", "array": "a list"},
+}
+
+_Validator = validators.extend(
+    Draft202012Validator,
+    {custom_resources.RULES: custom_resources.broken_rules},
+    # Fields that are null are gone by now; what is left are empty items of lists.
+    type_checker=Draft202012Validator.TYPE_CHECKER.redefine("null", lambda *_: False),
+)
+
+
+class Note(Problem):
+    """Something that could not be checked."""
+
+
+@dataclass(frozen=True)
+class Schemas:
+    """The kinds that a cluster knows, by apiVersion and kind."""
+
+    version: str
+    built_in: Mapping[tuple[str, str], Fields]
+    defined: Mapping[tuple[str, str], Fields]
+
+    @classmethod
+    def load(cls, version: str = "", manifests: Iterable[Manifest] = ()) -> Schemas:
+        """Those of a version, by default the newest, and of the definitions among manifests."""
+        versions = list(dict.fromkeys(map(major_minor, all_versions())))
+        chosen = major_minor(version.removeprefix("v")) or versions[-1]
+        if chosen not in versions:
+            raise JobError(
+                f"expected a version of Kubernetes from {versions[0]} to {versions[-1]}, found "
+                f"{version!r}; correct it, or upgrade kubernetes-validate"
+            )
+        built_in = {
+            (f"{each['group']}/{each['version']}".lstrip("/"), each["kind"]): schema
+            for schema in _types(chosen).values()
+            for each in schema.get("x-kubernetes-group-version-kind", ())
+        }
+        definitions = [_read_definition(each) for each in manifests if each.kind == DEFINITION]
+        return cls(chosen, built_in, {k: v for each in definitions for k, v in each.items()})
+
+    def check(self, manifest: Manifest) -> Iterator[Problem]:
+        """The problems of an object, and notes."""
+        body, key = manifest.body, (str(manifest.get("apiVersion", "?")), manifest.kind)
+        if schema := self.built_in.get(key):
+            yield from self._check(manifest, body, {"allOf": [schema, NAMED]})
+        elif schema := self.defined.get(key):
+            body = custom_resources.with_defaults(body, schema)
+            yield from self._check(manifest, body, _with_header(schema))
+            for pod in manifest.pods:  # a cluster notices these only when an operator makes pods
+                yield from self._check(manifest, pod.template, POD, pod.path)
+        elif key[0] == RAY_API and (spec := _own_schemas("kuberay_fields").get(manifest.kind)):
+            schema = {"properties": {"spec": spec}, "required": ["spec"]}
+            schema = _with_header({**schema, "additionalProperties": False})
+            yield from self._check(manifest, body, schema, remedy=ADD_DEFINITIONS)
+            text = "checked by the fields that Coterie writes; --crds adds KubeRay's own rules"
+            yield Note(**vars(manifest.problem("", text)))
+        else:
+            known = map(" ".join, [*self.built_in, *self.defined])
+            what = f"an apiVersion and kind of Kubernetes {self.version}"
+            yield manifest.problem("", unknown(what, " ".join(key), known, ADD_DEFINITIONS))
+
+    def _check(
+        self,
+        manifest: Manifest,
+        value: Any,
+        schema: Fields,
+        path: str = "",
+        remedy: str = "correct it",
+    ) -> Iterator[Problem]:
+        # With an empty registry no reference is ever fetched.
+        validator = _Validator({**schema, "$defs": _types(self.version)}, registry=Registry())
+        for error in validator.iter_errors(value):
+            field = ".".join(map(str, (path, *error.absolute_path)))
+            found = "something else" if manifest.kind == "Secret" else quoted_value(error.instance)
+            problem = manifest.problem(field, _sentence(error, found, remedy))
+            is_note = isinstance(error, custom_resources.UndecidedRule)
+            yield Note(**vars(problem)) if is_note else problem
+
+
+def _read_definition(definition: Manifest) -> dict[tuple[str, str], Fields]:
+    try:
+        return custom_resources.defined_schemas(definition)
+    except (AttributeError, KeyError, TypeError, ValueError):
+        text = "expected versions with names and schemas, found others; take it from a cluster"
+        raise JobError(str(definition.problem("spec.versions", text))) from None
+
+
+def _with_header(schema: Fields) -> Fields:
+    return {"allOf": [{**schema, "properties": {**schema.get("properties", {}), **HEADER}}, NAMED]}
+
+
+@cache
+def _own_schemas(name: str) -> Fields:
+    schemas = yaml.safe_load(Path(__file__).with_name(f"{name}.yaml").read_bytes())
+    return {kind: schema for kind, schema in schemas.items() if not kind.startswith("x-")}
+
+
+@cache
+def _types(version: str) -> dict[str, Fields]:
+    """All types of a version; `kubernetes_validate.validate` would stop at the first problem."""
+    release = [each for each in all_versions() if major_minor(each) == version][-1]
+    folder = files("kubernetes_validate") / "kubernetes-json-schema" / f"v{release}-local-strict"
+    types: dict[str, Fields] = json.loads((folder / "_definitions.json").read_bytes())["$defs"]
+    for name, schema in types.items():
+        if rules := _own_schemas("server_rules").get(name.rpartition(".")[2]):
+            schema["allOf"] = [rules]
+    # Older schemas also require onPodConditions, which excludes the rule's other field.
+    types["io.k8s.api.batch.v1.PodFailurePolicyRule"]["required"] = ["action"]
+    return types
+
+
+def _sentence(error: ValidationError, found: str, remedy: str) -> str:
+    wanted, value = error.validator_value, error.instance
+    match error.validator:
+        case "additionalProperties":
+            known = error.schema.get("properties", {})
+            return unknown("a known field", min(value.keys() - known), known, remedy)
+        case "required":
+            missing = ", ".join(key for key in wanted if key not in value)
+            return f"expected the field {missing}, found none; add it"
+        case "enum":
+            return unknown(" or ".join(map(repr, wanted)), value, wanted)
+        case "type":
+            types = [wanted] if isinstance(wanted, str) else wanted
+            words = " or ".join(TYPE_WORDS[each] for each in types if each in TYPE_WORDS)
+            lacks_quotes = "string" in types and isinstance(value, int | float)
+            return f"expected {words}, found {found}; {'quote' if lacks_quotes else 'correct'} it"
+        case custom_resources.RULES | "dependentRequired":
+            return str(error.message)
+    what = error.schema.get("title") or f"a value with {error.validator} {wanted!s:.80}"
+    return f"expected {what}, found {found}; correct it"

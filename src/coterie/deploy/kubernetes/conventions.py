@@ -1,0 +1,17 @@
+"""Names, paths and ports on which the image, the generated files and their check agree."""
+
+USER_ID = 10001  # of the image's user and group
+COORDINATOR_PORT, HTTP_PORT, DASHBOARD_PORT = 7000, 8080, 8900
+
+CODE, DATA, JOB, KEYS, MODELS, RUNS = "/app", "/data", "/job", "/keys", "/models", "/runs"
+JOB_FILE = f"{JOB}/job.yaml"
+TOKEN = f"{KEYS}/token"
+
+INSTANCE = "app.kubernetes.io/instance"
+COMPONENT = "app.kubernetes.io/component"
+PART_OF = "app.kubernetes.io/part-of"
+EXISTING = "coterie/existing"  # lists, as KIND/NAME, what the cluster has to have already
+
+CONTAINERS = ("coordinator", "agent", "guest", "server", "dashboard")  # whose args are a command
+RAY_APPLICATION = "coterie.engines.ray.serve_app:build"
+RAY_DEPLOYMENT = "model"

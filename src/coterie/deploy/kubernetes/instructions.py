@@ -1,0 +1,138 @@
+"""Says what a deployment needs of its cluster, and how to start and use it."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Sequence
+
+from coterie.deploy.kubernetes import conventions as at
+from coterie.deploy.kubernetes.image import BuildContext
+from coterie.deploy.kubernetes.kubeedge import GUEST_LABEL, guest_label
+from coterie.deploy.kubernetes.kuberay import PORTS, RAY_VERSION
+from coterie.deploy.kubernetes.serving import WAITING_METRIC, Serving
+from coterie.deploy.kubernetes.settings import Origin, Settings
+from coterie.deploy.kubernetes.training import Training, runs_claim
+
+
+def instructions(
+    settings: Settings, work: Training | Serving, contexts: Sequence[BuildContext]
+) -> str:
+    """A page in Markdown that reads well in a terminal too."""
+    kubectl = "kubectl" + (f" -n {settings.namespace}" if settings.namespace else "")
+    if isinstance(work, Training):
+        facts, uses = _training_facts(settings, work), _training_commands(settings, work, kubectl)
+    else:
+        facts, uses = _serving_facts(settings, work), _serving_commands(settings, kubectl)
+    commands = [
+        *_build_commands(settings, contexts),
+        "coterie deploy check .",
+        "kubectl apply -k .",
+    ]
+    lines = [
+        *(f"# {settings.name} on Kubernetes", ""),
+        *(f"- {fact}" for fact in (*_common_facts(settings), *facts)),
+        *("", "In this folder:", ""),
+        *(f"    {command}" for command in (*commands, *uses)),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _common_facts(settings: Settings) -> Iterator[str]:
+    pull = "without a pull secret (--pull-secret)"
+    if settings.pull_secret:
+        pull = f"with the Secret {settings.pull_secret}, which has to exist"
+    yield f"Image: {settings.image} (--image), pulled {pull}. It needs the packages of your code."
+    yield f"Code: {_describe(settings, settings.code, at.CODE)} (--code)."
+    if settings.data.kind == "image":
+        yield f"Data: what your code makes, fetches or finds in the image; --data fills {at.DATA}."
+    else:
+        yield f"Data: {_describe(settings, settings.data, at.DATA)} (--data)."
+    yield f"Resources for the model, in each pod: {settings.needs.describe()}."
+    yield "Keys: keys/ and secret.yaml are secret, and git ignores them."
+    if settings.using == "kuberay":
+        yield f"KubeRay: needs operator 1.7, and the extra ray (Ray {RAY_VERSION}) in the image."
+
+
+def _describe(settings: Settings, origin: Origin, folder: str) -> str:
+    match origin.kind:
+        case "files" if not settings.sources:
+            return "no files of yours are named"
+        case "files":
+            return f"{', '.join(settings.sources)}, and no other file, from a ConfigMap at {folder}"
+        case "volume":
+            return f"/{origin.path} of the claim {origin.name}, which has to exist, at {folder}"
+        case "node":
+            return f"{origin.path} of each node, at {folder}"
+        case "store":
+            access = (
+                f"the Secret {settings.store_secret}"
+                if settings.store_secret
+                else "its own identity"
+            )
+            return f"each pod copies {origin.name}://{origin.path} to {folder}, with {access}"
+    return f"in the image, at {folder}"
+
+
+def _build_commands(settings: Settings, contexts: Sequence[BuildContext]) -> Iterator[str]:
+    if options := [f"--build-context={each.name}={each.folder}" for each in contexts]:
+        yield shlex.join(["podman", "build", *options, "-t", settings.image, "image"])
+        if not settings.image.startswith("localhost/"):
+            yield shlex.join(["podman", "push", settings.image])
+
+
+def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
+    yield (
+        f"Run folder: {at.RUNS}/{training.job.name} on the claim {runs_claim(settings.name)}. "
+        "A new coordinator goes on from it. `kubectl delete -k` deletes it too."
+    )
+    if training.job.federation is None:
+        return
+    if training.address:
+        yield f"Guests connect to {training.address}, which has to lead to the Service."
+    else:
+        yield "Guests reach the Service only within the cluster, or by EdgeMesh; see --address."
+    if settings.using == "kubeedge":
+        yield (
+            f"Edge nodes: each learns from its {training.guest_data} (--guest-data), and answers "
+            f"at port {at.HTTP_PORT} with the token in the Secret {settings.name}-edge-GUEST."
+        )
+
+
+def _training_commands(settings: Settings, training: Training, kubectl: str) -> Iterator[str]:
+    name, federation = settings.name, training.job.federation
+    if federation and settings.using == "kubeedge":
+        for guest in federation.names:
+            yield f"kubectl label node NODE {GUEST_LABEL}={guest_label(guest)}"
+    yield f"{kubectl} logs -f job/{name}{'' if settings.using == 'kuberay' else '-coordinator'}"
+    if training.dashboard:
+        yield f"{kubectl} port-forward deployment/{name}-dashboard {at.DASHBOARD_PORT}"
+    if not federation and not settings.using:
+        scale = f"{kubectl} scale deployment/{name}-agent --replicas"
+        yield f"{scale} {2 * training.num_agents}  # they join by themselves"
+        yield f"{scale} 0  # after the end: agents would wait for another run"
+
+
+def _serving_facts(settings: Settings, serving: Serving) -> Iterator[str]:
+    yield f"Weights: {_describe(settings, serving.weights, serving.folder)} (--weights)."
+    if serving.training_claim and not settings.shared_volume:
+        yield "Nodes: all replicas run on the one that has that volume; see --shared-volume."
+    yield f"Clients: ask /v2/models/{serving.model_name}/infer with the token in keys/token."
+    scaling = f"Autoscaling: {serving.min_replicas} to {serving.max_replicas} replicas"
+    if settings.using == "kubeedge":
+        yield f"Edge nodes: each answers at its port {at.HTTP_PORT}."
+    elif settings.using == "kuberay":
+        yield f"{scaling}, on outstanding requests, which Ray Serve counts by itself."
+    else:
+        yield f"{scaling}, on their use of CPUs, which needs metrics-server."
+        verb = "Also on" if serving.scales_on_requests else "--scale-on-requests adds"
+        yield (
+            f"{verb} outstanding requests. That needs Prometheus, which reads /metrics with the "
+            f"token, and prometheus-adapter, which offers {WAITING_METRIC} of pods."
+        )
+
+
+def _serving_commands(settings: Settings, kubectl: str) -> Iterator[str]:
+    if settings.using == "kuberay":
+        yield f"{kubectl} port-forward service/{settings.name}-serve-svc {PORTS['serve']}"
+    elif not settings.using:
+        yield f"{kubectl} port-forward service/{settings.name} {at.HTTP_PORT}"

@@ -1,0 +1,93 @@
+"""How code, data, weights and keys reach a pod."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from coterie.deploy.kubernetes.conventions import CODE, DATA, KEYS
+from coterie.deploy.kubernetes.objects import make_object
+from coterie.deploy.kubernetes.settings import Origin, Settings
+from coterie.deploy.manifest_yaml import Fields
+from coterie.errors import JobError
+
+MAX_CONFIG_BYTES = 250_000  # kubectl apply repeats an object in an annotation of 256 KiB at most
+RCLONE_BACKENDS = {"s3": "s3", "gs": "gcs"}
+
+
+@dataclass(frozen=True)
+class Mount:
+    """A folder of a container, and the volume behind it."""
+
+    name: str
+    path: str
+    volume: Fields
+    is_writable: bool = False
+    sub_path: str = ""
+    download: str = ""  # what rclone copies into it first
+    content: str = ""  # whose change has to restart the pod
+
+
+def folder_from(origin: Origin, name: str, path: str) -> list[Mount]:
+    """A folder to read; one in the image needs no mount."""
+    match origin.kind:
+        case "volume":
+            claim = {"persistentVolumeClaim": {"claimName": origin.name}}
+            return [Mount(name, path, claim, sub_path=origin.path)]
+        case "store":
+            remote = f":{RCLONE_BACKENDS[origin.name]},env_auth=true:{origin.path}"
+            return [Mount(name, path, {"emptyDir": {}}, download=remote)]
+        case "node":
+            return [Mount(name, path, {"hostPath": {"path": origin.path, "type": "Directory"}})]
+    return []
+
+
+def code_and_data(settings: Settings, part: str = "code") -> list[Mount]:
+    """What every container needs that builds the user's model."""
+    code = folder_from(settings.code, "code", CODE)
+    if settings.code.kind == "files" and settings.sources:
+        code = [config_mount(settings, part, CODE, settings.sources)]
+    return [*code, *folder_from(settings.data, "data", DATA)]
+
+
+def code_config(settings: Settings, part: str = "code") -> list[Fields]:
+    """The ConfigMap with the code, if it travels so."""
+    has_files = settings.code.kind == "files" and settings.sources
+    return [config_map(settings, part, settings.sources)] if has_files else []
+
+
+def config_map(settings: Settings, part: str, files: Mapping[str, str]) -> Fields:
+    """Texts by their paths; JobError if they are too large."""
+    text = json.dumps(files)
+    num_bytes = len(text) + 5 * len(re.findall("[<>&]", text))  # which Go escapes
+    if num_bytes > MAX_CONFIG_BYTES:
+        raise JobError(
+            f"expected at most {MAX_CONFIG_BYTES // 1000} kB of {part} for a ConfigMap, found "
+            f"{num_bytes // 1000} kB; take --code image, a volume or an object store"
+        )
+    return make_object(settings, "ConfigMap", part, data={_key(p): t for p, t in files.items()})
+
+
+def config_mount(settings: Settings, part: str, path: str, files: Mapping[str, str]) -> Mount:
+    """The files of `config_map`, in their folders."""
+    source: Fields = {"name": f"{settings.name}-{part}"}
+    if any(_key(name) != name for name in files):
+        source["items"] = [{"key": _key(name), "path": name} for name in files]
+    return Mount(part, path, {"configMap": source}, content=json.dumps(files))
+
+
+def keys_mount(settings: Settings, only: str = "", part: str = "keys") -> Mount:
+    """All keys of a Secret, or one."""
+    items = [{"key": only, "path": only}] if only else None
+    source = {"secretName": f"{settings.name}-{part}", "defaultMode": 0o440, "items": items}
+    return Mount("keys", KEYS, {"secret": source})
+
+
+def _key(path: str) -> str:
+    """
+    >>> _key("nets/größe.py")
+    'nets.gr-f6-dfe.py'
+    """
+    return re.sub(r"[^-\w.]", lambda c: f"-{ord(c[0]):x}", path.replace("/", "."), flags=re.ASCII)

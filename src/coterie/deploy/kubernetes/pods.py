@@ -1,0 +1,138 @@
+"""Templates of pods that meet the Pod Security Standard "restricted"."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from coterie.deploy.kubernetes.conventions import PART_OF, USER_ID
+from coterie.deploy.kubernetes.mounts import Mount
+from coterie.deploy.kubernetes.objects import selector
+from coterie.deploy.kubernetes.settings import Settings
+from coterie.deploy.manifest_yaml import Fields
+from coterie.deploy.quantities import MIB, format_bytes
+
+RCLONE_IMAGE = "rclone/rclone:1.73"
+HOSTNAME = "kubernetes.io/hostname"
+UNPRIVILEGED = {"allowPrivilegeEscalation": False, "capabilities": {"drop": ["ALL"]}}
+POD_SECURITY = {
+    "runAsNonRoot": True,
+    **dict.fromkeys(("runAsUser", "runAsGroup", "fsGroup"), USER_ID),
+    "fsGroupChangePolicy": "OnRootMismatch",
+    "seccompProfile": {"type": "RuntimeDefault"},
+}
+TMP = Mount("tmp", "/tmp", {"emptyDir": {}}, is_writable=True)
+# Workers of a DataLoader pass batches through it, and a container's own has 64 MB.
+SHARED_MEMORY = Mount("shm", "/dev/shm", {"emptyDir": {"medium": "Memory"}}, is_writable=True)
+
+
+def resources(memory_bytes: int, cores: float, gpu: bool = False) -> Fields:
+    """Twice the memory may be used. Cores have no limit: a throttled agent delays all others."""
+    limits = {"memory": format_bytes(2 * memory_bytes), "nvidia.com/gpu": 1 if gpu else None}
+    cpu = f"{cores:g}" if cores >= 1 else f"{1000 * cores:g}m"
+    return {"requests": {"cpu": cpu, "memory": format_bytes(memory_bytes)}, "limits": limits}
+
+
+def container(settings: Settings, name: str, args: Sequence[object], **fields: Any) -> Fields:
+    """A container of the image, whose entry point is `coterie`; by default it holds the model."""
+    needs = settings.needs
+    return {
+        "name": name,
+        "image": settings.image,
+        "args": [str(word).replace("$", "$$") for word in args] or None,  # $(A) is expanded
+        "resources": resources(needs.memory_bytes, needs.cores, settings.gpu),
+        "securityContext": {**UNPRIVILEGED, "readOnlyRootFilesystem": True},
+        **fields,
+    }
+
+
+def threads(settings: Settings) -> list[Fields]:
+    """Variables that keep torch from starting a thread for each core of the node."""
+    return [{"name": "OMP_NUM_THREADS", "value": str(settings.needs.cores)}]
+
+
+def http_probe(path: str, period_s: int, num_failures: int, port: str = "http") -> Fields:
+    """A probe that is patient with a busy process."""
+    timing = {"periodSeconds": period_s, "timeoutSeconds": 5, "failureThreshold": num_failures}
+    return {"httpGet": {"path": path, "port": port}, **timing}
+
+
+def pod_template(
+    settings: Settings,
+    component: str,
+    containers: Sequence[Fields],
+    mounts: Sequence[Mount],
+    **spec: Any,
+) -> Fields:
+    """Pods whose containers all have these mounts, and a temporary folder."""
+    mounts = _sharing_claims([*mounts, TMP])
+    metadata = {"labels": {PART_OF: "coterie", **selector(settings, component)["matchLabels"]}}
+    if content := "".join(mount.content for mount in mounts).encode():
+        metadata["annotations"] = {"coterie/files": hashlib.sha256(content).hexdigest()[:16]}
+    downloads = [_download(settings, mount) for mount in mounts if mount.download]
+    spec = {
+        "automountServiceAccountToken": False,
+        "enableServiceLinks": False,
+        "securityContext": POD_SECURITY,
+        "imagePullSecrets": [{"name": settings.pull_secret}] if settings.pull_secret else None,
+        **spec,
+        "initContainers": [*spec.get("initContainers", ()), *downloads] or None,
+        "containers": [{**each, "volumeMounts": volume_mounts(mounts)} for each in containers],
+        "volumes": list({m.name: {"name": m.name, **m.volume} for m in mounts}.values()),
+    }
+    return {"metadata": metadata, "spec": spec}
+
+
+def volume_mounts(mounts: Sequence[Mount]) -> list[Fields]:
+    """As a container lists them."""
+    return [
+        {
+            "name": mount.name,
+            "mountPath": mount.path,
+            "subPath": mount.sub_path or None,
+            "readOnly": None if mount.is_writable else True,
+        }
+        for mount in mounts
+    ]
+
+
+def with_labels(template: Fields, labels: Fields) -> Fields:
+    """The template with further labels."""
+    metadata = template["metadata"]
+    return {**template, "metadata": {**metadata, "labels": metadata["labels"] | labels}}
+
+
+def near_volume(settings: Settings, template: Fields, claim: str) -> Fields:
+    """The template, on the node of all other pods with this claim, unless nodes can share it."""
+    if settings.shared_volume or not claim:
+        return template
+    label, spec = {"coterie/volume": claim}, template["spec"]
+    term = {"labelSelector": {"matchLabels": label}, "topologyKey": HOSTNAME}
+    together = {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}
+    affinity = (spec.get("affinity") or {}) | together
+    return with_labels({**template, "spec": {**spec, "affinity": affinity}}, label)
+
+
+def _sharing_claims(mounts: Sequence[Mount]) -> list[Mount]:
+    """One volume for each claim: a pod that lists a claim twice may never start."""
+    names: dict[str, str] = {}
+    return [
+        replace(mount, name=names.setdefault(claim["claimName"], mount.name))
+        if (claim := mount.volume.get("persistentVolumeClaim"))
+        else mount
+        for mount in mounts
+    ]
+
+
+def _download(settings: Settings, mount: Mount) -> Fields:
+    return container(
+        settings,
+        f"download-{mount.name}",
+        ["copy", "--config", "/dev/null", mount.download, mount.path],
+        image=RCLONE_IMAGE,
+        envFrom=[{"secretRef": {"name": settings.store_secret}}] if settings.store_secret else None,
+        resources=resources(256 * MIB, 0.1),
+        volumeMounts=volume_mounts([replace(mount, is_writable=True), TMP]),
+    )

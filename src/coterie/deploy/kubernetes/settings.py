@@ -1,0 +1,79 @@
+"""What the user has chosen for a deployment."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import PurePosixPath
+
+from coterie.deploy.needs import Needs
+from coterie.errors import JobError
+
+MAX_NAME_LENGTH = 34  # leaves room for our endings, and for those of Kubernetes and KubeRay
+OBJECT_NAME = r"[a-z0-9](?:[-a-z0-9.]{0,251}[a-z0-9])?"
+ORIGINS = {  # how each kind is written, and a pattern of its name and path
+    "files": ("files", r"files()()"),
+    "image": ("image", r"image()()"),
+    "volume": ("volume:CLAIM[/PATH]", rf"volume:({OBJECT_NAME})(?:/+(.*))?"),
+    "store": ("s3://BUCKET/PATH, gs://BUCKET/PATH", r"(s3|gs)://(\w.*)"),
+    "node": ("node:/PATH", r"node:()(/[^/].*)"),
+}
+
+
+@dataclass(frozen=True)
+class Origin:
+    """Where pods get a folder from."""
+
+    kind: str  # a key of ORIGINS
+    name: str = ""  # of a claim, or the scheme of an object store
+    path: str = ""
+
+    @classmethod
+    def parse(cls, text: str, option: str, kinds: Collection[str]) -> Origin:
+        """The value of an option; JobError if it is of none of these kinds.
+
+        >>> Origin.parse("volume:sets/digits", "--data", ORIGINS)
+        Origin(kind='volume', name='sets', path='digits')
+        """
+        for kind in kinds:
+            found = re.fullmatch(ORIGINS[kind][1], text)
+            if found and ".." not in PurePosixPath(text).parts:
+                return cls(kind, found[1], (found[2] or "").rstrip("/"))
+        forms = ", ".join(ORIGINS[kind][0] for kind in kinds)
+        raise JobError(f"expected for {option} one of {forms}, found {text!r}; correct it")
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What all pods of a deployment have in common."""
+
+    name: str
+    image: str
+    needs: Needs
+    code: Origin
+    sources: Mapping[str, str] = field(default_factory=dict)  # of the code, by path
+    data: Origin = Origin("image")
+    using: str = ""
+    namespace: str = ""
+    pull_secret: str = ""
+    store_secret: str = ""
+    gpu: bool = False
+    storage_class: str = ""
+    shared_volume: bool = False
+
+
+def to_name(text: str) -> str:
+    """The nearest name that every kind of object may have.
+
+    >>> to_name("My_Run.2"), to_name("04_own_loop")
+    ('my-run-2', 'run-04-own-loop')
+    """
+    name = re.sub(r"[^a-z0-9]+", "-", text.lower()).strip("-")
+    name = name if name[:1].isalpha() else f"run-{name}".strip("-")
+    if len(name) > MAX_NAME_LENGTH:
+        raise JobError(
+            f"expected a name of at most {MAX_NAME_LENGTH} characters, found {name!r}; give a "
+            "shorter one with --name"
+        )
+    return name

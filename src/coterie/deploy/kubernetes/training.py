@@ -1,0 +1,190 @@
+"""The objects of a training run: a coordinator that keeps its folder, agents that come and go."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from coterie.config.job import Job, dump_job
+from coterie.deploy.cluster_job import cluster_job, min_agents
+from coterie.deploy.kubernetes import conventions as at
+from coterie.deploy.kubernetes import mounts, objects, pods
+from coterie.deploy.kubernetes.settings import Settings
+from coterie.deploy.manifest_yaml import Fields
+from coterie.deploy.quantities import MIB, format_bytes
+from coterie.errors import EXIT_REFUSED
+
+EDGE_NODE = "node-role.kubernetes.io/edge"
+EXIT_SAVED = 130  # after SIGTERM
+SAVE_S = 120  # for the last checkpoint
+MAX_RESTARTS = 20  # after failures; evictions do not count
+NODE_PORTS = range(30_000, 32_768)
+LISTEN = f"0.0.0.0:{at.COORDINATOR_PORT}"
+LIVENESS = {
+    "exec": {"command": ["coterie", "health"]},
+    **{"periodSeconds": 30, "timeoutSeconds": 20, "failureThreshold": 4},
+}
+FAILURE_RULES = [
+    {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget", "status": "True"}]},
+    *(
+        {
+            "action": action,
+            "onExitCodes": {"containerName": "coordinator", "operator": "In", "values": [code]},
+        }
+        for action, code in (("Ignore", EXIT_SAVED), ("FailJob", EXIT_REFUSED))
+    ),
+]
+
+
+@dataclass(frozen=True)
+class Training:
+    """What is trained, and by how many."""
+
+    job: Job
+    num_agents: int
+    address: str = ""  # HOST:PORT at which guests outside the cluster reach the coordinator
+    dashboard: bool = False
+    keep_cluster: bool = False  # of Ray, after the run
+    guest_job: Job | None = None  # what the guests of a federation learn of the job
+    guest_data: str = "/var/lib/coterie/data/data.yaml"  # on each edge node
+
+    @property
+    def num_awaited(self) -> int:
+        """Agents that every start waits for; a repeatable run needs all."""
+        return self.num_agents if self.job.deterministic else min_agents(self.job)
+
+
+def training_objects(
+    settings: Settings, training: Training, keys: Mapping[str, str]
+) -> objects.ObjectFiles:
+    """Those of a run with agents, or of a federation's owner."""
+    has_guests = training.job.federation is not None
+    open_ports = [at.COORDINATOR_PORT] if has_guests else []
+    policy = objects.network_policy(settings, open_ports, among_pods=not has_guests)
+    return {
+        "secret": [objects.secret(settings, keys)],
+        **run_objects(settings, training),
+        "network": [_service(settings, training.address), policy],
+        "coordinator": [_coordinator(settings, training)],
+        "agents": [] if has_guests else [_agents(settings, training.num_agents)],
+    }
+
+
+def run_objects(settings: Settings, training: Training) -> objects.ObjectFiles:
+    """Job, code, volume and dashboard, whatever starts the agents."""
+    num_bytes = settings.needs.volume_bytes(training.num_agents, training.job.keep_checkpoints)
+    claim = {
+        "accessModes": ["ReadWriteMany" if settings.shared_volume else "ReadWriteOnce"],
+        "storageClassName": settings.storage_class or None,
+        "resources": {"requests": {"storage": format_bytes(num_bytes)}},
+    }
+    job = mounts.config_map(settings, "job", _job_files(settings, training))
+    return {
+        "config": [job, *mounts.code_config(settings)],
+        "volume": [objects.make_object(settings, "PersistentVolumeClaim", "runs", spec=claim)],
+        "dashboard": [_dashboard(settings)] if training.dashboard else [],
+    }
+
+
+def runs_claim(name: str) -> str:
+    """The name of the claim with a deployment's run folder."""
+    return f"{name}-runs"
+
+
+def coordinator_mounts(settings: Settings, training: Training) -> list[mounts.Mount]:
+    """The job, its code and data, and the run folder."""
+    job = mounts.config_mount(settings, "job", at.JOB, _job_files(settings, training))
+    return [job, *mounts.code_and_data(settings), _runs_mount(settings)]
+
+
+def _job_files(settings: Settings, training: Training) -> dict[str, str]:
+    on_ray = settings.using == "kuberay"
+    return {"job.yaml": dump_job(cluster_job(training.job, at.CODE, training.num_awaited, on_ray))}
+
+
+def _runs_mount(settings: Settings) -> mounts.Mount:
+    claim = {"persistentVolumeClaim": {"claimName": runs_claim(settings.name)}}
+    return mounts.Mount("runs", at.RUNS, claim, is_writable=True)
+
+
+def _service(settings: Settings, address: str) -> Fields:
+    port = {"name": "control", "port": at.COORDINATOR_PORT}
+    if not address:
+        return objects.service(settings, "coordinator", port)
+    if (number := int(address.rpartition(":")[2])) in NODE_PORTS:
+        return objects.service(settings, "coordinator", {**port, "nodePort": number}, "NodePort")
+    return objects.service(settings, "coordinator", {**port, "port": number}, "LoadBalancer")
+
+
+def _coordinator(settings: Settings, training: Training) -> Fields:
+    needs, has_guests = settings.needs, training.job.federation is not None
+    args = ["up", at.JOB_FILE, "--wait", training.num_awaited, "--listen", LISTEN]
+    resources = pods.resources(needs.coordinator_bytes(training.num_agents), 0.5)
+    if has_guests:  # the owner scores the model, and holds an update of each
+        args = ["federate", at.JOB_FILE, "--set", f"listen={LISTEN}"]
+        update_bytes = 2 * training.num_agents * needs.model_bytes
+        resources = pods.resources(needs.memory_bytes + update_bytes, needs.cores)
+    container = pods.container(
+        settings,
+        "coordinator",
+        [*args, "--keys", at.KEYS, "--runs", at.RUNS, "--continue"],
+        resources=resources,
+        env=pods.threads(settings),
+        ports=[{"name": "control", "containerPort": at.COORDINATOR_PORT}],
+        readinessProbe={"tcpSocket": {"port": "control"}, "periodSeconds": 5},
+        livenessProbe=None if has_guests else LIVENESS,
+    )
+    template = pods.pod_template(
+        settings,
+        "coordinator",
+        [container],
+        [*coordinator_mounts(settings, training), mounts.keys_mount(settings)],
+        restartPolicy="Never",  # the Job makes a new pod, by its rules
+        terminationGracePeriodSeconds=SAVE_S,
+        affinity=_in_the_cloud(settings),
+    )
+    spec = {
+        "backoffLimit": MAX_RESTARTS,
+        "podFailurePolicy": {"rules": FAILURE_RULES},
+        "template": pods.near_volume(settings, template, runs_claim(settings.name)),
+    }
+    return objects.make_object(settings, "Job", "coordinator", spec=spec)
+
+
+def _agents(settings: Settings, num_agents: int) -> Fields:
+    args = [
+        *("join", f"{settings.name}:{at.COORDINATOR_PORT}", "--key", f"{at.KEYS}/join.key"),
+        *("--root", at.CODE, "--threads", settings.needs.cores, "--wait"),
+        *("--allow", "*"),  # as all agents that a run's owner starts
+    ]
+    container = pods.container(settings, "agent", args, livenessProbe=LIVENESS)
+    folders = [*mounts.code_and_data(settings), mounts.keys_mount(settings, "join.key")]
+    template = pods.pod_template(settings, "agent", [container], [*folders, pods.SHARED_MEMORY])
+    # Agents of two versions cannot learn together, and new ones would wait for the old ones' GPUs.
+    strategy = {"type": "Recreate"}
+    return objects.workload(
+        settings, "Deployment", template, replicas=num_agents, strategy=strategy
+    )
+
+
+def _dashboard(settings: Settings) -> Fields:
+    listen = ["--host", "0.0.0.0", "--port", at.DASHBOARD_PORT, "--token-file", at.TOKEN]
+    container = pods.container(
+        settings,
+        "dashboard",
+        ["dashboard", "--runs", at.RUNS, *listen],
+        resources=pods.resources(256 * MIB, 0.1),
+        ports=[{"name": "http", "containerPort": at.DASHBOARD_PORT}],
+        readinessProbe=pods.http_probe("/healthz", 10, 3),
+    )
+    folders = [_runs_mount(settings), mounts.keys_mount(settings, "token")]
+    affinity = _in_the_cloud(settings)
+    template = pods.pod_template(settings, "dashboard", [container], folders, affinity=affinity)
+    template = pods.near_volume(settings, template, runs_claim(settings.name))
+    return objects.workload(settings, "Deployment", template, replicas=1)
+
+
+def _in_the_cloud(settings: Settings) -> Fields | None:
+    terms = [{"matchExpressions": [{"key": EDGE_NODE, "operator": "DoesNotExist"}]}]
+    required = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}
+    return {"nodeAffinity": required} if settings.using == "kubeedge" else None

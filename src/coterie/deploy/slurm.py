@@ -1,0 +1,84 @@
+"""The files of `coterie deploy slurm`, as texts."""
+
+from __future__ import annotations
+
+import math
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from coterie.config.job import Job, dump_job
+from coterie.deploy.cluster_job import cluster_job, count_agents, min_agents
+from coterie.deploy.needs import Needs
+from coterie.deploy.quantities import MIB
+from coterie.errors import JobError
+
+SCRIPT_FILE = "train.sbatch"
+SAVE_S = 120  # before the time limit
+
+
+@dataclass(frozen=True)
+class Allocation:
+    """What Slurm is asked for."""
+
+    nodes: int | None = None
+    gpus: int = 0  # of each node
+    minutes: int = 240
+    options: Sequence[str] = ()  # further ones of sbatch
+
+
+@dataclass(frozen=True)
+class Places:
+    """Absolute paths, which all nodes share."""
+
+    python: str
+    folder: Path  # of the job file and the keys
+    runs: Path
+
+
+def slurm_files(job: Job, needs: Needs, allocation: Allocation, places: Places) -> dict[str, str]:
+    """The batch script and its job file."""
+    if job.federation is not None:
+        raise JobError("expected a job for agents, found guests; start it with coterie federate")
+    per_node = max(1, allocation.gpus)
+    wanted = allocation.nodes and allocation.nodes * per_node
+    num_nodes = math.ceil(count_agents(job, wanted) / per_node)
+    directives = [f"--job-name={job.name}", *_directives(needs, allocation, num_nodes)]
+    variables = {**vars(places), "code": job.root}
+    lines = [
+        "#!/bin/bash",
+        *(f"#SBATCH {each}" for each in directives),
+        "",
+        *(f"{name}={_quoted(str(value))}" for name, value in variables.items()),
+        Path(__file__).with_name("slurm_body.sh").read_text(),
+    ]
+    num_awaited = num_nodes * per_node if job.deterministic else min_agents(job)
+    job_text = dump_job(cluster_job(job, job.root, num_awaited))
+    return {SCRIPT_FILE: "\n".join(lines), "job.yaml": job_text}
+
+
+def _directives(needs: Needs, allocation: Allocation, num_nodes: int) -> Iterator[str]:
+    per_node = max(1, allocation.gpus)
+    memory_bytes = per_node * needs.memory_bytes + needs.coordinator_bytes(num_nodes * per_node)
+    yield from (f"--nodes={num_nodes}", f"--ntasks-per-node={per_node}")
+    yield from (f"--cpus-per-task={needs.cores}", f"--mem={math.ceil(memory_bytes / MIB)}M")
+    if allocation.gpus:
+        yield f"--gpus-per-node={allocation.gpus}"
+    yield from (f"--time={allocation.minutes}", f"--signal=B:USR1@{SAVE_S}")
+    yield from ("--requeue", "--no-kill", "--open-mode=append", "--output=%x-%j.log")
+    for option in allocation.options:
+        found = re.fullmatch(r'(?:--)?([a-z][-a-z]+)(?:=([^"\\]+))?', option)
+        if not found or not option.isprintable():
+            raise JobError(
+                f"expected for --sbatch a long option such as partition=gpu, found {option!r}; "
+                "correct it"
+            )
+        yield f'--{found[1]}="{found[2]}"' if found[2] else f"--{found[1]}"
+
+
+def _quoted(text: str) -> str:
+    if not text.isprintable():
+        raise JobError(f"expected a path on one line, found {text!r}; rename it")
+    return shlex.quote(text)

@@ -1,0 +1,99 @@
+"""Measures in this process what an agent or a server needs of a machine."""
+
+from __future__ import annotations
+
+import timeit
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from pathlib import Path
+
+import psutil
+import torch
+
+from coterie.config.job import Job
+from coterie.config.task_specs import SeparateSpec
+from coterie.deploy.needs import EXCHANGE_BYTES, STATE_BYTES, Needs
+from coterie.errors import JobError
+from coterie.machine.resources import granted_cores
+from coterie.serving.made_up_inputs import make_up_inputs
+from coterie.serving.open import OpenedModel
+from coterie.serving.torch_model import TorchModel
+from coterie.training.job_setup import setup_for_task
+from coterie.training.learner import ModelLearner
+
+MIN_SPEEDUP = 1.5  # for which twice the cores are worth asking for
+MIN_PARALLEL_S = 0.01  # shorter steps are too noisy to compare, and gain little
+NUM_TIMED = 3
+SERVED_BATCH = 64
+
+
+def measure_training(job: Job) -> Needs:
+    """By steps on the whole batch, of all tasks: the last agent that is left takes them."""
+    learners = list(_learners(job))
+    batches = [[n % each.task.num_train for n in range(job.batch)] for each in learners]
+
+    def step() -> None:
+        for learner, indices in zip(learners, batches, strict=True):
+            learner.step(indices)
+
+    cores = useful_cores(lambda num: _seconds(step, num), int(granted_cores()))
+    num_parameters = sum(learner.layout.size for learner in learners)
+    # A newcomer is sent a copy of the state.
+    used_bytes = _peak_bytes() + (EXCHANGE_BYTES + STATE_BYTES) * num_parameters
+    basis = "measured by a few steps on this machine"
+    return Needs.from_use(used_bytes, cores, 4 * num_parameters, basis)
+
+
+def measure_serving(model: OpenedModel) -> Needs:
+    """By a full batch, and with room for newer weights beside the old ones."""
+    cores, basis = 1, "measured by loading it on this machine"
+    if isinstance(model, TorchModel):
+        answer = partial(make_up_inputs, model.module, model.signature, SERVED_BATCH)
+        cores = useful_cores(lambda num: _seconds(answer, num), int(granted_cores()))
+        basis = f"measured by a batch of {SERVED_BATCH} on this machine"
+    tensors = chain(model.module.parameters(), model.module.buffers())
+    model_bytes = sum(tensor.nbytes for tensor in tensors)
+    return Needs.from_use(_peak_bytes() + model_bytes, cores, model_bytes, basis)
+
+
+def useful_cores(seconds_on: Callable[[int], float], max_cores: int) -> int:
+    """Doubles the cores for as long as that pays.
+
+    >>> useful_cores(lambda cores: 0.1 + 0.9 / cores, max_cores=64)
+    8
+    """
+    cores, seconds = 1, seconds_on(1)
+    while 2 * cores <= max_cores and seconds >= MIN_PARALLEL_S:
+        if (faster_s := seconds_on(2 * cores)) * MIN_SPEEDUP > seconds:
+            break
+        cores, seconds = 2 * cores, faster_s
+    return cores
+
+
+def _learners(job: Job) -> Iterator[ModelLearner]:
+    if job.task is None or job.optimizer is None:
+        raise JobError("expected an earlier run of the script on two agents or more, found none")
+    if not isinstance(job.task, SeparateSpec):
+        yield ModelLearner(setup_for_task(job, job.name, job.task, job.optimizer, "cpu"))
+        return
+    for name in job.task.students.values():
+        spec = job.task.tasks[name]
+        yield ModelLearner(setup_for_task(job, name, spec, spec.optimizer or job.optimizer, "cpu"))
+
+
+def _seconds(work: Callable[[], object], num_threads: int) -> float:
+    before = torch.get_num_threads()
+    torch.set_num_threads(num_threads)
+    try:
+        return min(timeit.repeat(work, repeat=NUM_TIMED, number=1))
+    finally:
+        torch.set_num_threads(before)
+
+
+def _peak_bytes() -> int:
+    """The most resident memory of this process; where the system keeps none, that of now."""
+    with suppress(OSError, IndexError):
+        return 1024 * int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
+    return psutil.Process().memory_info().rss

@@ -1,0 +1,39 @@
+import pytest
+
+from coterie.deploy.check.manifests import Manifest
+from coterie.deploy.check.schemas import Schemas
+from coterie.errors import JobError
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "said"),
+    [
+        ("replicas:", "replcas:", "spec: expected a known field, found 'replcas'; did you mean"),
+        ("- '1'", "- 1", "args.7: expected text, found 1; quote it"),
+        ("memory: 1Gi", "memory: 1GB", "expected a quantity such as"),
+        ("Recreate", "recreate", "did you mean 'Recreate'?"),
+        ("apps/v1", "app/v1", "did you mean 'apps/v1 Deployment'?"),
+        ("      volumes:\n", "      volumes:\n      -\n", "volumes.0: expected a mapping"),
+    ],
+)
+def test_a_problem_says_where_and_what_to_do(problems_after, old, new, said):
+    assert said in problems_after("training", "agents.yaml", old, new)
+
+
+def test_a_secret_is_never_printed(problems_after):
+    said = problems_after("training", "secret.yaml", "token: ", "token: hunter2!")
+    assert "expected base64" in said
+    assert "hunter2" not in said
+
+
+def test_the_version_decides():
+    spec = {"ports": [{"port": 80}], "trafficDistribution": "PreferClose"}
+    body = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "a"}, "spec": spec}
+    assert not list(Schemas.load().check(Manifest("a.yaml", body)))
+    assert list(Schemas.load("v1.27.3").check(Manifest("a.yaml", body)))
+    with pytest.raises(JobError, match="expected a version of Kubernetes from"):
+        Schemas.load("1.3")
+
+
+def test_other_fields_of_kuberay_need_its_definitions(problems_after):
+    assert "--crds" in problems_after("ray-job", "rayjob.yaml", "backoffLimit:", "jobId:")

@@ -1,0 +1,14 @@
+def test_an_update_never_takes_away_a_pod_that_gets_requests(deployment):
+    server = deployment("serving")[1]["Deployment/digits-serve"]
+    assert server.get("spec.strategy.rollingUpdate.maxUnavailable") == 0
+    assert server.get("spec.replicas") is None
+    _, seconds = server.pods[0].containers[0]["lifecycle"]["preStop"]["exec"]["command"]
+    assert 0 < int(seconds) < server.pods[0].spec["terminationGracePeriodSeconds"]
+
+
+def test_a_job_is_served_beside_its_training(deployment):
+    training, serving = deployment("training")[1], deployment("serving-live")[1]
+    assert not training.keys() & serving.keys()
+    writer, reader = training["Job/digits-coordinator"], serving["Deployment/digits-serve"]
+    assert reader.get("metadata.annotations")["coterie/existing"] in training
+    assert reader.pods[0].spec["affinity"] == writer.pods[0].spec["affinity"]

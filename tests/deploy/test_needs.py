@@ -1,0 +1,11 @@
+from coterie.deploy.needs import needs_of_run
+from coterie.deploy.quantities import GIB
+
+
+def test_a_run_gives_its_largest_agent_and_the_cores_in_use():
+    memory = [{"kind": "memory", "used_bytes": num * GIB} for num in (1, 4, 2)]
+    clocks = ((0, 5), (10, 35), (50, 2), (60, 32))  # it was started again in between
+    work = [{"kind": "work", "member": "a", "time_s": t, "cpu_s": cpu} for t, cpu in clocks]
+    needs = needs_of_run([*memory, *work], "x")
+    assert (needs.memory_bytes, needs.cores) == (5 * GIB, 3)
+    assert needs_of_run(memory, "x") is None

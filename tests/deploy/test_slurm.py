@@ -1,0 +1,106 @@
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import time
+from contextlib import contextmanager, suppress
+
+import psutil
+import pytest
+
+from coterie.runs.event_log import read
+from tests.support.deployments import FEDERATION, JOB, run_deploy
+
+SRUN = """#!/bin/bash
+while [[ $1 == --* ]]; do shift; done
+set -m
+for node in a b; do SLURMD_NODENAME=$node SLURM_LOCALID=0 "$@" & groups+=(-$!); done
+trap 'kill -KILL -- "${groups[@]}"' TERM
+wait
+"""
+SCONTROL = '#!/bin/bash\necho "$*" >> "$0.log"\n'
+
+
+def write(folder, *options, job=JOB):
+    return run_deploy("slurm", job, "--out", folder, "--memory=1Gi", *options)
+
+
+def test_a_task_for_each_gpu(tmp_path):
+    write(tmp_path, "--gpus=4", "--set=agents=6", "--sbatch=comment=a b", "--sbatch=--exclusive")
+    lines = (tmp_path / "train.sbatch").read_text().splitlines()
+    wanted = ["nodes=2", "ntasks-per-node=4", "gpus-per-node=4", 'comment="a b"', "exclusive"]
+    assert {f"#SBATCH --{each}" for each in wanted} <= set(lines[: lines.index("")])
+
+
+def test_what_is_no_option_or_has_no_agents_is_refused(tmp_path):
+    assert "--sbatch" in write(tmp_path, "--sbatch=comment=a\necho b").output
+    assert "coterie federate" in write(tmp_path, job=FEDERATION).output
+
+
+def test_it_does_not_start_outside_slurm(tmp_path):
+    write(tmp_path)
+    done = subprocess.run(["bash", tmp_path / "train.sbatch"], env={}, capture_output=True)
+    assert b"submit this script with sbatch" in done.stderr
+
+
+@pytest.mark.skipif(not shutil.which("shellcheck"), reason="needs shellcheck")
+def test_shellcheck_finds_nothing(tmp_path):
+    write(tmp_path)
+    subprocess.run(["shellcheck", tmp_path / "train.sbatch"], check=True)
+
+
+@contextmanager
+def submitted(script, tools):
+    for name, text in {"srun": SRUN, "scontrol": SCONTROL}.items():
+        (tools / name).write_text(text)
+        (tools / name).chmod(0o755)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        address = {"COTERIE_HOST": "127.0.0.1", "COTERIE_PORT": str(free.getsockname()[1])}
+    slurm = {
+        "SLURM_JOB_ID": "7",
+        "SLURM_CPUS_PER_TASK": "1",
+        "PATH": f"{tools}:{os.environ['PATH']}",
+    }
+    with subprocess.Popen(
+        ["bash", script], env=os.environ | slurm | address, process_group=0
+    ) as job:
+        try:
+            yield job
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(job.pid, signal.SIGTERM)
+
+
+@pytest.mark.processes
+@pytest.mark.long
+def test_a_run_outlives_an_agent_and_its_time_limit(tmp_path):
+    out = tmp_path / "it's $HOME `a`"
+    log, options = out / "digits/events.jsonl", ("--runs", out, "--set=agents.use_all=true")
+
+    def wait_for(num, **fields):
+        while job.poll() is None:
+            found = [e for e in (read(log) if log.exists() else ()) if fields.items() <= e.items()]
+            if len(found) >= num:
+                return found[-1]
+            time.sleep(0.5)
+        pytest.fail(f"the script ended with {job.returncode}")
+
+    write(out, *options, "--set=until={minutes: 4}")
+    with submitted(out / "train.sbatch", tmp_path) as job:
+        wait_for(1, kind="work", member="a-0")
+        wait_for(1, kind="work", member="b-0")
+        children = psutil.Process(job.pid).children(recursive=True)
+        next(child for child in children if "b-0" in child.cmdline()).kill()
+        wait_for(2, kind="agent", member="b-0", state="ready")
+        job.send_signal(signal.SIGUSR1)
+        assert job.wait() == 0
+    saved = [event["step"] for event in read(log) if event["kind"] == "checkpoint"][-1]
+
+    write(out, *options, f"--set=until={{steps: {saved + 50}}}")
+    with submitted(out / "train.sbatch", tmp_path) as job:
+        assert job.wait() == 0
+    last = {event["kind"]: event for event in read(log)}
+    assert last["run"]["resumed_from"].endswith(f"step-{saved}")
+    assert last["summary"]["accuracy"] > 0.9
+    assert (tmp_path / "scontrol.log").read_text() == "requeue 7\n"
