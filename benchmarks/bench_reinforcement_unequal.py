@@ -3,8 +3,9 @@
     python benchmarks/bench_reinforcement_unequal.py [--seeds 5] [--arms three one] [--runs FOLDER]
 
 `of_sum` is the steps per second of the passes in which all three took part, without tests, over
-the sum of what each reached alone on whole batches when the run began. Runs that have ended in
-FOLDER are not made again.
+the sum of what each reached alone on whole batches when the run began. `computing` is the part of
+these passes in which agents did not wait, weighted by their speeds; it does not depend on how the
+machine's speed drifts. Runs that have ended in FOLDER are not made again.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from coterie.runs.event_log import read
 JOB = EXAMPLES / "acrobot.yaml"
 NUM_COMPARED = 4  # passes whose returns are shown
 ARMS: dict[str, dict[str, Any]] = {
-    "three": {"until": {"epochs": 6.0}, "drill": Drill(kill="agent-1", at=0.52)},
+    "three": {"until": {"epochs": 10.0}, "drill": Drill(kill="agent-1", at=0.22)},
     "one": {"until": {"epochs": float(NUM_COMPARED)}, "agents": Agents(local=1)},
 }
 
@@ -40,10 +41,11 @@ def events_of(arm: str, seed: int, runs: Path) -> list[Any]:
     return list(read(result.folder / "events.jsonl"))
 
 
-def fraction_of_sum(events: list[Any], steps_per_pass: int) -> float:
-    """The speed of all three together, over the sum of their speeds alone."""
+def speeds(events: list[Any], steps_per_pass: int) -> dict[str, float]:
+    """The speed of all three together, over the sum of their speeds: alone, and while computing."""
     alone_per_s: dict[str, float] = {}
-    passes_s, began_s, has_all = [], 0.0, True
+    work: list[Any] = []
+    passes, began_s, has_all = [], 0.0, True
     for event in events:
         match event["kind"]:
             case "measured":
@@ -54,10 +56,25 @@ def fraction_of_sum(events: list[Any], steps_per_pass: int) -> float:
                 has_all = False
             case "committed":
                 has_all &= len(event["leases"]) == 3
+            case "work":
+                work.append(event)
             case "scores":
-                passes_s += [event["time_s"] - began_s - event["seconds"]] if has_all else []
-                began_s, has_all = event["time_s"], True
-    return steps_per_pass * len(passes_s) / sum(passes_s) / sum(alone_per_s.values())
+                if has_all and len({each["member"] for each in work}) == 3:
+                    passes.append((event["time_s"] - began_s - event["seconds"], work))
+                began_s, has_all, work = event["time_s"], True, []
+    num_steps = steps_per_pass * len(passes)
+    return {
+        "of_sum": num_steps / sum(seconds for seconds, _ in passes) / sum(alone_per_s.values()),
+        "computing": num_steps / sum(seconds * computing_per_s(work) for seconds, work in passes),
+    }
+
+
+def computing_per_s(work: list[Any]) -> float:
+    """The sum of the agents' speeds while they computed."""
+    by_member = ([e for e in work if e["member"] == name] for name in {e["member"] for e in work})
+    return sum(
+        sum(e["num_samples"] for e in own) / sum(e["compute_s"] for e in own) for own in by_member
+    )
 
 
 def figures(events: list[Any]) -> dict[str, float]:
@@ -71,7 +88,7 @@ def figures(events: list[Any]) -> dict[str, float]:
     }
     if summary["agents"] > 1:
         found |= {name: summary[name] for name in ("kills_survived", "rejoined")}
-        found["of_sum"] = fraction_of_sum(events, steps)
+        found |= speeds(events, steps)
     return {**found, "each step counted once": audit(events).is_exact}
 
 

@@ -40,6 +40,16 @@ def test_estimates_follow_after_a_few_reports(harness):
     assert "a" not in run.measurements.member_timings
 
 
+@pytest.mark.parametrize(("step_s", "expected_s"), [(2.6, 2.35), (9.0, 2.0)])
+def test_one_long_round_corrects_an_estimate_unless_it_is_an_outlier(harness, step_s, expected_s):
+    h = harness(until=ENDLESS).run_until_training()
+    member = h.run.membership.members["a"]
+    member.device = replace(member.device, overhead_s=0.0, per_sample_s=0.25)
+    feed(h, "a", step_s, num_steps=4)
+    update_estimates(h.run)
+    assert member.device.step_s(8) == pytest.approx(expected_s, abs=0.05)
+
+
 def test_agreeing_reports_change_an_estimate_at_once(harness):
     h = harness(until=ENDLESS).run_until_training()
     for seconds in (0.1, 0.01, 0.1):
@@ -124,7 +134,7 @@ def test_a_slower_stage_is_attributed_to_its_device(harness, factor, jumps):
     )
 
 
-def feed(h, name, step_s, meeting_s=0.0, batch=8, **options):
+def feed(h, name, step_s, meeting_s=0.0, batch=8, num_steps=1, **options):
     h.send(
         name,
         messages.RoundReport(
@@ -132,10 +142,10 @@ def feed(h, name, step_s, meeting_s=0.0, batch=8, **options):
             first_round=10_000,
             last_round=10_000,
             cohort=("a", "b", "c"),
-            num_samples=batch,
-            num_steps=1,
+            num_samples=num_steps * batch,
+            num_steps=num_steps,
             loss=1.0,
-            compute_s=step_s,
+            compute_s=num_steps * step_s,
             exchange_s=meeting_s,
             **options,
         ),

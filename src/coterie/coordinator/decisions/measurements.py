@@ -14,6 +14,7 @@ from coterie.coordinator.decisions.step_times import (
     has_step_time_jumped,
     is_consistent_jump,
     is_last_an_outlier,
+    num_observations,
     update_step_time,
 )
 from coterie.coordinator.state.agents import StageBaseline
@@ -146,6 +147,7 @@ def update_estimates(run: Run) -> None:
         for name, timings in measurements.member_timings.items()
         if timings.num_reports >= MIN_REPORTS
         or timings.num_steps >= MIN_STEPS
+        or (name in members and num_observations(members[name], timings))
         or name in jumped
         or changed_sync_s is not None
     }

@@ -22,6 +22,8 @@ MIN_REPORTS = 3  # before the estimates are updated
 NUM_AGREEING = 2  # measurements in a row that make a sudden change certain
 MAX_NOISE_LOG_RATIO = 0.99 * JUMP_LOG_RATIO
 ERROR_SMOOTHING = 0.2  # of the prediction error, with each update
+OBSERVATION_S = 2.0  # of steps, which count as one observation of a member's speed
+MAX_OBSERVATIONS = 8  # in one update: little of the old estimate is left after these
 
 
 def update_step_time(member: AgentRecord, timings: MemberTimings) -> None:
@@ -36,12 +38,25 @@ def update_step_time(member: AgentRecord, timings: MemberTimings) -> None:
         log_error = math.log(timings.step_s / model.predict(timings.batch))
         if timings.num_reports >= NUM_AGREEING:  # a large error that does not last is noise
             log_error = max(-MAX_NOISE_LOG_RATIO, min(MAX_NOISE_LOG_RATIO, log_error))
-        model = observe_step(
-            model, timings.batch, model.predict(timings.batch) * math.exp(log_error)
-        )
+        step_s = model.predict(timings.batch) * math.exp(log_error)
+        for _ in range(max(1, num_observations(member, timings))):
+            model = observe_step(model, timings.batch, step_s)
         error = min(MAX_NOISE_LOG_RATIO, abs(log_error))
         member.prediction_error += ERROR_SMOOTHING * (error - member.prediction_error)
     member.step_time_model, member.device = model, with_step_times(member.device, model)
+
+
+def num_observations(member: AgentRecord, timings: MemberTimings) -> int:
+    """How often timings count, by their duration: long rounds bring few reports, but exact ones.
+
+    0 for those that may be noise: few steps, or an outlier.
+    """
+    if member.device is None or timings.num_steps < NUM_AGREEING:
+        return 0
+    if is_last_an_outlier(member, timings):
+        return 0
+    num = int(timings.num_steps * timings.step_s / OBSERVATION_S)
+    return min(num, timings.num_steps, MAX_OBSERVATIONS)
 
 
 def _step_time_model(member: AgentRecord, timings: MemberTimings) -> OnlineRegression:
