@@ -5,6 +5,7 @@ from __future__ import annotations
 import gymnasium
 import numpy as np
 import pytest
+import torch
 
 from coterie.errors import JobError
 from coterie.tasks.reinforcement.tabular import learn_table, policy_iteration, value_iteration
@@ -32,6 +33,13 @@ def test_sarsa_keeps_away_from_the_cliff(rule: str, expected: int) -> None:
         state, reward, is_over, _, _ = cliff.step(int(table[state].argmax()))
         total += reward
     assert total == expected if rule == "q-learning" else expected <= total < -13
+
+
+def test_the_seed_alone_decides_what_is_learned() -> None:
+    cliff, before = gymnasium.make("CliffWalking-v1"), torch.get_rng_state()
+    one, same, other = (learn_table(cliff, 200, seed=seed).tolist() for seed in (1, 1, 2))
+    assert one == same != other
+    assert torch.equal(before, torch.get_rng_state())
 
 
 def test_other_environments_are_refused() -> None:

@@ -6,7 +6,7 @@ Legend: S states, A choices, E entries (S × A), B observations.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -16,7 +16,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from coterie.tasks.reinforcement.walks import GridWalk, Step, Walk
+from coterie.tasks.reinforcement.walks import GivenWalk, GridWalk, Step, Walk
 from coterie.types import Batch
 
 NUM_EXAMPLES = 16  # steps, to try a model
@@ -48,21 +48,18 @@ class TableRule:
     is_on_policy: bool  # whether later choices are expected to explore
 
 
-class TableCollector:
-    """Learns while it collects: a batch holds only the errors, to be reported as the loss."""
+class TableLearner:
+    """Corrects a table by its own steps, and by those of others."""
 
-    def __init__(self, table: Table, walk: Walk | GridWalk, rule: TableRule) -> None:
+    def __init__(self, table: Table, walk: Walk | GridWalk | GivenWalk, rule: TableRule) -> None:
         self._table, self._walk, self._rule = table, walk, rule
         self.visits_SA = np.zeros(table.values.shape, dtype=np.int64)  # steps behind each value
         self.recent: deque[Step] = deque(maxlen=0)  # its own newest steps, for whoever shares them
-        self.remarks = walk.remarks
 
-    def collect(self, num_samples: int) -> Iterator[Batch]:
-        """Take as many steps, and learn from each."""
+    def act(self, num_steps: int) -> list[float]:
+        """Take as many steps, and learn from each; the errors."""
         with self._values() as values_E:
-            errors = self._correct(values_E, self._steps(values_E, num_samples), self.visits_SA)
-        if errors:
-            yield Batch(np.array(errors), len(errors))
+            return self._correct(values_E, self._steps(values_E, num_steps), self.visits_SA)
 
     def _steps(self, values_E: Any, num_steps: int) -> Iterator[Step]:
         walk, exploration, num = self._walk, self._rule.exploration, self.visits_SA.shape[1]
@@ -110,6 +107,21 @@ class TableCollector:
         values_SA = self._table.values.detach().cpu()
         yield values_SA.numpy().ravel().data
         self._table.values.detach().copy_(values_SA)
+
+
+class TableCollector(TableLearner):
+    """Learns while it collects: a batch holds only the errors, to be reported as the loss."""
+
+    _walk: Walk | GridWalk
+
+    def remarks(self) -> Sequence[str]:
+        """Why the environment was started again."""
+        return self._walk.remarks()
+
+    def collect(self, num_samples: int) -> Iterator[Batch]:
+        """Take as many steps, and learn from each."""
+        if errors := self.act(num_samples):
+            yield Batch(np.array(errors), len(errors))
 
     def example(self) -> Batch:
         """A few steps, to try the loss on."""

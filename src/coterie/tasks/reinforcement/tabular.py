@@ -10,9 +10,15 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from coterie.errors import JobError
+from coterie.machine.torch_device import fork_random_state
+from coterie.tasks.reinforcement.table_collector import Table, TableLearner, TableRule
+from coterie.tasks.reinforcement.walks import GivenWalk
+
+STEPS_AT_ONCE = 10_000  # their random numbers and errors are held in memory
 
 Floats = NDArray[np.floating[Any]]
 
@@ -78,50 +84,28 @@ def learn_table(
 ) -> Floats:
     """The return that each choice in each state promises, learned by trying.
 
-    Q-learning (Watkins 1989) learns of the best choices, SARSA (Rummery and Niranjan 1994) of those
-    that are taken, exploration included. `environment` has Gymnasium's interface, with `Discrete`
-    spaces.
+    The learner of `coterie.QLearning` and `coterie.SARSA`, without a run. `environment` has
+    Gymnasium's interface, with `Discrete` spaces.
     """
     if rule not in ("q-learning", "sarsa"):
         raise JobError(f"expected the rule q-learning or sarsa, found {rule!r}")
-    table_SA, random = _empty_table(environment), np.random.default_rng(seed)
-
-    def choose(state: int) -> int:
-        return _choose(table_SA[state], exploration, random)
-
-    state, _ = environment.reset(seed=seed)
-    choice = choose(state)
-    for _ in range(num_steps):
-        next_state, reward, terminated, truncated, _ = environment.step(choice)
-        next_choice = choose(next_state)
-        promised = (
-            table_SA[next_state, next_choice] if rule == "sarsa" else table_SA[next_state].max()
-        )
-        wanted = reward + discount * promised * (not terminated)
-        table_SA[state, choice] += rate * (wanted - table_SA[state, choice])
-        state, choice = next_state, next_choice
-        if terminated or truncated:
-            state, _ = environment.reset()
-            choice = choose(state)
-    return table_SA
+    table, how = _empty_table(environment), TableRule(rate, discount, exploration, rule == "sarsa")
+    learner = TableLearner(table, GivenWalk(environment, seed), how)
+    with fork_random_state():
+        torch.default_generator.manual_seed(seed)
+        for num_left in range(num_steps, 0, -STEPS_AT_ONCE):
+            learner.act(min(num_left, STEPS_AT_ONCE))
+    return table.values.detach().numpy()
 
 
-def _empty_table(environment: Any) -> Floats:
+def _empty_table(environment: Any) -> Table:
     observations, actions = environment.observation_space, environment.action_space
     if not (hasattr(observations, "n") and hasattr(actions, "n")):
         raise JobError(
             f"expected an environment with Discrete observations and actions, found {observations} "
             f"and {actions}; use coterie.DQN"
         )
-    return np.zeros((int(observations.n), int(actions.n)))
-
-
-def _choose(values_A: Floats, exploration: float, random: np.random.Generator) -> int:
-    """The best choice, any of several equal ones; or any at all, with this probability."""
-    if random.random() < exploration:
-        return int(random.integers(len(values_A)))
-    best = np.flatnonzero(values_A == values_A.max())
-    return int(best[0] if len(best) == 1 else random.choice(best))
+    return Table(int(observations.n), int(actions.n)).double()
 
 
 def _arrays(model: Model) -> tuple[Floats, Floats]:

@@ -77,6 +77,24 @@ class GridWalk:
         self._position, self._num_steps = state.get("position", -1), state.get("num_steps", 0)
 
 
+class GivenWalk:
+    """In the caller's own instance of a Gymnasium environment, whose errors reach the caller."""
+
+    def __init__(self, environment: Any, seed: int) -> None:
+        self._environment = environment
+        self._position, _ = environment.reset(seed=seed)
+
+    def position(self) -> int:
+        """The present state."""
+        return int(self._position)
+
+    def move(self, state: int, choice: int, _draw: float) -> Step:
+        """Take a step from the present state."""
+        reached, reward, terminated, truncated, _ = self._environment.step(choice)
+        self._position = self._environment.reset()[0] if terminated or truncated else reached
+        return state, choice, float(reward), int(reached), bool(terminated)
+
+
 def as_grids(source: EnvironmentSource, num: int, seed: int) -> Grids | None:
     """The environments, if they are array-native grids."""
     made = make_environments(source, num, seed) if is_array_native(source) else None
