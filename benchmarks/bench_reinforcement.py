@@ -27,7 +27,7 @@ from reinforcement_rule import GOALS, Race
 
 HERE = Path(__file__).resolve().parent
 EXAMPLES = HERE.parent / "examples" / "17_reinforcement"
-ARMS = ("coterie", "command", "dqn", "sb3", "sbx", "rlox", "skrl", "tianshou", "rejax")
+ARMS = ("coterie", "command", "dqn", "tuned-dqn", "sb3", "sbx", "rlox", "skrl", "tianshou", "rejax")
 FIGURES = ("steps", "learning_cpu_s", "steps_per_cpu_s", "process_cpu_s", "process_s", "return")
 
 
@@ -41,7 +41,8 @@ def learn(arm: str) -> None:
     from coterie.training.learner import ModelLearner
 
     race = Race()
-    job = load_job(EXAMPLES / f"{race.task}.yaml", [f"seed={race.seed}"])
+    name = f"{race.task}_dqn" if arm == "tuned-dqn" else race.task
+    job = load_job(EXAMPLES / f"{name}.yaml", [f"seed={race.seed}"])
     if arm == "dqn":
         task = {"kind": "reinforcement", "environment": race.goal.environment, "algorithm": arm}
         job = Job.model_validate({"name": arm, "task": task, "until": job.until, "seed": job.seed})
@@ -69,7 +70,7 @@ def run(arm: str, task: str, seed: int) -> dict[str, Any]:
             "steps": steps,
             "return": found["metrics"]["return"],
         }
-    if arm in ("coterie", "dqn"):
+    if arm in ("coterie", "dqn", "tuned-dqn"):
         found = run_module("bench_reinforcement", "--learn", arm, task, str(seed))
     else:
         found = run_module(f"peers.rl_{arm}", task, str(seed))
