@@ -4,7 +4,9 @@
 
 The learners and their updates are those of a job of separate tasks; here they step in turns. One
 rule stops all arms: the best choices of half of the learners reach the target, valued exactly by
-the environment's table of moves. Each transition is learned from once, whoever made it.
+the environment's table of moves. No arm learns from more transitions than all have made.
+
+The limits were chosen on seeds from 100 on.
 """
 
 from __future__ import annotations
@@ -17,6 +19,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from coterie.agents.separate.acting.step_rows import rows_of
+from coterie.agents.separate.acting.tables import TabularStudent
 from coterie.agents.separate.make_student import make_student
 from coterie.agents.separate.transfer_settings import make_exchange_rules, make_transfer_methods
 from coterie.config.job import parse_job
@@ -25,8 +29,7 @@ from coterie.tasks.environments.native import Grids
 from coterie.training.job_setup import setup_for_task
 
 NUM_LEARNERS = 8
-ROW_BYTES, HEADER_BYTES = 33, 640  # of an update of transitions
-MIN_LIMITED_STEPS = 200  # between limited updates: a fifth of a smaller one is mostly header
+UNMERGED = "a row for each step"
 
 
 class Goal(NamedTuple):
@@ -34,23 +37,33 @@ class Goal(NamedTuple):
     horizon: int  # steps of an episode that count
     batch: int  # steps between two updates, and two checks
     max_steps: int
+    limit: dict[str, int]  # of the limited arm
 
 
 GOALS = {
-    "Taxi-v4": Goal(7.0, 100, 1000, 120_000),
-    "CliffWalking-v1": Goal(-13.5, 100, 100, 20_000),
-    "FrozenLake8x8-v1": Goal(0.6, 200, 500, 120_000),
+    "Taxi-v4": Goal(7.0, 100, 1000, 120_000, {"every": 1, "max_bytes": 1100}),
+    "CliffWalking-v1": Goal(-13.5, 100, 100, 20_000, {"every": 8, "max_bytes": 2000}),
+    "FrozenLake8x8-v1": Goal(0.6, 200, 500, 120_000, {"every": 4, "max_bytes": 2100}),
 }
 
 
+class UnmergedStudent(TabularStudent):
+    """The baseline of bytes: all steps in the same format, equal ones too."""
+
+    def transitions(self) -> dict[str, Any]:
+        steps, shape = self._collector.recent, self._collector.visits_SA.shape
+        if not self._transitions:
+            self._transitions = rows_of(steps, self._collector.errors(steps), shape, max_repeats=1)
+        return self._transitions
+
+
 def arms_of(goal: Goal) -> dict[str, dict[str, Any] | None]:
-    """The knowledge sections; the limited arm sends a fifth of the bytes for each step."""
-    every = -(-MIN_LIMITED_STEPS // goal.batch)
-    limit = {"every": every, "max_bytes": every * (HEADER_BYTES + ROW_BYTES * goal.batch) // 5}
+    """The knowledge sections."""
     return {
         "alone": None,
+        UNMERGED: {"currency": "transitions", "gate": "open"},
         "transitions": {"currency": "transitions", "gate": "open"},
-        "transitions, limited": {"currency": "transitions", "gate": "open", **limit},
+        "transitions, limited": {"currency": "transitions", "gate": "open", **goal.limit},
         "transitions, tested": {"currency": "transitions"},
         "tables": {"currency": "tables", "gate": "open"},
     }
@@ -70,9 +83,9 @@ def exact_returns(name: str, choices_LS: Any, horizon: int) -> Any:
     return values_LS @ np.diff(moves.start_chances_S, prepend=0.0)
 
 
-def run(name: str, knowledge: dict[str, Any] | None, seed: int) -> dict[str, float]:
+def run(name: str, arm: str, seed: int) -> dict[str, float]:
     """What it takes each learner to reach the goal."""
-    goal = GOALS[name]
+    goal, knowledge = GOALS[name], arms_of(GOALS[name])[arm]
     task = {"kind": "reinforcement", "environment": name, "algorithm": "q-learning"}
     fields = {
         "task": {"kind": "separate", "tasks": {"grid": {**task, "agents": NUM_LEARNERS}}},
@@ -83,6 +96,8 @@ def run(name: str, knowledge: dict[str, Any] | None, seed: int) -> dict[str, flo
     setup = setup_for_task(job, "grid", job.task.tasks["grid"], job.optimizer, "cpu")
     sharing, store = job.knowledge, MemoryUpdateStore()
     learners: list[Any] = [make_student(job, each, setup, sharing) for each in job.task.students]
+    if arm == UNMERGED:
+        learners = [UnmergedStudent(setup, each.settings) for each in learners]
     methods = make_transfer_methods(sharing, ".") if sharing else []
     rules = make_exchange_rules(sharing) if sharing else None
     exchanges = [KnowledgeExchange(learner, methods, rules) for learner in learners]
@@ -113,12 +128,12 @@ def report(name: str, arms: dict[str, list[dict[str, float]]]) -> None:
     print(name)
     for arm, runs in arms.items():
         steps = [each["steps"] for each in runs]
-        gain = (mean("alone") - mean(arm)) / (mean("alone") - mean("transitions"))
+        gain = (mean("alone") - mean(arm)) / (mean("alone") - mean(UNMERGED))
         print(
             f"  {arm:22}{mean(arm):8,.0f} steps ({min(steps):,} to {max(steps):,}), "
             f"{mean('alone') / mean(arm):.1f}x fewer, {gain:.0%} of the gain, "
-            f"{mean(arm, 'bytes') / 1000:,.0f} kB "
-            f"({mean(arm, 'bytes') / mean('transitions', 'bytes'):.0%}), "
+            f"{mean(arm, 'bytes') / 1000:,.1f} kB "
+            f"({mean(arm, 'bytes') / mean(UNMERGED, 'bytes'):.0%}), "
             f"{mean(arm, 'test_steps'):,.0f} steps of tests, {mean(arm, 'is_reached'):.0%} reached",
             flush=True,
         )
@@ -133,8 +148,8 @@ def main() -> None:
     results = {}
     for name in args.environments:
         results[name] = {
-            arm: [run(name, knowledge, seed) for seed in range(args.seeds)]
-            for arm, knowledge in arms_of(GOALS[name]).items()
+            arm: [run(name, arm, seed) for seed in range(args.seeds)]
+            for arm in arms_of(GOALS[name])
         }
         report(name, results[name])
     if args.out:

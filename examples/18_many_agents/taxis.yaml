@@ -16,7 +16,7 @@ task:
       algorithm: {call: q-learning, with: {test_episodes: 200}}  # returns vary more
       agents: 2
 
-knowledge: {currency: tables, every: 2}
+knowledge: {currency: tables, every: 2, test_steps: 4000}
 
 batch: 200  # steps of the environment in one step of a learner
 until: {return: 4, minutes: 3}  # the mean of all

@@ -56,6 +56,9 @@ class KnowledgeSettings(JobSection):
     to the returns of test episodes, open accepts all."""
     held_out: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
     """The fraction of each task's training samples that is held out to test updates."""
+    test_steps: Literal["auto"] | Annotated[int, Field(strict=True, ge=1)] = "auto"
+    """Of tasks that act: about how many steps one test of an update takes, in 2 to test_episodes
+    whole episodes; auto is half of the steps between two updates."""
     codec: Annotated[str, Field(pattern=rf"^({'|'.join(CODECS)})$")] | None = None
     """How updates are compressed: fp16, bf16, int8, int4 or topk."""
     share: Literal["trunk", "all"] = "trunk"

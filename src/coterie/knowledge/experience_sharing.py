@@ -6,7 +6,7 @@ Legend of shape suffixes: B samples of a batch, K samples of an update, T transi
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Protocol, runtime_checkable
 
 import torch
@@ -19,6 +19,7 @@ from coterie.knowledge.student import Student, StudentBatch
 from coterie.knowledge.transfer_method import ExperienceChange, LossChange, measure_evidence
 
 INPUTS, TARGETS, PRIORITY = "inputs", "targets", "priority"
+REPEATS, MAX_REPEATS = "num_repeats", 255  # the steps that a row stands for, in one byte
 
 
 @dataclass(frozen=True)
@@ -124,6 +125,9 @@ class TransitionSharing:
     teach more per byte than all of them. Arrays have the names and shapes of the student's own,
     with T rows; states and actions must mean the same to all members.
 
+    Rows with `num_repeats` travel without their priority. If some are left out, the others are
+    repeated more often in their place.
+
     >>> TransitionSharing(part=0.1).name
     'transitions'
     """
@@ -143,11 +147,16 @@ class TransitionSharing:
                 f"expected {teacher.name} to have transitions with a {PRIORITY}, found none"
             )
         num = min(self.most, max(1, round(self.part * len(arrays[PRIORITY]))))
-        return update_of_rows(teacher, self.name, select_top_priority(arrays, num), self.max_bytes)
+        rows = select_top_priority(arrays, num)
+        update = update_of_rows(teacher, self.name, _sent_columns(rows), self.max_bytes)
+        if REPEATS not in rows:
+            return update
+        repeats_K = scaled_repeats(arrays, len(update.arrays[REPEATS]))
+        return replace(update, arrays={**update.arrays, REPEATS: repeats_K})
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Reject transitions that differ in shape from the student's own."""
-        check_rows(lesson, pupil, _as_replay_student(pupil).transitions())
+        check_rows(lesson, pupil, _sent_columns(_as_replay_student(pupil).transitions()))
 
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
@@ -173,6 +182,24 @@ def select_top_priority(arrays: Mapping[str, Tensor], num: int) -> dict[str, Ten
     """
     order_T = arrays[PRIORITY].sort(descending=True, stable=True).indices[:num]
     return {name: array[order_T] for name, array in arrays.items()}
+
+
+def scaled_repeats(arrays: Mapping[str, Tensor], num: int) -> Tensor:
+    """Repeats with which the `num` rows of the highest priority carry the error of all rows.
+
+    Apart from rounding, they stand for no more steps than were taken.
+
+    >>> rows = {PRIORITY: torch.tensor([2.0, 1.0, 1.0]), REPEATS: torch.tensor([3, 1, 9])}
+    >>> scaled_repeats(rows, 1).tolist(), scaled_repeats(rows, 3).tolist()
+    ([6], [3, 1, 9])
+    """
+    top = select_top_priority(arrays, num)
+    scale = min((arrays[k].sum() / top[k].sum()).nan_to_num(1).item() for k in (PRIORITY, REPEATS))
+    return (scale * top[REPEATS]).round().clamp(max=MAX_REPEATS).to(top[REPEATS].dtype)
+
+
+def _sent_columns(arrays: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
+    return {k: v for k, v in arrays.items() if k != PRIORITY} if REPEATS in arrays else arrays
 
 
 def draw_balanced(targets_B: Tensor, num: int, seed: int) -> Tensor:

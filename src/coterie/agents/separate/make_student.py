@@ -24,6 +24,8 @@ def make_student(
     assert isinstance(job.task, SeparateSpec)
     task = job.task.students[name]
     held_out = sharing.held_out if sharing and sharing.gate == "held-out" else 0.0
+    num_recent = sharing.every_steps * job.batch if sharing else 0
+    test_steps = sharing.test_steps if sharing else 0
     settings = StudentSettings(
         name,
         task,
@@ -32,7 +34,8 @@ def make_student(
         held_out,
         tuple(job.task.tasks[task].classes or ()),
         plays_tests=bool(held_out or (sharing and "policies" in sharing.transfer_methods)),
-        num_recent=sharing.every_steps * job.batch if sharing else 0,
+        num_recent=num_recent,
+        test_steps=num_recent // 2 if test_steps == "auto" else test_steps,
     )
     return _student_class(setup.task)(setup, settings)
 

@@ -61,6 +61,7 @@ class StudentSettings:
     class_names: tuple[str, ...] = ()  # common to all learners; by default its task's own
     plays_tests: bool = False  # of a learner that acts: whether it measures returns for updates
     num_recent: int = 0  # and of how many steps of the environment its updates tell
+    test_steps: int = 0  # and about how many of them one test takes
 
 
 class TaskStudent:

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from coterie.knowledge import KnowledgeUpdate
+from coterie.knowledge.experience_sharing import select_top_priority
 
 CLIFF = ("CliffWalking-v1", "q-learning")
 METHODS = ["tables", "transitions"]
@@ -42,14 +43,39 @@ def test_the_test_keeps_out_what_holds_only_in_the_mirrored_world(learner, metho
 
 
 def test_under_a_limit_the_transitions_of_the_highest_error_are_sent(learner):
-    teacher = learner("ann", *CLIFF, {"currency": "transitions", "max_bytes": 1400})
+    teacher = learner("ann", *CLIFF, {"currency": "transitions", "max_bytes": 1024})
     (data,), _ = teacher.teach()
-    sent = KnowledgeUpdate.from_bytes(data).arrays["priority"]
-    assert 1300 < len(data) <= 1400
-    assert torch.equal(sent, teacher.pupil.transitions()["priority"].topk(len(sent)).values)
+    sent, own = KnowledgeUpdate.from_bytes(data).arrays, teacher.pupil.transitions()
+    is_sent = torch.isin(own["moves"], sent["moves"])
+    assert 1000 < len(data) <= 1024
+    assert own["priority"][is_sent].min() >= own["priority"][~is_sent].max()
 
 
-@pytest.mark.parametrize(("method", "column"), [("tables", "entries"), ("transitions", "states")])
+def test_the_rows_that_are_sent_are_repeated_in_place_of_the_others(learner):
+    sharing = {"currency": "transitions", "max_bytes": 1024, "gate": "open"}
+    teacher, student = (learner(name, "Taxi-v4", "q-learning", sharing, 5) for name in "ab")
+    student.learn(teacher.teach()[0])
+    own = select_top_priority(teacher.pupil.transitions(), 50)  # more than fit
+    assert own["num_repeats"].sum() < student.pupil.visits().sum() - 1000 <= 1000
+
+
+@pytest.mark.parametrize(("steps", "num_episodes"), [("auto", 5), (1, 2), (10**6, 20)])
+def test_a_test_plays_the_episodes_that_fit_into_its_steps(learner, steps, num_episodes):
+    student = learner("ann", *CLIFF, {"currency": "tables", "test_steps": steps}).pupil
+    assert len(student.held_out()) == num_episodes
+    assert student.num_test_steps == 200 * num_episodes
+
+
+def test_shorter_episodes_make_more_of_them_but_not_within_a_comparison(learner):
+    student = learner("ann", *lake("SFG"), {"currency": "tables"}).pupil
+    before, kept = student.held_out(), student.vector()
+    student.place(kept + torch.eye(len(kept))[-1])  # another choice, at the goal
+    assert len(before) == len(student.held_out()) == 5
+    student.step()
+    assert len(student.held_out()) == 20
+
+
+@pytest.mark.parametrize(("method", "column"), [("tables", "entries"), ("transitions", "moves")])
 def test_updates_of_other_tables_change_nothing(learner, method, column):
     sharing = {"currency": method, "gate": "open"}
     student = learner("bob", *CLIFF, sharing)
@@ -57,7 +83,7 @@ def test_updates_of_other_tables_change_nothing(learner, method, column):
     (event,) = student.learn(learner("ann", *lake("SFG"), sharing).teach()[0])
     assert "found those of observations (3,) and 4 choices" in event.reason
     update = KnowledgeUpdate.from_bytes(learner("cid", *CLIFF, sharing).teach()[0][0])
-    wrong = replace(update, arrays={**update.arrays, column: update.arrays[column] + 1000})
+    wrong = replace(update, arrays={**update.arrays, column: update.arrays[column] + 10**6})
     assert "found others" in student.learn([wrong.to_bytes()])[0].reason
     assert torch.equal(before, student.pupil.vector())
 

@@ -43,14 +43,15 @@ class NetworkStudent(ActingStudent):
         super().__init__(setup, settings)
         self._seen_K = torch.zeros(0)  # in its last test
 
-    def _play(self, seed: int) -> Episodes:
+    def _play(self, num_episodes: int, seed: int) -> Episodes:
         task, policy = self._task, self._task.policy(self.model)
         seen: list[Tensor] = []
         random, num_calls = torch.Generator().manual_seed(seed), 0
+        size = 1 + MAX_DEMONSTRATIONS // min(num_episodes, task.num_environments)
 
         def act(observations_B: Tensor) -> Tensor:  # keeps a uniform sample of the steps
             nonlocal num_calls
-            num_calls, size = num_calls + 1, 1 + MAX_DEMONSTRATIONS // task.num_environments
+            num_calls += 1
             is_full = len(seen) >= size
             at = int(torch.randint(num_calls, (), generator=random)) if is_full else len(seen)
             if at < size:
@@ -61,7 +62,7 @@ class NetworkStudent(ActingStudent):
             episodes = play_episodes(
                 act,
                 task.environment,
-                task.test_episodes,
+                num_episodes,
                 seed,
                 max_environments=task.num_environments,
             )

@@ -20,6 +20,9 @@ from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.episodes import Episodes
 from coterie.training.learner import LearnerSetup
 
+MIN_TEST_EPISODES = 2  # one has no standard error
+FIRST_EPISODE_STEPS = 200  # a guess, until a test has been played
+
 
 class _StepsAdapter:
     """A task with numbered steps in place of samples; the whole model is its trunk."""
@@ -51,6 +54,8 @@ class ActingStudent(TaskStudent):
         self._task = setup.task
         self.num_test_steps = 0  # of the environment, for knowledge updates
         self._returns: dict[int, Tensor] = {}  # since its last step, by a checksum of the policy
+        self._num_episodes = 0  # of each of these tests
+        self._episode_steps = FIRST_EPISODE_STEPS  # the mean of its last test
 
     def _make_adapter(self, task: IndexedTask, seed: int) -> TaskAdapter:
         return _StepsAdapter(task)
@@ -71,9 +76,15 @@ class ActingStudent(TaskStudent):
         """The returns of test episodes, (E,), which begin alike until its next step."""
         if not self.settings.plays_tests:
             return torch.zeros(0)
+        if not self._returns:
+            num_affordable = self.settings.test_steps // self._episode_steps
+            self._num_episodes = min(
+                self._task.test_episodes, max(MIN_TEST_EPISODES, num_affordable)
+            )
         if (key := zlib.crc32(self._policy_values().numpy().tobytes())) not in self._returns:
             seed = zlib.crc32(repr((self.settings.seed, self.name, self.num_steps)).encode())
-            episodes = self._play(seed)
+            episodes = self._play(self._num_episodes, seed)
+            self._episode_steps = max(1, sum(episodes.lengths) // self._num_episodes)
             self.num_test_steps += sum(episodes.lengths)
             self._returns[key] = torch.tensor(episodes.returns)
         return self._returns[key]
@@ -82,8 +93,8 @@ class ActingStudent(TaskStudent):
         """All that decides how it acts in a test, of what updates may change."""
         return self.vector()
 
-    def _play(self, seed: int) -> Episodes:
-        return self._task.play(self.model, self._task.test_episodes, seed)
+    def _play(self, num_episodes: int, seed: int) -> Episodes:
+        return self._task.play(self.model, num_episodes, seed)
 
     def score(self) -> dict[str, float]:
         """Those of the task, and what the tests of updates have cost."""
@@ -98,8 +109,10 @@ class ActingStudent(TaskStudent):
         self.place(kept)
 
     def _state(self) -> dict[str, Any]:
-        return {**super()._state(), "num_test_steps": self.num_test_steps}
+        tests = {"num_test_steps": self.num_test_steps, "episode_steps": self._episode_steps}
+        return {**super()._state(), **tests}
 
     def _load_state(self, state: dict[str, Any]) -> None:
         super()._load_state(state)
         self.num_test_steps = state["num_test_steps"]
+        self._episode_steps = state["episode_steps"]

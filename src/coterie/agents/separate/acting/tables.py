@@ -1,6 +1,6 @@
 """A learner with a table of values, which shares that table or its transitions.
 
-Legend of shape suffixes: S states, A choices, E entries (S × A), T transitions.
+Legend of shape suffixes: S states, A choices, E entries (S × A).
 """
 
 from __future__ import annotations
@@ -13,14 +13,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from coterie.agents.separate.acting.step_rows import rows_of, steps_of
 from coterie.agents.separate.acting.student import ActingStudent
 from coterie.agents.separate.task_learner import StudentSettings
-from coterie.errors import KnowledgeUpdateError
-from coterie.knowledge.experience_sharing import PRIORITY
 from coterie.tasks.reinforcement.table_collector import TableCollector
 from coterie.training.learner import LearnerSetup
-
-COLUMNS = {"states": "i8", "choices": "i8", "rewards": "f4", "next_states": "i8", "is_over": "?"}
 
 
 class TabularStudent(ActingStudent):
@@ -39,21 +36,13 @@ class TabularStudent(ActingStudent):
     def transitions(self) -> Mapping[str, Tensor]:
         """Its own recent steps, with the size of their errors."""
         if not self._transitions:
-            steps = list(self._collector.recent)
-            rows_T = np.array(steps, dtype=list(COLUMNS.items()))
-            self._transitions = {name: torch.from_numpy(rows_T[name].copy()) for name in COLUMNS}
-            self._transitions[PRIORITY] = torch.tensor(self._collector.errors(steps)).abs()
+            steps, shape = self._collector.recent, self._collector.visits_SA.shape
+            self._transitions = rows_of(steps, self._collector.errors(steps), shape)
         return self._transitions
 
     def absorb(self, transitions: Mapping[str, Tensor]) -> None:
-        """Learn from each once, as from its own."""
-        num_states, num_choices = self._collector.visits_SA.shape
-        limits = {"states": num_states, "choices": num_choices, "next_states": num_states}
-        for name, num in limits.items():
-            if ((transitions[name] < 0) | (transitions[name] >= num)).any():
-                raise KnowledgeUpdateError(f"expected {name} from 0 to {num - 1}, found others")
-        columns = (transitions[name].tolist() for name in COLUMNS)
-        self._collector.learn(zip(*columns, strict=True))
+        """Learn from them as from its own."""
+        self._collector.learn(steps_of(transitions, self._collector.visits_SA.shape))
 
     def visits(self) -> Tensor:
         """The number of steps behind each value, (E,)."""
@@ -65,9 +54,10 @@ class TabularStudent(ActingStudent):
 
     def surprises(self) -> Tensor:
         """The errors of each value in its own recent steps, (E,)."""
-        recent, sums_SA = self.transitions(), torch.zeros(self._collector.visits_SA.shape)
-        at = (recent["states"], recent["choices"])
-        return sums_SA.index_put_(at, recent[PRIORITY], accumulate=True).flatten()
+        steps, sums_SA = self._collector.recent, np.zeros(self._collector.visits_SA.shape)
+        for step, error in zip(steps, self._collector.errors(steps), strict=True):
+            sums_SA[step[:2]] += abs(error)
+        return torch.from_numpy(sums_SA.ravel())
 
     def _policy_values(self) -> Tensor:
         return self.vector().view(self._collector.visits_SA.shape).argmax(1)
