@@ -41,13 +41,14 @@ def test_estimates_follow_after_a_few_reports(harness):
 
 
 @pytest.mark.parametrize(("step_s", "expected_s"), [(2.6, 2.35), (9.0, 2.0)])
-def test_one_long_round_corrects_an_estimate_unless_it_is_an_outlier(harness, step_s, expected_s):
+def test_one_long_round_corrects_all_estimates_or_none(harness, step_s, expected_s):
     h = harness(until=ENDLESS).run_until_training()
-    member = h.run.membership.members["a"]
-    member.device = replace(member.device, overhead_s=0.0, per_sample_s=0.25)
-    feed(h, "a", step_s, num_steps=4)
+    members = h.run.membership.members
+    for name, member in members.items():
+        member.device = replace(member.device, overhead_s=0.0, per_sample_s=0.25)
+        feed(h, name, step_s if name == "b" else 2.6, num_steps=4)
     update_estimates(h.run)
-    assert member.device.step_s(8) == pytest.approx(expected_s, abs=0.05)
+    assert members["a"].device.step_s(8) == pytest.approx(expected_s, abs=0.05)
 
 
 def test_agreeing_reports_change_an_estimate_at_once(harness):
@@ -346,3 +347,13 @@ def test_a_lost_member_has_a_higher_failure_rate(harness):
     assert world.device("c").failures_per_s == pytest.approx(4 / (86_400 + watched_s))
     assert world.device("b").failures_per_s <= before == pytest.approx(1 / 86_400, rel=1e-3)
     assert h.run.membership.at_work_s["b"] > watched_s
+
+
+@pytest.mark.parametrize(("round_s", "is_doubted"), [(1.0, True), (100.0, False)])
+def test_links_are_doubted_only_where_synchronising_matters(harness, round_s, is_doubted):
+    run = harness(until=ENDLESS).run_until_training().run
+    run.planning.plan = replace(run.planning.plan, round_s=round_s)
+    run.measurements.next_link_probe_s = 0.0
+    for sync_s in (run.planning.plan.exchange_s, 0.5):
+        update_sync_cost(run, sync_s)
+    assert run.measurements.has_doubtful_links == is_doubted

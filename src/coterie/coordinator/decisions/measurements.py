@@ -37,6 +37,7 @@ from coterie.world import Link
 
 MIN_STEPS = 24  # that also suffice for an update, in however few reports
 NOTABLE_ROUND_FRACTION = 0.1  # of a round: smaller changes of synchronisation times are ignored
+MIN_PROBED_FRACTION = 0.02  # of a round: shorter synchronisations are not worth a probe of links
 MIN_GRANT_CHANGE = 0.05  # of the granted cores: smaller changes are ignored
 MIN_SYNC_S = 1e-3  # shorter measurements say nothing about links
 UNLIMITED_BYTES_PER_S = 1e18  # to predict the part of a synchronisation that bytes do not explain
@@ -142,12 +143,13 @@ def update_estimates(run: Run) -> None:
     measurements, members = run.measurements, run.membership.members
     measurements.has_new_core_grant = False
     jumped, changed_sync_s = _jumped_members(run.membership, measurements), _changed_sync_s(run)
+    are_all_timed = _are_all_timed(run.membership, measurements)
     due_timings = {
         name: timings
         for name, timings in measurements.member_timings.items()
         if timings.num_reports >= MIN_REPORTS
         or timings.num_steps >= MIN_STEPS
-        or (name in members and num_observations(members[name], timings))
+        or are_all_timed
         or name in jumped
         or changed_sync_s is not None
     }
@@ -170,6 +172,15 @@ def update_estimates(run: Run) -> None:
         update_sync_cost(run, shortest_sync_s if changed_sync_s is None else changed_sync_s)
         if changed_sync_s is not None and strategy is not None and strategy.overlap:
             measurements.has_doubtful_links = True
+
+
+def _are_all_timed(membership: GroupMembership, measurements: Measurements) -> bool:
+    """Whether every member has reported long steps: correcting only some would skew the shares."""
+    members, timings = membership.members, measurements.member_timings
+    names = members.keys() & set(membership.group.members)
+    return bool(names) and all(
+        name in timings and num_observations(members[name], timings[name]) for name in names
+    )
 
 
 def has_sudden_change(run: Run) -> bool:
@@ -253,7 +264,9 @@ def update_sync_cost(run: Run, sync_s: float) -> None:
     fixed_s, bytes_s = _predicted_sync_s(run)
     expected_s = _expected_sync_s(measurements, fixed_s, bytes_s)
     is_sudden = is_jump(max(MIN_SYNC_S, sync_s), expected_s)
-    if is_sudden and measurements.has_learned_sync_cost and can_probe_links(run):
+    round_s = run.planning.plan.round_s if run.planning.plan else 0.0
+    is_notable = max(sync_s, expected_s) > MIN_PROBED_FRACTION * round_s
+    if is_sudden and is_notable and measurements.has_learned_sync_cost and can_probe_links(run):
         measurements.has_doubtful_links = True  # a probe will show which of them has changed
         return
     noise = expected_s * (JUMP_NOISE_FACTOR if is_sudden else 1.0)
