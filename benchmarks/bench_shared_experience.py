@@ -4,7 +4,7 @@
 
 The learners and their updates are those of a job of separate tasks; here they step in turns. One
 rule stops all arms: the best choices of half of the learners reach the target, valued exactly by
-the environment's table of moves. No arm learns from more transitions than all have made.
+the environment's table of moves. Rounding aside, no arm learns from more steps than were taken.
 
 The limits were chosen on seeds from 100 on.
 """
