@@ -52,6 +52,15 @@ $(FLOWER_VENV)/.stamp: pyproject.toml constraints.txt
 	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr[simulation]==1.42.0" pytest hypothesis -e ".[demo,flower]"
 	touch $@
 
+# The image, compose.yaml and generated pods, run with podman; docs/containers.md says what that needs.
+.PHONY: test-containers
+test-containers: export PATH := $(abspath $(BIN)):$(PATH)
+test-containers: export CONTAINERS_CONF := $(CURDIR)/tests/containers/containers.conf
+test-containers: $(READY)
+	$(BIN)/python -m pip install --quiet -c constraints.txt podman-compose==1.6.0
+	sh tests/containers/build_image.sh
+	COTERIE_IMAGE=localhost/coterie-test $(BIN)/python -m pytest tests/containers -q -rP
+
 check: lint types arrows doctests
 
 lint: $(READY)

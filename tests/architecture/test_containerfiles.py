@@ -1,0 +1,26 @@
+"""What can be checked of the images without podman; tests/containers runs them."""
+
+import shlex
+from pathlib import Path
+
+import typer
+import yaml
+
+from coterie.cli import app
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_the_images_differ_only_in_their_torch():
+    def common(name):
+        lines = (ROOT / name).read_text().splitlines()[1:]
+        return [line for line in lines if not line.startswith(("ARG TORCH_INDEX", "ENV NVIDIA"))]
+
+    assert common("Containerfile") == common("Containerfile.cuda")
+
+
+def test_compose_has_commands_of_this_version():
+    commands = typer.main.get_command(app).commands
+    for service in yaml.safe_load((ROOT / "compose.yaml").read_text())["services"].values():
+        name, *words = shlex.split(service["command"])
+        commands[name].make_context(name, words)  # raises for what it does not know
