@@ -126,3 +126,9 @@ def test_a_restarted_container_takes_over_its_silent_name(door, monkeypatch):
     assert [e["state"] for e in door.h.events_of("agent")] == ["joined", "lost", "returned"]
     assert door.arrive(b"1", Heartbeat()) == []
     assert door.arrive(b"3", Heartbeat()) == [("a", Heartbeat())]
+
+
+def test_a_coordinator_that_has_lost_the_model_leaves_newcomers_to_its_successor(door):
+    door.h.run.is_model_lost = door.h.run.is_done = True
+    assert door.arrive(b"1", door.hello("a")) == []
+    assert door.server.sent == []

@@ -45,6 +45,8 @@ class AgentConnections:
             if isinstance(hello, Hello):
                 if hello is message and self._is_restart(identity, hello.name):
                     yield hello.name, Goodbye(reason="it was started again")
+                if self._run.is_model_lost:
+                    continue  # the next coordinator asks it, and would welcome it a second time
                 was_asked = hello.name in self._run.membership.awaiting_reconnect
                 if not was_asked and self._is_registered(identity, hello):
                     if not self._is_update(message):
