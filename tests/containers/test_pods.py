@@ -26,6 +26,7 @@ def wait_for_work(folder, cause, *names):
     since_s = time.time()
 
     def rounds():
+        assert not events(folder, "stopped", since_s)
         return [e for e in events(folder, "committed", since_s) if {*e["leases"]} == {*names}]
 
     print(
