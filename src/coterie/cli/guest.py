@@ -112,15 +112,19 @@ def _find_terms(
     endpoint: str, connection: FederationConnection, options: GuestOptions
 ) -> AgreedTerms:
     """The federation's terms; for an edge agent that cannot reach it, the last ones."""
+    from coterie.engines.federation.connection import OutOfReach
     from coterie.engines.federation.edge_terms import AgreedTerms
 
     kept = AgreedTerms.read(options.edge, connection.run_id) if options.edge else None
-    if kept is not None and not is_listening(endpoint):
+    if kept is None and (options.wait or options.edge):
+        wait_until(lambda: is_listening(endpoint), f"a federation at {endpoint}")
+    try:
+        name, terms = connection.ask_terms()
+    except OutOfReach:
+        if kept is None:
+            raise
         print(f"{endpoint} is out of reach; going on with the terms of the last time.")
         return kept
-    if options.wait or options.edge:
-        wait_until(lambda: is_listening(endpoint), f"a federation at {endpoint}")
-    name, terms = connection.ask_terms()
     return AgreedTerms(run_id=connection.run_id, name=name, terms=terms)
 
 

@@ -32,6 +32,10 @@ POLL_S = 0.5
 PATIENCE_S = 3600.0  # for a federation that was there, and may be resumed
 
 
+class OutOfReach(JoinError):
+    """The federation has not answered; a proxy before it may have."""
+
+
 class FederationConnection:
     """Asks for the terms, joins, and joins again after each broken connection."""
 
@@ -98,7 +102,7 @@ class FederationConnection:
                 )
             else:
                 self._say(f"the federation says: {printable(message.text)}")
-        raise JoinError(
+        raise OutOfReach(
             f"expected a federation at {self._endpoint}, found none for "
             f"{format_duration(absent_s)}; check the address, and whether it runs"
         )
@@ -127,7 +131,8 @@ class FederationConnection:
         elif result is Handshake.KEY_REFUSED or (
             result is Handshake.WRONG_LISTENER and not self._was_connected
         ):
-            raise JoinError(
+            error = JoinError if result is Handshake.KEY_REFUSED else OutOfReach
+            raise error(
                 f"expected a federation at {self._endpoint} that knows this key, found it refused; "
                 "check the address, or ask its owner for your NAME.guest.key"
             )
