@@ -101,6 +101,6 @@ def test_a_run_outlives_an_agent_and_its_time_limit(tmp_path):
     with submitted(out / "train.sbatch", tmp_path) as job:
         assert job.wait() == 0
     last = {event["kind"]: event for event in read(log)}
-    assert last["run"]["resumed_from"].endswith(f"step-{saved}")
+    assert last["run"]["resumed_from"] == f"step {saved}"
     assert last["summary"]["accuracy"] > 0.9
     assert (tmp_path / "scontrol.log").read_text() == "requeue 7\n"

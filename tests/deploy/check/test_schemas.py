@@ -11,6 +11,7 @@ from coterie.errors import JobError
         ("replicas:", "replcas:", "spec: expected a known field, found 'replcas'; did you mean"),
         ("- '1'", "- 1", "args.7: expected text, found 1; quote it"),
         ("memory: 1Gi", "memory: 1GB", "expected a quantity such as"),
+        ("replicas: 2", "minReadySeconds: 600", "progressDeadlineSeconds"),
         ("Recreate", "recreate", "did you mean 'Recreate'?"),
         ("apps/v1", "app/v1", "did you mean 'apps/v1 Deployment'?"),
         ("      volumes:\n", "      volumes:\n      -\n", "volumes.0: expected a mapping"),
@@ -18,6 +19,10 @@ from coterie.errors import JobError
 )
 def test_a_problem_says_where_and_what_to_do(problems_after, old, new, said):
     assert said in problems_after("training", "agents.yaml", old, new)
+
+
+def test_a_node_port_needs_a_service_of_that_type(problems_after):
+    assert "the field type" in problems_after("edge-training", "network.yaml", "type: NodePort", "")
 
 
 def test_a_secret_is_never_printed(problems_after):

@@ -100,7 +100,10 @@ HostPathVolumeSource:
     type: {enum: ["", Directory, DirectoryOrCreate, File, FileOrCreate, Socket, CharDevice, BlockDevice]}
 
 Deployment: *with-spec
-DeploymentSpec: *kept-running
+DeploymentSpec:
+  <<: *kept-running
+  if: {required: [progressDeadlineSeconds]}
+  else: {properties: {minReadySeconds: {title: less than progressDeadlineSeconds, maximum: 599}}}
 DeploymentStrategy: {properties: {type: {enum: [RollingUpdate, Recreate]}}}
 RollingUpdateDeployment: {additionalProperties: *share}
 DaemonSet: *with-spec
@@ -130,6 +133,8 @@ Service: {<<: *with-spec, properties: {metadata: {properties: {name: *label}}}}
 ServiceSpec:
   title: ports
   anyOf: [required: [ports], required: [clusterIP], required: [externalName]]
+  if: {required: [ports], properties: {ports: {contains: {required: [nodePort]}}}}
+  then: {required: [type], properties: {type: {enum: [NodePort, LoadBalancer]}}}
   properties:
     type: {enum: [ClusterIP, NodePort, LoadBalancer, ExternalName]}
     clusterIP: {title: None or an address, pattern: '^(None|[0-9a-f.:]*)$'}
