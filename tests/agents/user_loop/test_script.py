@@ -245,6 +245,18 @@ def test_a_late_agent_begins_in_the_current_epoch(tmp_path: Path) -> None:
     assert [kind for kind in orders.kinds() if kind.startswith("pass")] == ["pass 5 8"]
 
 
+@pytest.mark.parametrize("back_in", [1, 2])
+def test_an_agent_that_was_left_out_reports_no_epoch_that_others_ended(
+    tmp_path: Path, back_in: int
+) -> None:
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1, back_in), offer_epoch(back_in + 1), STOP)
+    text = HEAD + LOOP.replace("    me.print(", "    me.score(merit=number)\n    me.print(", 1)
+    run(tmp_path, text, orders, str(back_in + 1))
+    assert [kind.split()[1] for kind in orders.kinds() if kind[:5] == "pass "] == [str(back_in)]
+    scores = [m.metrics for m in orders.sent if isinstance(m, messages.Scores)]
+    assert scores == [{"merit": back_in}]
+
+
 def test_a_script_resumes_from_a_checkpoint(tmp_path: Path) -> None:
     save = messages.SendState(group_version=1, ticket=2, includes_model=True)
     tell = "me.print(model.weight.sum().item())"

@@ -111,11 +111,13 @@ class ScriptLoop:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the other agents are in a later epoch than this loop's next one."""
-        return (
-            isinstance(self._request, EpochRequest | StepRequest)
-            and self._request.data_epoch > self.num_epochs
-        )
+        """Whether other agents have ended, without this loop, the epoch that it began last."""
+        match self._request:
+            case EpochRequest(data_epoch):
+                return data_epoch > self.num_epochs
+            case StepRequest(data_epoch):  # steps follow only once a loop has begun their epoch
+                return data_epoch >= self.num_epochs
+        return False
 
     @property
     def request(self) -> LoopRequest | None:
