@@ -42,6 +42,7 @@ RAW = "the model alone, in batches of 32"
 START_S = 120.0
 BODY_BYTES, NUM_CLIENTS = 500_000_000, 10_000
 PEERS = {
+    "uvicorn alone": ("serving_floor.py", {}),
     "LitServe": ("serving_lit.py", {}),
     "Ray Serve": ("serving_ray.py", {}),
     "Ray Serve, HAProxy": (

@@ -1,0 +1,86 @@
+"""Four small models of Fashion-MNIST, and the plain PyTorch loop that trains one of them.
+
+`python small_models.py KIND BATCH SAMPLES EPOCHS` prints when the first step and each epoch ended.
+"""
+
+from __future__ import annotations
+
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import Tensor, nn
+from torch.utils.data import DataLoader, TensorDataset
+
+SIDE, WIDTH, NUM_CLASSES = 28, 64, 10
+LEARNING_RATE = 1e-3
+IMAGES = Path(__file__).with_name("images.pt")  # written by the benchmark, beside its copy of this
+
+
+def mlp() -> nn.Module:
+    hidden = nn.Linear(SIDE * SIDE, 256), nn.ReLU(), nn.Linear(256, 128), nn.ReLU()
+    return nn.Sequential(nn.Flatten(), *hidden, nn.Linear(128, NUM_CLASSES))
+
+
+def cnn() -> nn.Module:
+    first = nn.Conv2d(1, 16, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2)
+    second = nn.Conv2d(16, 32, 3, padding=1), nn.ReLU(), nn.MaxPool2d(2)
+    head = nn.Flatten(), nn.Linear(32 * 7 * 7, WIDTH), nn.ReLU(), nn.Linear(WIDTH, NUM_CLASSES)
+    return nn.Sequential(*first, *second, *head)
+
+
+class Lstm(nn.Module):
+    """Reads an image row by row."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.rows = nn.LSTM(SIDE, 2 * WIDTH, batch_first=True)
+        self.head = nn.Linear(2 * WIDTH, NUM_CLASSES)
+
+    def forward(self, images: Tensor) -> Tensor:
+        return self.head(self.rows(images[:, 0])[0][:, -1])
+
+
+class Transformer(nn.Module):
+    """Takes the rows of an image as tokens."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embed, self.head = nn.Linear(SIDE, WIDTH), nn.Linear(WIDTH, NUM_CLASSES)
+        self.positions = nn.Parameter(torch.zeros(SIDE, WIDTH))
+        layer = nn.TransformerEncoderLayer(WIDTH, 4, 2 * WIDTH, dropout=0.0, batch_first=True)
+        self.layers = nn.TransformerEncoder(layer, 2)
+
+    def forward(self, images: Tensor) -> Tensor:
+        return self.head(self.layers(self.embed(images[:, 0]) + self.positions).mean(1))
+
+
+MODELS = {"mlp": mlp, "cnn": cnn, "lstm": Lstm, "transformer": Transformer}
+
+
+def model(kind: str) -> nn.Module:
+    return MODELS[kind]()
+
+
+def samples(num: int, start: int = 0) -> TensorDataset:
+    images, labels = torch.load(IMAGES, mmap=True)
+    return TensorDataset(images[start : start + num] / 255, labels[start : start + num])
+
+
+def train_plain(kind: str, batch: int, num_samples: int, num_epochs: int) -> None:
+    torch.set_flush_denormal(True)  # as agents do
+    net, loader = model(kind), DataLoader(samples(num_samples), batch, shuffle=True)
+    optimizer, ends_s = torch.optim.Adam(net.parameters(), LEARNING_RATE), list[float]()
+    for _ in range(num_epochs):
+        for images, labels in loader:
+            optimizer.zero_grad()
+            nn.functional.cross_entropy(net(images), labels).backward()
+            optimizer.step()
+            ends_s = ends_s or [time.time()]
+        ends_s.append(time.time())
+    print(*ends_s)
+
+
+if __name__ == "__main__":
+    train_plain(sys.argv[1], *map(int, sys.argv[2:]))
