@@ -78,7 +78,7 @@ doctests: $(READY)
 
 bench: $(READY)
 	@$(if $(BENCHES),,echo "no benchmarks/bench_*.py yet: nothing to run")
-	@set -e; for script in $(BENCHES); do echo "== $$script"; $(BIN)/python $$script; done
+	@set -e; for script in $(BENCHES); do echo "== $$script"; PYTHONPATH=. $(BIN)/python $$script; done
 
 # Both arms on a bed of slow links: needs root, and PEERS, a python that has torchft, for that arm.
 PEERS ?= $(BIN)/python
