@@ -30,6 +30,7 @@ NAMED = {
     "average-by-score": "average-by-score(2)",
     "dylu": "dylu(2)",
     "diloco": "diloco(2)",
+    "decoupled-diloco": "decoupled-diloco(4, 2)",
     "diloco-int8": "diloco-int8(2)",
     "sparse-loco": "sparse-loco(2)",
     "streaming-diloco": "streaming-diloco(4, 2, 1)",

@@ -117,11 +117,12 @@ def test_killed_members_return_and_no_sample_is_lost_or_repeated(
     assert 0 < summary["pause_s"] < summary["seconds"]
 
 
+@pytest.mark.parametrize("strategy", ["asynchronous(2)", "decoupled-diloco(8, 4, 2)"])
 def test_an_asynchronous_run_survives_the_loss_of_members_server_and_coordinator(
-    desk: Any,
+    strategy: str, desk: Any
 ) -> None:
     """The first server is stopped; the next one dies together with the coordinator."""
-    run = Run(desk, "asynchronous(2)")
+    run = Run(desk, strategy)
     run.kill(1)
     pids = [desk.agent(name).pid for name in NAMES]
     for with_coordinator in (False, True):

@@ -29,6 +29,7 @@ from coterie.sync.aggregation import (
 from coterie.sync.async_server import Push
 from coterie.sync.exchange import Exchange, Reduce
 from coterie.sync.gossip import GRAPHS, Gossip, NeighbourExchange, Pairs
+from coterie.sync.merge import Merge
 from coterie.sync.recipes import TRANSFORMS
 from coterie.sync.round_context import Payload
 from coterie.types import Message
@@ -56,7 +57,7 @@ REDUCES = [
     Reduce(transport="server", quorum=2),
 ]
 NEIGHBOUR_EXCHANGES: list[Exchange] = [*map(Gossip, GRAPHS), Pairs(), Pairs(0.25)]
-EXCHANGES: list[Exchange] = [*REDUCES, *NEIGHBOUR_EXCHANGES, Push()]
+EXCHANGES: list[Exchange] = [*REDUCES, *NEIGHBOUR_EXCHANGES, Push(), Merge()]
 LINEAR = [each for each in EXCHANGES if each.linear]
 WEIGHTED = [each for each in REDUCES if each.weighted]  # those that read the weights
 NAMES = ("ann", "bob", "cy", "dee", "eva")
@@ -160,7 +161,7 @@ def test_every_member_gets_a_row(exchange: Exchange, num: int) -> None:
 @every_exchange
 def test_exchanges_with_consensus_give_one_result(exchange: Exchange) -> None:
     first_N, *others = exchange.meet(MESSAGES)
-    if isinstance(exchange, Push):
+    if type(exchange) is Push:
         return  # each synchronises with the server alone
     if exchange == Gossip("complete"):
         return  # equal except for rounding: each sum starts with the own row

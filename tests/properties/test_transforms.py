@@ -44,6 +44,7 @@ from coterie.sync.codecs import (
 from coterie.sync.exchange import Reduce
 from coterie.sync.gossip import GRAPHS, Gossip, Pairs
 from coterie.sync.groups import Islands, Pipeline
+from coterie.sync.merge import Merge
 from coterie.sync.outer_optimizers import DelayedNesterov, Outer, OuterAdam, OuterYogi
 from coterie.sync.parser import parse
 from coterie.sync.privacy import Noise
@@ -112,6 +113,7 @@ STRATEGIES = [
     chain(DyLU(3), Prox(0.1), Even(), Reduce(transport="server", quorum=2), Outer(1.0)),
     chain(Every(3), Pairs(0.25), Outer(1.0)),
     chain(DyLU(3), Push(max_staleness=4), Discount(0.25), DelayedNesterov(0.7)),
+    chain(DyLU(3, fragments=3), Merge(quorum=2, grace=0.5), Outer(1.0)),
     chain(Every(3), Islands(2), Reduce(), Outer(1.0)),
     chain(Every(3), Islands((("a", "b"), ("c",))), Reduce(), Outer(1.0)),
     chain(Every(3), Pipeline(("1", "2"), micro_batches=2), Reduce(), Outer(1.0)),

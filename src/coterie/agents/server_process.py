@@ -14,7 +14,7 @@ from coterie.agents.runtime import effects
 from coterie.agents.runtime.executor import run_effects
 from coterie.agents.separate.update_store import CentralUpdateStore, serve_update_store
 from coterie.agents.welcome import make_hello, receive_welcome
-from coterie.errors import EXIT_FAILED, CoterieError, TrainingError
+from coterie.errors import EXIT_FAILED, Aborted, CoterieError, TrainingError
 from coterie.machine.parent_process import ProcessWatchdog
 from coterie.transport.control.admission import GUEST_KEY_FILE, OWN_KEY_FILE, RUN_KEY_FILE
 from coterie.transport.control.channel import ControlClient, make_identity
@@ -38,9 +38,21 @@ class ServerEffectExecutor:
                 return self._client.send(message)
             case effects.ReceiveAny(channel):
                 return self._receive_any(channel)
+            case effects.ReceiveMessage():
+                return self._client.inbox.get()
+            case effects.ReceiveBytes(channel, _, timeout_s):
+                return self._receive_bytes(channel, timeout_s)
             case effects.SendBytes(to, channel, data):
                 return self._server.send_message(to, channel, data)
         raise AssertionError(f"no such effect of a server: {effect}")
+
+    def _receive_bytes(self, channel: str, timeout_s: float | None) -> tuple[str, bytes] | None:
+        """The time-out ends a grace window: unlike an agent's, it holds while bytes flow."""
+        inbox = self._client.inbox
+        has_arrived = inbox.wait(lambda: self._server.has_message(channel), timeout_s)
+        if inbox.has_urgent():
+            raise Aborted("a new membership was announced")
+        return self._server.receive_message(channel) if has_arrived else None
 
     def _receive_any(self, channel: str) -> Any:
         inbox = self._client.inbox

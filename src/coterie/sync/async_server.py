@@ -43,7 +43,7 @@ class Push(Exchange):
         if not is_count(self.max_staleness):
             raise StrategyError(
                 f"expected a max_staleness of at least one update, found {self}; "
-                "write for example Push(max_staleness=16)"
+                f"write for example {type(self).__name__}(max_staleness=16)"
             )
 
     def meet(self, messages: Sequence[Message]) -> list[Tensor]:

@@ -55,6 +55,7 @@ class Exchange(Transform, abc.ABC):
 
     has_consensus: ClassVar[bool] = True  # whether all members get the same result
     asynchronous: ClassVar[bool] = False  # whether each member synchronises with a server alone
+    merges_fragments: ClassVar[bool] = False  # whether that server says which fragment is due
     weighted: bool | Literal["score"] = True  # by samples, not at all, or by a score
     quorum: int = 0  # updates that a round waits for; 0 for all
     coordinatewise: bool = False  # whether parts of a vector can be combined separately

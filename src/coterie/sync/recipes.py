@@ -23,6 +23,7 @@ from coterie.sync.codecs import (
 from coterie.sync.exchange import Reduce
 from coterie.sync.gossip import Gossip, Pairs
 from coterie.sync.groups import Islands, Pipeline
+from coterie.sync.merge import Merge
 from coterie.sync.outer_optimizers import DelayedNesterov, Outer, OuterAdam, OuterYogi
 from coterie.sync.privacy import Noise
 from coterie.sync.strategy import Strategy, chain
@@ -165,6 +166,16 @@ def streaming_diloco(h: int, fragments: int = 4, overlap: int = 1) -> Strategy:
     local_steps = Every(h, fragments=fragments, overlap=overlap)
     outer = Outer(0.7, 0.9, nesterov=True)
     return chain(local_steps, ErrorFeedback(E3M0()), Reduce(), outer)
+
+
+def decoupled_diloco(h: int, fragments: int = 4, quorum: int = 1) -> Strategy:
+    """A server merges fragments while members train on (Douillard et al. 2026, Decoupled DiLoCo).
+
+    >>> decoupled_diloco(32, quorum=2).pieces[:3]
+    (DyLU(32, fragments=4), ErrorFeedback(E3M0()), Merge(quorum=2))
+    """
+    outer = Outer(0.7, 0.5, nesterov=True)
+    return chain(DyLU(h, fragments=fragments), ErrorFeedback(E3M0()), Merge(quorum=quorum), outer)
 
 
 def gossip(h: int, graph: str = "exponential") -> Strategy:
@@ -324,6 +335,7 @@ _RECIPES: tuple[Callable[..., Strategy], ...] = (
     diloco_int8,
     sparse_loco,
     streaming_diloco,
+    decoupled_diloco,
     gossip,
     noloco,
     fed_prox,
@@ -355,7 +367,7 @@ _AGGREGATION_RULES = (Mean, Median, TrimmedMean, Krum, MultiKrum, CentredClip, K
 _CODECS = (Fp16, Bf16, Int8, Int4, E3M0, Stochastic, Sign, TopK, ChunkTopK, RandomK, PowerSGD)
 _LOCAL_TRANSFORMS = (Every, DyLU, Prox, Islands, Pipeline)
 _MAPS = (Clip, Only, Even, Noise, Discount, Outer, OuterAdam, OuterYogi, DelayedNesterov)
-_EXCHANGES = (Reduce, Gossip, Pairs, Push)
+_EXCHANGES = (Reduce, Gossip, Pairs, Push, Merge)
 TRANSFORMS: Mapping[str, Callable[..., object]] = {
     function.__name__: function
     for function in (

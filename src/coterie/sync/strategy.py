@@ -82,8 +82,22 @@ class Strategy(TransformChain):
     ) -> tuple[Tensor, Memories]:
         """The payload, dense or packed as uint8, and the memory if the round counts.
 
-        Writes to none of its inputs; a dense payload may be the update itself.
+        Writes to none of its inputs; a dense payload may be the update itself. So it is where a
+        server merges fragments: the round does not say which one is due.
         """
+        if self.exchange.merges_fragments:
+            return delta_N, memory
+        return self.prepare_part(delta_N, global_params_N, memory, layout, ctx)
+
+    def prepare_part(
+        self,
+        delta_N: Tensor,
+        global_params_N: Tensor,
+        memory: Memories,
+        layout: Layout,
+        ctx: StepContext,
+    ) -> tuple[Tensor, Memories]:
+        """The payload of the fragment that `ctx.round` stands for, and the memory after it."""
         part_memory, stop = self._part_memory(memory, ctx), self.exchange_index
         update_K = fragments.take(delta_N, layout, self.part(layout, ctx.round))
         payload, next_memory = apply_transforms(

@@ -11,7 +11,7 @@ from coterie.sync.codecs import Codec, Pack, Sketch
 from coterie.sync.codecs.base import without_feedback
 from coterie.sync.exchange import Exchange, Reduce
 from coterie.sync.groups import WorkerGrouping
-from coterie.sync.outer_optimizers import OuterOptimizer
+from coterie.sync.outer_optimizers import DelayedNesterov, OuterOptimizer
 from coterie.sync.privacy import Noise
 from coterie.sync.transforms import Every, LocalTransform, Only, Transform, output_norm_bound
 from coterie.sync.update_scaling import Discount, Prox
@@ -151,6 +151,7 @@ def _conflicts(transforms: Transforms) -> Iterator[Conflict]:
     yield from _exchange_conflicts(transforms, exchange)
     yield from _pack_conflicts(transforms, exchange)
     yield from _local_steps_conflicts(transforms, exchange)
+    yield from _merge_conflicts(transforms) if exchange.merges_fragments else ()
     yield from _noise_conflicts(transforms, exchange)
 
 
@@ -204,9 +205,9 @@ def _local_steps_conflicts(transforms: Transforms, exchange: Exchange) -> Iterat
         local_steps.fragments > 1 or local_steps.overlap > 0
     )
     yield Conflict(
-        is_streaming and not is_p2p_consensus,
+        is_streaming and not (is_p2p_consensus or exchange.merges_fragments),
         "fragments and overlap with a peer-to-peer exchange that gives all members one result",
-        "write Reduce() for the exchange, or leave them out",
+        "write Reduce() or Merge() for the exchange, or leave them out",
     )
     yield Conflict(
         is_streaming and (grouping is not None or _find(transforms, Only) is not None),
@@ -222,6 +223,23 @@ def _local_steps_conflicts(transforms: Transforms, exchange: Exchange) -> Iterat
         grouping is not None and _find(transforms, Prox) is not None,
         "Prox without worker groups",
         f"leave out Prox(...) or {grouping}",
+    )
+
+
+def _merge_conflicts(transforms: Transforms) -> Iterator[Conflict]:
+    local_steps = _find(transforms, Every)
+    yield Conflict(
+        local_steps is not None and (local_steps.overlap > 0 or local_steps.mix != Every.mix),
+        "no overlap or mix with Merge, whose members always train on and keep these steps",
+        "leave them out",
+    )
+    yield Conflict(
+        any(isinstance(each, Discount | DelayedNesterov) for each in transforms),
+        "Push() with Discount and DelayedNesterov, which count single updates",
+        "write Outer(0.7, 0.5, nesterov=True) after Merge",
+    )
+    yield Conflict(
+        _find(transforms, Only) is not None, "all parameters with Merge", "leave out Only(...)"
     )
 
 

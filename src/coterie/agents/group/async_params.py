@@ -33,18 +33,19 @@ class AsyncParams:
         self.version = 0
         self.sent_reports: deque[RoundReport] = deque(maxlen=MAX_KEPT_REPORTS)
         self._memory: tuple[Any, ...] = ()  # of the strategy's transforms
-        self._void_rounds: set[int] = set()  # of members that were excluded since
         self._offers: dict[str, Mapping[str, Any]] = {}  # by member, until there are parameters
         self._push_verdicts: dict[str, list[PushVerdict]] = {}  # by member, the newest
         self._num_answers = 0
         self._member_copies: dict[str, tuple[int, Tensor]] = {}  # see `_params_change`
 
+    @property
+    def has_params(self) -> bool:
+        """Whether it holds the global parameters."""
+        return self.params_N is not None
+
     def change_membership(self) -> effects.EffectGenerator[None]:
-        """Void the rounds of excluded members: others learn their samples, even if they return."""
+        """Forget what excluded members hold, and await no offers of theirs."""
         members = set(self._group.membership.members)
-        if self._group.membership.is_asynchronous:
-            leases = self._group.leases.items()
-            self._void_rounds |= {n for n, leased in leases if not leased.keys() & members}
         self._member_copies = {k: v for k, v in self._member_copies.items() if k in members}
         yield from self._restore_params()
 
@@ -84,7 +85,7 @@ class AsyncParams:
         }
         for name, verdicts in self._push_verdicts.items():
             for round_number, is_counted in verdicts:
-                yield effects.SendMessage(self._push_report(name, round_number, is_counted))
+                yield effects.SendMessage(self._group.push_report(name, round_number, is_counted))
         yield self._group.formed_message(0)
         for name in offers:
             yield self._group.answer(name, {"round": 0, **self._full_params(name)})
@@ -122,7 +123,7 @@ class AsyncParams:
         self._group.leases.pop(round_number, None)
         self._push_verdicts.setdefault(origin, []).append((round_number, is_counted))
         del self._push_verdicts[origin][:-NUM_KEPT_VERDICTS]
-        self.sent_reports.append(self._push_report(origin, round_number, is_counted))
+        self.sent_reports.append(self._group.push_report(origin, round_number, is_counted))
         yield effects.SendMessage(self.sent_reports[-1])
         params = self._params_change(origin, packet["last_answer"])
         yield self._verdict(origin, round_number, is_counted, params)
@@ -130,9 +131,7 @@ class AsyncParams:
     def _is_current(self, origin: str, round_number: int, staleness: int) -> bool:
         exchange = self._group.active_strategy.exchange
         assert isinstance(exchange, Push)
-        is_valid = (
-            origin in self._group.membership.members and round_number not in self._void_rounds
-        )
+        is_valid = self._group.is_leased_to_member(origin, round_number)
         return is_valid and staleness <= exchange.max_staleness
 
     def _apply_push(self, row_K: Tensor, round_number: int, staleness: int, num_steps: int) -> None:
@@ -156,20 +155,6 @@ class AsyncParams:
     ) -> effects.SendBytes:
         answer = {"round": round_number, "is_counted": is_counted, **params}
         return self._group.answer(origin, answer)
-
-    def _push_report(self, origin: str, round_number: int, is_counted: bool) -> RoundReport:
-        """Reports that a push counts; without a cohort, its samples are to be learned again."""
-        return RoundReport(
-            group_version=self._group.membership.version,
-            first_round=round_number,
-            last_round=round_number,
-            cohort=(origin,) if is_counted else (),
-            num_samples=0,
-            num_steps=0,
-            loss=0.0,
-            compute_s=0.0,
-            exchange_s=0.0,
-        )
 
     def _full_params(self, origin: str) -> dict[str, Any]:
         """The global parameters, with what a member needs to offer them to another server."""

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 from coterie.agents.group.commit import commit_round, report_if_separate, send_report
 from coterie.agents.group.compute_round import compute_contribution
 from coterie.agents.group.contribution import Contribution, PendingSync, RoundWork
+from coterie.agents.group.fragment_client import (
+    exchange_until,
+    known_fragments,
+    queue_push,
+    take_arrived_answers,
+)
 from coterie.agents.group.member import REPORT_INTERVAL_S, GroupMember
 from coterie.agents.group.recovery import handle_interrupt
 from coterie.agents.group.server_client import (
@@ -27,6 +34,9 @@ def push_round(
     if member.name not in leases or member.name not in member.membership.members:
         return
     member.cohort = (member.name,)
+    if member.active_strategy.exchange.merges_fragments:
+        yield from _push_fragment_round(member, round_number, data_epoch, leases)
+        return
     contribution = yield from compute_contribution(member, round_number, data_epoch, leases)
     assert contribution is not None
     began_s = yield effects.Now()
@@ -64,6 +74,32 @@ def _push_until_answered(
     assert member.global_params_N is not None
     member.learner.load_vector(member.global_params_N)  # others learn these samples
     return None
+
+
+def _push_fragment_round(
+    member: GroupMember, round_number: int, data_epoch: int, leases: Mapping[str, Lease]
+) -> effects.EffectGenerator[None]:
+    """Take local steps and push a fragment; wait only if its last push has no answer yet."""
+    known = known_fragments(member)
+    if known.pulled_round < member.last_valid_round:  # it was excluded, and has fallen behind
+        with suppress(Aborted):  # the next round tries again
+            yield from pull_params(member)
+    contribution = yield from compute_contribution(member, round_number, data_epoch, leases)
+    assert contribution is not None
+    began_s = yield effects.Now()
+    with suppress(Aborted):  # raised again below, once this round is safe in the queue
+        yield from take_arrived_answers(member)
+    queue_push(member, contribution)
+    member.committed_round = round_number
+    while not known.is_all_sent and member.name in member.membership.members:
+        try:
+            yield from exchange_until(member, lambda: known.is_all_sent)
+        except Aborted:
+            yield from handle_interrupt(member)
+    now_s = yield effects.Now()
+    contribution.work.exchange_s += now_s - began_s
+    if now_s - member.pending_report.started_at_s > REPORT_INTERVAL_S:
+        yield from send_report(member)
 
 
 def pull_latest_params(member: GroupMember) -> effects.EffectGenerator[None]:

@@ -6,12 +6,15 @@ of the model it knows names and shapes.
 
 from __future__ import annotations
 
+from typing import Any
+
 from coterie.agents.group.async_params import AsyncParams
+from coterie.agents.group.fragment_merger import FragmentMerger
 from coterie.agents.group.round_aggregator import RoundAggregator
 from coterie.agents.group.served_group import ServedGroup
-from coterie.agents.group.server_client import SERVER_CHANNEL
+from coterie.agents.group.server_channel import SERVER_CHANNEL
 from coterie.agents.runtime import effects
-from coterie.errors import CheckpointError, CoterieError
+from coterie.errors import Aborted, CheckpointError, CoterieError
 from coterie.training.serialization import unpack_state
 from coterie.transport.control.messages import (
     Block,
@@ -24,6 +27,8 @@ from coterie.transport.control.messages import (
     WhoAreYou,
 )
 
+MIN_WAIT_S = 1e-6  # a shorter one may not move the clock
+
 
 class ParameterServer:
     """Serves one group until it is told to stop."""
@@ -32,38 +37,58 @@ class ParameterServer:
         self.hello = hello  # as first sent to the coordinator
         self.group = ServedGroup()
         self.rounds, self.async_params = RoundAggregator(self.group), AsyncParams(self.group)
+        self.merger = FragmentMerger(self.group)
         self._early_packets: list[tuple[str, bytes]] = []  # of later memberships or rounds
+
+    @property
+    def _holder(self) -> AsyncParams | FragmentMerger:
+        """What holds the global parameters, if the strategy is asynchronous."""
+        strategy = self.group.strategy
+        return self.merger if strategy and strategy.exchange.merges_fragments else self.async_params
 
     def run_loop(self) -> effects.EffectGenerator[str]:
         """Serve until told to stop; the reason why it stopped."""
         try:
             while True:
-                event = yield effects.ReceiveAny(SERVER_CHANNEL)
-                if isinstance(event, tuple):
-                    yield from self._handle_packet(*event)
-                elif isinstance(event, Stop):
-                    yield effects.SendMessage(Goodbye())
-                    return event.reason
-                elif isinstance(event, WhoAreYou) and self.hello is not None:
-                    for message in (self.hello, *self.async_params.sent_reports):
-                        yield effects.SendMessage(message)
-                elif isinstance(event, Membership):
-                    yield from self._adopt_membership(event)
-                elif isinstance(event, Block):
-                    yield from self._register_block(event)
+                for event in (yield from self._next_events()):
+                    if isinstance(event, Stop):
+                        yield effects.SendMessage(Goodbye())
+                        return event.reason
+                    yield from self._handle_event(event)
         except CoterieError as error:
             yield effects.SendMessage(RunFailed(reason=f"the server: {error}"))
             return str(error)
 
+    def _next_events(self) -> effects.EffectGenerator[list[Any]]:
+        """Packets and orders. During a grace window, orders wait unless one of them is urgent."""
+        wait_s = yield from self.merger.close_due_turns()
+        if wait_s is None:
+            return [(yield effects.ReceiveAny(SERVER_CHANNEL))]
+        try:
+            return [(yield effects.ReceiveBytes(SERVER_CHANNEL, timeout_s=max(MIN_WAIT_S, wait_s)))]
+        except Aborted:
+            orders = [(yield effects.ReceiveMessage())]
+            while not getattr(orders[-1], "at_once", False):
+                orders.append((yield effects.ReceiveMessage()))
+            return orders
+
+    def _handle_event(self, event: Any) -> effects.EffectGenerator[None]:
+        if isinstance(event, tuple):
+            yield from self._handle_packet(*event)
+        elif isinstance(event, WhoAreYou) and self.hello is not None:
+            for message in (self.hello, *self._holder.sent_reports):
+                yield effects.SendMessage(message)
+        elif isinstance(event, Membership):
+            yield from self._adopt_membership(event)
+        elif isinstance(event, Block):
+            yield from self._register_block(event)
+
     def _adopt_membership(self, membership: Membership) -> effects.EffectGenerator[None]:
-        self.group.membership = membership
-        if membership.strategy:
-            self.group.adopt_strategy(membership.strategy)
-        self.group.newest_round = max(self.group.newest_round, membership.last_issued_round)
-        if self.async_params.params_N is not None or not membership.is_asynchronous:
+        self.group.adopt_membership(membership)
+        if self._holder.has_params or not membership.is_asynchronous:
             yield self.group.formed_message(self.rounds.closed_round)
         self.rounds.reset()
-        yield from self.async_params.change_membership()
+        yield from self._holder.change_membership()
         yield from self._retry_early_packets()
 
     def _register_block(self, block: Block) -> effects.EffectGenerator[None]:
@@ -89,11 +114,14 @@ class ParameterServer:
             kind, version, round_number = packet["kind"], packet["group_version"], packet["round"]
             is_early = version > group.membership.version or round_number > group.newest_round
             if kind == "pull":
-                is_early = not (yield from self.async_params.handle_pull(origin, packet))
+                has_strategy = group.strategy is not None or "offers" not in packet
+                is_early = not (
+                    has_strategy and (yield from self._holder.handle_pull(origin, packet))
+                )
             elif is_early:
                 pass
             elif kind == "push":
-                yield from self.async_params.handle_push(origin, packet)
+                yield from self._holder.handle_push(origin, packet)
             elif version == group.membership.version and round_number > self.rounds.closed_round:
                 yield from self.rounds.handle_contribution(origin, packet)
             if is_early:

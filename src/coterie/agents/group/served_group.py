@@ -13,14 +13,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.agents.group.server_client import SERVER_CHANNEL
+from coterie.agents.group.server_channel import SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.errors import TrainingError
 from coterie.leases import Lease
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.training.serialization import pack_state
-from coterie.transport.control.messages import GroupFormed, Membership
+from coterie.transport.control.messages import GroupFormed, Membership, RoundReport
 from coterie.types import Layout, StepContext
 
 
@@ -34,6 +34,7 @@ class ServedGroup:
     strategy: Strategy | None = None
     leases: dict[int, Mapping[str, Lease]] = field(default_factory=dict)  # by round not yet closed
     newest_round: int = 0  # that was leased
+    _void_rounds: set[int] = field(default_factory=set)  # of members that were excluded since
     _layout: Layout | None = None
 
     @property
@@ -53,6 +54,19 @@ class ServedGroup:
         """Use this strategy from now on."""
         if self.strategy is None or repr(self.strategy) != text:
             self.strategy = parse(text)
+
+    def adopt_membership(self, membership: Membership) -> None:
+        """Void the rounds of excluded members: others learn their samples, even if they return."""
+        self.membership, members = membership, set(membership.members)
+        if membership.strategy:
+            self.adopt_strategy(membership.strategy)
+        self.newest_round = max(self.newest_round, membership.last_issued_round)
+        if membership.is_asynchronous:
+            self._void_rounds |= {n for n, each in self.leases.items() if not each.keys() & members}
+
+    def is_leased_to_member(self, name: str, round_number: int) -> bool:
+        """Whether an agent has been a member ever since it was given an asynchronous round."""
+        return name in self.membership.members and round_number not in self._void_rounds
 
     def decode_row(
         self, payload: Any, round_number: int, weight: float
@@ -78,6 +92,20 @@ class ServedGroup:
         """A message to one member."""
         packet = {**fields, "group_version": self.membership.version}
         return effects.SendBytes(to, SERVER_CHANNEL, pack_state(packet))
+
+    def push_report(self, origin: str, round_number: int, is_counted: bool) -> RoundReport:
+        """Reports that a push counts; without a cohort, its samples are to be learned again."""
+        return RoundReport(
+            group_version=self.membership.version,
+            first_round=round_number,
+            last_round=round_number,
+            cohort=(origin,) if is_counted else (),
+            num_samples=0,
+            num_steps=0,
+            loss=0.0,
+            compute_s=0.0,
+            exchange_s=0.0,
+        )
 
     def formed_message(self, round_number: int) -> effects.SendMessage:
         """Tells the coordinator that the server is ready for this membership."""

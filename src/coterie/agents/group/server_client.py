@@ -11,8 +11,10 @@ from typing import Any
 from torch import Tensor
 
 from coterie.agents.group.contribution import Contribution
+from coterie.agents.group.fragment_client import merges_fragments, pull_fragments
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.missing_gradients import mark_missing, own_missing
+from coterie.agents.group.server_channel import ANSWER_TIMEOUT_S, SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
 from coterie.sync.p2p_protocols import NoContributions
@@ -20,9 +22,6 @@ from coterie.sync.round_context import SyncResult
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.transport.control.messages import SERVER
 from coterie.types import StepContext
-
-SERVER_CHANNEL = "server"
-ANSWER_TIMEOUT_S = 30.0  # of silence, until the server is asked again; it doubles each time
 
 
 def exchange_with_server(
@@ -88,6 +87,8 @@ def pull_params(member: GroupMember) -> effects.EffectGenerator[bool]:
     A server that is new to this member is offered the member's own: all members do so, and the
     server continues from the newest.
     """
+    if merges_fragments(member):
+        return (yield from pull_fragments(member))
     known, server_address = member.server_params, member.membership.server_address
     request: dict[str, Any] = {
         "kind": "pull",

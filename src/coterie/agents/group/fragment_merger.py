@@ -1,0 +1,260 @@
+"""The parameter server's merges of fragments: by a quorum and a grace window (Decoupled DiLoCo).
+
+Legend: F the parameters of a fragment.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from torch import Tensor
+
+from coterie.agents.group.async_params import MAX_KEPT_REPORTS
+from coterie.agents.group.held_fragment import HeldFragment, Offer
+from coterie.agents.group.served_group import ServedGroup
+from coterie.agents.runtime import effects
+from coterie.sync import fragments
+from coterie.sync.merge import Merge
+from coterie.transport.control.messages import Rejection, RoundReport
+from coterie.types import Layout, Message
+
+MAX_SLACK_S = 60.0  # whatever a member says: the coordinator's orders wait during a window
+MAX_WEIGHT = 1e30  # so that sums of weights stay finite
+
+
+@dataclass(frozen=True)
+class Arrival:
+    """A push that has no verdict yet."""
+
+    member: str
+    round: int
+    turn: int
+    last_answer: int  # about its fragment, that the member holds
+    at_s: float
+    slack_s: float  # until the member needs the result
+    num_samples: int
+    loss: float
+    update: Message | None  # None where it cannot count
+
+
+class FragmentMerger:
+    """Collects the pushes of each turn, merges them, and answers their members."""
+
+    def __init__(self, group: ServedGroup) -> None:
+        self._group = group
+        self.parts: list[HeldFragment] = []  # none until members have offered theirs
+        self.sent_reports: deque[RoundReport] = deque(maxlen=MAX_KEPT_REPORTS)
+        self._merged_turn = 0
+        self._open_turns: dict[int, list[Arrival]] = {}
+        self._last_pushes: dict[str, tuple[int, int]] = {}  # by member: round and turn
+        self._pulls: dict[str, Mapping[str, Any]] = {}  # by member, until there are parameters
+
+    @property
+    def has_params(self) -> bool:
+        """Whether it holds the global parameters."""
+        return bool(self.parts)
+
+    @property
+    def _exchange(self) -> Merge:
+        exchange = self._group.active_strategy.exchange
+        assert isinstance(exchange, Merge)
+        return exchange
+
+    def change_membership(self) -> effects.EffectGenerator[None]:
+        """Refuse what excluded members have brought: others learn their samples."""
+        members = set(self._group.membership.members)
+        self._last_pushes = {k: v for k, v in self._last_pushes.items() if k in members}
+        for part in self.parts:
+            part.keep_only(members)
+        for turn, arrivals in list(self._open_turns.items()):
+            self._open_turns[turn] = [each for each in arrivals if each.member in members]
+            if not self._open_turns[turn]:
+                del self._open_turns[turn]
+            yield from self._conclude([a for a in arrivals if a.member not in members], False)
+        yield from self._restore_params()
+
+    # -- pulls ------------------------------------------------------------------------------------
+
+    def handle_pull(self, origin: str, packet: Mapping[str, Any]) -> effects.EffectGenerator[bool]:
+        """Send all fragments, or note a member's offer; false if it is too early."""
+        if self.parts:
+            yield self._all_fragments(origin, packet)
+        elif "offers" in packet:
+            is_valid = self._is_valid(packet)
+            self._pulls[origin] = {  # read now, so that what is malformed costs only its sender
+                "ticket": packet["ticket"],
+                "answers": [0] * len(self._layouts()),
+                "merged_turn": int(packet["merged_turn"]),
+                "offers": [Offer.read(each) for each in packet["offers"] if is_valid],
+            }
+            if not is_valid:
+                reason = "expected global parameters, found something else"
+                yield effects.SendMessage(Rejection(member=origin, reason=reason))
+            yield from self._restore_params()
+        else:
+            return False
+        return True
+
+    def _all_fragments(self, name: str, pull: Mapping[str, Any]) -> effects.SendBytes:
+        """Exact where nobody trains, as for a checkpoint; else they are about to change anyway."""
+        last_answers = pull["answers"] if any(self._working_members()) else [0] * len(self.parts)
+        parts = [p.answer(name, n) for p, n in zip(self.parts, last_answers, strict=True)]
+        fields = {"round": 0, "ticket": pull["ticket"], "merged_turn": self._merged_turn}
+        return self._group.answer(name, {**fields, "fragments": parts})
+
+    def _layouts(self) -> tuple[Layout, ...]:
+        return fragments.split(self._group.layout, self._group.active_strategy.num_fragments)
+
+    def _is_valid(self, pull: Mapping[str, Any]) -> bool:
+        """Whether a member's offers can be right: no more merges than rounds were leased."""
+        offers, layouts = pull["offers"], self._layouts()
+        return len(offers) in (0, len(layouts)) and all(
+            isinstance(offer["vector"], Tensor)
+            and offer["vector"].shape == (layout.size,)
+            and bool(offer["vector"].isfinite().all())
+            and offer["version"] <= self._group.newest_round
+            for offer, layout in zip(offers, layouts, strict=False)
+        )
+
+    def _restore_params(self) -> effects.EffectGenerator[None]:
+        """Continue from the newest copy of each fragment, once all members have offered theirs.
+
+        A push that is in it counts, even if nobody was told so. Any other is sent again.
+        """
+        offering = [pull for _, pull in sorted(self._pulls.items()) if pull["offers"]]
+        if not offering or not self._pulls.keys() >= set(self._group.membership.members):
+            return
+        copies = zip(*(pull["offers"] for pull in offering), strict=True)
+        self.parts = [
+            HeldFragment(self._group.active_strategy, part, max(each, key=lambda o: o.version))
+            for part, each in zip(self._layouts(), copies, strict=True)
+        ]
+        self._merged_turn = max(pull["merged_turn"] for pull in offering)
+        pulls, self._pulls = self._pulls, {}
+        for part in self.parts:
+            for name, verdicts in part.verdicts.items():
+                for round_number, is_counted in verdicts:
+                    self.sent_reports.append(
+                        self._group.push_report(name, round_number, is_counted)
+                    )
+                    yield effects.SendMessage(self.sent_reports[-1])
+        yield self._group.formed_message(0)
+        for name, pull in pulls.items():
+            yield self._all_fragments(name, pull)
+
+    # -- pushes -----------------------------------------------------------------------------------
+
+    def handle_push(self, origin: str, packet: Mapping[str, Any]) -> effects.EffectGenerator[None]:
+        """Add a member's update to its turn, unless it is void, too old or known already."""
+        round_number, turn = int(packet["round"]), int(packet["turn"])
+        if not self.parts or any(a.member == origin for a in self._arrivals_like(turn)):
+            return  # it is sent again, or its answer is still to come
+        newest_answered, was_counted = self._part(turn).verdicts.get(origin, [(0, False)])[-1]
+        if round_number <= newest_answered:
+            if round_number == newest_answered:  # its answer was lost
+                yield self._verdict(origin, round_number, turn, was_counted, 0)
+            return
+        if origin not in self._group.leases.get(round_number, (origin,)):
+            reason = f"expected a push of its own rounds, found {round_number}"
+            yield effects.SendMessage(Rejection(member=origin, reason=reason))
+            return
+        arrival = yield from self._check_push(origin, packet)
+        last_round, last_turn = self._last_pushes.get(origin, (0, 0))
+        self._last_pushes[origin] = max(last_round, round_number), max(last_turn, turn)
+        if arrival.update is None:
+            yield from self._conclude([arrival], False)
+        else:
+            self._open_turns.setdefault(turn, []).append(arrival)
+
+    def _check_push(
+        self, origin: str, packet: Mapping[str, Any]
+    ) -> effects.EffectGenerator[Arrival]:
+        round_number, turn = int(packet["round"]), int(packet["turn"])
+        weight = float(packet["weight"])
+        row_F, rejection = self._group.decode_row(packet["payload"], turn, weight)
+        if rejection:
+            yield effects.SendMessage(Rejection(member=origin, reason=rejection))
+        staleness = self._part(turn).version - packet["version"]
+        is_current = staleness <= self._exchange.max_staleness
+        update = None
+        if (
+            row_F is not None
+            and is_current
+            and self._group.is_leased_to_member(origin, round_number)
+        ):
+            row_F = row_F.to(self._part(turn).params_F.dtype)
+            update = Message(origin, row_F, min(weight, MAX_WEIGHT))
+        return Arrival(
+            member=origin,
+            round=round_number,
+            turn=turn,
+            last_answer=int(packet["answer"]),
+            at_s=(yield effects.Now()),
+            slack_s=min(MAX_SLACK_S, max(0.0, float(packet["slack_s"]))),
+            num_samples=max(0, int(packet["num_samples"])),
+            loss=math.nan if packet["loss"] is None else float(packet["loss"]),
+            update=update,
+        )
+
+    def _part(self, turn: int) -> HeldFragment:
+        return self.parts[(turn - 1) % len(self.parts)]
+
+    def _arrivals_like(self, turn: int) -> Iterator[Arrival]:
+        """The open pushes of the same fragment."""
+        for other, arrivals in self._open_turns.items():
+            yield from arrivals if self._part(other) is self._part(turn) else ()
+
+    # -- merges -----------------------------------------------------------------------------------
+
+    def close_due_turns(self) -> effects.EffectGenerator[float | None]:
+        """Merge the turns that are due; the seconds until the next one is, if that is known."""
+        waits_s = []
+        for turn in sorted(self._open_turns):
+            closes_at_s, now_s = self._closes_at_s(turn), (yield effects.Now())
+            if closes_at_s is not None and closes_at_s > now_s:
+                waits_s.append(closes_at_s - now_s)
+            elif closes_at_s is not None:
+                arrivals = self._open_turns.pop(turn)
+                updates = [each.update for each in arrivals if each.update is not None]
+                self._part(turn).merge(updates, self._group.membership.members)
+                self._merged_turn = max(self._merged_turn, turn)
+                yield from self._conclude(arrivals, True)
+        return min(waits_s, default=None)
+
+    def _closes_at_s(self, turn: int) -> float | None:
+        """A turn that has closed once waits for nobody."""
+        working = set(self._working_members()) if turn > self._merged_turn else set()
+        num_missing = sum(self._last_pushes.get(name, (0, 0))[1] < turn for name in working)
+        times_s = [(each.at_s, each.slack_s) for each in self._open_turns[turn]]
+        return self._exchange.closes_at_s(times_s, num_missing)
+
+    def _working_members(self) -> Iterator[str]:
+        """A member, for each round that it has yet to push."""
+        for round_number, leases in self._group.leases.items():
+            for name in leases:
+                is_to_come = round_number > self._last_pushes.get(name, (0, 0))[0]
+                if is_to_come and self._group.is_leased_to_member(name, round_number):
+                    yield name
+
+    def _conclude(self, arrivals: list[Arrival], is_counted: bool) -> effects.EffectGenerator[None]:
+        """Tell the coordinator and the members; each answer holds the verdicts on all of them."""
+        for each in arrivals:
+            self._part(each.turn).note_verdict(each.member, each.round, is_counted)
+            self._group.leases.pop(each.round, None)
+            report = self._group.push_report(each.member, each.round, is_counted)
+            self.sent_reports.append(report)
+            learned = {"num_samples": each.num_samples, "loss": each.loss} if is_counted else {}
+            yield effects.SendMessage(report.model_copy(update=learned))
+        for each in arrivals:
+            yield self._verdict(each.member, each.round, each.turn, is_counted, each.last_answer)
+
+    def _verdict(
+        self, name: str, round_number: int, turn: int, is_counted: bool, last_answer: int
+    ) -> effects.SendBytes:
+        fields = {"round": round_number, "is_counted": is_counted, "merged_turn": self._merged_turn}
+        fragment = self._part(turn).answer(name, last_answer)
+        return self._group.answer(name, {**fields, "fragment": fragment})
