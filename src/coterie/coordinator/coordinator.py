@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from coterie.config.job import Job
+from coterie.coordinator.decisions.silence import is_silence_harmless
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
 from coterie.coordinator.restore import restore_run
@@ -207,7 +208,8 @@ class Coordinator:
             self.handle_loss(name, silence, run.now_s)
         elif name in run.membership.members:
             if liveness is Liveness.SUSPECTED and self._is_replaceable(name):
-                self._suspend(name, silence)
+                if not is_silence_harmless(run, name, detector.silence_s(run.now_s)):
+                    self._suspend(name, silence)
             elif self._is_blocking(name) and self._is_replaceable(name):
                 self._suspend(name, f"no progress for {detector.computing_s:.0f} s")
 

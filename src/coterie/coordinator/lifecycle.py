@@ -38,8 +38,8 @@ from coterie.coordinator.rounds.regroup import (
 )
 from coterie.coordinator.rounds.schedule import (
     drain_rounds,
-    issue_async_rounds,
     issue_block,
+    keep_members_busy,
     max_epochs,
     wait_for_block,
 )
@@ -100,7 +100,7 @@ def train(run: Run, comparisons_due: list[float]) -> Steps:
         elif run.is_epoch_end_awaited:
             yield from end_epoch(run)
         elif is_evaluation_due(run):
-            yield from evaluate(run)
+            yield from evaluate(run, trains_on=run.planning.is_asynchronous)
         elif is_save_due(run):
             yield from (drain_rounds(run) if run.planning.is_asynchronous else ())
             request_checkpoint(run)
@@ -269,19 +269,11 @@ def offer_next_epoch(run: Run) -> Steps:
 
 def train_asynchronously(run: Run) -> Steps:
     """Keep every member busy, until one of them has finished a round."""
-    ledger = run.progress.ledger
-    num_issued = len(ledger.issued)
-    issue_async_rounds(run)
-    if len(ledger.issued) > num_issued:
-        num_issued = len(ledger.issued)
-        yield Wait(
-            lambda: run.is_interrupted or len(ledger.issued) < num_issued,
-            "a member to finish a round",
-            lambda: {name for issued in ledger.issued.values() for name in issued.leases},
-        )
-    else:  # every epoch is issued
-        yield from drain_rounds(run)
+    wait = keep_members_busy(run)
+    if run.progress.ledger.is_idle:  # every epoch is learned
         yield from offer_next_epoch(run)
+    else:
+        yield wait
 
 
 # -- the end -------------------------------------------------------------------------------------

@@ -5,7 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from coterie.coordinator.rounds.best_weights import wanted_weights
-from coterie.coordinator.rounds.schedule import drain_rounds, group_world, train_for
+from coterie.coordinator.rounds.schedule import (
+    drain_rounds,
+    group_world,
+    keep_members_busy,
+    train_for,
+)
 from coterie.coordinator.state.checkpoints import PartialCheckpoint
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
@@ -89,8 +94,8 @@ def is_epoch_end_due(run: Run) -> bool:
     return is_new_epoch and is_score_due_after(run, ledger.next_epoch)
 
 
-def evaluate(run: Run) -> Steps:
-    """Have the fastest member evaluate the global parameters."""
+def evaluate(run: Run, trains_on: bool = False) -> Steps:
+    """Have the fastest member evaluate the global parameters; asynchronous ones may train on."""
     if not run.planning.is_asynchronous:
         yield from drain_rounds(run)
     if run.membership.is_aborted or not run.membership.group.members:
@@ -109,6 +114,8 @@ def evaluate(run: Run) -> Steps:
         scores = results.scores
         return scores is not None and scores is not old_scores and scores.round >= min_round
 
+    while trains_on and not (run.is_interrupted or is_done()):
+        yield keep_members_busy(run, is_done)
     yield Wait(
         lambda: run.membership.is_aborted or is_done(),
         "a member to evaluate the model",

@@ -68,6 +68,9 @@ def _next_group(
     server = membership.server.hello if membership.server.is_used else None
     hellos = [membership.members[name].hello for name in members]
     endpoints = [hello.endpoint for hello in hellos[:2]]
+    strategy_text = run.progress.issued_strategy
+    if run.planning.is_asynchronous:  # members pull by it, before the first block
+        strategy_text = repr(run.planning.strategy)
     return messages.Membership(
         version=membership.group.version + 1,
         members=tuple(members),
@@ -78,7 +81,7 @@ def _next_group(
         is_asynchronous=run.planning.is_asynchronous,
         names=layout.names if server and layout else (),
         shapes=layout.shapes if server and layout else (),
-        strategy=run.progress.issued_strategy if server else "",
+        strategy=strategy_text if server else "",
         last_issued_round=run.progress.ledger.next_round - 1,
         needs_equal_optimizers=must_sync,
         at_once=at_once,
@@ -150,6 +153,9 @@ def recover_group(run: Run) -> Steps:
     membership = run.membership
     run.progress.recovery_pauses.append({})
     run.results.partial_checkpoint = None  # members drop requests of an aborted group
+    membership.server.is_used |= (
+        run.planning.is_asynchronous
+    )  # a first plan may just have chosen it
     yield from wait_for_server(run)
     survivors = [name for name in membership.group.members if name in membership.up_to_date]
     survivors = survivors or continue_from_copy(run)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Mapping
 
 from coterie.coordinator.owners import parts_for_shares
@@ -25,7 +26,6 @@ LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
     *("every", "strategy", "batch", "parts", "least"),
 }
-ASYNC_ROUNDS_AHEAD = 2  # of each member of an asynchronous run
 
 
 def issue_block(run: Run, shares: Mapping[str, int]) -> int:
@@ -209,13 +209,34 @@ def group_world(run: Run) -> World:
 
 
 def issue_async_rounds(run: Run) -> None:
-    """Give each member of an asynchronous run a block when it has less than two rounds left."""
-    assert run.planning.plan is not None
+    """Give each member of an asynchronous run blocks until it has enough rounds left.
+
+    That is one to go on with, and one for each fragment whose push may await its answer.
+    """
+    plan, strategy, ledger = run.planning.plan, run.planning.strategy, run.progress.ledger
+    assert plan is not None
+    assert strategy is not None
     present = run.membership.members.keys() & set(run.membership.group.members)
-    for name, share in run.planning.plan.shares.items():
-        issued = run.progress.ledger.issued.values()
-        if name in present and sum(name in r.leases for r in issued) < ASYNC_ROUNDS_AHEAD:
-            issue_block(run, {name: share})
+    num_left = Counter(name for issued in ledger.issued.values() for name in issued.leases)
+    for wanted in range(1, strategy.num_fragments + 2):  # in turn: the last samples go to all
+        for name, share in plan.shares.items():
+            if name in present and num_left[name] < wanted:
+                first_round = issue_block(run, {name: share})
+                num_left[name] += ledger.next_round - first_round
+
+
+def keep_members_busy(run: Run, is_done: Callable[[], bool] = lambda: False) -> Wait:
+    """Issue asynchronous rounds, and wait until a member has finished one, or for a condition."""
+    ledger = run.progress.ledger
+    if not run.reached_limit():
+        issue_async_rounds(run)
+    num_issued = len(ledger.issued)
+    return Wait(
+        lambda: run.is_interrupted or len(ledger.issued) < num_issued or is_done(),
+        "a member to finish a round",
+        lambda: {name for issued in ledger.issued.values() for name in issued.leases},
+        expected_s=STUCK_ROUNDS * run.planning.plan.round_s if run.planning.plan else 0.0,
+    )
 
 
 def reissue_async_rounds(run: Run) -> None:
