@@ -19,6 +19,7 @@ from coterie.world import Device, EfficiencyEstimate, Layer, Link, World
 Told = Mapping[str, Any]
 
 MIN_ROUNDS = 3  # before a decision's prediction is compared
+ASYNCHRONOUS = ("Push(", "Merge(")  # in the expression of a strategy
 NEAR = 0.10  # of the optimum: as good as it
 
 
@@ -62,6 +63,8 @@ def plans(events: Sequence[Told]) -> list[dict[str, Any]]:
     for decision, end_s in zip(decided, ends, strict=True):
         chosen = decision["chosen"]
         num_rounds, achieved_s = _rounds(events, decision["time_s"], end_s)
+        if any(exchange in chosen["strategy"] for exchange in ASYNCHRONOUS):
+            num_rounds, achieved_s = _pushed_rounds(events, decision, end_s)
         found.append(
             {
                 "at_s": decision["time_s"] - decided[0]["time_s"],
@@ -92,6 +95,25 @@ def _rounds(events: Sequence[Told], start_s: float, end_s: float) -> tuple[int, 
     if not paces:
         return 0, None
     return max(num for num, _ in paces), median(seconds for _, seconds in paces)
+
+
+def _pushed_rounds(
+    events: Sequence[Told], decision: Told, end_s: float
+) -> tuple[int, float | None]:
+    """The same for asynchronous members, by their samples a second.
+
+    A promised round is one push of each member, while the log gives every push a number of its own.
+    """
+    here = [e for e in events if _is_work(e, decision["time_s"], end_s)]
+    num_samples, samples_per_s = 0, 0.0
+    for member in {event["member"] for event in here}:
+        first, *later = (event for event in here if event["member"] == member)
+        if later and later[-1]["time_s"] > first["time_s"]:
+            num = sum(event["num_samples"] for event in later)
+            num_samples += num
+            samples_per_s += num / (later[-1]["time_s"] - first["time_s"])
+    per_round = decision["chosen"]["samples_per_round"]
+    return int(num_samples / per_round), per_round / samples_per_s if samples_per_s else None
 
 
 def error(plan: Told) -> float | None:

@@ -172,3 +172,11 @@ def test_a_page_names_every_cell_beyond_the_claim(auto: float, is_named: bool) -
     assert "times the time of the best single device" in words
     assert "50 % (50, 50)" in words
     assert "> 12.5" in words
+
+
+def test_a_round_of_asynchronous_members_is_one_push_of_each() -> None:
+    strategy = "chain(DyLU(1), Push(), Outer(1.0))"
+    decided = decision(0.0, dict.fromkeys("abc", 14), strategy, samples_per_round=42)
+    pushes = [work(1.0 + k // 3, 1 + k, "abc"[k % 3]) for k in range(15)]
+    (plan,) = plans([decided, *pushes])
+    assert (plan["achieved_s"], plan["num_rounds"]) == (1.0, 4)

@@ -2,9 +2,9 @@
 
 Strategies that cannot win are left out: DyLU if the speeds are similar, fast-link groups if there
 are none, gossip with few members, and PowerSGD and sign compression, which made less progress than
-local steps with fewer bytes. So are asynchronous updates, which lose too much progress. If some
-members cannot connect to each other, or latencies are high, each strategy that a server can run is
-offered with server transport as well.
+local steps with fewer bytes. So are single asynchronous updates, which lose too much progress. If
+some members cannot connect to each other, or latencies are high, each strategy that a server can
+run is offered with server transport as well, and so is Decoupled DiLoCo.
 """
 
 from __future__ import annotations
@@ -88,7 +88,12 @@ def _all_strategies(
     via_server = (
         [with_server_transport(strategy) for strategy in peer_to_peer] if needs_server else ()
     )
-    return (*peer_to_peer, *(strategy for strategy in via_server if strategy is not None))
+    decoupled = [
+        recipes.decoupled_diloco(num_steps, NUM_FRAGMENTS)
+        for num_steps in step_counts
+        if needs_server and num_steps >= MIN_STREAMING_STEPS and num_steps % NUM_FRAGMENTS == 0
+    ]
+    return (*peer_to_peer, *filter(None, via_server), *decoupled)
 
 
 def with_server_transport(strategy: Strategy) -> Strategy | None:

@@ -48,12 +48,13 @@ def decide(
     number: int,
     cause: str,
     candidates: Sequence[Strategy] | None = None,
+    must_wait: bool = False,
 ) -> Decision:
     """Choose the option of highest goodput, with the alternatives and the reasons.
 
     Only `candidates` are considered, if given: a single one is the strategy that the user asked
-    for. Raises JobError if the devices cannot hold the batch, if members are not linked, or if no
-    strategy fits into memory.
+    for. With `must_wait`, asynchronous ones are not. Raises JobError if the devices cannot hold the
+    batch, if members are not linked, or if no strategy fits into memory.
 
     >>> from coterie.world import Device, Link
     >>> laptop, phone = Device("laptop", 0.01, 0.001, 512), Device("phone", 0.02, 0.004, 512)
@@ -64,6 +65,7 @@ def decide(
     """
     _check_world(world)
     strategies = tuple(candidate_strategies(world) if candidates is None else candidates)
+    strategies = tuple(s for s in strategies if not (must_wait and s.exchange.asynchronous))
     if not strategies:
         raise JobError("expected a strategy to choose from, found none; name one or use 'auto'")
     priced = _price_member_subsets(world, layout, strategies)
@@ -148,7 +150,7 @@ def _price_member_subsets(
     """All strategies on all sets of members; only pipelines if no set holds the batch."""
     profiles = [profile_of(strategy, layout) for strategy in strategies]
     if subsets := [world.subset(members) for members in member_sets(world)]:
-        return [each for subset in subsets for each in _price_all(subset, profiles)]
+        return [each for subset in subsets for each in _price_all(subset, profiles, world)]
     pipelined = [each for each in profiles if isinstance(each.worker_grouping, Pipeline)]
     return [each for profile in pipelined for each in _price_pipelines(world, profile)]
 
@@ -165,8 +167,13 @@ def _price_pipelines(world: World, profile: StrategyProfile) -> Iterator[PricedS
         yield from _price_all(world.subset(tuple(names[num_left_out:])), [profile])
 
 
-def _price_all(world: World, profiles: Sequence[StrategyProfile]) -> Iterator[PricedStrategy]:
-    """All strategies on all devices of a world. Similar strategies share a cohort."""
+def _price_all(
+    world: World, profiles: Sequence[StrategyProfile], whole: World | None = None
+) -> Iterator[PricedStrategy]:
+    """All strategies on all devices of a world, which is part of `whole`.
+
+    Similar strategies share a cohort.
+    """
     cohorts: dict[tuple[bool, bool, int], tuple[Cohort, Refusal | None]] = {}
     for each in profiles:
         rule = each.has_dynamic_steps, are_shares_even(world, each.strategy)
@@ -175,7 +182,10 @@ def _price_all(world: World, profiles: Sequence[StrategyProfile]) -> Iterator[Pr
             cohorts[*rule, 0] = _unconstrained_cohort(world, each), None
         if key not in cohorts:
             cohorts[key] = _constrained_cohort(world, each, cohorts[*rule, 0][0])
-        yield _price_cohort(each, *cohorts[key])
+        cohort, refusal = cohorts[key]
+        if each.exchange.asynchronous and whole is not None:
+            cohort = replace(cohort, known_links=whole.links)
+        yield _price_cohort(each, cohort, refusal)
 
 
 def _unconstrained_cohort(world: World, profile: StrategyProfile) -> Cohort:

@@ -167,11 +167,15 @@ def update_estimates(run: Run) -> None:
         run.outbox.log_event("pace", member=name, **figures)
     strategy = run.planning.strategy
     if len(due_timings) > 1:
-        # The last member to arrive waits for no other: its time is that of the exchange itself.
-        shortest_sync_s = min(timings.sync_s for timings in due_timings.values())
-        update_sync_cost(run, shortest_sync_s if changed_sync_s is None else changed_sync_s)
+        sync_s = _exchange_itself_s(run, [timings.sync_s for timings in due_timings.values()])
+        update_sync_cost(run, sync_s if changed_sync_s is None else changed_sync_s)
         if changed_sync_s is not None and strategy is not None and strategy.overlap:
             measurements.has_doubtful_links = True
+
+
+def _exchange_itself_s(run: Run, syncs_s: Sequence[float]) -> float:
+    """From members' times: the last to arrive waits for no other, and no asynchronous one does."""
+    return fmean(syncs_s) if run.planning.is_asynchronous else min(syncs_s)
 
 
 def _are_all_timed(membership: GroupMembership, measurements: Measurements) -> bool:
@@ -290,8 +294,8 @@ def _changed_sync_s(run: Run) -> float | None:
         return None
     if plan is None or strategy is None or not _can_judge_sync_cost(run, strategy):
         return None
-    # The last member to arrive waits for no other.
-    syncs_s = [max(MIN_SYNC_S, min(each)) for each in zip(*recent_syncs_s, strict=True)]
+    by_report = zip(*recent_syncs_s, strict=True)
+    syncs_s = [max(MIN_SYNC_S, _exchange_itself_s(run, each)) for each in by_report]
     expected_s = _expected_sync_s(run.measurements, *_predicted_sync_s(run))
     longer_s = min(syncs_s) - expected_s
     if (strategy.is_plain_average or strategy.overlap) and longer_s < 0:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from coterie.config.task_specs import MultiSpec
 from coterie.coordinator.decisions.measurements import (
     awaits_more_jumps,
     has_sudden_change,
@@ -32,6 +33,7 @@ from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
 from coterie.planner.deterministic import fixed_decision
+from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
 
@@ -83,12 +85,34 @@ def _make_decision(run: Run, cause: str) -> Decision:
         current = reachable
         best = choices.decide(world, layout, number, cause, (reachable,))
     else:
-        best = choices.decide(world, layout, number, cause, usable_strategies(run))
+        best = _choose_freely(run, world, number, cause)
     if planning.strategy is None:
         preferred = refine_first_decision(best, layout, requested)
     else:
         preferred = prefer_current(best, layout, current)
     return apply_trial_results(run.measurements, preferred, run.now_s)
+
+
+def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
+    """The best option for `auto`.
+
+    Only the first plan can be asynchronous, and its strategy then stays: the server holds the
+    parameters, and rounds are committed in any order.
+    """
+    current = run.planning.strategy
+    assert run.layout is not None
+    if current is not None and current.exchange.asynchronous:
+        return choices.decide(world, run.layout, number, cause, (current,))
+    must_wait = run.has_begun or _needs_common_rounds(run)
+    return choices.decide(world, run.layout, number, cause, usable_strategies(run), must_wait)
+
+
+def _needs_common_rounds(run: Run) -> bool:
+    """Whether asynchronous rounds would change what the job means: its steps, epochs or owners."""
+    job = run.job
+    has_owners = isinstance(job.task, MultiSpec) and job.task.place != "everywhere"
+    counts_in_common = "steps" in job.until or run.schedule_follows != "nothing"
+    return has_owners or counts_in_common or job.script is not None
 
 
 def plannable_world(run: Run) -> World:
@@ -217,12 +241,14 @@ def log_decision_outcome(run: Run) -> None:
     decision = run.planning.decisions[-1]
     achieved = run.measurements.throughput.by_decision[decision.number]
     if achieved.round_s and achieved.samples_per_s and achieved.num_rounds >= MIN_TIMED_ROUNDS:
-        predicted = decision.chosen
+        predicted, round_s = decision.chosen, achieved.round_s
+        if parse(predicted.strategy).exchange.asynchronous:  # the ledger numbers each single push
+            round_s = predicted.samples_per_round / achieved.samples_per_s
         run.outbox.log_event(
             "outcome",
             decision=decision.number,
             predicted_round_s=predicted.round_s,
-            achieved_round_s=achieved.round_s,
+            achieved_round_s=round_s,
             predicted_per_s=predicted.throughput_per_s,
             achieved_per_s=achieved.samples_per_s,
             error=predicted.throughput_per_s / achieved.samples_per_s - 1,
@@ -256,11 +282,14 @@ def _would_gain(run: Run, plan: Option) -> bool:
     world, layout, strategy = plannable_world(run), run.layout, run.planning.strategy
     assert layout is not None
     assert strategy is not None
-    candidates = (strategy,) if run.planning.requested_strategy else usable_strategies(run)
-    decision = choices.decide(world, layout, 0, "", candidates)
+    if run.planning.requested_strategy:
+        decision = choices.decide(world, layout, 0, "", (strategy,))
+    else:
+        decision = _choose_freely(run, world, 0, "")
     best = apply_trial_results(run.measurements, decision, run.now_s).chosen
     best, _ = assign_owners(run, world, layout, best)
-    current = predict(world.subset(run.membership.group.members), layout, strategy, plan.shares)
+    group = world if run.planning.is_asynchronous else world.subset(run.membership.group.members)
+    current = predict(group, layout, strategy, plan.shares)
     is_same_group = (best.strategy, best.shares.keys()) == (current.strategy, plan.shares.keys())
     min_gain = MIN_SHARES_GAIN if is_same_group else MIN_CHANGE_GAIN
     min_gain = max(min_gain, max_prediction_error(run.membership))  # less may be noise

@@ -44,6 +44,7 @@ def find_alternative(run: Run) -> Option | None:
         for option in decision.rejected
         if option.shares.keys() == plan.shares.keys()
         and not option.refused
+        and not parse(option.strategy).exchange.asynchronous
         and uses_server(parse(option.strategy)) == run.membership.server.is_used
         and _is_affordable(run, option)
     ]

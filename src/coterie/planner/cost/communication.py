@@ -27,7 +27,7 @@ from coterie.sync.groups import Islands
 from coterie.sync.round_context import Payload
 from coterie.sync.transforms import EfficiencyPrior, Every, Transform
 from coterie.types import Layout
-from coterie.world import Device, World
+from coterie.world import Device, Link, World
 
 if TYPE_CHECKING:
     from coterie.sync.strategy import Strategy
@@ -79,6 +79,7 @@ class Cohort:
     failures_per_s: float  # of all members together
     min_cores: float  # of the member with the fewest
     num_effective_members: float  # see the function of this name
+    known_links: tuple[Link, ...] = ()  # to other devices too: they tell of the way to a server
 
     @property
     def num_members(self) -> int:
@@ -153,6 +154,7 @@ def cohort_of(world: World, shares: Mapping[str, int], has_dynamic_steps: bool =
         failures_per_s=sum(device.failures_per_s for device in subset.devices),
         min_cores=min(device.cores for device in subset.devices),
         num_effective_members=num_effective_members(members.values()),
+        known_links=world.links,
     )
 
 
@@ -190,7 +192,7 @@ def _group_overhead_s(num_bytes: int, group: tuple[str, ...], cohort: Cohort) ->
     if len(group) == 1:
         return 0.0
     cores = min(device.cores for device in cohort.world.subset(group).devices)
-    return cohort.world.meeting_s + _core_sharing_s(num_bytes, cores)
+    return cohort.world.meeting_s + core_sharing_s(num_bytes, cores)
 
 
 def transfer_times_s(profile: StrategyProfile, cohort: Cohort) -> list[float]:
@@ -266,10 +268,11 @@ def core_wait_s(profile: StrategyProfile, cohort: Cohort) -> float:
     0.016
     """
     num_bytes = mean_s([float(payload.num_bytes) for payload in profile.payloads])
-    return _core_sharing_s(num_bytes, cohort.min_cores) if cohort.num_members > 1 else 0.0
+    return core_sharing_s(num_bytes, cohort.min_cores) if cohort.num_members > 1 else 0.0
 
 
-def _core_sharing_s(num_bytes: float, cores: float) -> float:
+def core_sharing_s(num_bytes: float, cores: float) -> float:
+    """Seconds for which an agent with part of a core waits for it, to exchange so many bytes."""
     return (SYNC_CORE_S + CORE_S_PER_BYTE * num_bytes) * (1 / min(1.0, cores) - 1)
 
 

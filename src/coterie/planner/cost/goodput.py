@@ -8,7 +8,8 @@ round_s           = samples_per_round / Σ bᵢ · step_s + exchange_s − hidde
 survival          = exp(−Σ failures_per_sᵢ · round_s)
 goodput           = samples_per_round / round_s · efficiency · survival
 
-The efficiency is the progress per sample: see `statistical_efficiency`.
+The efficiency is the progress per sample: see `statistical_efficiency`. Members that do not wait
+for one another have no common round: see `asynchronous`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING
 
 from coterie.errors import JobError
 from coterie.leases import MIN_MEMBER_SAMPLES
+from coterie.planner.cost.asynchronous import predict_asynchronous
 from coterie.planner.cost.communication import (
     Cohort,
     StrategyProfile,
@@ -100,6 +102,8 @@ def predict(world: World, layout: Layout, strategy: Strategy, shares: Mapping[st
 
 def predict_for_cohort(profile: StrategyProfile, cohort: Cohort) -> Option:
     """Predict the performance of a strategy for members whose shares are fixed."""
+    if profile.exchange.asynchronous:
+        return predict_asynchronous(profile, cohort)
     num_rounds = math.ceil(cohort.world.num_train / (profile.steps_per_sync * cohort.batch))
     samples_per_round = cohort.world.num_train / num_rounds
     one_step_s, transfer_s = step_s(profile, cohort), transfer_times_s(profile, cohort)
