@@ -33,6 +33,8 @@ from coterie.world import Decision, Option, World
 if TYPE_CHECKING:
     from coterie.sync.strategy import Strategy
 
+AS_REQUESTED = "As requested, "
+
 
 @dataclass(frozen=True)
 class Refusal:
@@ -92,7 +94,7 @@ def decide(
         world=world,
         chosen=chosen.option,
         rejected=rejected_options(priced, feasible, chosen),
-        reasons=tuple(reasons(world, priced, chosen, "As requested, " * is_requested)),
+        reasons=tuple(reasons(world, priced, chosen, AS_REQUESTED * is_requested)),
     )
 
 

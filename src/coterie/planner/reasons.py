@@ -95,9 +95,8 @@ def _explain_server(world: World, chosen: PricedStrategy) -> Iterator[str]:
     if chosen.profile.exchange.merges_fragments:
         yield (
             "Members send fragments to a server and train on, so that none waits for another; "
-            f"that keeps {chosen.option.efficiency:.2f} of the progress per sample."
+            f"this strategy keeps {chosen.option.efficiency:.2f} of the progress per sample."
         )
-        return
     subset = world.subset(tuple(chosen.members))
     if pairs := subset.cut_off:
         listed = "; ".join(f"{a} and {b}" for a, b in pairs[:MAX_LISTED_PAIRS])

@@ -100,7 +100,7 @@ class FragmentMerger:
         return True
 
     def _all_fragments(self, name: str, pull: Mapping[str, Any]) -> effects.SendBytes:
-        """Exact where nobody trains, as for a checkpoint; else they are about to change anyway."""
+        """Exact where nobody trains, as at the end of a run; else they change soon anyway."""
         last_answers = pull["answers"] if any(self._working_members()) else [0] * len(self.parts)
         parts = [p.answer(name, n) for p, n in zip(self.parts, last_answers, strict=True)]
         fields = {"round": 0, "ticket": pull["ticket"], "merged_turn": self._merged_turn}

@@ -102,7 +102,9 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
     current = run.planning.strategy
     assert run.layout is not None
     if current is not None and current.exchange.asynchronous:
-        return choices.decide(world, run.layout, number, cause, (current,))
+        kept = choices.decide(world, run.layout, number, cause, (current,))
+        first = kept.reasons[0].replace(choices.AS_REQUESTED, "As first planned, ")
+        return replace(kept, reasons=(first, *kept.reasons[1:]))
     must_wait = run.has_begun or _needs_common_rounds(run)
     return choices.decide(world, run.layout, number, cause, usable_strategies(run), must_wait)
 
