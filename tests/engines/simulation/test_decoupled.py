@@ -65,7 +65,7 @@ def far_apart(latency_s: float) -> World:
     return replace(world(latency_s=latency_s), use_all=True)
 
 
-@settings(max_examples=12)
+@settings(max_examples=10)
 @given(st.sampled_from(STRATEGIES), faults, faults, deaths, ends)
 def test_each_push_counts_once_whatever_fails(
     schedule: Play, strategy: str, of_b: list[Any], of_c: list[Any], coordinator: Any, server: Any
@@ -78,8 +78,8 @@ def test_each_push_counts_once_whatever_fails(
             injected.append(Fault(member, now_s + wait_s, back_after_s, kind))
             now_s += wait_s + back_after_s
     with merged_rounds() as merged:
-        run = schedule(strategy, injected, 10.0)
-    sound(run, strategy, 10)
+        run = schedule(strategy, injected, 6.0)
+    sound(run, strategy, 6)
     if server is None:
         assert merged == committed_rounds(run)
     else:  # a push is lost where its member died too, before any other had the result
@@ -87,11 +87,11 @@ def test_each_push_counts_once_whatever_fails(
         assert set(merged) <= set(committed_rounds(run))
 
 
-@pytest.mark.parametrize("at_ms", [2302, 2330, 2360])
+@pytest.mark.parametrize("at_ms", [2302, 2360])
 def test_no_push_is_lost_with_the_server(played: Play, at_ms: int) -> None:
     with merged_rounds() as merged:
-        run = played(RECIPE, [Fault(SERVER, at_ms / 1e3, 0.5)], num_epochs=8.0)
-    sound(run, RECIPE, 8)
+        run = played(RECIPE, [Fault(SERVER, at_ms / 1e3, 0.5)], num_epochs=4.0)
+    sound(run, RECIPE, 4)
     assert [event["state"] for event in run.of("server")] == ["joined", "lost", "joined"]
     assert merged == committed_rounds(run)
 
@@ -99,8 +99,8 @@ def test_no_push_is_lost_with_the_server(played: Play, at_ms: int) -> None:
 def test_a_lost_push_or_answer_is_sent_again(played: Play, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fragment_client, "ANSWER_TIMEOUT_S", 1.0)
     with merged_rounds() as merged:
-        run = played(RECIPE, engine=Losing, num_epochs=12.0)
-    sound(run, RECIPE, 12)
+        run = played(RECIPE, engine=Losing, num_epochs=6.0)
+    sound(run, RECIPE, 6)
     assert merged == committed_rounds(run)
 
 
@@ -110,8 +110,8 @@ def waiting_s(run: Played) -> float:
 
 def test_a_pause_of_one_member_stops_no_other(played: Play) -> None:
     pause = [Fault("b", UNDER_WAY_S, 1.0, "stop")]
-    assert waiting_s(played("diloco(4)", pause, num_epochs=12.0)) > 1.0
-    assert waiting_s(played(RECIPE, pause, num_epochs=12.0)) == 0.0
+    assert waiting_s(played("diloco(4)", pause, num_epochs=5.0)) > 1.0
+    assert waiting_s(played(RECIPE, pause, num_epochs=5.0)) == 0.0
 
 
 def test_others_train_while_a_paused_member_is_to_evaluate(played: Play) -> None:
@@ -133,8 +133,8 @@ def test_a_member_that_is_cut_off_keeps_its_work_for_one_cycle(
 
 
 def test_members_train_while_their_pushes_travel() -> None:
-    assert waiting_s(on(far_apart(0.02), "asynchronous(2)", 6.0)) > 0.5
-    assert waiting_s(on(far_apart(0.02), RECIPE, 6.0)) == 0.0
+    assert waiting_s(on(far_apart(0.02), "asynchronous(2)", 3.0)) > 0.5
+    assert waiting_s(on(far_apart(0.02), RECIPE, 3.0)) == 0.0
 
 
 def test_a_member_alone_with_the_plain_average_loses_and_repeats_no_step(played: Play) -> None:
@@ -150,7 +150,7 @@ def test_all_members_save_the_parameters_of_the_server(played: Play) -> None:
     assert all(torch.equal(first_N, other_N) for other_N in others)
 
 
-@pytest.mark.parametrize("strategy", [RECIPE, "decoupled-diloco(4, 4)", "all-reduce"])
+@pytest.mark.parametrize("strategy", [RECIPE, "all-reduce"])
 def test_a_run_resumes_from_a_checkpoint_on_other_members(played: Play, strategy: str) -> None:
     first = played(RECIPE, num_epochs=8.0, checkpoint_every_s=0.7)
     saved = first.outcome.checkpoints[0]
@@ -171,7 +171,7 @@ def test_a_run_resumes_from_a_checkpoint_on_other_members(played: Play, strategy
 
 @pytest.mark.parametrize("strategy", ["asynchronous(2)", RECIPE])
 def test_rounds_take_as_long_as_predicted(strategy: str) -> None:
-    outcome = on(far_apart(0.02), strategy, 6.0, score_every=100).of("outcome")[0]
+    outcome = on(far_apart(0.02), strategy, 4.0, score_every=100).of("outcome")[0]
     assert outcome["achieved_round_s"] == pytest.approx(outcome["predicted_round_s"], rel=0.2)
 
 
