@@ -74,7 +74,8 @@ TINY = 24  # samples, three batches an epoch
 class Idle:
     """Stands in for the learner whose steps agents time: simulated steps need no computation."""
 
-    model = nn.Identity()
+    model, collector = nn.Identity(), None
+    needs_closure = True  # so nothing asks for its optimizer
 
     def step(self, _: Any) -> float:
         return 0.0

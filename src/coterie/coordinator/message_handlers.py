@@ -114,8 +114,11 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
         measurements.model_layers = measurements.model_layers or layers
     solo = measurements.solo_throughput.setdefault(name, Throughput())
     largest = max((batch for batch, _ in profile.timings), default=0)
+    whole = min(run.job.batch, member.device.max_batch)
+    if largest < whole:  # its steps take too long to be timed on whole batches
+        solo.add(whole, 1, member.device.step_s(whole))
     for batch, seconds in profile.timings:
-        if batch == largest:
+        if batch == largest >= whole:
             solo.add(batch, 1, seconds)
     if profile.warning:
         run.outbox.log_event("warning", text=f"{name}: {profile.warning}")
@@ -176,7 +179,8 @@ def _handle_group_formed(run: Run, name: str, ack: messages.GroupFormed) -> None
     if name == SERVER:
         return
     membership.members[name].is_outdated = False
-    membership.up_to_date.add(name)
+    if not membership.group.only_probes:
+        membership.up_to_date.add(name)
     has_returned = name in membership.missing
     if has_returned or ack.has_restored_state:
         membership.missing.discard(name)

@@ -7,6 +7,8 @@ import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 
+from coterie.runs.weights_file import WeightsFile
+
 MAX_MEMORY_BYTES = 32 << 20
 BLOCK_BYTES = 1 << 20
 
@@ -32,7 +34,7 @@ class SpooledData:
             yield self._file.read(BLOCK_BYTES)
 
 
-FileData = bytes | SpooledData
+FileData = bytes | SpooledData | WeightsFile
 
 
 def copy_parts(parts: Sequence[memoryview]) -> FileData:
@@ -49,4 +51,4 @@ def copy_parts(parts: Sequence[memoryview]) -> FileData:
 
 def blocks_of(data: FileData | memoryview) -> Iterator[bytes | memoryview]:
     """The content in order, without holding more of it in memory than is there already."""
-    return data.blocks() if isinstance(data, SpooledData) else iter([data])
+    return data.blocks() if isinstance(data, SpooledData | WeightsFile) else iter([data])

@@ -51,6 +51,21 @@ def test_the_number_of_steps_is_bounded(seconds: float, num: int) -> None:
     assert len(probe(learner(), (4,), seconds).timings) == num
 
 
+def test_long_steps_are_timed_once_on_small_batches() -> None:
+    assert probe(learner(), (2, 64), seconds=0.6).timings == ((2, 1.0), (6, 2.0))
+
+
+def test_frozen_weights_need_no_gradient_and_are_named_by_a_digest() -> None:
+    def model() -> nn.Module:
+        return nn.Sequential(nn.Linear(8, 2**15).requires_grad_(False), nn.Linear(2**15, 2))
+
+    mine = ModelLearner(LearnerSetup(Supervised("t", model, PAIRS, PAIRS), torch.optim.Adam))
+    probed = probe(mine, (2,), seconds=0.0)
+    assert probed.frozen_bytes == 4 * 9 * 2**15
+    assert probed.fixed_bytes == probed.frozen_bytes + 4 * 4 * (2 * 2**15 + 2)
+    assert probed.frozen_digest != probe(learner(), (2,), seconds=0.0).frozen_digest == ""
+
+
 def test_probing_leaves_the_member_as_it_was() -> None:
     mine = learner()
     before, random_before = mine.weights(), torch.get_rng_state()

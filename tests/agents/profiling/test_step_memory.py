@@ -47,7 +47,8 @@ def learner(model: type[nn.Module] | object) -> ModelLearner:
 
 def probe(mine: ModelLearner, free_bytes: float = math.inf) -> StepProfile:
     probed = run_on_virtual_clock(
-        probe_steps(mine, ProbeSteps(batch_sizes=(4, 32), seconds=0.0), free_bytes), len
+        probe_steps(mine, ProbeSteps(batch_sizes=(4, 32), seconds=0.0), free_bytes),
+        lambda sizes: 0.01,
     )
     assert isinstance(probed, StepProfile)
     return probed

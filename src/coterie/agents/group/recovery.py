@@ -5,16 +5,17 @@ Legend: K the shared part of the parameters.
 
 from __future__ import annotations
 
-import hashlib
 from collections import Counter
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from coterie.agents.frozen_weights import describe_frozen
 from coterie.agents.group.commit import commit_round, send_report
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.server_client import pull_params
+from coterie.agents.group.state_transfer import receive_state, send_state
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CoterieError
 from coterie.sync.round_context import SyncResult
@@ -44,6 +45,12 @@ class MemberProgress(NamedTuple):
     contribution_round: int  # that its pending contribution is for
     result_round: int  # of the last result that it knows
     digest: int
+    frozen_digest: int  # until it begins to train, else 0: a model may change these weights itself
+
+    def agrees_with(self, other: MemberProgress) -> bool:
+        """Whether both have the same parameters, as far as they have told them."""
+        frozen_digests = {self.frozen_digest, other.frozen_digest} - {0}
+        return self.digest == other.digest and len(frozen_digests) <= 1
 
 
 def wait_for_membership(member: GroupMember) -> effects.EffectGenerator[None]:
@@ -96,6 +103,8 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
             has_restored_state = member.server_params.address != membership.server_address and (
                 yield from pull_params(member)
             )
+        elif membership.only_probes:
+            has_restored_state = False
         else:
             has_restored_state = yield from align_members(member)
             member.buffers.start_group(member.committed_round)
@@ -119,19 +128,11 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
 
     One all-gather shares each member's progress. A member that holds its contribution to the newest
     round has only missed the result, and receives that. Any other that is behind, or differs,
-    receives the whole state of an up-to-date member; where all are to step alike from here on, so
+    receives the state of an up-to-date member; where all are to step alike from here on, so
     does one whose optimizer differs. Of earlier orders, rounds stay valid that a member holds a
     part of.
     """
-    needs_equal_optimizers = member.membership.needs_equal_optimizers
-    own_progress = MemberProgress(
-        member.committed_round,
-        member.held_round,
-        member.pending.contribution.round if member.pending else 0,
-        member.last_result.round,
-        member.full_digest() if needs_equal_optimizers else member.digest(),
-    )
-    rows = yield effects.AllGather(torch.tensor(own_progress, dtype=torch.int64))
+    rows = yield effects.AllGather(torch.tensor(_progress_of(member), dtype=torch.int64))
     progress = [MemberProgress(*row) for row in torch.stack(rows).tolist()]
     newest_round = max(each.committed_round for each in progress)
     member.last_valid_round = max(newest_round, *(each.held_round for each in progress))
@@ -140,7 +141,7 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
     has_agreement = member.strategy is None or member.strategy.exchange.has_consensus
     has_restored_state = False
     for name, each in zip(members, progress, strict=True):
-        if each.committed_round == newest_round and each.digest == donor.digest:
+        if each.committed_round == newest_round and each.agrees_with(donor):
             continue
         has_missed_result = (
             has_agreement
@@ -148,20 +149,32 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
             and each.contribution_round == newest_round == donor.result_round
         )
         if member.name == donor_name:
-            yield from (_send_result if has_missed_result else _send_state)(member, name)
+            yield from (_send_result if has_missed_result else send_state)(member, name)
         elif member.name == name:
-            receive = _receive_result if has_missed_result else _receive_state
+            receive = _receive_result if has_missed_result else receive_state
             yield from receive(member, donor_name)
             has_restored_state = not has_missed_result
     return has_restored_state
 
 
+def _progress_of(member: GroupMember) -> MemberProgress:
+    is_compared = member.strategy is None and len(member.membership.members) > 1
+    frozen_digest = describe_frozen(member.learner).digest if is_compared else ""
+    return MemberProgress(
+        member.committed_round,
+        member.held_round,
+        member.pending.contribution.round if member.pending else 0,
+        member.last_result.round,
+        member.full_digest() if member.membership.needs_equal_optimizers else member.digest(),
+        int(frozen_digest[:14] or "0", 16),
+    )
+
+
 def _choose_donor(progress: list[MemberProgress], newest_round: int) -> int:
     """The first up-to-date member whose digest most of the up-to-date members share."""
     current = [each for each in progress if each.committed_round == newest_round]
-    digests = Counter(each.digest for each in current)
-    common_digest = max(digests, key=lambda digest: digests[digest])
-    return progress.index(next(each for each in current if each.digest == common_digest))
+    digests = Counter((each.digest, each.frozen_digest) for each in current)
+    return progress.index(max(current, key=lambda each: digests[each.digest, each.frozen_digest]))
 
 
 def _send_result(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
@@ -197,22 +210,6 @@ def _receive_result(member: GroupMember, peer: str) -> effects.EffectGenerator[N
     member.cohort = counted or member.cohort
     memory = contribution.memory if weights.get(member.name, 0.0) > 0 else member.memory
     yield from commit_round(member, SyncResult(agreed_K, weights, private_P=private_P), memory)
-
-
-def _send_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
-    """Send this member's whole state."""
-    data = member.snapshot().to_bytes()
-    yield effects.SendTensor(peer, torch.tensor([len(data)]))
-    yield effects.SendTensor(peer, _bytes_to_tensor(hashlib.sha256(data).digest()))
-    yield effects.SendTensor(peer, _bytes_to_tensor(data))
-
-
-def _receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
-    """Take over another member's state."""
-    (length,) = (yield effects.ReceiveTensor(peer, torch.zeros(1, dtype=torch.int64))).tolist()
-    digest = yield effects.ReceiveTensor(peer, torch.zeros(32, dtype=torch.uint8))
-    data = yield effects.ReceiveTensor(peer, torch.zeros(length, dtype=torch.uint8))
-    member.copy_peer_bytes(data.numpy().tobytes(), digest.numpy().tobytes(), peer)
 
 
 def _bytes_to_tensor(data: bytes) -> Tensor:

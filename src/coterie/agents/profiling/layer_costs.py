@@ -40,13 +40,13 @@ def layer_names(model: nn.Module) -> tuple[str, ...]:
 
 
 def measure_layers(
-    learner: ModelLearner, indices: Sequence[int], cuts: tuple[str, ...] = ()
+    learner: ModelLearner, indices: Sequence[int], cuts: tuple[str, ...] = (), is_slow: bool = False
 ) -> effects.EffectGenerator[tuple[LayerCosts, ...]]:
     """Of each layer: name, seconds per sample, parameter bytes, bytes saved and sent per sample.
 
     Empty for a model that is no chain, is small, or would learn something else in a pipeline.
     With `cuts`, the stages between them are measured for any model. The learner must be a scratch
-    copy: gradients are left in it.
+    copy: gradients are left in it. A model that `is_slow` is timed once.
     """
     names = layer_names(learner.model)
     if cuts:
@@ -59,7 +59,7 @@ def measure_layers(
     kept_bytes: list[int] = []
     sent_bytes: list[int] = []
     pass_seconds: list[list[float]] = []
-    for _ in range(NUM_PASSES):
+    for _ in range(1 if is_slow else NUM_PASSES):
         kept_bytes, sent_bytes, seconds = yield from _run_stages(learner, stages, indices)
         pass_seconds.append(seconds)
     parameters = dict(learner.model.named_parameters())

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import combinations
+from typing import TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from coterie.agents.frozen_weights import describe_frozen, frozen_weights
 from coterie.agents.profiling.layer_costs import measure_layers
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
@@ -21,6 +23,8 @@ from coterie.transport.control.messages import LinkMeasurements, Membership, Pro
 PROBE_SIZES_BYTES = (1 << 16, 1 << 18, 1 << 20)
 SLOW_TRIP_S = 0.1  # round trip: other delays are small beside it, so larger probes add little
 VERY_SLOW_TRIP_S = 1.0  # the same for the smallest probe
+MAX_PROBE_S = 5.0  # for the fewest steps of all sizes; beyond, one step of each is timed
+MAX_STEP_S = 3.0  # of such a step, where a smaller batch allows it
 MIN_STEP_S = 1e-9  # which clocks may not resolve
 MIN_STEPS = 3
 MAX_STEPS = 50
@@ -28,6 +32,8 @@ NUM_PINGS = 5
 UNCHECKED_FRACTION = 0.25  # of free memory: larger steps are estimated before they are tried
 OVERHEAD_FACTOR = 1.5  # measured: process memory over tensor memory, for kernels and allocators
 MAX_MEMORY_FRACTION = 0.8  # of free memory, for trying steps
+
+T = TypeVar("T")
 
 
 def probe_steps(
@@ -37,37 +43,28 @@ def probe_steps(
 
     Wall-clock seconds, so that CPU quotas count. Memory is what autograd saves. Where the largest
     batch might not fit into `free_bytes`, memory is estimated from shapes first, and batches that
-    do not fit are not tried.
+    do not fit are not tried. Long steps are timed once, and on smaller batches.
     """
-    scratch = learner.scratch_copy()
-    rng = np.random.default_rng(0)
+    scratch, rng = learner.scratch_copy(), np.random.default_rng(0)
     timings: list[tuple[int, float]] = []
     small, large = min(probe.batch_sizes), max(probe.batch_sizes)
     measure = partial(_measure_saved, scratch, _random_indices(learner, rng, small))
-    saved = {small: (yield effects.Compute(measure, (small,)))}
-    # Gradients and the optimizer's state are about three times as large as the parameters.
-    held_bytes = 4 * sum(map(num_bytes, scratch.model.parameters()))
+    small_bytes, warm_up_s = yield from _timed(measure, small)
+    saved, held_bytes = {small: small_bytes}, _held_bytes(scratch)
     estimate, warning = None, ""
     if held_bytes + saved[small] / small * large > UNCHECKED_FRACTION * free_bytes:
         filling_size = int(free_bytes / max(1, saved[small] / small))
         estimate, warning = yield effects.Compute(
             lambda: _estimate_by_shapes(learner, filling_size), ()
         )
-    for size in _fitting_sizes(probe.batch_sizes, estimate, free_bytes):
-        indices = _random_indices(learner, rng, size)
-        if size not in saved:
-            measure = partial(_measure_saved, scratch, indices)
-            saved[size] = yield effects.Compute(measure, (size,))
-        began_s = now_s = yield effects.Now()
-        num_steps, min_steps = 0, 1 if learner.collector else MIN_STEPS  # it is a mean of many
-        while num_steps < min_steps or (num_steps < MAX_STEPS and now_s - began_s < probe.seconds):
-            step_at_s = yield effects.Now()
-            yield effects.Compute(lambda i=indices: scratch.step(i), (size,))  # type: ignore[misc]
-            now_s = yield effects.Now()
-            timings.append((size, max(MIN_STEP_S, now_s - step_at_s)))
-            num_steps += 1
+    sizes = _fitting_sizes(probe.batch_sizes, estimate, free_bytes)
+    is_slow = learner.collector is None and _is_slow(warm_up_s / small, sizes, probe.seconds)
+    time_steps = _time_one_step if is_slow else partial(_time_steps, seconds=probe.seconds)
+    for size in _affordable_sizes(sizes, warm_up_s / small) if is_slow else sizes:
+        timings += yield from time_steps(scratch, _random_indices(learner, rng, size), saved)
     slope = (saved[max(saved)] - saved[small]) / max(1, max(saved) - small)
-    chain = yield from measure_layers(scratch, _random_indices(learner, rng, small), probe.cuts)
+    indices = _random_indices(learner, rng, small)
+    chain = yield from measure_layers(scratch, indices, probe.cuts, is_slow)
     fixed_bytes, bytes_per_sample = estimate or (held_bytes, max(0.0, slope))
     return StepProfile(
         timings=tuple(timings),
@@ -75,7 +72,74 @@ def probe_steps(
         bytes_per_sample=bytes_per_sample,
         chain=chain,
         warning=warning,
+        frozen_digest=describe_frozen(learner).digest,
+        frozen_bytes=sum(map(num_bytes, frozen_weights(learner).values())),
     )
+
+
+def _held_bytes(learner: ModelLearner) -> int:
+    """Gradients and the optimizer's state are about three times as large as what is trained."""
+    return sum(num_bytes(p) * (4 if p.requires_grad else 1) for p in learner.model.parameters())
+
+
+def _is_slow(sample_s: float, sizes: Sequence[int], seconds: float) -> bool:
+    """Whether several steps of each size would keep the run waiting; `sample_s` errs upwards.
+
+    >>> _is_slow(0.01, (8, 64), 0.6), _is_slow(0.3, (2, 12), 0.6)
+    (False, True)
+    """
+    return MIN_STEPS * sample_s * sum(sizes) > MAX_PROBE_S + len(sizes) * seconds
+
+
+def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:
+    """Sizes whose steps are short, yet far enough apart to tell the time of a sample.
+
+    >>> _affordable_sizes((2, 12), 0.3), _affordable_sizes((2, 12), 5.0)
+    ([2, 10], [2, 4])
+    """
+    limit = max(2 * min(sizes), int(MAX_STEP_S / sample_s))
+    return sorted({min(size, limit) for size in sizes})
+
+
+def _time_steps(
+    learner: ModelLearner, indices: list[int], saved: dict[int, int], seconds: float
+) -> effects.EffectGenerator[list[tuple[int, float]]]:
+    """Time steps on these samples for some seconds, after noting in `saved` what they save."""
+    size = len(indices)
+    if size not in saved:
+        saved[size] = yield effects.Compute(partial(_measure_saved, learner, indices), (size,))
+    timings: list[tuple[int, float]] = []
+    spent_s, min_steps = 0.0, 1 if learner.collector else MIN_STEPS  # it is a mean of many
+    while len(timings) < min_steps or (len(timings) < MAX_STEPS and spent_s < seconds):
+        _, step_s = yield from _timed(partial(learner.step, indices), size)
+        timings.append((size, step_s))
+        spent_s += step_s
+    return timings
+
+
+def _time_one_step(
+    learner: ModelLearner, indices: list[int], saved: dict[int, int]
+) -> effects.EffectGenerator[list[tuple[int, float]]]:
+    """The same by a single step, beside which counting what it saves takes no time."""
+    size = len(indices)
+    if not (learner.needs_closure or learner.optimizer.state):  # a first step allocates it
+        yield effects.Compute(learner.optimizer.step, ())
+
+    def step() -> int:
+        with saved_bytes() as sizes:
+            learner.step(indices)
+        return sum(sizes.values())
+
+    step_bytes, step_s = yield from _timed(step, size)
+    saved.setdefault(size, step_bytes)
+    return [(size, step_s)]
+
+
+def _timed(run: Callable[[], T], size: int) -> effects.EffectGenerator[tuple[T, float]]:
+    """The value of a computation on so many samples, and its seconds."""
+    began_s = yield effects.Now()
+    value = yield effects.Compute(run, (size,))
+    return value, max(MIN_STEP_S, (yield effects.Now()) - began_s)
 
 
 def _random_indices(learner: ModelLearner, rng: np.random.Generator, size: int) -> list[int]:

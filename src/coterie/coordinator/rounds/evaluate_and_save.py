@@ -6,6 +6,7 @@ from typing import Any
 
 from coterie.coordinator.rounds.best_weights import wanted_weights
 from coterie.coordinator.rounds.schedule import drain_rounds, group_world, train_for
+from coterie.coordinator.rounds.state_cost import estimate_state_cost
 from coterie.coordinator.state.checkpoints import PartialCheckpoint
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
@@ -15,6 +16,7 @@ from coterie.transport.control import messages
 
 MAX_EVALUATION_FRACTION = 0.02  # of the time, for scores within an epoch
 EVALUATION_INTERVAL_S = 60.0  # between these
+MAX_SENDING_FRACTION = 0.25  # of the time, in which checkpoints occupy links
 COMPARISON_S = 2.5  # of each comparison: short and often, since the speed of machines varies
 
 
@@ -101,7 +103,8 @@ def evaluate(run: Run) -> Steps:
     # Rounds of asynchronous members cannot be compared.
     min_round = 0 if run.planning.is_asynchronous else run.progress.ledger.committed
     order = messages.Evaluate(
-        group_version=run.membership.group.version, wanted=wanted_weights(run)
+        group_version=run.membership.group.version,
+        wanted=wanted_weights(run),
     )
     run.outbox.send(fastest, order)
 
@@ -137,7 +140,10 @@ def is_save_due(run: Run) -> bool:
         membership.num_lost + membership.num_suspected, membership.total_work_s
     )
     num_members = len(membership.group.members)
-    return since_s >= checkpoint_interval_s(results.last_save_pause_s, num_members, rate_per_s)
+    cost = estimate_state_cost(run)
+    pause_s = results.last_save_pause_s or cost.pause_s
+    interval_s = checkpoint_interval_s(pause_s, num_members, rate_per_s)
+    return since_s >= max(interval_s, cost.send_s / MAX_SENDING_FRACTION)
 
 
 def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = False) -> None:
@@ -150,7 +156,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
         run.results.last_saved_s, run.results.has_shrunk_since_save = run.now_s, False
         run.is_save_requested = False
     group, after_round = run.membership.group, run.progress.ledger.next_round - 1
-    meta = _checkpoint_meta(run, after_round)
+    meta = checkpoint_meta(run, after_round)
     run.results.partial_checkpoint = PartialCheckpoint(
         len(group.members) + 1, meta, is_standby=is_standby, began_s=run.now_s
     )
@@ -167,7 +173,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
         run.outbox.send(name, request)
 
 
-def _checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
+def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
     """What a checkpoint stores beside the members' files."""
     ledger, layout = run.progress.ledger, run.layout
     assert layout is not None

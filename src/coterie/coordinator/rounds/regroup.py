@@ -12,6 +12,7 @@ from coterie.coordinator.decisions.replanning import decide_plan
 from coterie.coordinator.rounds.reachability import needs_server, probe_hosts, reject_unreachable
 from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
 from coterie.coordinator.rounds.standby import continue_from_copy
+from coterie.coordinator.rounds.state_cost import has_large_state
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import SYNC_COST_PRIOR
 from coterie.coordinator.state.run_report import log_ledger
@@ -26,8 +27,11 @@ DEFAULT_BYTES_PER_S = 1e8
 SERVER_TIMEOUT_S = 60.0  # for another server to start in place of a failed one
 
 
-def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
-    """Form a group, and wait until its members have joined it and agree on the parameters."""
+def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: bool = False) -> Steps:
+    """Form a group, and wait until its members have joined it and agree on the parameters.
+
+    In a group that `only_probes` its links, each keeps the state that it has.
+    """
     membership = run.membership
     present = [name for name in members if name in membership.members]
     present.sort(key=run.is_guest)  # the first one prints, scores and saves for all
@@ -37,12 +41,12 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
         raise TrainingError(run.final_failure or reason)
     # Within a round, members that take local steps keep optimizers of their own.
     must_sync = run.planning.needs_equal_optimizers(run.layout) and not (
-        membership.has_equal_optimizers or at_once
+        membership.has_equal_optimizers or at_once or only_probes
     )
-    run.results.has_shrunk_since_save |= len(present) < len(membership.group.members)
-    if len(present) > 1:  # each of them holds the newest state
-        run.results.standby_copy = None
-    membership.group = _next_group(run, present, at_once, must_sync)
+    if not only_probes:
+        _note_holders(run, present)
+    group = _next_group(run, present, at_once, must_sync)
+    membership.group = group.model_copy(update={"only_probes": only_probes})
     membership.is_aborted, membership.abort_reported_at_s = False, None
     membership.group_acks.clear()
     membership.digests.clear()
@@ -59,6 +63,21 @@ def form_group(run: Run, members: Iterable[str], at_once: bool) -> Steps:
         lambda: awaited - membership.group_acks.keys(),
     )
     membership.has_equal_optimizers |= must_sync and not membership.is_aborted
+
+
+def _holders(membership: GroupMembership) -> list[str]:
+    """The members of the group, without those that have joined it only to probe their links."""
+    group = membership.group
+    return [m for m in group.members if m in membership.up_to_date or not group.only_probes]
+
+
+def _note_holders(run: Run, members: list[str]) -> None:
+    """Note who holds the newest state from now on: if fewer do, it is to be saved."""
+    results, holders = run.results, _holders(run.membership)
+    has_news = run.progress.ledger.next_round - 1 > results.last_saved_round
+    results.has_shrunk_since_save |= len(members) < len(holders) and has_news
+    if len(members) > 1:
+        results.standby_copy = None
 
 
 def _next_group(
@@ -230,7 +249,7 @@ def admit_newcomers(run: Run) -> Steps:
     """Add newcomers to the group; they receive the parameters from an up-to-date member.
 
     Agents that were left out are added too where their links to newcomers are unknown, since a
-    plan compares all agents.
+    plan compares all agents. A large state is sent only to those whom the next plan gives work.
     """
     membership, arriving = run.membership, newcomers(run)
     if not run.planning.is_asynchronous:
@@ -249,8 +268,18 @@ def admit_newcomers(run: Run) -> Steps:
     candidates = [*membership.group.members, *arriving, *unlinked]
     yield from choose_transport(run, candidates)
     if not membership.is_aborted:
-        yield from form_group(run, candidates, at_once=False)
+        only_probes = has_large_state(run) and not run.planning.is_asynchronous
+        yield from form_group(run, candidates, at_once=False, only_probes=only_probes)
     yield from probe_unknown_links(run)
+    yield from _replan_with(run, arriving)
+    if membership.group.only_probes and not membership.is_aborted:  # no plan has followed
+        members = _holders(membership) if run.stop_reason else membership.group.members
+        yield from form_group(run, members, at_once=False)
+
+
+def _replan_with(run: Run, arriving: list[str]) -> Steps:
+    """Plan with newcomers, or reject them if only they make a plan impossible."""
+    membership = run.membership
     could_train, names = not run.planning.waiting_reason, " and ".join(arriving)
     if not membership.is_aborted:
         yield from replan(run, f"{names} joined")
@@ -292,9 +321,10 @@ def match_group_to_plan(run: Run) -> Steps:
         if not is_idle and (membership.server.is_used or not keeps_transport):
             yield from drain_rounds(run)  # a server knows one group and one strategy at a time
             continue
-        wanted = sorted(shares, key=lambda m: (m not in membership.group.members, m))
+        holders = _holders(membership)
+        wanted = sorted(shares, key=lambda m: (m not in holders, m))
         if not planning.is_asynchronous and membership.up_to_date.isdisjoint(wanted):
-            wanted = [*membership.group.members, *wanted]  # first they hand over the parameters
+            wanted = [*holders, *wanted]  # first they hand over the parameters
         yield from choose_transport(run, wanted)
         if not membership.is_aborted:
             yield from form_group(run, wanted, at_once=False)
@@ -309,6 +339,6 @@ def _fits_plan(run: Run, is_idle: bool) -> bool:
     return (
         set(membership.group.members) == planning.plan.shares.keys()
         and membership.group.is_asynchronous == planning.is_asynchronous
-        and not must_sync
+        and not (must_sync or membership.group.only_probes)
         and (is_idle or has_same_strategy or not membership.server.is_used)
     )

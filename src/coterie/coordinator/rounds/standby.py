@@ -6,7 +6,9 @@ has learned since is lost, and learned again.
 
 from __future__ import annotations
 
-from coterie.coordinator.rounds.evaluate_and_save import request_checkpoint
+from coterie.coordinator.rounds.evaluate_and_save import checkpoint_meta, request_checkpoint
+from coterie.coordinator.rounds.state_cost import estimate_state_cost, has_large_state
+from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
@@ -31,8 +33,14 @@ def is_copy_due(run: Run) -> bool:
 
 def request_copy(run: Run) -> None:
     """Ask for the state after the issued rounds; training continues meanwhile."""
-    run.results.last_copied_s = run.now_s
-    request_checkpoint(run, is_standby=True)
+    results = run.results
+    results.last_copied_s = run.now_s
+    if run.resume is None and run.progress.ledger.next_round == 1 and has_large_state(run):
+        # Nothing is learned yet, so idle agents hold this state themselves.
+        results.standby_copy = CheckpointData(0, {}, checkpoint_meta(run, 0))
+        results.copy_took_s = sum(estimate_state_cost(run))
+    else:
+        request_checkpoint(run, is_standby=True)
 
 
 def _idle_agents(run: Run) -> list[str]:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
 from coterie.config.best_metric import WantedWeights
 from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block
@@ -16,13 +16,15 @@ from coterie.runs.signature import Signature
 from coterie.transport.control.message_base import (
     Count,
     Endpoint,
-    FilePath,
     LayerFields,
     NonNegative,
     Positive,
     PositiveCount,
 )
 from coterie.transport.control.message_base import WireMessage as WireMessage
+from coterie.transport.control.state_messages import SendState as SendState
+from coterie.transport.control.state_messages import StateChunk as StateChunk
+from coterie.transport.control.state_messages import StateCopied as StateCopied
 
 SERVER = "hub"  # the parameter server's name, as stored in event logs
 
@@ -90,6 +92,8 @@ class StepProfile(WireMessage):
     chain: tuple[LayerFields, ...] = ()  # if the model is sequential
     cores: NonNegative | None = None  # granted during the measurement, see RoundReport
     warning: str = ""  # why the measurement may be inaccurate
+    frozen_digest: str = ""  # of the weights that are not trained, if there are many
+    frozen_bytes: Count = 0
 
 
 class LinkMeasurements(WireMessage):
@@ -194,31 +198,6 @@ class RunFailed(WireMessage):
     traceback: str = ""  # of the user's script, if it raised
 
 
-class StateChunk(WireMessage):
-    """Chunk `index` of `total` of a state file; both sides send it."""
-
-    kind: Literal["state-chunk"] = "state-chunk"
-    ticket: int  # the round of the request; -1 for a checkpoint that a run resumes from
-    file: FilePath
-    index: int = Field(ge=0)
-    total: int
-    blob: bytes = Field(default=b"", exclude=True, repr=False)
-
-    @model_validator(mode="after")
-    def _check_index(self) -> StateChunk:
-        if self.index >= self.total:
-            raise ValueError(f"expected an index below {self.total}, found {self.index}")
-        return self
-
-
-class StateCopied(WireMessage):
-    """The state is copied, which paused training for `pause_s`; its chunks follow."""
-
-    kind: Literal["state-copied"] = "state-copied"
-    ticket: int
-    pause_s: NonNegative
-
-
 class UserEpochStarted(WireMessage):
     """The user's own loop has started this epoch, so its samples can be leased."""
 
@@ -304,6 +283,7 @@ class Membership(WireMessage):
     last_issued_round: int = 0  # which a server that was started later has not received
     at_once: bool = False
     discards_work: bool = False  # whether the receiver drops what it has of unfinished rounds
+    only_probes: bool = False  # the group measures its links and no more: no state is sent
 
 
 class FinishSync(WireMessage):
@@ -353,6 +333,7 @@ class Evaluate(WireMessage):
     kind: Literal["evaluate"] = "evaluate"
     group_version: int
     wanted: WantedWeights | None = None
+    held_frozen: str = ""  # see SendState
 
 
 class OfferEpoch(WireMessage):
@@ -362,18 +343,6 @@ class OfferEpoch(WireMessage):
     group_version: int
     data_epoch: int
     epoch_loss: float | None = None
-
-
-class SendState(WireMessage):
-    """Send the member's state."""
-
-    kind: Literal["send-state"] = "send-state"
-    group_version: int
-    ticket: int
-    includes_model: bool
-    next_epoch: int | None = None  # where training is over; then these are as in `Block`
-    epoch_loss: float | None = None
-    epoch_scores: dict[str, float] = Field(default_factory=dict)
 
 
 class Stop(WireMessage):

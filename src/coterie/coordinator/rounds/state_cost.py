@@ -1,0 +1,48 @@
+"""Estimates what it costs to copy the members' state, before any copy was timed.
+
+Small states are simply copied. That of a language model takes minutes on a slow link.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from coterie.coordinator.state.run_state import Run
+
+LARGE_STATE_BYTES = 32 << 20
+BYTES_PER_PARAMETER = 16  # weights, agreed parameters, and two moments of an optimizer
+COPY_BYTES_PER_S = 1e9  # within an agent, which pauses meanwhile
+LOCAL_BYTES_PER_S = 2e8  # to a coordinator on the same machine
+
+
+class StateCost(NamedTuple):
+    """Seconds for which a copy pauses a member, and until it has reached the coordinator."""
+
+    pause_s: float = 0.0
+    send_s: float = 0.0
+
+
+def has_large_state(run: Run) -> bool:
+    """Whether a member's state is worth not sending."""
+    return _trained_bytes(run) > LARGE_STATE_BYTES
+
+
+def estimate_state_cost(run: Run) -> StateCost:
+    """The cost of a copy of the group's state; none if it is small.
+
+    Links to the coordinator are not measured: they are taken to be as slow as those among members.
+    """
+    if not has_large_state(run):
+        return StateCost()
+    trained_bytes = _trained_bytes(run)
+    remote = set(run.membership.group.members) - set(run.own_agents or ())
+    rates = [link.bytes_per_s for pair, link in run.measurements.links.items() if pair & remote]
+    sent_bytes = trained_bytes * max(1, len(remote))
+    return StateCost(
+        pause_s=trained_bytes / COPY_BYTES_PER_S,
+        send_s=sent_bytes / min([LOCAL_BYTES_PER_S, *rates]),
+    )
+
+
+def _trained_bytes(run: Run) -> int:
+    return BYTES_PER_PARAMETER * run.layout.size if run.layout else 0

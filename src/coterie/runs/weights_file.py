@@ -1,0 +1,111 @@
+"""A safetensors file of weights, whose frozen ones can be left out and put back without a copy.
+
+A file of a model with frozen weights names them and their digest in its metadata. Whoever holds
+weights of that digest needs only the rest of the file. Nothing here imports torch.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import NamedTuple
+
+_METADATA = "__metadata__"
+_FROZEN_KEY = "coterie.frozen"
+
+
+class Frozen(NamedTuple):
+    """The weights of a model that are not trained, and the SHA-256 of all their values."""
+
+    names: tuple[str, ...] = ()
+    digest: str = ""
+
+    def to_metadata(self) -> dict[str, str]:
+        """What a file of the model's weights says of them.
+
+        >>> Frozen(("w",), "0f").to_metadata(), Frozen().to_metadata()
+        ({'coterie.frozen': '[["w"], "0f"]'}, {})
+        """
+        return {_FROZEN_KEY: json.dumps(self)} if self.names else {}
+
+
+class _Tensor(NamedTuple):
+    dtype: str
+    shape: list[int]
+    values: memoryview
+
+    @property
+    def item_bytes(self) -> int:
+        return len(self.values) // max(1, math.prod(self.shape))
+
+
+@dataclass(frozen=True)
+class WeightsFile:
+    """The tensors of a file as views of its bytes."""
+
+    tensors: Mapping[str, _Tensor]
+    metadata: Mapping[str, str]
+    frozen: Frozen
+
+    @classmethod
+    def parse(cls, data: object) -> WeightsFile | None:
+        """The file in these bytes; None unless it is one of a model with frozen weights.
+
+        >>> WeightsFile.parse(b"something else") is None
+        True
+        """
+        if not isinstance(data, bytes):
+            return data if isinstance(data, WeightsFile) else None
+        start = 8 + int.from_bytes(data[:8], "little")
+        try:
+            entries = json.loads(data[8:start])
+            metadata, values = entries.pop(_METADATA), memoryview(data)[start:]
+            names, digest = json.loads(metadata[_FROZEN_KEY])
+            tensors = {
+                name: _Tensor(
+                    e["dtype"], [*map(int, e["shape"])], values[slice(*e["data_offsets"])]
+                )
+                for name, e in entries.items()
+            }
+            return cls(tensors, metadata, Frozen(tuple(map(str, names)), str(digest)))
+        except (ValueError, LookupError, TypeError, AttributeError, RecursionError, OverflowError):
+            return None
+
+    @property
+    def is_whole(self) -> bool:
+        """Whether it has the frozen weights."""
+        return self.tensors.keys() >= set(self.frozen.names)
+
+    def without_frozen(self) -> WeightsFile:
+        """The file for somebody who holds the frozen weights."""
+        names = set(self.frozen.names)
+        return replace(self, tensors={n: t for n, t in self.tensors.items() if n not in names})
+
+    def with_frozen_of(self, whole: WeightsFile) -> WeightsFile:
+        """The file with the frozen weights of another, which has the same ones."""
+        frozen = {name: whole.tensors[name] for name in whole.frozen.names}
+        return replace(self, tensors={**self.tensors, **frozen})
+
+    def __len__(self) -> int:
+        return sum(map(len, self._parts))
+
+    def blocks(self) -> Iterator[memoryview]:
+        """The bytes in order."""
+        return iter(self._parts)
+
+    @cached_property
+    def _parts(self) -> list[memoryview]:
+        """A header and all values; wide types come first, so that each is aligned."""
+        ordered = sorted(self.tensors.items(), key=lambda item: (-item[1].item_bytes, item[0]))
+        entries: dict[str, object] = {_METADATA: self.metadata}
+        stop = 0
+        for name, (dtype, shape, values) in ordered:
+            start, stop = stop, stop + len(values)
+            entries[name] = {"dtype": dtype, "shape": shape, "data_offsets": [start, stop]}
+        head = json.dumps(entries, separators=(",", ":")).encode()
+        head += b" " * (-len(head) % 8)
+        header = memoryview(len(head).to_bytes(8, "little") + head)
+        return [header, *(tensor.values for _, tensor in ordered)]
