@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -20,6 +20,7 @@ class ExportFormat(StrEnum):
     SAFETENSORS = "safetensors"
     TORCH_EXPORT = "torch-export"
     ONNX = "onnx"
+    HUGGINGFACE = "huggingface"
 
 
 @expand_options(ModelOptions)
@@ -29,13 +30,16 @@ def export(
     options: ModelOptions = ModelOptions(),
     out: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="The file to write; by default named after the run."),
+        typer.Option(metavar="PATH", help="What to write; by default named after the run."),
     ] = None,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
     """Write a trained model as a file that opens without Coterie, and check its answers."""
     with command_output(as_json) as write_output:
+        if to is ExportFormat.HUGGINGFACE:
+            write_output(*_export_folder(source, options, out, runs))
+            return
         from coterie.serving.export import SUFFIXES, export_model
 
         model = options.open_model(source, runs)
@@ -52,6 +56,21 @@ def export(
                 f"Its answers differ from the model's by {found.largest_difference:.2g} at most.",
             ],
         )
+
+
+def _export_folder(
+    source: str, options: ModelOptions, out: Path | None, runs: Path
+) -> tuple[dict[str, Any], list[str]]:
+    """Write a folder for `from_pretrained`; what to say of it, as JSON and as text."""
+    from coterie.serving.export_folder import export_folder
+    from coterie.serving.load import load_trained
+    from coterie.serving.source import Source as ModelSource
+
+    found = ModelSource.find(source, runs)
+    trained = load_trained(found, options.step, device="cpu", model=options.model or None)
+    folder = out or Path(f"{found.name}-huggingface")
+    opener = export_folder(trained, folder, options.use_keys.get("tokenizer"))
+    return {"path": str(folder), "opens_with": opener}, [f"Wrote {folder}. It opens with {opener}"]
 
 
 COMMANDS: tuple[Callable[..., None], ...] = (export,)

@@ -1,0 +1,16 @@
+# Adapters teach a frozen GPT-2 to write like Shakespeare; agents exchange nothing but these:
+#
+#   coterie train examples/20_fine_tuning/gpt2_lora.yaml --set agents=2
+#   coterie export gpt2-lora --to huggingface --out adapter
+
+name: gpt2-lora
+
+task:
+  model: {call: pretrained:lora_model, with: {name: distilbert/distilgpt2, rank: 8}}
+  train: pretrained:train_text
+  test: pretrained:held_out_text
+  loss: coterie.tasks.outputs:own_loss
+
+optimizer: {call: torch.optim:AdamW, with: {lr: 0.001, fused: true}}
+batch: 12
+until: {epochs: 1, minutes: 10}

@@ -1,0 +1,96 @@
+"""Writes a model of Hugging Face, or its adapter, as a folder that `from_pretrained` opens."""
+
+from __future__ import annotations
+
+import copy
+from contextlib import suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+
+from coterie.errors import JobError, quoted
+from coterie.machine.torch_device import fork_random_state
+from coterie.serving import huggingface
+from coterie.serving.answers import writing
+from coterie.serving.load import TrainedModel
+from coterie.tasks.huggingface import base_model
+
+
+def export_folder(trained: TrainedModel, folder: Path, tokenizer: str | None = None) -> str:
+    """Write a model and its tokenizer, and return the call that opens it.
+
+    The folder is opened again before it is kept; JobError if that gives other weights. An export
+    that fails leaves earlier files as they were.
+    """
+    module: Any = getattr(trained.module, "_orig_mod", trained.module)
+    if not hasattr(module, "save_pretrained"):
+        raise JobError(
+            f"expected a model of transformers or peft, found {type(module).__name__}; export it "
+            "with --to safetensors"
+        )
+    with writing(folder):
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as partial:
+            module.save_pretrained(partial)
+            _check_reopened(module, partial)
+            _save_tokenizer(trained, tokenizer, partial)
+            folder.mkdir(exist_ok=True)
+            for file in Path(partial).iterdir():
+                file.replace(folder / file.name)
+    call = f"{type(base_model(module)).__name__}.from_pretrained"
+    if not _is_adapted(module):
+        return f"{call}({str(folder)!r})"
+    base = f"{call}({huggingface.tokenizer_name(module)!r})"
+    return f"PeftModel.from_pretrained({base}, {str(folder)!r})"
+
+
+def _is_adapted(module: Any) -> bool:
+    return base_model(module) is not module
+
+
+def _reopen(module: Any, folder: str) -> Any:
+    """The model as its user would get it: an adapter on its base, which is loaded by name."""
+    base: Any = base_model(module)
+    if not _is_adapted(module):
+        return type(base).from_pretrained(folder, dtype=base.dtype)
+    name = huggingface.tokenizer_name(module)
+    if not name:
+        raise JobError(
+            "expected an adapter whose base was loaded by from_pretrained, found a base without a "
+            "name; export both with --to safetensors"
+        )
+    fresh = type(base).from_pretrained(name, config=copy.deepcopy(base.config), dtype=base.dtype)
+    return type(module).from_pretrained(fresh, folder)
+
+
+def _check_reopened(module: Any, folder: str) -> None:
+    try:
+        with fork_random_state():
+            found = _reopen(module, folder).state_dict()
+    except (OSError, ValueError, RuntimeError) as error:
+        raise JobError(
+            f"expected a folder that from_pretrained opens, found {quoted(error):.300}; export "
+            "the weights with --to safetensors"
+        ) from error
+    for name, value in module.state_dict().items():
+        if name not in found or not torch.equal(value, found[name]):
+            raise JobError(
+                f"expected from_pretrained to give the trained weights, found others in {name}; "
+                "export all with --to safetensors, or name this layer in the adapter's "
+                "modules_to_save and train again"
+            )
+
+
+def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> None:
+    """The one that was named, or else the one that came with a model for tokens, if any did."""
+    source, module = trained.source, trained.module
+    use = getattr(source.spec, "use", None)
+    if named := given or (use and use.tokenizer):
+        huggingface.load_tokenizer(named, source.root).save_pretrained(folder)
+        return
+    reads_tokens = getattr(module, "main_input_name", None) == huggingface.TOKENS
+    if reads_tokens and (name := huggingface.tokenizer_name(module)):
+        with suppress(JobError):
+            huggingface.load_tokenizer(name, source.root).save_pretrained(folder)
