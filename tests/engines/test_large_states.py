@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 
-from coterie.coordinator.rounds import state_cost
+from coterie.coordinator import state_cost
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.runs.audit import audit

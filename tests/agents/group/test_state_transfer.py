@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+from coterie.agents.group import state_transfer
 from coterie.agents.runtime import effects
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
@@ -55,6 +56,14 @@ def test_a_newcomer_is_not_sent_the_frozen_weights(env: Any) -> None:
     assert 0 < group.sent_bytes < BASE_BYTES / 10
     assert group.workers["c"].full_digest() == group.workers["a"].full_digest()
     assert_equal_weights(group)
+
+
+def test_a_state_is_sent_in_blocks(env: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_transfer, "BLOCK_BYTES", 1001)
+    group = make_group(env, "abc")
+    train_pair(env, group)
+    group.send(env.membership(2, "a", "b", "c"))
+    assert group.workers["c"].full_digest() == group.workers["a"].full_digest()
 
 
 @pytest.mark.parametrize(

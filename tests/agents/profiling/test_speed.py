@@ -52,7 +52,7 @@ def test_the_number_of_steps_is_bounded(seconds: float, num: int) -> None:
 
 
 def test_long_steps_are_timed_once_on_small_batches() -> None:
-    assert probe(learner(), (2, 64), seconds=0.6).timings == ((2, 1.0), (6, 2.0))
+    assert probe(learner(), (2, 64), seconds=0.6).timings == ((6, 2.0), (2, 1.0))
 
 
 def test_frozen_weights_need_no_gradient_and_are_named_by_a_digest() -> None:

@@ -1,30 +1,35 @@
 """Copies one member's state to another, without the tensors that the receiver already has.
 
-The donor lists the length and SHA-256 of each part of its packed state. The receiver asks for those
-that are neither among its own weights nor all zero, each once. So frozen weights stay where they
-are, and parameters that the state holds under several names are sent once.
+The donor lists the length and SHA-256 of each part of its state. The receiver asks for those that
+are neither among its own weights nor all zero, each once. So frozen weights stay where they are,
+and parameters that the state holds under several names are sent once.
+
+Only torch copies the values: a copy by Python would hold its lock, and with it the heartbeats.
 """
 
 from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Iterable
+from collections import OrderedDict
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from coterie.agents.group.member import GroupMember
 from coterie.agents.runtime import effects
 from coterie.errors import TrainingError
-from coterie.training.serialization import state_parts
+from coterie.training.serialization import Concatenation, pack_state, unpack_state
 from coterie.training.snapshot import Snapshot
+
+MIN_PART_BYTES = 1 << 10  # smaller tensors stay in the outline of the state
+BLOCK_BYTES = 16 << 20  # of one message
 
 _ENTRY = struct.Struct("<Q32s")
 _ZEROS = bytes(32)  # in place of the digest of a part that is all zero
+_PARTS = "coterie.parts"  # in an outline, marks the place of a tensor
 
 
 class _Entry(NamedTuple):
@@ -34,43 +39,57 @@ class _Entry(NamedTuple):
     digest: bytes
 
     @classmethod
-    def of(cls, part: memoryview) -> _Entry:
-        is_zero = not np.frombuffer(part, np.uint8).any()
-        return cls(len(part), _ZEROS if is_zero else hashlib.sha256(part).digest())
+    def of(cls, part: Tensor) -> _Entry:
+        values = part.numpy()
+        is_zero = not (values[:MIN_PART_BYTES].any() or values.any())
+        return cls(len(part), _ZEROS if is_zero else hashlib.sha256(values.data).digest())
 
 
 def send_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
     """Send what a peer lacks of this member's state."""
-    parts = state_parts(vars(_snapshot_for_peer(member)))
-    listing = _as_tensor(_ENTRY.pack(*_Entry.of(part)) for part in parts)
+    parts: list[Tensor] = []
+    outline = _take_parts(vars(_snapshot_for_peer(member)), parts)
+    parts.append(_as_tensor(pack_state(outline)))
+    listing = b"".join(_ENTRY.pack(*_Entry.of(part)) for part in parts)
     yield effects.SendTensor(peer, torch.tensor([len(parts)]))
-    yield effects.SendTensor(peer, listing)
+    yield effects.SendTensor(peer, _as_tensor(listing))
     are_wanted = yield effects.ReceiveTensor(peer, torch.zeros(len(parts), dtype=torch.uint8))
     pairs = zip(parts, are_wanted.tolist(), strict=True)
-    yield effects.SendTensor(peer, _as_tensor(part for part, is_wanted in pairs if is_wanted))
+    for block in torch.cat([part for part, is_wanted in pairs if is_wanted]).split(BLOCK_BYTES):
+        yield effects.SendTensor(peer, block)
 
 
 def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
     """Take over a peer's state; TrainingError if it was damaged."""
-    _, *own_weights = state_parts(member.learner.weight_views())
+    own_weights: list[Tensor] = []
+    _take_parts(member.learner.weight_views(), own_weights)
     held = {_Entry.of(part): part for part in own_weights}
     (num_parts,) = (yield effects.ReceiveTensor(peer, torch.zeros(1, dtype=torch.int64))).tolist()
-    into = torch.zeros(num_parts * _ENTRY.size, dtype=torch.uint8)
-    listing = (yield effects.ReceiveTensor(peer, into)).numpy().tobytes()
-    entries = [_Entry(*fields) for fields in _ENTRY.iter_unpack(listing)]
-    held |= {e: memoryview(bytes(e.num_bytes)) for e in set(entries) if e.digest == _ZEROS}
+    listing = yield from _receive_bytes(peer, num_parts * _ENTRY.size)
+    entries = [_Entry(*fields) for fields in _ENTRY.iter_unpack(listing.numpy().tobytes())]
+    zero = torch.zeros(1, dtype=torch.uint8)
+    held |= {entry: zero.expand(entry.num_bytes) for entry in entries if entry.digest == _ZEROS}
     places = {entry: at for at, entry in enumerate(entries) if entry not in held}
     wanted = sorted(places, key=places.__getitem__)
     are_wanted = torch.zeros(num_parts, dtype=torch.uint8)
     are_wanted[list(places.values())] = 1
     yield effects.SendTensor(peer, are_wanted)
-    into = torch.empty(sum(entry.num_bytes for entry in wanted), dtype=torch.uint8)
-    rest = (yield effects.ReceiveTensor(peer, into)).numpy().data
-    for entry in wanted:
-        held[entry], rest = rest[: entry.num_bytes], rest[entry.num_bytes :]
-        if _Entry.of(held[entry]) != entry:
-            raise TrainingError(f"expected the state of {peer} whole, found it damaged in transit")
-    member.copy_peer(Snapshot.from_bytes(b"".join(held[entry] for entry in entries)))
+    sizes = [entry.num_bytes for entry in wanted]
+    received = yield from _receive_bytes(peer, sum(sizes), BLOCK_BYTES)
+    held |= zip(wanted, received.split(sizes), strict=True)
+    if any(_Entry.of(held[entry]) != entry for entry in wanted):
+        raise TrainingError(f"expected the state of {peer} whole, found it damaged in transit")
+    *parts, outline = (held[entry] for entry in entries)
+    member.copy_peer(Snapshot(**_put_parts(unpack_state(outline.numpy().tobytes()), parts)))
+
+
+def _receive_bytes(
+    peer: str, num_bytes: int, block_bytes: int | None = None
+) -> effects.EffectGenerator[Tensor]:
+    data = torch.empty(num_bytes, dtype=torch.uint8)
+    for block in data.split(block_bytes or num_bytes):
+        block.copy_((yield effects.ReceiveTensor(peer, block)))
+    return data
 
 
 def _snapshot_for_peer(member: GroupMember) -> Snapshot:
@@ -82,5 +101,39 @@ def _snapshot_for_peer(member: GroupMember) -> Snapshot:
     return replace(snapshot, memory=memory)
 
 
-def _as_tensor(parts: Iterable[bytes | memoryview]) -> Tensor:
-    return torch.frombuffer(bytearray().join(parts), dtype=torch.uint8)
+def _take_parts(tree: Any, parts: list[Tensor]) -> Any:
+    """The outline of a tree, whose large tensors are appended to `parts` as bytes."""
+    if type(tree) in (dict, OrderedDict):
+        return {key: _take_parts(value, parts) for key, value in tree.items()}
+    if type(tree) in (list, tuple):
+        return type(tree)(_take_parts(value, parts) for value in tree)
+    pieces = tree.vectors if isinstance(tree, Concatenation) else [tree]
+    if not all(map(_is_plain, pieces)) or sum(p.nbytes for p in pieces) < MIN_PART_BYTES:
+        return tree
+    first = len(parts)
+    parts += (piece.detach().cpu().contiguous().view(-1).view(torch.uint8) for piece in pieces)
+    return {_PARTS: (first, len(parts), str(tree.dtype).removeprefix("torch."), [*tree.shape])}
+
+
+def _put_parts(outline: Any, parts: list[Tensor]) -> Any:
+    """The tree of an outline; its tensors share no memory with the parts or each other."""
+    if type(outline) is dict and _PARTS in outline:
+        first, stop, dtype, shape = outline[_PARTS]
+        return torch.cat(parts[first:stop]).view(getattr(torch, dtype)).view(shape)
+    if type(outline) is dict:
+        return {key: _put_parts(value, parts) for key, value in outline.items()}
+    if type(outline) in (list, tuple):
+        return type(outline)(_put_parts(value, parts) for value in outline)
+    return outline
+
+
+def _is_plain(value: object) -> bool:
+    """Whether it is a tensor whose memory holds just its values."""
+    if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter):
+        return False
+    is_special = value.is_nested or value.is_quantized or value.is_meta or value.is_complex()
+    return value.layout == torch.strided and not is_special
+
+
+def _as_tensor(data: bytes) -> Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)

@@ -94,11 +94,14 @@ def _is_slow(sample_s: float, sizes: Sequence[int], seconds: float) -> bool:
 def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:
     """Sizes whose steps are short, yet far enough apart to tell the time of a sample.
 
+    The largest is first: what a first step costs beside then makes whole batches seem slower, not
+    quicker.
+
     >>> _affordable_sizes((2, 12), 0.3), _affordable_sizes((2, 12), 5.0)
-    ([2, 10], [2, 4])
+    ([10, 2], [4, 2])
     """
     limit = max(2 * min(sizes), int(MAX_STEP_S / sample_s))
-    return sorted({min(size, limit) for size in sizes})
+    return sorted({min(size, limit) for size in sizes}, reverse=True)
 
 
 def _time_steps(

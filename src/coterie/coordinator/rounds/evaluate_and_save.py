@@ -6,9 +6,9 @@ from typing import Any
 
 from coterie.coordinator.rounds.best_weights import wanted_weights
 from coterie.coordinator.rounds.schedule import drain_rounds, group_world, train_for
-from coterie.coordinator.rounds.state_cost import estimate_state_cost
 from coterie.coordinator.state.checkpoints import PartialCheckpoint
 from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state_cost import estimate_state_cost
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.planner.cost.goodput import equal_shares_for

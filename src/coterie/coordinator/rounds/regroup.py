@@ -12,11 +12,11 @@ from coterie.coordinator.decisions.replanning import decide_plan
 from coterie.coordinator.rounds.reachability import needs_server, probe_hosts, reject_unreachable
 from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
 from coterie.coordinator.rounds.standby import continue_from_copy
-from coterie.coordinator.rounds.state_cost import has_large_state
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import SYNC_COST_PRIOR
 from coterie.coordinator.state.run_report import log_ledger
 from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state_cost import has_large_state
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, TrainingError
 from coterie.transport.control import messages
