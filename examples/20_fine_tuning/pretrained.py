@@ -1,7 +1,4 @@
-"""Pretrained models by name, and data to fine-tune them on.
-
-Data are read from the folder that COTERIE_DATA names, by default `data` beside this file.
-"""
+"""Pretrained models by name, and data in the folder COTERIE_DATA, or `data` beside this file."""
 
 from __future__ import annotations
 

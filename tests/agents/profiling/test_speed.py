@@ -51,8 +51,17 @@ def test_the_number_of_steps_is_bounded(seconds: float, num: int) -> None:
     assert len(probe(learner(), (4,), seconds).timings) == num
 
 
-def test_long_steps_are_timed_once_on_small_batches() -> None:
+def test_long_steps_are_timed_on_small_batches() -> None:
     assert probe(learner(), (2, 64), seconds=0.6).timings == ((6, 2.0), (2, 1.0))
+
+
+def test_a_first_long_step_that_is_slow_for_once_does_not_count() -> None:
+    delays_s = iter([0.0, 0.0, 3.0])  # of the warm-up, the optimizer's first step, and that step
+    probed = run_on_virtual_clock(
+        probe_steps(learner(), ProbeSteps(batch_sizes=(2, 64), seconds=0.6)),
+        lambda b: A_S + C_S * sum(b) + next(delays_s, 0.0),
+    )
+    assert probed.timings == ((6, 2.0), (2, 1.0))
 
 
 def test_frozen_weights_need_no_gradient_and_are_named_by_a_digest() -> None:

@@ -55,7 +55,8 @@ def send_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
     yield effects.SendTensor(peer, _as_tensor(listing))
     are_wanted = yield effects.ReceiveTensor(peer, torch.zeros(len(parts), dtype=torch.uint8))
     pairs = zip(parts, are_wanted.tolist(), strict=True)
-    for block in torch.cat([part for part, is_wanted in pairs if is_wanted]).split(BLOCK_BYTES):
+    data = torch.cat([part for part, is_wanted in pairs if is_wanted])
+    for block in torch.split(data, BLOCK_BYTES):
         yield effects.SendTensor(peer, block)
 
 
@@ -76,7 +77,7 @@ def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[Non
     yield effects.SendTensor(peer, are_wanted)
     sizes = [entry.num_bytes for entry in wanted]
     received = yield from _receive_bytes(peer, sum(sizes), BLOCK_BYTES)
-    held |= zip(wanted, received.split(sizes), strict=True)
+    held |= zip(wanted, torch.split(received, sizes), strict=True)
     if any(_Entry.of(held[entry]) != entry for entry in wanted):
         raise TrainingError(f"expected the state of {peer} whole, found it damaged in transit")
     *parts, outline = (held[entry] for entry in entries)
@@ -87,7 +88,7 @@ def _receive_bytes(
     peer: str, num_bytes: int, block_bytes: int | None = None
 ) -> effects.EffectGenerator[Tensor]:
     data = torch.empty(num_bytes, dtype=torch.uint8)
-    for block in data.split(block_bytes or num_bytes):
+    for block in torch.split(data, block_bytes or num_bytes):
         block.copy_((yield effects.ReceiveTensor(peer, block)))
     return data
 

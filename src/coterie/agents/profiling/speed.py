@@ -43,7 +43,7 @@ def probe_steps(
 
     Wall-clock seconds, so that CPU quotas count. Memory is what autograd saves. Where the largest
     batch might not fit into `free_bytes`, memory is estimated from shapes first, and batches that
-    do not fit are not tried. Long steps are timed once, and on smaller batches.
+    do not fit are not tried. Long steps are timed less often, on smaller batches.
     """
     scratch, rng = learner.scratch_copy(), np.random.default_rng(0)
     timings: list[tuple[int, float]] = []
@@ -58,13 +58,14 @@ def probe_steps(
             lambda: _estimate_by_shapes(learner, filling_size), ()
         )
     sizes = _fitting_sizes(probe.batch_sizes, estimate, free_bytes)
-    is_slow = learner.collector is None and _is_slow(warm_up_s / small, sizes, probe.seconds)
-    time_steps = _time_one_step if is_slow else partial(_time_steps, seconds=probe.seconds)
-    for size in _affordable_sizes(sizes, warm_up_s / small) if is_slow else sizes:
-        timings += yield from time_steps(scratch, _random_indices(learner, rng, size), saved)
+    draw = partial(_random_indices, learner, rng)
+    if is_slow := learner.collector is None and _is_slow(warm_up_s / small, sizes, probe.seconds):
+        batches = [draw(size) for size in _affordable_sizes(sizes, warm_up_s / small)]
+        timings = yield from _time_long_steps(scratch, batches, saved)
+    for size in () if is_slow else sizes:
+        timings += yield from _time_steps(scratch, draw(size), saved, probe.seconds)
     slope = (saved[max(saved)] - saved[small]) / max(1, max(saved) - small)
-    indices = _random_indices(learner, rng, small)
-    chain = yield from measure_layers(scratch, indices, probe.cuts, is_slow)
+    chain = yield from measure_layers(scratch, draw(small), probe.cuts, is_slow)
     fixed_bytes, bytes_per_sample = estimate or (held_bytes, max(0.0, slope))
     return StepProfile(
         timings=tuple(timings),
@@ -120,22 +121,29 @@ def _time_steps(
     return timings
 
 
-def _time_one_step(
-    learner: ModelLearner, indices: list[int], saved: dict[int, int]
+def _time_long_steps(
+    learner: ModelLearner, batches: Sequence[list[int]], saved: dict[int, int]
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """The same by a single step, beside which counting what it saves takes no time."""
-    size = len(indices)
+    """The same by one step of each batch, beside which counting what it saves takes no time.
+
+    The first step also maps fresh memory, which can take longer than its work. So it is repeated,
+    except on a device that all others would wait for.
+    """
     if not (learner.needs_closure or learner.optimizer.state):  # a first step allocates it
         yield effects.Compute(learner.optimizer.step, ())
 
-    def step() -> int:
+    def step(indices: list[int]) -> None:
         with saved_bytes() as sizes:
             learner.step(indices)
-        return sum(sizes.values())
+        saved.setdefault(len(indices), sum(sizes.values()))
 
-    step_bytes, step_s = yield from _timed(step, size)
-    saved.setdefault(size, step_bytes)
-    return [(size, step_s)]
+    steps_s = []
+    for indices in batches:
+        steps_s.append((yield from _timed(partial(step, indices), len(indices)))[1])
+    if steps_s[0] < 2 * MAX_STEP_S:
+        _, again_s = yield from _timed(partial(step, batches[0]), len(batches[0]))
+        steps_s[0] = min(steps_s[0], again_s)
+    return list(zip(map(len, batches), steps_s, strict=True))
 
 
 def _timed(run: Callable[[], T], size: int) -> effects.EffectGenerator[tuple[T, float]]:

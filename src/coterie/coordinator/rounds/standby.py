@@ -11,8 +11,8 @@ from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
-from coterie.transport.control.file_chunks import split_file
 from coterie.coordinator.state_cost import estimate_state_cost, has_large_state
+from coterie.transport.control.file_chunks import split_file
 
 COPY_INTERVAL_S = 2.0  # between two copies
 MAX_COPYING_FRACTION = 0.05  # of the time, for pausing and sending; overrides the interval
