@@ -11,6 +11,7 @@ import json
 import os
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -47,18 +48,20 @@ class Lap:
     log: Path
     score_every: int
     until_loss: float
+    score: Callable[[nn.Module], float] = shakespeare.held_out_loss
+    batch: int = shakespeare.BATCH
     began_s: float = 0.0
     paused_s: float = 0.0
     cpu_s: float = 0.0  # of this process, evaluation left out
     losses: list[float] = field(default_factory=list)
 
-    def begin(self) -> None:
-        """Start the clock on all ranks."""
+    def begin(self, **fields: Any) -> None:
+        """Start the clock on all ranks; the fields are logged."""
         if dist.get_rank() == 0:
             self.log.write_text("")
         dist.barrier()
         self.began_s, self.cpu_s = time.perf_counter(), time.process_time()
-        self._write(kind="begin")
+        self._write(kind="begin", **fields)
 
     def step(self, model: nn.Module, step: int) -> bool:
         """Note that a step is done, score the model when it is time; whether to stop."""
@@ -68,7 +71,7 @@ class Lap:
         dist.barrier()
         rested_s, rested_cpu_s = time.perf_counter(), time.process_time()
         seconds, cpu_s = rested_s - self.began_s - self.paused_s, rested_cpu_s - self.cpu_s
-        value = torch.tensor(shakespeare.held_out_loss(model) if dist.get_rank() == 0 else 0.0)
+        value = torch.tensor(self.score(model) if dist.get_rank() == 0 else 0.0)
         dist.broadcast(value, src=0)
         dist.barrier()
         self.paused_s += time.perf_counter() - rested_s
@@ -83,7 +86,7 @@ class Lap:
         seconds = time.perf_counter() - self.began_s - self.paused_s
         line = {"time_s": time.time(), "seconds": seconds, **fields}
         if "step" in fields:
-            line["samples"] = fields["step"] * shakespeare.BATCH
+            line["samples"] = fields["step"] * self.batch
         with self.log.open("a", encoding="utf-8") as file:
             file.write(json.dumps(line) + "\n")
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 
 import os
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any
 
@@ -37,7 +39,7 @@ def own_address() -> str:
         return str(probe.getsockname()[0])
 
 
-def managed(model: nn.Module) -> Manager:
+def managed(model: nn.Module, patience: timedelta) -> Manager:
     """A manager of this replica alone, known to the lighthouse of rank 0.
 
     All begin with the same weights, so that none has to be healed at the first quorum.
@@ -49,13 +51,13 @@ def managed(model: nn.Module) -> Manager:
         model.load_state_dict(state)
 
     manager = Manager(
-        pg=ProcessGroupGloo(timeout=PATIENCE),
+        pg=ProcessGroupGloo(timeout=patience),
         load_state_dict=load,
         state_dict=model.state_dict,
         min_replica_size=dist.get_world_size(),
         use_async_quorum=False,
-        timeout=PATIENCE,
-        quorum_timeout=PATIENCE,
+        timeout=patience,
+        quorum_timeout=patience,
         rank=0,
         world_size=1,
         store_addr=here,
@@ -69,22 +71,35 @@ def managed(model: nn.Module) -> Manager:
     return manager
 
 
+@contextmanager
+def diloco(
+    model: nn.Module, inner: torch.optim.Optimizer, every: int, patience: timedelta = PATIENCE
+) -> Iterator[None]:
+    """Within it, ranks average their models after every so many steps of `inner`."""
+    lighthouse = None
+    if dist.get_rank() == 0:
+        address = f"0.0.0.0:{lighthouse_port()}"
+        lighthouse = LighthouseServer(address, min_replicas=dist.get_world_size())
+    dist.barrier()
+    manager = managed(model, patience)
+    outer = torch.optim.SGD(model.parameters(), **OUTER)
+    with DiLoCo(manager, [model], inner, outer, sync_every=every, use_bucketization=True):
+        yield
+    dist.barrier()
+    manager.shutdown(wait=False)
+    if lighthouse is not None:
+        lighthouse.shutdown()
+
+
 def main() -> None:
     """Train until the loss or the steps are reached."""
     args = options(__doc__.split("\n")[0], "diloco-H").parse_args()
     every = int(args.method.partition("-")[2])
     begin_group()
-    num = dist.get_world_size()
-    lighthouse = None
-    if dist.get_rank() == 0:
-        lighthouse = LighthouseServer(f"0.0.0.0:{lighthouse_port()}", min_replicas=num)
-    dist.barrier()
     model, data = shakespeare.begin(args.seed), shakespeare.train_set()
-    manager = managed(model)
     inner = torch.optim.Adam(model.parameters(), lr=args.lr)
-    outer = torch.optim.SGD(model.parameters(), **OUTER)
     lap = Lap(args.log, every, args.until_loss)  # between rounds there is no common model to score
-    with DiLoCo(manager, [model], inner, outer, sync_every=every, use_bucketization=True):
+    with diloco(model, inner, every):
         lap.begin()
         for step, indices in enumerate(shakespeare.batches(args.seed), start=1):
             x_BT, y_BT = data[share(indices)]
@@ -93,11 +108,7 @@ def main() -> None:
             inner.step()
             if lap.step(model, step) or step >= args.steps:
                 break
-    dist.barrier()
-    manager.shutdown(wait=False)
     dist.destroy_process_group()
-    if lighthouse is not None:
-        lighthouse.shutdown()
 
 
 if __name__ == "__main__":

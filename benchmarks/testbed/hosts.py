@@ -144,6 +144,10 @@ class Bed:
             self._shares[host].change(cores)
         self.hosts[host] = new
 
+    def favour(self, host: str) -> None:
+        """Let a host have its cores also beside other load; a quota alone is only a limit."""
+        self._shares[host].favour()
+
     def cut(self, host: str) -> None:
         """Cut a host's link without notifying either side."""
         self._switch(host, "down")

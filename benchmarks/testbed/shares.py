@@ -47,6 +47,10 @@ class Share(Protocol):
         """Change the limit."""
         ...
 
+    def favour(self) -> None:
+        """Put the host before other programs of the machine."""
+        ...
+
     def cpu_seconds(self) -> float:
         """CPU-seconds used since the host was created."""
         ...
@@ -87,6 +91,14 @@ class GroupShare:
         self._group = CgroupThrottle(self._name, granted_cores() if cores is None else cores).group
         if cores is None:
             _lift(self._group)
+
+    def favour(self) -> None:
+        """Give the group a hundred times the usual weight."""
+        shares_v1 = self._group / "cpu.shares"
+        if shares_v1.exists():
+            shares_v1.write_text("102400")
+        else:
+            (self._group / "cpu.weight").write_text("10000")
 
     def cpu_seconds(self) -> float:
         """User and system time, also of programs that have ended."""
@@ -131,6 +143,9 @@ class DutyShare:
             "expected control groups to change the cores of running programs, found none that "
             "can be written; run as root"
         )
+
+    def favour(self) -> None:
+        """Do nothing: that needs control groups."""
 
     def cpu_seconds(self) -> float:
         """Without what a program used between the last call of this function and its end."""

@@ -41,3 +41,10 @@ def test_the_fraction_of_a_running_program_cannot_change() -> None:
     assert DutyShare(2.0).environment() == {"COTERIE_DUTY": "1.0"}
     with pytest.raises(BedError, match="found none that can be written"):
         DutyShare(0.5).change(0.25)
+
+
+@pytest.mark.parametrize(("file", "weight"), [("cpu.shares", "102400"), ("cpu.weight", "10000")])
+def test_a_favoured_group_gets_more_weight(tmp_path: Path, file: str, weight: str) -> None:
+    (tmp_path / file).write_text("100")
+    group_share(tmp_path).favour()
+    assert (tmp_path / file).read_text() == weight
