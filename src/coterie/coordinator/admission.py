@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from coterie.config.user_code import digests
 from coterie.coordinator.owners import check_sources
+from coterie.coordinator.rounds.frozen_weights import files_for_welcome
 from coterie.coordinator.state.agents import AgentRecord, torch_mismatch
 from coterie.coordinator.state.failure_detector import FailureDetector
 from coterie.coordinator.state.run_state import Run
@@ -50,7 +51,7 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
     membership.last_pids[hello.name] = hello.pid
     membership.members[hello.name] = AgentRecord(hello, FailureDetector(run.now_s))
     outbox.log_event("agent", member=hello.name, state=state, cores=hello.cores, pid=hello.pid)
-    files = dict(run.resume.files) if run.resume and not run.has_begun else {}
+    files = files_for_welcome(run)
     welcome = messages.Welcome(
         job=run.job.model_dump(by_alias=True, mode="json"),
         num_files=len(files),

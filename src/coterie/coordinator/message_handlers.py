@@ -14,6 +14,12 @@ from coterie.coordinator.admission import (
 )
 from coterie.coordinator.decisions.measurements import record_report
 from coterie.coordinator.rounds.best_weights import handle_best_chunk, handle_scores
+from coterie.coordinator.rounds.frozen_weights import (
+    FROZEN_TICKET,
+    completed,
+    handle_frozen_chunk,
+    send_withheld_checkpoint,
+)
 from coterie.coordinator.rounds.reachability import handle_reachability
 from coterie.coordinator.state.agents import PROBED_FIELDS
 from coterie.coordinator.state.membership import GroupMembership
@@ -94,6 +100,8 @@ def _handle_reply(run: Run, name: str, message: Any) -> None:
             _handle_state_copied(run.results, message)
         case messages.StateChunk(file=file) if file == BEST_FILE:
             handle_best_chunk(run, name, message)
+        case messages.StateChunk(ticket=ticket) if ticket == FROZEN_TICKET:
+            handle_frozen_chunk(run.results, name, message)
         case messages.StateChunk():
             _handle_state_chunk(run.results, outbox, name, message, run.now_s)
 
@@ -103,6 +111,9 @@ def _handle_reply(run: Run, name: str, message: Any) -> None:
 
 def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> None:
     member, measurements = run.membership.members[name], run.measurements
+    member.frozen_digest, member.frozen_bytes = profile.frozen_digest, profile.frozen_bytes
+    if member.device is None:
+        send_withheld_checkpoint(run, name)
     # Members that train are estimated by their reports.
     if member.device is None or name in run.planning.left_out:
         memory = _memory_share_bytes(run.membership, name)
@@ -263,5 +274,10 @@ def _handle_state_chunk(
     if not (is_own_state or is_model):
         raise BadMessage(f"expected the state of {name}, found the file {chunk.file!r:.80}")
     partial.files.add(chunk)
+    if is_model and chunk.file in partial.files.files:
+        if (whole := completed(results, partial.files.files[chunk.file])) is None:
+            results.partial_checkpoint = None  # an earlier coordinator had asked for it
+            return
+        partial.completed[chunk.file] = whole
     if partial.is_complete:
         results.complete_checkpoint(outbox, now_s)

@@ -5,6 +5,7 @@ Small states are simply copied. That of a language model takes minutes on a slow
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import NamedTuple
 
 from coterie.coordinator.state.run_state import Run
@@ -24,7 +25,7 @@ class StateCost(NamedTuple):
 
 def has_large_state(run: Run) -> bool:
     """Whether a member's state is worth not sending."""
-    return _trained_bytes(run) > LARGE_STATE_BYTES
+    return _trained_bytes(run) + _frozen_bytes(run) > LARGE_STATE_BYTES
 
 
 def estimate_state_cost(run: Run) -> StateCost:
@@ -34,15 +35,37 @@ def estimate_state_cost(run: Run) -> StateCost:
     """
     if not has_large_state(run):
         return StateCost()
-    trained_bytes = _trained_bytes(run)
+    trained_bytes, frozen_bytes = _trained_bytes(run), _frozen_bytes(run)
     remote = set(run.membership.group.members) - set(run.own_agents or ())
     rates = [link.bytes_per_s for pair, link in run.measurements.links.items() if pair & remote]
-    sent_bytes = trained_bytes * max(1, len(remote))
+    is_frozen_held = run.results.frozen_file or run.results.incoming_frozen
+    sent_bytes = trained_bytes * max(1, len(remote)) + (0 if is_frozen_held else frozen_bytes)
     return StateCost(
-        pause_s=trained_bytes / COPY_BYTES_PER_S,
+        pause_s=(trained_bytes + frozen_bytes) / COPY_BYTES_PER_S,
         send_s=sent_bytes / min([LOCAL_BYTES_PER_S, *rates]),
     )
 
 
+def handover_fraction(run: Run, names: Collection[str]) -> float:
+    """The part of the remaining time that it takes until these agents hold a large state."""
+    lacking = set(names) - run.membership.up_to_date
+    if not (lacking and has_large_state(run) and run.progress.ledger.committed):
+        return 0.0
+    holders, links = run.membership.up_to_date, run.measurements.links
+    rates = [link.bytes_per_s for pair, link in links.items() if pair & lacking and pair & holders]
+    handover_s = len(lacking) * _trained_bytes(run) / min(rates, default=LOCAL_BYTES_PER_S)
+    done = run.fraction()
+    # Without a limit to go by, a run is taken to be half over.
+    remaining_s = run.elapsed_s * ((1 - done) / done if done else 1.0)
+    return handover_s / max(remaining_s, 1e-9)
+
+
 def _trained_bytes(run: Run) -> int:
     return BYTES_PER_PARAMETER * run.layout.size if run.layout else 0
+
+
+def _frozen_bytes(run: Run) -> int:
+    """As the first member of the group has told them."""
+    members = run.membership.members
+    first = (members[name] for name in run.membership.group.members if name in members)
+    return next((member.frozen_bytes for member in first), 0)

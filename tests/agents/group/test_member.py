@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 import torch
 
-from coterie.errors import TrainingError
 from coterie.runs import file_data
 
 
@@ -48,11 +47,6 @@ def test_the_strategy_s_memory_outlives_another_quorum(env: Any) -> None:
     assert mine.strategy.exchange.quorum == 2
     assert mine.global_params_N is global_params_N
     assert mine.memory is memory
-
-
-def test_a_damaged_state_is_refused(env: Any) -> None:
-    with pytest.raises(TrainingError, match="the state of b whole, found it damaged"):
-        member(env).copy_peer_bytes(b"state", b"\x00" * 32, "b")
 
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "diloco-int8(1)", "streaming-diloco(4, 2, 1)"])

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coterie.agents.frozen_weights import with_own_frozen
 from coterie.agents.group.contribution import PendingSync
 from coterie.agents.group.round_report import PendingReport
 from coterie.agents.runtime.best_sender import BestSender
@@ -29,7 +30,7 @@ from coterie.training.learner import ModelLearner
 from coterie.training.remarks import Remarks
 from coterie.training.sample_order import sample_order_of
 from coterie.training.serialization import Concatenation, as_vector, bytes_of, state_parts
-from coterie.training.snapshot import Snapshot, state_file
+from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
     Hello,
@@ -268,7 +269,9 @@ class GroupMember:
     def resume(self, files: Mapping[str, bytes]) -> None:
         """Start from a checkpoint: with this member's own state, or as a peer of another one."""
         take_snapshot = self.restore_snapshot if state_file(self.name) in files else self.copy_peer
-        take_snapshot(Snapshot.from_files(files, self.name))
+        snapshot = Snapshot.from_files(files, self.name)
+        weights = with_own_frozen(self.learner, snapshot.weights, files[MODEL_FILE])
+        take_snapshot(replace(snapshot, weights=weights))
 
     def take_over(self, chunk: StateChunk) -> None:
         """Go on in place of an agent that trained alone, once the copy of its state is complete."""
@@ -318,12 +321,6 @@ class GroupMember:
         if self.strategy is not None:
             like_N = self.learner.vector()
             self.memory = self.strategy.inherit(self.memory, self.layout, like_N)
-
-    def copy_peer_bytes(self, data: bytes, digest: bytes, peer: str) -> None:
-        """Take over a state that another member sent; TrainingError if it was damaged."""
-        if hashlib.sha256(data).digest() != digest:
-            raise TrainingError(f"expected the state of {peer} whole, found it damaged in transit")
-        self.copy_peer(Snapshot.from_bytes(data))
 
 
 def _extend_memory(old: Any, fresh: Any, old_layout: Layout, layout: Layout) -> Any:

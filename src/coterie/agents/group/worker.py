@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
 
+from coterie.agents.frozen_weights import weights_to_send
 from coterie.agents.group.async_rounds import accept_closed_round, pull_latest_params, push_round
 from coterie.agents.group.buffers import average_buffers
 from coterie.agents.group.commit import report_if_separate, send_remarks, send_report
@@ -32,8 +33,10 @@ from coterie.config.best_metric import WantedWeights
 from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
 from coterie.runs.best_weights import BestScore
-from coterie.runs.file_data import FileData
+from coterie.runs.file_data import FileData, copy_parts
 from coterie.tracebacks import is_of_user_code
+from coterie.training.serialization import tensor_parts
+from coterie.training.snapshot import MODEL_FILE
 from coterie.training.user_loop import LoopEnded
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import (
@@ -175,7 +178,8 @@ class Worker(GroupMember):
         yield effects.SendMessage(Scores(round=self.committed_round, **scores))
         if score is not None:
             weights = self.learner.weight_views(self.constrained_params())
-            if self.best_sender.offer(self.committed_round, weights, score):
+            weights, metadata = weights_to_send(self.learner, weights, order.held_frozen)
+            if self.best_sender.offer(self.committed_round, weights, score, metadata):
                 yield effects.SendInBackground(self.best_sender.messages)
 
     def _begin_epoch(self, order: OfferEpoch) -> effects.EffectGenerator[None]:
@@ -292,7 +296,11 @@ class Worker(GroupMember):
         yield from pull_latest_params(self)
         if order.next_epoch is not None:
             self.learner.end_epoch(order.next_epoch, order.epoch_loss, order.epoch_scores)
-        files = self.snapshot().files(self.name, order.includes_model)
+        snapshot = self.snapshot()
+        files = snapshot.files(self.name, includes_model=False)
+        if order.includes_model:
+            model = weights_to_send(self.learner, snapshot.weights, order.held_frozen)
+            files = {MODEL_FILE: copy_parts(tensor_parts(*model)), **files}
         pause_s = (yield effects.Now()) - began_s
         yield effects.SendMessage(StateCopied(ticket=order.ticket, pause_s=pause_s))
         if order.next_epoch is not None:

@@ -32,9 +32,15 @@ class BestSender:
         self._waiting: tuple[int, FileData] | None = None
         self._is_sending = False
 
-    def offer(self, ticket: int, weights: Mapping[str, Tensor], score: BestScore) -> bool:
+    def offer(
+        self,
+        ticket: int,
+        weights: Mapping[str, Tensor],
+        score: BestScore,
+        metadata: Mapping[str, str] | None = None,
+    ) -> bool:
         """Send a copy of weights; true if nothing sends `messages` yet, so that somebody has to."""
-        data = copy_parts(tensor_parts(weights, score.to_metadata()))
+        data = copy_parts(tensor_parts(weights, {**score.to_metadata(), **(metadata or {})}))
         with self._changed:
             self._waiting = ticket, data
             was_sending, self._is_sending = self._is_sending, True

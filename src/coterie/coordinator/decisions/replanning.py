@@ -25,6 +25,7 @@ from coterie.coordinator.owners import add_owners, assign_owners, log_owners
 from coterie.coordinator.state.planning import Measurements
 from coterie.coordinator.state.run_report import decision_to_event
 from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state_cost import handover_fraction
 from coterie.errors import StrategyError
 from coterie.planner import decide as choices
 from coterie.planner.candidates import candidate_strategies, steps_on_own_gradients
@@ -269,4 +270,5 @@ def _would_gain(run: Run, plan: Option) -> bool:
         option.goodput_per_s * bandit.correction(option.strategy, run.now_s)
         for option in (best, current)
     )
+    best_per_s *= 1 - handover_fraction(run, best.shares)
     return best_per_s >= (1 + min_gain) * current_per_s

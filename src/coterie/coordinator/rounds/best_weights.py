@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coterie.config.best_metric import WantedWeights, best_metric_of
+from coterie.coordinator.rounds.frozen_weights import completed
 from coterie.coordinator.state.checkpoints import AwaitedBest
 from coterie.coordinator.state.run_state import Run
 from coterie.runs.best_weights import BEST_FILE
@@ -48,7 +49,9 @@ def handle_best_chunk(run: Run, name: str, chunk: messages.StateChunk) -> None:
     assembler.add(chunk)
     if (data := assembler.files.pop(BEST_FILE, None)) is None:
         return
-    run.outbox.best_weights.append((BEST_FILE, data))
+    if (whole := completed(results, data)) is not None:
+        run.outbox.best_weights.append((BEST_FILE, whole))
     awaited = results.awaited_best
     if awaited is not None and (awaited.member, awaited.round) == (name, chunk.ticket):
-        results.best_value, results.awaited_best = awaited.value, None
+        results.best_value = results.best_value if whole is None else awaited.value
+        results.awaited_best = None

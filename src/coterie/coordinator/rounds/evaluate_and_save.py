@@ -105,6 +105,7 @@ def evaluate(run: Run) -> Steps:
     order = messages.Evaluate(
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),
+        held_frozen=results.held_frozen,
     )
     run.outbox.send(fastest, order)
 
@@ -169,6 +170,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
             next_epoch=next_epoch,
             epoch_loss=run.progress.epoch_loss,
             epoch_scores=run.epoch_scores,
+            held_frozen=run.results.held_frozen,
         )
         run.outbox.send(name, request)
 

@@ -9,6 +9,7 @@ from itertools import combinations
 
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
 from coterie.coordinator.decisions.replanning import decide_plan
+from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
 from coterie.coordinator.rounds.reachability import needs_server, probe_hosts, reject_unreachable
 from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
 from coterie.coordinator.rounds.standby import continue_from_copy
@@ -63,6 +64,8 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
         lambda: awaited - membership.group_acks.keys(),
     )
     membership.has_equal_optimizers |= must_sync and not membership.is_aborted
+    if not membership.is_aborted:
+        fetch_frozen_nearby(run)
 
 
 def _holders(membership: GroupMembership) -> list[str]:

@@ -7,12 +7,12 @@ has learned since is lost, and learned again.
 from __future__ import annotations
 
 from coterie.coordinator.rounds.evaluate_and_save import checkpoint_meta, request_checkpoint
+from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state_cost import estimate_state_cost, has_large_state
-from coterie.transport.control.file_chunks import split_file
 
 COPY_INTERVAL_S = 2.0  # between two copies
 MAX_COPYING_FRACTION = 0.05  # of the time, for pausing and sending; overrides the interval
@@ -79,7 +79,5 @@ def continue_from_copy(run: Run) -> list[str]:
     num_steps = max(0, num_lost - copy.meta["num_steps"])
     text = f"{successor} goes on from step {copy.meta['num_steps']:,}; {num_steps:,} are lost"
     run.outbox.log_event("takeover", member=successor, resumed_round=number, text=text)
-    for file, data in copy.files.items():
-        for chunk in split_file(number, file, data):
-            run.outbox.send(successor, chunk)
+    send_files(run, successor, number, copy.files)
     return [successor]

@@ -46,6 +46,8 @@ class AgentRecord:
     granted_cores: float | None = None  # by its machine, where it differs from `hello`
     stage_baseline: StageBaseline | None = None
     prediction_error: float = 0.0  # of its step times, relative
+    frozen_digest: str = ""  # see StepProfile
+    frozen_bytes: int = 0
     # After it reconnected:
     last_round: int = 0  # that it committed
     has_state: bool = False  # whether it holds the parameters of that round

@@ -52,6 +52,7 @@ class PartialCheckpoint:
     pause_s: float = 0.0
     is_standby: bool = False  # for idle agents: it is not written
     began_s: float = 0.0
+    completed: dict[str, FileData] = field(default_factory=dict)  # with their frozen weights
 
     @property
     def after_round(self) -> int:
@@ -66,4 +67,5 @@ class PartialCheckpoint:
 
     def to_data(self) -> CheckpointData:
         """The checkpoint as it is written."""
-        return CheckpointData(self.meta["num_steps"], self.files.files, self.meta, self.pause_s)
+        files = {**self.files.files, **self.completed}
+        return CheckpointData(self.meta["num_steps"], files, self.meta, self.pause_s)

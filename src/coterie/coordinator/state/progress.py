@@ -8,6 +8,7 @@ from pathlib import Path
 from coterie.coordinator.state.checkpoints import AwaitedBest, CheckpointData, PartialCheckpoint
 from coterie.coordinator.state.outbox import Outbox
 from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.runs.weights_file import WeightsFile
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import RoundReport, Scores
 
@@ -84,10 +85,19 @@ class RunResults:
         self.best_value: float | None = None  # of the best weights that are stored
         self.awaited_best: AwaitedBest | None = None
         self.incoming_best: dict[str, FileAssembler] = {}  # by member
+        self.frozen_file: WeightsFile | None = None  # completes files without frozen weights
+        self.incoming_frozen: tuple[str, FileAssembler] | None = None  # with its sender
+
+    @property
+    def held_frozen(self) -> str:
+        """The digest of the frozen weights that agents need not send; empty if there are none."""
+        return self.frozen_file.frozen.digest if self.frozen_file else ""
 
     def drop_files_of(self, name: str) -> None:
         """Drop a partial checkpoint, or best weights, that wait for a lost member."""
         self.incoming_best.pop(name, None)
+        if self.incoming_frozen is not None and self.incoming_frozen[0] == name:
+            self.incoming_frozen = None
         if self.awaited_best is not None and self.awaited_best.member == name:
             self.awaited_best = None
         if self.partial_checkpoint and name in self.partial_checkpoint.meta["members"]:

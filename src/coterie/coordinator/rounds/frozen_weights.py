@@ -1,0 +1,93 @@
+"""Keeps frozen weights off the links between the coordinator and its agents.
+
+The coordinator keeps the first file that has them, and completes later files from it, so that all
+stored files are whole. An agent that holds the same frozen weights is sent files without them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from coterie.coordinator.state.progress import RunResults
+from coterie.coordinator.state.run_state import Run
+from coterie.runs.file_data import FileData
+from coterie.runs.stored_weights import WEIGHTS_FILE
+from coterie.runs.weights_file import WeightsFile
+from coterie.transport.control import messages
+from coterie.transport.control.file_chunks import FileAssembler, split_file
+
+FROZEN_TICKET = -2  # of a state that is wanted for its frozen weights only
+
+
+def completed(results: RunResults, data: bytes) -> FileData | None:
+    """A file that an agent sent, with its frozen weights; None if it relies on unknown ones."""
+    file, held = WeightsFile.parse(data), results.frozen_file
+    if file is None:
+        return data
+    if file.is_whole:
+        results.frozen_file = held or file  # never another: files on their way rely on it
+        return data
+    return file.with_frozen_of(held) if held and held.frozen.digest == file.frozen.digest else None
+
+
+def fetch_frozen_nearby(run: Run) -> None:
+    """Get the frozen weights from an idle agent of this machine, before members have to."""
+    membership, results = run.membership, run.results
+    nearby = [name for name in run.own_agents or () if name in membership.members]
+    holders = [name for name in nearby if membership.members[name].frozen_digest]
+    are_members_remote = set(nearby).isdisjoint(membership.group.members)
+    is_lacking = results.frozen_file is None and results.incoming_frozen is None
+    if holders and are_members_remote and is_lacking and not membership.group.is_asynchronous:
+        results.incoming_frozen = holders[0], FileAssembler()
+        version = membership.group.version
+        request = messages.SendState(
+            group_version=version, ticket=FROZEN_TICKET, includes_model=True
+        )
+        run.outbox.send(holders[0], request)
+
+
+def handle_frozen_chunk(results: RunResults, name: str, chunk: messages.StateChunk) -> None:
+    """Add a part of the file that `fetch_frozen_nearby` asked for."""
+    if results.incoming_frozen is None or chunk.file != WEIGHTS_FILE:
+        return
+    sender, assembler = results.incoming_frozen
+    if name == sender:
+        assembler.add(chunk)
+    if WEIGHTS_FILE in assembler.files:
+        completed(results, assembler.files[WEIGHTS_FILE])
+        results.incoming_frozen = None
+
+
+def files_for_welcome(run: Run) -> dict[str, bytes]:
+    """The checkpoint to resume from, unless it has to wait until an agent has built its model."""
+    if run.resume is None or run.has_begun or _resumed_weights(run):
+        return {}
+    return dict(run.resume.files)
+
+
+def send_withheld_checkpoint(run: Run, name: str) -> None:
+    """Send the checkpoint to resume from, now that an agent has told its frozen weights."""
+    if run.resume is None or run.has_begun or not (weights := _resumed_weights(run)):
+        return
+    run.results.frozen_file = run.results.frozen_file or weights
+    files = run.resume.files
+    states = sorted(file for file in files if file.startswith("state/"))
+    own = [file for file in states if file == f"state/{name}.safetensors"]
+    wanted = [WEIGHTS_FILE, *(own or states[:1])]
+    send_files(run, name, -1, {file: files[file] for file in wanted})
+
+
+def send_files(run: Run, name: str, ticket: int, files: Mapping[str, FileData]) -> None:
+    """Send a state to an agent, without the frozen weights if it holds them."""
+    held = run.membership.members[name].frozen_digest
+    for file, data in files.items():
+        weights = WeightsFile.parse(data)
+        sent = weights.without_frozen() if weights and weights.frozen.digest == held else data
+        for chunk in split_file(ticket, file, sent):
+            run.outbox.send(name, chunk)
+
+
+def _resumed_weights(run: Run) -> WeightsFile | None:
+    """The weights of the checkpoint to resume from, if some of them are frozen."""
+    weights = WeightsFile.parse(run.resume.files.get(WEIGHTS_FILE)) if run.resume else None
+    return weights if weights and weights.is_whole else None
