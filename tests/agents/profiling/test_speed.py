@@ -51,6 +51,30 @@ def test_the_number_of_steps_is_bounded(seconds: float, num: int) -> None:
     assert len(probe(learner(), (4,), seconds).timings) == num
 
 
+def test_long_steps_are_timed_on_small_batches() -> None:
+    assert probe(learner(), (2, 64), seconds=0.6).timings == ((6, 2.0), (2, 1.0))
+
+
+def test_a_first_long_step_that_is_slow_for_once_does_not_count() -> None:
+    delays_s = iter([0.0, 0.0, 3.0])  # of the warm-up, the optimizer's first step, and that step
+    probed = run_on_virtual_clock(
+        probe_steps(learner(), ProbeSteps(batch_sizes=(2, 64), seconds=0.6)),
+        lambda b: A_S + C_S * sum(b) + next(delays_s, 0.0),
+    )
+    assert probed.timings == ((6, 2.0), (2, 1.0))
+
+
+def test_frozen_weights_need_no_gradient_and_are_named_by_a_digest() -> None:
+    def model() -> nn.Module:
+        return nn.Sequential(nn.Linear(8, 2**15).requires_grad_(False), nn.Linear(2**15, 2))
+
+    mine = ModelLearner(LearnerSetup(Supervised("t", model, PAIRS, PAIRS), torch.optim.Adam))
+    probed = probe(mine, (2,), seconds=0.0)
+    assert probed.frozen_bytes == 4 * 9 * 2**15
+    assert probed.fixed_bytes == probed.frozen_bytes + 4 * 4 * (2 * 2**15 + 2)
+    assert probed.frozen_digest != probe(learner(), (2,), seconds=0.0).frozen_digest == ""
+
+
 def test_probing_leaves_the_member_as_it_was() -> None:
     mine = learner()
     before, random_before = mine.weights(), torch.get_rng_state()

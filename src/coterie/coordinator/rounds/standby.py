@@ -6,11 +6,13 @@ has learned since is lost, and learned again.
 
 from __future__ import annotations
 
-from coterie.coordinator.rounds.evaluate_and_save import request_checkpoint
+from coterie.coordinator.rounds.evaluate_and_save import checkpoint_meta, request_checkpoint
+from coterie.coordinator.rounds.frozen_weights import send_files
+from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
-from coterie.transport.control.file_chunks import split_file
+from coterie.coordinator.state_cost import estimate_state_cost, has_large_state
 
 COPY_INTERVAL_S = 2.0  # between two copies
 MAX_COPYING_FRACTION = 0.05  # of the time, for pausing and sending; overrides the interval
@@ -31,8 +33,14 @@ def is_copy_due(run: Run) -> bool:
 
 def request_copy(run: Run) -> None:
     """Ask for the state after the issued rounds; training continues meanwhile."""
-    run.results.last_copied_s = run.now_s
-    request_checkpoint(run, is_standby=True)
+    results = run.results
+    results.last_copied_s = run.now_s
+    if run.resume is None and run.progress.ledger.next_round == 1 and has_large_state(run):
+        # Nothing is learned yet, so idle agents hold this state themselves.
+        results.standby_copy = CheckpointData(0, {}, checkpoint_meta(run, 0))
+        results.copy_took_s = sum(estimate_state_cost(run))
+    else:
+        request_checkpoint(run, is_standby=True)
 
 
 def _idle_agents(run: Run) -> list[str]:
@@ -71,7 +79,5 @@ def continue_from_copy(run: Run) -> list[str]:
     num_steps = max(0, num_lost - copy.meta["num_steps"])
     text = f"{successor} goes on from step {copy.meta['num_steps']:,}; {num_steps:,} are lost"
     run.outbox.log_event("takeover", member=successor, resumed_round=number, text=text)
-    for file, data in copy.files.items():
-        for chunk in split_file(number, file, data):
-            run.outbox.send(successor, chunk)
+    send_files(run, successor, number, copy.files)
     return [successor]
