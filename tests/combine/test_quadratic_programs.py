@@ -75,3 +75,13 @@ def test_bargaining_converges_for_almost_opposed_rows() -> None:
 
 def test_root_is_found() -> None:
     assert find_root(lambda x: x**3 - 8, 0.0, 5.0) == pytest.approx(2, abs=1e-12)
+
+
+@pytest.mark.parametrize("size", [5, 30, 80], ids=["very singular", "singular", "regular"])
+def test_large_problems_satisfy_the_kkt_conditions(size: int) -> None:
+    square_MM = products(3, quadratic_programs.MAX_STACKED_SIZE + 8, size) / size
+    found_KM = solve_nonnegative_qp(square_MM, square_MM)
+    ascent_KM = found_KM @ square_MM + square_MM
+    assert (found_KM >= 0).all()
+    assert (ascent_KM >= -1e-9).all()
+    assert np.abs(ascent_KM * found_KM).max() < 1e-8

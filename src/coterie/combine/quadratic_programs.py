@@ -17,6 +17,8 @@ Mask = NDArray[np.bool_]
 SLOPE_TOLERANCE = 1e-13  # relative: a smaller slope is a rounding error
 MAX_SOLUTION_NORM = 1e6  # longer solutions come from zero eigenvalues and rounding
 MAX_EXCHANGES = 8  # of whole sets: if few are not enough, they cycle
+MAX_STACKED_SIZE = 32  # numbers: larger problems are solved one by one, without those at zero
+NUM_GUESSING_STEPS = 30
 
 
 def solve_nonnegative_qp(quadratic_MM: Array, slope_KM: Array) -> Array:
@@ -31,19 +33,44 @@ def solve_nonnegative_qp(quadratic_MM: Array, slope_KM: Array) -> Array:
     array([[3., 0.]])
     """
     tolerance = SLOPE_TOLERANCE * max(1.0, float(np.abs(slope_KM).max()))
-    free_KM = slope_KM < -tolerance
+    is_large = len(quadratic_MM) > MAX_STACKED_SIZE
+    free_KM = _guess_free(quadratic_MM, slope_KM) if is_large else slope_KM < -tolerance
+    solution_KM, unsolved_K = np.empty(slope_KM.shape), np.arange(len(slope_KM))
     for _ in range(MAX_EXCHANGES):
-        x_KM = _minimize_over_free(quadratic_MM, slope_KM, free_KM)
+        x_KM = solution_KM[unsolved_K] = _minimize_over_free(quadratic_MM, slope_KM, free_KM)
         ascent_KM = x_KM @ quadratic_MM + slope_KM
         next_free_KM = np.where(free_KM, x_KM > 0, ascent_KM < -tolerance)
-        if (next_free_KM == free_KM).all():
-            return x_KM
-        free_KM = next_free_KM
-    return np.array([_active_set(quadratic_MM, slope_M, tolerance) for slope_M in slope_KM])
+        differs_K = (next_free_KM != free_KM).any(1)
+        if not differs_K.any():
+            return solution_KM
+        unsolved_K, slope_KM = unsolved_K[differs_K], slope_KM[differs_K]
+        free_KM = next_free_KM[differs_K]
+    solution_KM[unsolved_K] = [_active_set(quadratic_MM, each, tolerance) for each in slope_KM]
+    return solution_KM
+
+
+def _guess_free(quadratic_MM: Array, slope_KM: Array) -> Mask:
+    """The numbers that are above zero after some projected gradient steps with momentum.
+
+    Beck and Teboulle 2009, FISTA. A step of all problems costs as much as solving a few of them.
+    """
+    largest = float(np.linalg.eigvalsh(quadratic_MM)[-1]) or 1.0
+    descent_MM, shift_KM = np.eye(len(quadratic_MM)) - quadratic_MM / largest, slope_KM / largest
+    x_KM = ahead_KM = np.zeros(slope_KM.shape)
+    for step in range(NUM_GUESSING_STEPS):
+        last_KM, x_KM = x_KM, np.maximum(ahead_KM @ descent_MM - shift_KM, 0.0)
+        ahead_KM = x_KM + step / (step + 3) * (x_KM - last_KM)
+    return x_KM > 0
 
 
 def _minimize_over_free(quadratic_MM: Array, slope_KM: Array, free_KM: Mask) -> Array:
     """The minimum of ½·xᵀQx + cᵀx with all numbers at zero that are not free."""
+    if len(quadratic_MM) > MAX_STACKED_SIZE:
+        x_KM = np.zeros(slope_KM.shape)
+        for x_M, slope_M, free_M in zip(x_KM, slope_KM, free_KM, strict=True):
+            free = np.flatnonzero(free_M)
+            x_M[free] = solve_linear(quadratic_MM.take(free, 0).take(free, 1), -slope_M[free])
+        return x_KM
     both_free_KMM = free_KM[:, :, None] & free_KM[:, None, :]
     masked_KMM = np.where(both_free_KMM, quadratic_MM, np.eye(len(quadratic_MM)))
     return solve_linear(masked_KMM, np.where(free_KM, -slope_KM, 0.0))
