@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import io
 import tempfile
+import threading
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -32,7 +34,48 @@ class SpooledData:
             yield self._file.read(BLOCK_BYTES)
 
 
-FileData = bytes | SpooledData
+class SpooledChunks:
+    """Numbered parts of a file, as they arrive: in a temporary file, as far as that takes them.
+
+    >>> data = SpooledChunks()
+    >>> data.add(1, b"er"), data.add(0, b"head"), b"".join(data.blocks())
+    (1, 2, b'header')
+    """
+
+    def __init__(self) -> None:
+        self._chunks: dict[int, bytes | range] = {}  # itself, or its place in the file
+        self._lock = threading.Lock()  # one thread may write a checkpoint that another one sends
+        self._file: io.FileIO | None = None
+        with suppress(OSError), ExitStack() as stack:
+            self._file = stack.enter_context(tempfile.TemporaryFile(buffering=0))
+            weakref.finalize(self, stack.pop_all().close)
+
+    def __len__(self) -> int:
+        return sum(map(len, self._chunks.values()))
+
+    def add(self, index: int, chunk: bytes) -> int:
+        """Add a part, or replace one; how many there are now."""
+        self._chunks[index] = chunk
+        with self._lock, suppress(OSError):
+            if self._file is not None:
+                start = self._file.seek(0, io.SEEK_END)
+                if self._file.write(chunk) == len(chunk):
+                    self._chunks[index] = range(start, start + len(chunk))
+        return len(self._chunks)
+
+    def blocks(self) -> Iterator[bytes]:
+        """The bytes in order."""
+        for _, chunk in sorted(self._chunks.items()):
+            yield chunk if isinstance(chunk, bytes) else self._read(chunk)
+
+    def _read(self, place: range) -> bytes:
+        assert self._file is not None
+        with self._lock:
+            self._file.seek(place.start)
+            return self._file.read(len(place))
+
+
+FileData = bytes | SpooledData | SpooledChunks
 
 
 def copy_parts(parts: Sequence[memoryview]) -> FileData:
@@ -49,4 +92,4 @@ def copy_parts(parts: Sequence[memoryview]) -> FileData:
 
 def blocks_of(data: FileData | memoryview) -> Iterator[bytes | memoryview]:
     """The content in order, without holding more of it in memory than is there already."""
-    return data.blocks() if isinstance(data, SpooledData) else iter([data])
+    return data.blocks() if isinstance(data, SpooledData | SpooledChunks) else iter([data])

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from coterie.config.best_metric import WantedWeights, best_metric_of
-from coterie.coordinator.state.checkpoints import AwaitedBest
+from coterie.coordinator.state.checkpoints import ArrivingFiles, AwaitedBest
 from coterie.coordinator.state.run_state import Run
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
-from coterie.transport.control.file_chunks import FileAssembler
 
 
 def wanted_weights(run: Run) -> WantedWeights:
@@ -44,7 +43,7 @@ def handle_best_chunk(run: Run, name: str, chunk: messages.StateChunk) -> None:
     if not run.speaks_for_all(name):
         return
     results = run.results
-    assembler = results.incoming_best.setdefault(name, FileAssembler())
+    assembler = results.incoming_best.setdefault(name, ArrivingFiles())
     assembler.add(chunk)
     if (data := assembler.files.pop(BEST_FILE, None)) is None:
         return

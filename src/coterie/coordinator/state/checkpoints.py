@@ -6,8 +6,31 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from coterie.runs.file_data import FileData, blocks_of
-from coterie.transport.control.file_chunks import FileAssembler
+from coterie.runs.file_data import MAX_MEMORY_BYTES, FileData, SpooledChunks, blocks_of
+from coterie.transport.control.file_chunks import CHUNK_BYTES, FileAssembler
+from coterie.transport.control.messages import StateChunk
+
+
+class ArrivingFiles:
+    """Joins files from chunks; large ones wait on disk, as those of all members arrive at once."""
+
+    def __init__(self) -> None:
+        self.files: dict[str, FileData] = {}  # the complete ones
+        self._small = FileAssembler()
+        self._large: dict[tuple[str, int], SpooledChunks] = {}  # by name and number of chunks
+
+    def add(self, chunk: StateChunk) -> None:
+        """Add a chunk; a complete file appears in `files`."""
+        if chunk.total * CHUNK_BYTES <= MAX_MEMORY_BYTES:
+            self._small.add(chunk)
+            if chunk.file in self._small.files:
+                self.files[chunk.file] = self._small.files.pop(chunk.file)
+            return
+        key = chunk.file, chunk.total
+        if key not in self._large:
+            self._large[key] = SpooledChunks()
+        if self._large[key].add(chunk.index, chunk.blob) == chunk.total:
+            self.files[chunk.file] = self._large.pop(key)
 
 
 @dataclass(frozen=True)
@@ -48,7 +71,7 @@ class PartialCheckpoint:
 
     num_files: int
     meta: Mapping[str, Any]  # stored beside the files
-    files: FileAssembler = field(default_factory=FileAssembler)
+    files: ArrivingFiles = field(default_factory=ArrivingFiles)
     pause_s: float = 0.0
     is_standby: bool = False  # for idle agents: it is not written
     began_s: float = 0.0

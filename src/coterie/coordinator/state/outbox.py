@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coterie.coordinator.state.checkpoints import CheckpointData
+from coterie.runs.file_data import FileData
 from coterie.transport.control import messages
 
 
@@ -21,7 +22,7 @@ class Outbox:
         self.messages: list[tuple[str, messages.WireMessage]] = []  # with the recipient's name
         self.events: list[tuple[str, dict[str, Any]]] = []
         self.checkpoints: list[CheckpointData] = []
-        self.best_weights: list[tuple[str, bytes]] = []  # with the names of their files
+        self.best_weights: list[tuple[str, FileData]] = []  # with the names of their files
         self.evicted: list[str] = []  # agents whose processes are to be ended
         self._logged_warnings: set[str] = set()
 

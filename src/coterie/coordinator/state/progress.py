@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from coterie.coordinator.state.checkpoints import AwaitedBest, CheckpointData, PartialCheckpoint
+from coterie.coordinator.state.checkpoints import (
+    ArrivingFiles,
+    AwaitedBest,
+    CheckpointData,
+    PartialCheckpoint,
+)
 from coterie.coordinator.state.outbox import Outbox
 from coterie.coordinator.state.sample_ledger import SampleLedger
-from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import RoundReport, Scores
 
 
@@ -83,7 +87,7 @@ class RunResults:
         self.has_shrunk_since_save = False  # whether the group lost or left out members
         self.best_value: float | None = None  # of the best weights that are stored
         self.awaited_best: AwaitedBest | None = None
-        self.incoming_best: dict[str, FileAssembler] = {}  # by member
+        self.incoming_best: dict[str, ArrivingFiles] = {}  # by member
 
     def drop_files_of(self, name: str) -> None:
         """Drop a partial checkpoint, or best weights, that wait for a lost member."""

@@ -1,0 +1,56 @@
+"""Large files of members wait on disk."""
+
+from __future__ import annotations
+
+import errno
+import io
+import random
+import tracemalloc
+
+import pytest
+
+from coterie.coordinator.state import checkpoints
+from coterie.coordinator.state.checkpoints import ArrivingFiles
+from coterie.runs import file_data
+from coterie.runs.file_data import blocks_of
+from coterie.transport.control.file_chunks import split_file
+
+CONTENT = random.Random(0).randbytes(2_000_000)
+
+
+class FillingFile(io.BytesIO):
+    def write(self, data) -> int:
+        if self.tell() > 200_000:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return super().write(data[: 200_001 - self.tell()])
+
+
+@pytest.fixture(autouse=True)
+def _small_limit(monkeypatch):
+    monkeypatch.setattr(checkpoints, "MAX_MEMORY_BYTES", 100_000)
+
+
+def test_a_large_file_is_not_held_in_memory():
+    arriving = ArrivingFiles()
+    tracemalloc.start()
+    for chunk in split_file(0, "model", CONTENT):
+        arriving.add(chunk)
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert peak_bytes < len(CONTENT) / 4
+    assert b"".join(blocks_of(arriving.files["model"])) == CONTENT
+
+
+@pytest.mark.parametrize("fills_up", [False, True])
+@pytest.mark.parametrize("size", [10, len(CONTENT)])
+def test_chunks_may_come_twice_in_any_order_and_the_disk_may_fill_up(monkeypatch, size, fills_up):
+    if fills_up:
+        monkeypatch.setattr(file_data.tempfile, "TemporaryFile", lambda buffering: FillingFile())
+    first, *others = split_file(0, "model", CONTENT[:size])
+    arriving = ArrivingFiles()
+    for chunk in [*reversed(others), *others[:3]]:
+        arriving.add(chunk)
+    assert not arriving.files
+    arriving.add(first)
+    assert len(arriving.files["model"]) == size
+    assert b"".join(blocks_of(arriving.files["model"])) == CONTENT[:size]
