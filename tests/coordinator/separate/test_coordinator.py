@@ -7,6 +7,7 @@ from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec, SeparateTask
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.separate.grouping import PATIENCE_S
+from coterie.coordinator.separate.learners import LearnerState
 from coterie.coordinator.separate.placement import PLACEMENT_INTERVAL_S
 from coterie.transport.control.messages import SERVER, Heartbeat, Hello, Rejection
 from coterie.transport.control.task_messages import (
@@ -257,3 +258,13 @@ def test_last_states_are_awaited_while_agents_live() -> None:
     assert not run.run.is_done
     run.tick(66.0)
     assert run.run.is_done
+
+
+def test_a_report_of_progress_does_not_look_at_all_learners(monkeypatch: Any) -> None:
+    run = make_coordinator(tuple(f"t{number}" for number in range(20)))
+    run.start(0.0)
+    connect(run, "a", 0.0)
+    seen: set[str] = set()
+    monkeypatch.setattr(LearnerState, "has_reached_limit", lambda self, _: seen.add(self.name))
+    run.receive("a", learned("t3", 2), 0.1)
+    assert seen == {"t3"}

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from functools import partial
+from operator import attrgetter
 from typing import Any, TypeVar
 
 from coterie.agents.runtime import effects
@@ -131,8 +132,8 @@ class SeparateAgent:
 
     def _next_slot(self) -> LearnerSlot | None:
         """The learner that used the least time for its priority; None if all are done."""
-        active = [slot for slot in self.slots.values() if not self._is_done(slot)]
-        return min(active, key=lambda slot: slot.weighted_time_s, default=None)
+        active = [slot for slot in self.slots.values() if not slot.is_done]
+        return min(active, key=attrgetter("weighted_time_s"), default=None)
 
     def _is_done(self, slot: LearnerSlot) -> bool:
         done = {"steps": slot.student.num_steps, "epochs": slot.student.num_epochs}
@@ -206,6 +207,7 @@ class SeparateAgent:
         slot = LearnerSlot(
             self._make_study(student), student, self.spec.tasks[student.task].priority
         )
+        slot.is_done = self._is_done(slot)
         slot.weighted_time_s = min(
             (other.weighted_time_s for other in self.slots.values()), default=0.0
         )
@@ -337,14 +339,12 @@ class SeparateAgent:
     def _report_progress(self, slot: LearnerSlot) -> effects.EffectGenerator[None]:
         """Send a learner's progress, metrics and state, each at its own interval."""
         now_s = yield effects.Now()
-        is_done = self._is_done(slot)
+        is_done = slot.is_done = self._is_done(slot)
         is_pass_due = slot.student.data_epoch - slot.scored_epoch >= self.job.score_every
-        if (
-            is_done
-            or is_pass_due
-            or now_s - slot.scored_at_s
-            >= max(SCORE_INTERVAL_S, slot.score_took_s / MAX_SCORING_FRACTION)
-        ):
+        # All learners together keep to these fractions of the time.
+        scoring_s = len(self.slots) * slot.score_took_s / MAX_SCORING_FRACTION
+        saving_s = len(self.slots) * slot.save_took_s / MAX_SAVING_FRACTION
+        if is_done or is_pass_due or now_s - slot.scored_at_s >= max(SCORE_INTERVAL_S, scoring_s):
             yield from self._evaluate(slot)
             slot.scored_at_s = yield effects.Now()
             slot.score_took_s = slot.scored_at_s - now_s
@@ -354,9 +354,7 @@ class SeparateAgent:
             yield effects.SendMessage(slot.progress_message())
         every_s = self.job.checkpoint_every_s
         every_s = STATE_INTERVAL_S if every_s == "auto" else every_s
-        if is_done or now_s - slot.saved_at_s >= max(
-            every_s, slot.save_took_s / MAX_SAVING_FRACTION
-        ):
+        if is_done or now_s - slot.saved_at_s >= max(every_s, saving_s):
             for message in slot.state_messages():
                 yield effects.SendMessage(message)
             slot.saved_at_s = yield effects.Now()

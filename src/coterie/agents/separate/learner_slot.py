@@ -27,6 +27,7 @@ class LearnerSlot:
     student: TaskStudent
     priority: float
     weighted_time_s: float = 0.0  # over its priority: the learner with the least is next
+    is_done: bool = False  # whether it has taken all steps or epochs of the job
     loss: float = math.nan
     metrics: Mapping[str, float] = field(default_factory=dict)
     reported_at_s: float = -math.inf

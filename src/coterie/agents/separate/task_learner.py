@@ -16,8 +16,10 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
+import numpy as np
 import safetensors.torch
 import torch
+from numpy.typing import NDArray
 from safetensors import SafetensorError
 from torch import Tensor, nn
 
@@ -75,6 +77,7 @@ class TaskStudent:
         self._learner.random_state.seed(settings.seed, settings.student)
         self._train_indices = self._adapter.train_indices
         self._sample_order = SampleOrder(len(self._train_indices), name_seed)
+        self._epoch_order: tuple[int, NDArray[np.int64]] | None = None
         self.data_epoch, self.position = 0, 0
         self.num_samples_seen = 0  # repeated ones included
         self.published_bytes: dict[str, int] = {}  # by transfer method
@@ -187,8 +190,10 @@ class TaskStudent:
 
     def step(self) -> float:
         """One optimizer step on a batch of its own, with all auxiliary losses; the loss."""
-        order = self._sample_order.order(self.data_epoch)
-        positions = order[self.position : self.position + self.settings.batch_size]
+        if self._epoch_order is None or self._epoch_order[0] != self.data_epoch:
+            # The cache of orders is too small for many learners that take turns.
+            self._epoch_order = self.data_epoch, self._sample_order.order(self.data_epoch)
+        positions = self._epoch_order[1][self.position : self.position + self.settings.batch_size]
         loss = self._learner.step([int(self._train_indices[i]) for i in positions])
         self.num_samples_seen += len(positions)
         self.position += len(positions)

@@ -8,6 +8,7 @@ agents continue, and report to the next one.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from typing import Any
 
 from coterie.config.job import Job
@@ -98,6 +99,24 @@ class SeparateCoordinator:
         elif name != SERVER and not isinstance(message, messages.Hello | messages.Goodbye):
             self._query_identity(name)
             return
+        is_routine = self._is_routine(message)
+        self._handle_message(name, message)
+        if not is_routine:
+            self._advance()
+
+    def _is_routine(self, message: Any) -> bool:
+        """Whether a message changes neither the end nor assignments, which concern all learners."""
+        run = self.run
+        if isinstance(message, LearnerProgress) and (learner := run.learners.get(message.pupil)):
+            is_last = replace(learner, last_report=message).has_reached_limit(run.job.until)
+            was_last = learner.has_reached_limit(run.job.until)
+            return is_last == was_last and not (
+                run.has_goals and message.metrics != learner.metrics
+            )
+        return isinstance(message, messages.StateChunk | TransferOutcome)
+
+    def _handle_message(self, name: str, message: Any) -> None:
+        run = self.run
         match message:
             case messages.Hello():
                 self._handle_hello(message)
@@ -128,7 +147,6 @@ class SeparateCoordinator:
                 run.outbox.log_problem(message)
             case messages.Goodbye(reason=reason):
                 self._remove_agent(name, reason or "it left")
-        self._advance()
 
     def handle_loss(self, name: str, reason: str, now_s: float) -> None:
         """Continue without an agent or a server that has failed."""

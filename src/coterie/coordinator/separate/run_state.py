@@ -45,6 +45,7 @@ class SeparateRun(BaseRun):
         self.first_affinity_s = 0.0  # when the first of these was reported
         self.groups: tuple[tuple[str, ...], ...] = ()
         self.is_grouped = False  # whether the groups are decided
+        self._best_files = frozenset(map(best_file, self.spec.tasks))
         self.learners = {
             name: LearnerState(name, task, self.spec.tasks[task].priority)
             for name, task in self.spec.students.items()
@@ -93,6 +94,11 @@ class SeparateRun(BaseRun):
             means |= {f"{task}/{metric}": fmean(values) for task, values in tasks.items()}
         return means
 
+    @property
+    def has_goals(self) -> bool:
+        """Whether a metric may end the run."""
+        return any(name not in BUDGETS for name in self.job.until)
+
     def fraction(self) -> float:
         """How far the run is, 0..1, by the first of its limits."""
         reports = [r.last_report for r in self.learners.values() if not r.failure]
@@ -109,7 +115,7 @@ class SeparateRun(BaseRun):
         minutes = self.job.until.get("minutes")
         if minutes is not None and self.elapsed_s >= 60 * minutes:
             return f"minutes {self.elapsed_s / 60:.4g} reached {minutes:g}"
-        metrics = self.metrics
+        metrics = self.metrics if self.has_goals else {}
         for name, target in self.job.until.items():
             if name in metrics and metrics[name] >= target:
                 return f"{name} {metrics[name]:.4g} reached {target:g}"
@@ -184,9 +190,8 @@ class SeparateRun(BaseRun):
         """Add a part of a learner's state, or of the best weights of a task."""
         files = self.incoming_states.setdefault(agent, FileAssembler())
         files.add(chunk)
-        for name in [best_file(task) for task in self.spec.tasks]:
-            if (data := files.files.pop(name, None)) is not None:
-                self.outbox.best_weights.append((name, data))
+        if chunk.file in self._best_files and chunk.file in files.files:
+            self.outbox.best_weights.append((chunk.file, files.files.pop(chunk.file)))
 
     # -- placement --------------------------------------------------------------------------------
 
@@ -235,8 +240,10 @@ class SeparateRun(BaseRun):
     @property
     def seeking_affinity(self) -> tuple[str, ...]:
         """Learners that have yet to measure their affinity to others."""
+        if not self.has_auto_groups:
+            return ()
         known = {*self.idle_learners, *self.affinities}
-        return tuple(name for name in self.learners if self.has_auto_groups and name not in known)
+        return tuple(name for name in self.learners if name not in known)
 
     def assignment_for(self, agent: str) -> AssignLearners:
         """All learners of an agent, and the groups that exchange updates."""

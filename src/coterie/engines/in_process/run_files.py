@@ -47,6 +47,7 @@ class SeparateTasksRun:
         self._engine = SeparateTasksEngine(
             job, agent_names, self._log_event, setups, compute_cost, resume_state
         )
+        self._engine.keeps_events = False  # the log has them, and there are no faults to replay
         self._engine.with_checkpoint_handler(self._save, self._writer.add_best)
 
     def stop(self) -> None:

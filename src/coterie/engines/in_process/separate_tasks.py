@@ -24,6 +24,7 @@ from coterie.errors import CoterieError, JoinError
 from coterie.knowledge.update_store import MemoryUpdateStore, ReceivedUpdates
 from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.machine.torch_device import best_device, device_time_s
+from coterie.runs.file_data import FileData
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control.messages import SERVER, Heartbeat, Hello, WhoAreYou
 
@@ -93,9 +94,10 @@ class SeparateTasksEngine:
         self.job, self._log_event = job, log_event
         self._setups, self._compute_cost = setups, compute_cost
         self._save_checkpoint: Callable[[CheckpointData], None] = lambda checkpoint: None
-        self._save_best: Callable[[str, bytes], None] = lambda name, data: None
+        self._save_best: Callable[[str, FileData], None] = lambda name, data: None
         self.now_s = self._last_tick_s = 0.0
-        self.events: list[dict[str, Any]] = []
+        self.events: list[dict[str, Any]] = []  # from which a coordinator is replaced
+        self.keeps_events = True
         self._newest_checkpoint: CheckpointData | None = None
         self._stop_reason = ""  # until the coordinator has it
         self.coordinator: SeparateCoordinator | None = SeparateCoordinator(
@@ -117,7 +119,7 @@ class SeparateTasksEngine:
     def with_checkpoint_handler(
         self,
         save_checkpoint: Callable[[CheckpointData], None],
-        save_best: Callable[[str, bytes], None] = lambda name, data: None,
+        save_best: Callable[[str, FileData], None] = lambda name, data: None,
     ) -> SeparateTasksEngine:
         """This engine, which passes on checkpoints, and weights that may be the best."""
         self._save_checkpoint, self._save_best = save_checkpoint, save_best
@@ -232,7 +234,8 @@ class SeparateTasksEngine:
             return
         run = self.coordinator.run
         for kind, fields in run.outbox.events:
-            self.events.append({"kind": kind, **fields})
+            if self.keeps_events:
+                self.events.append({"kind": kind, **fields})
             self._log_event(kind, **fields)
         for name, message in run.outbox.messages:
             if name in self._agents:
