@@ -1,9 +1,11 @@
 """Peak memory of training a large model with AdamW: plain PyTorch, one agent, and two.
 
-    python benchmarks/bench_memory.py [--millions 100] [ARM ...]
+    python benchmarks/bench_memory.py [--millions 100] [--agents 2] [ARM ...]
 
-An arm is `plain`, `alone`, or a strategy for two agents. Runs score, keep their best weights and
-write a checkpoint. The floor is 16 bytes a parameter: itself, its gradient and two moments.
+An arm is `plain`, `alone`, or a strategy for several agents. Runs score, keep their best weights
+and write a checkpoint. The floor is 16 bytes a parameter: itself, its gradient and two moments.
+Local steps add 4 for the global parameters, an outer momentum and error feedback 4 each. "Net" is
+without what Python and torch take with a tiny model: the planner sees what is free after that.
 """
 
 from __future__ import annotations
@@ -25,6 +27,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 WIDTH, BATCH, NUM_STEPS = 1000, 8, 6
+LAYER_VALUES, FLOOR_BYTES = WIDTH * (WIDTH + 1), 16
 
 
 def net(millions: int) -> nn.Module:
@@ -46,7 +49,7 @@ def train_plain(millions: int) -> None:
         optimizer.step()
 
 
-def command_of(arm: str, millions: int, folder: Path) -> list[str]:
+def command_of(arm: str, millions: int, num_agents: int, folder: Path) -> list[str]:
     if arm == "plain":
         return ["-c", f"import bench_memory; bench_memory.train_plain({millions})"]
     model = {"call": "bench_memory:net", "with": {"millions": millions}}
@@ -59,20 +62,20 @@ def command_of(arm: str, millions: int, folder: Path) -> list[str]:
         **(
             {"agents": 1}
             if arm == "alone"
-            else {"agents": {"local": 2, "use_all": True}, "strategy": arm}
+            else {"agents": {"local": num_agents, "use_all": True}, "strategy": arm}
         ),
     }
     (folder / "job.yaml").write_text(yaml.safe_dump(job))
     return ["-m", "coterie.cli", "train", "job.yaml"]
 
 
-def peak_bytes(arm: str, millions: int) -> dict[str, int]:
+def peak_bytes(arm: str, millions: int, num_agents: int) -> dict[str, int]:
     """The highest resident memory of a process that trains, and of the coordinator."""
     peaks: dict[str, int] = {}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         (folder / "bench_memory.py").write_text(Path(__file__).read_text())
-        command = [sys.executable, *command_of(arm, millions, folder)]
+        command = [sys.executable, *command_of(arm, millions, num_agents, folder)]
         env = os.environ | {"OMP_NUM_THREADS": "1"}
         parent = psutil.Popen(command, cwd=folder, env=env, stdout=subprocess.DEVNULL)
         while parent.poll() is None:
@@ -88,15 +91,40 @@ def peak_bytes(arm: str, millions: int) -> dict[str, int]:
     return peaks
 
 
+def planned_bytes(arm: str, num_values: int, num_agents: int) -> int | None:
+    """What the planner expects of a learner; None where the strategy is not known beforehand."""
+    from coterie.planner.cost.communication import profile_of  # the plain arm loads none of these
+    from coterie.planner.cost.memory import extra_bytes
+    from coterie.sync.parser import parse
+    from coterie.types import Layout
+
+    if arm in ("plain", "auto"):
+        return None
+    num_layers = num_values // LAYER_VALUES
+    layout = Layout(tuple(map(str, range(num_layers))), ((LAYER_VALUES,),) * num_layers)
+    extra = 0 if arm == "alone" else extra_bytes(profile_of(parse(arm), layout), num_agents)
+    return FLOOR_BYTES * num_values + extra
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("arms", nargs="*", default=["plain", "alone", "all-reduce"])
+    arms = ["plain", "alone", "all-reduce", "all-reduce-fp16", "diloco(2)"]
+    parser.add_argument("arms", nargs="*", default=arms)
     parser.add_argument("--millions", type=int, default=100)
+    parser.add_argument("--agents", type=int, default=2)
     args = parser.parse_args()
+    num_values = args.millions * LAYER_VALUES
+    runtime_bytes = peak_bytes("alone", 1, 1)["learner"] - FLOOR_BYTES * LAYER_VALUES
+    print(f"Python and torch: {runtime_bytes / 1e9:.2f} GB")
     for arm in args.arms:
-        for role, peak in peak_bytes(arm, args.millions).items():
-            per_parameter = peak / (args.millions * WIDTH * (WIDTH + 1))
-            print(f"{arm:12} {role:12} {peak / 1e9:.2f} GB, {per_parameter:.1f} bytes a parameter")
+        for role, peak in peak_bytes(arm, args.millions, args.agents).items():
+            line = f"{arm:18} {role:12} {peak / 1e9:.2f} GB, {peak / num_values:.1f} a parameter"
+            if role == "learner":
+                net_bytes = peak - runtime_bytes
+                line += f", net {net_bytes / num_values:.1f}"
+                if planned := planned_bytes(arm, num_values, args.agents):
+                    line += f", planned {planned / num_values:.1f} ({planned / net_bytes:.2f})"
+            print(line, flush=True)
 
 
 if __name__ == "__main__":

@@ -79,7 +79,7 @@ class Idle:
     def step(self, _: Any) -> float:
         return 0.0
 
-    gradient = step
+    backward = step
 
 
 @pytest.fixture(scope="module", autouse=True)  # it must not outlive this folder

@@ -44,7 +44,7 @@ def spoil(monkeypatch: pytest.MonkeyPatch, name: str, factor: float, until_step:
     def begin_spoiled(member: GroupMember) -> None:
         begin(member)
         if member.name == name:
-            learner, right = member.learner, member.learner._backward
+            learner, right = member.learner, member.learner.backward
 
             def wrong(indices: Any) -> float:
                 loss = right(indices)
@@ -54,7 +54,7 @@ def spoil(monkeypatch: pytest.MonkeyPatch, name: str, factor: float, until_step:
                         parameter.grad.mul_(factor)
                 return loss
 
-            monkeypatch.setattr(learner, "_backward", wrong)
+            monkeypatch.setattr(learner, "backward", wrong)
 
     monkeypatch.setattr(GroupMember, "__post_init__", begin_spoiled)
 

@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.machine.torch_device import fork_random_state
+from coterie.sync.codecs.slices import is_large
 from coterie.tasks.base import IndexedTask, MultiSourceTask, as_weighted
 from coterie.tasks.collecting import collector_of, score_model
 from coterie.tasks.columns import row_order_checksum
@@ -145,7 +146,7 @@ class ModelLearner:
     def follow_script(self) -> None:
         """Share the parameters that a script, or a hook, has begun to train since the last call."""
         if (old_layout := self._trained_parameters.follow()) is not None:
-            self._send_buffers, self._original_N = [], None
+            self.abandon_send_buffers()
             self.on_new_parameters(old_layout)
 
     def step(
@@ -182,7 +183,7 @@ class ModelLearner:
 
     def gradient(self, indices: Sequence[int]) -> tuple[float, Tensor]:
         """The loss on some samples and its gradient as one vector; no step is taken."""
-        return self._backward(indices), self.gradient_vector()
+        return self.backward(indices), self.gradient_vector()
 
     def stream_gradient(
         self, indices: Sequence[int], sent_N: Tensor, factor: float, emit: Callable[[Tensor], None]
@@ -193,13 +194,12 @@ class ModelLearner:
         and `edits_gradients` stays true from then on. It is not finite either where the loop weighs
         a batch by something else than samples, or has begun to train further parameters.
         """
-        has_user_loop = self.setup.user_loop is not None
+        has_user_loop, trained = self.setup.user_loop is not None, self.trained
         if has_user_loop and self._original_N is None:
             self._original_N = torch.empty_like(sent_N)
-        trained = self.trained
 
         def backward() -> float:
-            loss = self._backward(indices) if indices else 0.0
+            loss = self.backward(indices) if indices else 0.0
             states_weight = bool(indices) and self.batch_weight not in (None, len(indices))
             self.edits_gradients = self.edits_gradients or states_weight
             if self.trained is not trained or states_weight:
@@ -217,21 +217,21 @@ class ModelLearner:
         return loss
 
     def next_send_buffer(self) -> Tensor:
-        """One of two buffers in turn, so that the vector sent last stays as it is.
-
-        Allocating memory for every step would be slow.
-        """
-        if not self._send_buffers:
-            self._send_buffers = [self.trained.no_gradient() for _ in range(2)]
+        """One of two in turn, so that the last result stays; a large model has only one."""
+        if not self._send_buffers:  # allocating memory for every step would be slow
+            num = 1 if is_large(self.layout.size) else 2
+            self._send_buffers = [self.trained.no_gradient() for _ in range(num)]
         self._send_buffers.reverse()
         return self._send_buffers[0]
 
     def abandon_send_buffers(self) -> None:
-        """Never use these buffers again: an aborted sum may still write into them.
+        """Never use these buffers again: an aborted sum goes on when a silent peer answers."""
+        self._send_buffers, self._original_N = [], None
 
-        It waits for a silent peer, and continues when that peer answers.
-        """
-        self._send_buffers = []
+    def release_gradients(self) -> None:
+        """Free the gradients of a large model, unless a user's loop may still read them."""
+        if self.setup.user_loop is None:
+            self.trained.release_gradients()
 
     def gradient_vector(self) -> Tensor:
         """The last computed gradient as one vector."""
@@ -254,7 +254,8 @@ class ModelLearner:
             self.setup.user_loop.finish_gradient()
         self.hooks.before_step()
 
-    def _backward(self, indices: Sequence[int]) -> float:
+    def backward(self, indices: Sequence[int]) -> float:
+        """The loss on some samples; its gradient is left in the parameters."""
         with self.random_state:
             try:
                 loss = self._compute_gradient(next(self._batches(indices)))
@@ -319,10 +320,7 @@ class ModelLearner:
         return replace(batch, data=to_device(batch.data, self.trained.device))
 
     def full_model_gradient(self, batch: Batch, is_last: bool) -> float | None:
-        """The gradient of the whole model, where a stage runs without the others.
-
-        Returns the loss for the last stage, as a pipeline does.
-        """
+        """The whole model's gradient, for a stage without the others; the last gets the loss."""
         with self.random_state:
             loss = self._compute_gradient(batch)
         return loss if is_last else None
@@ -393,7 +391,7 @@ class ModelLearner:
         check_optimizer_kind(self.optimizer, private)
         self.model.load_state_dict(weights)
         self._trained_parameters.share(private.get("trained", self.layout.names))
-        self._send_buffers, self._original_N = [], None
+        self.abandon_send_buffers()
         load_optimizer_state(private, self.optimizer, self.scheduler, self.progress)
         self.random_state.restore(private.get("draws", ()))  # older checkpoints have none
         if self.collector is not None:

@@ -17,6 +17,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from coterie.sync.codecs.slices import is_large
+from coterie.training.freed_memory import return_freed_memory
 from coterie.types import Layout
 
 WIDE_DTYPES = (torch.float64, torch.complex128)
@@ -144,6 +146,13 @@ class ParameterVector:
         gradient_N = torch.cat(blocks)
         self.mark_missing(gradient_N, range(len(blocks)), missing)
         return gradient_N
+
+    def release_gradients(self) -> None:
+        """Free the gradients if they are large, so that flat vectors can take their place."""
+        if is_large(self.layout.size):
+            for parameter in self.parameters:
+                parameter.grad = None
+            return_freed_memory()
 
     def gradient_products(self, other_N: Tensor) -> tuple[float, float]:
         """The gradient's product with itself and with a vector, without a copy of it."""

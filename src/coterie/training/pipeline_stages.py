@@ -209,12 +209,13 @@ def _check_stages(stages: Sequence[Stage], example: Any) -> None:
     with fork_random_state(), torch.no_grad():
         for index, stage in enumerate(stages):
             try:
-                values = copy.deepcopy(stage.module)(*values)
+                values = (module := copy.deepcopy(stage.module))(*values)
             except Exception as error:
                 raise JobError(
                     f"expected stage {index + 1} of {len(stages)} to run on the first micro-batch, "
                     f"found: {_first_line(error)}; correct the model or the cuts"
                 ) from error
+            module.to("meta")  # a graph refers to itself, and would hold its weights for long
             if index == len(stages) - 1:
                 return
             for value in values:

@@ -89,3 +89,13 @@ def test_a_model_that_depends_on_values_is_measured_in_real_steps() -> None:
     assert crowded.bytes_per_sample == usual.bytes_per_sample > 0
     assert "expected a model that can step on shapes alone" in crowded.warning
     assert usual.warning == ""
+
+
+def test_the_estimate_has_room_for_gradients_however_large_the_batches() -> None:
+    pairs = TensorDataset(torch.zeros(4, 100), torch.zeros(4, dtype=torch.long))
+    task = Supervised(
+        "t", lambda: nn.Sequential(*(nn.Linear(100, 100) for _ in range(30))), pairs, pairs
+    )
+    mine = ModelLearner(LearnerSetup(task, torch.optim.AdamW))
+    fixed_bytes, _ = step_bytes(mine, (10_000, 40_000))
+    assert fixed_bytes == pytest.approx(16 * mine.layout.size, rel=0.05)

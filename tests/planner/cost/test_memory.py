@@ -36,3 +36,10 @@ def test_shares_fit_beside_the_strategy() -> None:
     assert with_strategy_memory(world, profile(diloco)).device("fast").max_batch == 4
     assert shares_for(world, LAYOUT, diloco) == {"fast": 4, "slow": 16}
     assert shares_for(world, LAYOUT, recipes.all_reduce()) == {"fast": 8, "slow": 12}
+
+
+def test_the_vectors_of_a_large_model_are_counted() -> None:
+    layout = Layout(("w",), ((10_000_000,),))
+    strategies = recipes.all_reduce(), recipes.local_sgd(8), recipes.diloco(8)
+    extra = [extra_bytes(profile_of(each, layout), 2) / layout.size for each in strategies]
+    assert extra == [4, 8, 12]

@@ -16,10 +16,11 @@ from coterie.agents.group.deviation import update_norms
 from coterie.agents.group.member import GroupMember, RoundResult
 from coterie.agents.group.round_report import PendingReport
 from coterie.agents.runtime import effects
-from coterie.sync import fragments
+from coterie.sync import fragments, large_vectors
 from coterie.sync.round_context import SyncResult
 from coterie.sync.strategy import LocalContribution
 from coterie.transport.control.messages import DataWarning
+from coterie.types import Layout
 
 
 def commit_round(
@@ -32,7 +33,7 @@ def commit_round(
     began_s = yield effects.Now()
     if began_s > member.report_due_s(contribution.round) and not contribution.skip_reason:
         member.pending_report.norms = update_norms(
-            member, contribution.work, contribution.update_N, agreed.vector_K, agreed.weights
+            member, contribution.work, contribution, agreed.vector_K, agreed.weights
         )
     member.last_result = RoundResult(
         contribution.round, agreed.vector_K, agreed.weights, agreed.private_P
@@ -52,6 +53,11 @@ def apply_result(
         member, contribution, member.last_result.private_P
     )
     global_params_N = update_N if member.global_params_N is None else member.global_params_N
+    if large_vectors.lands_in_place(strategy, layout):
+        large_vectors.land_in_place(strategy, agreed_K, global_params_N, memory, contribution.ctx)
+        member.memory = memory
+        _load_global(member, global_params_N, layout)
+        return
     is_counted = member.last_result.weights.get(member.name, 0.0) > 0
     local_contribution = LocalContribution(
         update_N, global_params_N, contribution.payload, is_counted
@@ -65,17 +71,25 @@ def apply_result(
     round_layout = strategy.part(layout, contribution.round)
     global_params_F = fragments.take(global_params_N, layout, round_layout) - update_F
     member.global_params_N = fragments.put(global_params_N, global_params_F, layout, round_layout)
-    if round_layout == layout and not strategy.overlap:
+    del global_params_N, local_contribution, update_F  # each may be as large as the model
+    _load_global(member, global_params_F, round_layout)
+
+
+def _load_global(member: GroupMember, global_params_F: Tensor, round_layout: Layout) -> None:
+    """Load the new global parameters of a round; after an overlap, mixed with the local ones."""
+    learner, layout, every = member.learner, member.layout, member.active_strategy.local_steps
+    assert every is not None
+    if round_layout == layout and not every.overlap:
         learner.load_vector(global_params_F)
         return
-    every, local_params_N = strategy.local_steps, learner.vector()
-    assert every is not None
-    local_params_F = global_params_F
+    learner.release_gradients()
+    local_params_N, local_params_F = learner.vector(), global_params_F
     if every.overlap:  # it has taken further steps since
-        local_params_F = torch.lerp(
-            global_params_F, fragments.take(local_params_N, layout, round_layout), every.mix
-        )
-    learner.load_vector(fragments.put(local_params_N, local_params_F, layout, round_layout))
+        local_params_F = fragments.take(local_params_N, layout, round_layout)
+        torch.lerp(global_params_F, local_params_F, every.mix, out=local_params_F)
+    for where, inner in fragments.matching_slices(layout, round_layout):
+        local_params_N[where] = local_params_F[inner]
+    learner.load_vector(local_params_N)
 
 
 def finish_round(

@@ -9,6 +9,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+import torch
 from torch import Tensor
 
 from coterie.agents.group import private_parameters
@@ -22,6 +23,7 @@ from coterie.agents.group.gradient_round import (
 )
 from coterie.agents.group.local_steps import finish_previous_sync, take_local_steps
 from coterie.agents.group.member import GroupMember
+from coterie.agents.group.missing_gradients import find_missing
 from coterie.agents.group.worker_groups import (
     train_in_fast_group,
     train_in_pipeline,
@@ -31,6 +33,7 @@ from coterie.agents.runtime import effects
 from coterie.errors import NonFiniteError
 from coterie.leases import Lease
 from coterie.sync.groups import Islands, Pipeline
+from coterie.sync.large_vectors import reduces_whole
 from coterie.training.user_loop import LoopEnded, StepSkipped
 from coterie.transport.control.messages import RoundSkipped
 
@@ -133,6 +136,7 @@ def _reset_and_skip(
     if member.global_params_N is not None:
         member.learner.load_vector(member.global_params_N)
         member.learner.reset_optimizer()
+    member.learner.release_gradients()
     return 0.0, member.learner.trained.no_gradient()
 
 
@@ -164,7 +168,7 @@ def _make_contribution(
     work.loss_sum, update_N = result[0], result[1].to(member.vector_device)
     global_params_N = update_N if member.global_params_N is None else member.global_params_N
     if member.global_params_N is not None and not skip_reason:
-        update_N = global_params_N - update_N
+        torch.sub(global_params_N, update_N, out=update_N)
     ctx = member.step_context(work.round, leases)
     payload, memory = strategy.prepare(update_N, global_params_N, member.memory, member.layout, ctx)
     weight = 0.0 if skip_reason else float(work.num_samples)
@@ -177,7 +181,7 @@ def _make_contribution(
         member, work.round, update_N, leases, is_counted=weight > 0
     )
     work.exchange_s += (yield effects.Now()) - began_s
-    return Contribution(
+    contribution = Contribution(
         work=work,
         weight=weight,
         update_N=update_N,
@@ -187,4 +191,18 @@ def _make_contribution(
         sample_weights=member.sample_weights(leases),
         skip_reason=skip_reason,
         private_P=private_P,
+    )
+    return _without_spare_update(member, contribution)
+
+
+def _without_spare_update(member: GroupMember, contribution: Contribution) -> Contribution:
+    """The contribution; of a large update only the packet, which is all that a retry needs."""
+    strategy, update_N = member.active_strategy, contribution.update_N
+    if strategy.codec is None or not reduces_whole(strategy, member.layout):
+        return contribution
+    return replace(
+        contribution,
+        update_N=update_N.new_zeros(1).expand(update_N.shape),
+        missing=find_missing(member, contribution.round, update_N),
+        is_packed_only=True,
     )

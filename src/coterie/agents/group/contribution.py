@@ -33,13 +33,15 @@ class Contribution:
 
     work: RoundWork
     weight: float  # 0 where it was skipped
-    update_N: Tensor  # its gradient, or global − local parameters
+    update_N: Tensor  # its gradient, or global − local parameters; see `is_packed_only`
     payload: Tensor
     memory: tuple[Any, ...]
     ctx: StepContext
     sample_weights: Mapping[str, float]  # of all members that have samples in the round
     skip_reason: str = ""  # why it contributes nothing
     private_P: Tensor | None = None  # see `private_parameters`
+    missing: tuple[str, ...] = ()  # shared parameters without a gradient on this member
+    is_packed_only: bool = False  # whether `update_N` is a shape without memory, beside a packet
 
     @property
     def round(self) -> int:

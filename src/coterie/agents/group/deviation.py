@@ -9,7 +9,7 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from coterie.agents.group.contribution import RoundWork
+from coterie.agents.group.contribution import Contribution, RoundWork
 from coterie.agents.group.member import GroupMember
 from coterie.sync import fragments
 
@@ -19,14 +19,14 @@ UpdateNorms = tuple[float, float, float, float, float]  # see RoundReport
 def update_norms(
     member: GroupMember,
     work: RoundWork,
-    own_N: Tensor | None,
+    own: Contribution | None,
     agreed_K: Tensor,
     weights: Mapping[str, float],
 ) -> UpdateNorms | None:
     """Squared lengths of own and agreed vector, their product, own samples, own part of all weight.
 
     None where the two cannot be compared. To be called before the agreed vector is applied.
-    Without `own_N`, the own vector is the whole gradient as it lies in the parameters.
+    Without `own`, the own vector is the whole gradient as it lies in the parameters.
     """
     strategy, layout = member.active_strategy, member.layout
     if not strategy.exchange.has_consensus or not work.num_samples:
@@ -35,10 +35,15 @@ def update_norms(
     counted = {name: weight for name, weight in weights.items() if weight > 0}
     if agreed_K.shape != (shared.size,) or member.name not in counted:
         return None
-    if own_N is None:
+    if own is None:
         square, product = member.learner.trained.gradient_products(agreed_K)
+    elif own.is_packed_only and strategy.codec is not None:
+        square = product = 0.0
+        for where, sent in strategy.codec.decode_slices(own.payload, agreed_K, own.ctx):
+            square += float(sent.dot(sent))
+            product += float(sent.dot(agreed_K[where]))
     else:
-        own_K = fragments.take(own_N, layout, shared)
+        own_K = fragments.take(own.update_N, layout, shared)
         square, product = float(own_K.dot(own_K)), float(own_K.dot(agreed_K))
     weight_fraction = (
         counted[member.name] / sum(counted.values())

@@ -17,6 +17,7 @@ from coterie.agents.group.commit import finish_round, report_if_separate
 from coterie.agents.group.contribution import RoundWork
 from coterie.agents.group.deviation import update_norms
 from coterie.agents.group.member import GroupMember, RoundResult
+from coterie.agents.group.receipts import confirm_result, forget_confirmed
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
 from coterie.leases import Lease
@@ -57,6 +58,7 @@ def compute_gradient(
     (batch,) = batches
     run = partial(member.learner.gradient, batch)
     loss, gradient_N = yield from compute(member, work, run, batches)
+    member.learner.release_gradients()
     return loss * len(batch), gradient_N
 
 
@@ -84,14 +86,12 @@ def step_on_mean_gradient(
     Returns None once the round is committed. Where the sum was aborted, or is not finite (which
     all members see alike), returns this member's own gradient, to be synchronised as usual.
     """
-    learner, strategy = member.learner, member.active_strategy
-    exchange, sample_weights = cast("Reduce", strategy.exchange), member.sample_weights(leases)
-    weights = {name: sample_weights[name] for name in member.cohort}
-    own_weight = exchange.weigh(weights.get(member.name, 0.0))
-    factor = own_weight / sum(map(exchange.weigh, weights.values()))
+    learner, shares = member.learner, member.shares(leases)
+    exchange = cast("Reduce", member.active_strategy.exchange)
+    weights, counted = shares.cohort_weights, shares.counted
+    total_weight = shares.total_weight if exchange.weighted else len(counted)
+    factor = exchange.weigh(weights.get(member.name, 0.0)) / total_weight
     batch, mean_N = batches[0] if batches else [], learner.next_send_buffer()
-    counted = tuple(name for name, weight in weights.items() if weight > 0)
-    has_transforms = strategy.post_exchange_index < len(strategy.pieces)
     yield from report_if_separate(member, work.round, counted)
     report_due_s = member.report_due_s(work.round)
     try:
@@ -102,37 +102,46 @@ def step_on_mean_gradient(
         )
     except Aborted:  # before it began: the gradient is needed all the same
         return (yield from compute_gradient(member, work, batches))
+    is_agreed = is_complete and bool(mean_N.sum().isfinite())
+    abort = (yield from confirm_result(member)) if is_agreed else None
     now_s = yield effects.Now()
     work.loss_sum, work.exchange_s = loss * len(batch), now_s - began_s - computed_s
-    if is_committed := is_complete and bool(mean_N.sum().isfinite()):
+    if is_agreed:
         member.cohort, member.last_result = counted, RoundResult(work.round, mean_N, weights)
         if now_s > report_due_s:
             member.pending_report.norms = update_norms(member, work, None, mean_N, weights)
-        learner.apply_gradient(
-            _transform_mean(member, work, mean_N, leases) if has_transforms else mean_N
-        )
-    elif not is_complete:
-        learner.abandon_send_buffers()
+        learner.apply_gradient(_transform_mean(member, work, mean_N, leases))
     record_compute(member, work, [batch], computed_s, now_s)
     member.pending_report.edits_gradients = learner.edits_gradients
-    if not is_committed:
-        return work.loss_sum, learner.gradient_vector()
+    if not is_agreed:
+        return work.loss_sum, _own_gradient(member)
     yield from finish_round(member, work, now_s)
+    forget_confirmed(member, abort)
     return None
+
+
+def _own_gradient(member: GroupMember) -> Tensor:
+    """This member's gradient, after a sum that failed and may still write into its buffer."""
+    member.learner.abandon_send_buffers()
+    gradient_N = member.learner.gradient_vector()
+    member.learner.release_gradients()
+    return gradient_N
 
 
 def _connect_gpus(member: GroupMember) -> effects.EffectGenerator[None]:
     """Connect the GPUs of a new group, which takes seconds that no measurement should include."""
     membership = member.membership
-    if have_own_gpus(membership.devices) and member.connected_version < membership.version:
+    if member.connected_version < membership.version and have_own_gpus(membership.devices):
         yield effects.AllReduce(member.learner.trained.no_gradient()[:1])
-        member.connected_version = membership.version
+    member.connected_version = membership.version
 
 
 def _transform_mean(
     member: GroupMember, work: RoundWork, mean_N: Tensor, leases: Mapping[str, Lease]
 ) -> Tensor:
     """The mean gradient after the strategy's transforms that follow the exchange."""
+    if member.active_strategy.post_exchange_index == len(member.active_strategy.pieces):
+        return mean_N
     mean_N = mean_N.to(member.vector_device)
     ctx, mean = member.step_context(work.round, leases), LocalContribution(mean_N, mean_N, mean_N)
     update_N, member.memory = member.active_strategy.land(

@@ -31,6 +31,7 @@ def take_local_steps(
     if not (yield from finish_previous_sync(member, work.round)):
         return None
     loss_sum += yield from _run_steps(member, work, batches[num_overlapping:], gradient_scales)
+    member.learner.release_gradients()
     return loss_sum, member.learner.vector()
 
 

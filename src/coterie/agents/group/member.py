@@ -17,6 +17,7 @@ from torch import Tensor
 
 from coterie.agents.group.contribution import PendingSync
 from coterie.agents.group.round_report import PendingReport
+from coterie.agents.group.round_shares import RoundShares, shares_of
 from coterie.agents.runtime.best_sender import BestSender
 from coterie.errors import TrainingError
 from coterie.leases import Lease
@@ -54,6 +55,9 @@ class RoundResult:
     private_P: Tensor | None = None  # the sum of what members do not share
 
 
+NO_RESULT = RoundResult(0, None, {})
+
+
 @dataclass
 class ServerParams:
     """What a member knows of the global parameters that an asynchronous server holds."""
@@ -82,7 +86,7 @@ class GroupMember:
     memory: tuple[Any, ...] = ()
     global_params_N: Tensor | None = None  # as agreed last; None where gradients are exchanged
     pending: PendingSync | None = None
-    last_result: RoundResult = RoundResult(0, None, {})
+    last_result: RoundResult = NO_RESULT
     cohort: tuple[str, ...] = ()  # the members that take part in the current round
     last_valid_round: int = 0  # the last round that orders of an earlier membership still ask for
     server_params: ServerParams = field(default_factory=ServerParams)
@@ -148,7 +152,9 @@ class GroupMember:
             return
         if self.global_params_N is not None:
             self.learner.load_vector(self.global_params_N)
-        self.strategy = strategy
+        self.strategy, self.memory, self.global_params_N = strategy, (), None
+        self.learner.abandon_send_buffers()
+        self.learner.release_gradients()
         vector_N = self.learner.vector()
         self.memory = self.strategy.init(self.layout, vector_N)
         self.global_params_N = vector_N if self.strategy.has_local_steps else None
@@ -175,28 +181,30 @@ class GroupMember:
         fresh = self.strategy.init(self.layout, vector_N)
         self.memory = _extend_memory(self.memory, fresh, old_layout, self.layout)
 
-    def sample_weights(self, leases: Mapping[str, Lease]) -> dict[str, float]:
+    def shares(self, leases: Mapping[str, Lease]) -> RoundShares:
+        """Who has how many samples in the round of these leases."""
+        return shares_of(self.membership.members, leases, self.trust)
+
+    def sample_weights(self, leases: Mapping[str, Lease]) -> Mapping[str, float]:
         """The samples of each member, times the trust in it."""
-        return {name: x.num_samples * self.trust.get(name, 1.0) for name, x in leases.items()}
+        return self.shares(leases).sample_weights
 
     def step_context(self, round_number: int, leases: Mapping[str, Lease]) -> StepContext:
         """What the transforms of the strategy may know of a round."""
-        names = sorted(leases)
-        member_index = names.index(self.name) if self.name in leases else len(names)
+        shares = self.shares(leases)
+        member_index = shares.ranks.get(self.name, len(leases))
         generator = torch.Generator()
         if self.active_strategy.has_secret_noise:
             generator.seed()
         else:
             seed = hash((self.learner.setup.seed, round_number, member_index))
             generator.manual_seed(seed & (2**63 - 1))
-        num_samples = sum(lease.num_samples for lease in leases.values())
-        num_weighted_steps = sum(lease.num_samples * lease.num_steps for lease in leases.values())
         return StepContext(
             round=round_number,
             generator=generator,
             num_steps=max(1, leases[self.name].num_steps) if self.name in leases else 1,
-            mean_steps=max(1.0, num_weighted_steps / max(1, num_samples)),
-            num_members=max(1, sum(lease.num_samples > 0 for lease in leases.values())),
+            mean_steps=shares.mean_steps,
+            num_members=max(1, shares.num_with_samples),
         )
 
     def global_params(self) -> Tensor:

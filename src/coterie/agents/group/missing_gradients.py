@@ -23,17 +23,24 @@ from coterie.sync.round_context import SyncResult
 from coterie.types import Layout
 
 
+def find_missing(member: GroupMember, round_number: int, update_N: Tensor) -> tuple[str, ...]:
+    """The shared parameters without a gradient in an update; none where the sum shows them."""
+    strategy = member.active_strategy
+    if strategy.has_local_steps or strategy.is_plain_average:
+        return ()
+    shared = strategy.shared(member.layout, round_number)
+    return tuple(
+        name
+        for name, first in _first_values(fragments.take(update_N, member.layout, shared), shared)
+        if first == 0 and math.copysign(1, first) < 0
+    )
+
+
 def own_missing(member: GroupMember, contribution: Contribution) -> list[str]:
     """The shared parameters without a gradient on this member; none where updates are shared."""
-    if member.active_strategy.has_local_steps:
-        return []
-    shared = member.active_strategy.shared(member.layout, contribution.round)
-    update_K = fragments.take(contribution.update_N, member.layout, shared)
-    return [
-        name
-        for name, first in _first_values(update_K, shared)
-        if first == 0 and math.copysign(1, first) < 0
-    ]
+    if contribution.is_packed_only:
+        return list(contribution.missing)
+    return list(find_missing(member, contribution.round, contribution.update_N))
 
 
 def with_missing(

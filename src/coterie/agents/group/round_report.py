@@ -78,8 +78,10 @@ class PendingReport:
         >>> PendingReport(1, 2, ("a", "b")).can_include(3, ("a",))
         False
         """
-        follows = round_number == self.last_round + 1 and set(cohort) == set(self.cohort)
-        return not self.last_round or follows
+        if not self.last_round:
+            return True
+        are_same = cohort == self.cohort or set(cohort) == set(self.cohort)
+        return round_number == self.last_round + 1 and are_same
 
     def add_round(self, work: RoundWork, cohort: tuple[str, ...]) -> None:
         """Add a round that was committed together with `cohort`."""

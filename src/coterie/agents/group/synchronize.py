@@ -14,13 +14,15 @@ from coterie.agents.group.commit import commit_round
 from coterie.agents.group.contribution import Contribution, PendingSync
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.missing_gradients import with_missing
+from coterie.agents.group.receipts import confirm_result, forget_confirmed
 from coterie.agents.group.server_client import exchange_with_server
 from coterie.agents.runtime import effects
 from coterie.errors import TrainingError
+from coterie.sync import large_vectors
 from coterie.sync.collective_ops import Collective
 from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.p2p_protocols import NoContributions
-from coterie.sync.round_context import SyncResult
+from coterie.sync.round_context import RoundContext, SyncResult
 from coterie.types import Message
 
 AgreedResult = tuple[SyncResult, tuple[Any, ...]]  # and the strategy's memory after it
@@ -41,6 +43,7 @@ def synchronize(member: GroupMember) -> effects.EffectGenerator[None]:
         if contribution.skip_reason or not have_all_skipped:
             raise TrainingError(contribution.skip_reason or str(error)) from error
         agreed, memory = _empty_result(member, contribution), member.memory
+    abort = yield from confirm_result(member)
     contribution.work.exchange_s += (yield effects.Now()) - began_s
     if not isinstance(member.active_strategy.worker_grouping, Pipeline):  # it takes spares' samples
         counted = tuple(m for m in member.cohort if agreed.weights.get(m, 0.0) > 0)
@@ -48,6 +51,7 @@ def synchronize(member: GroupMember) -> effects.EffectGenerator[None]:
     if not agreed.weights.get(member.name, 0.0) > 0:
         memory = member.active_strategy.unheard(member.memory, memory, contribution.ctx)
     yield from commit_round(member, agreed, memory)
+    forget_confirmed(member, abort)
     yield from average_buffers(member, contribution.round, contribution.sample_weights)
 
 
@@ -111,10 +115,12 @@ def _collective_among(
     weight: float,
 ) -> Collective[AgreedResult]:
     strategy, layout = member.active_strategy, member.layout
-    round_context = strategy.room(
-        member.name, members, weights, contribution.update_N, layout, contribution.ctx
-    )
+    like_N, ctx = contribution.update_N, contribution.ctx
     message = Message(member.name, contribution.payload, weight)
+    if large_vectors.reduces_whole(strategy, layout):
+        round_context = RoundContext(member.name, members, weights, like_N, strategy.pack, ctx)
+        return large_vectors.talk(strategy, message, contribution.memory, round_context)
+    round_context = strategy.room(member.name, members, weights, like_N, layout, ctx)
     return strategy.talk(message, contribution.memory, round_context, layout)
 
 

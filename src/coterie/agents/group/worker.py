@@ -5,6 +5,7 @@ The worker is a generator of effects, so that real sockets and virtual time driv
 
 from __future__ import annotations
 
+import gc
 import math
 import sys
 from collections.abc import Iterator, Mapping
@@ -33,7 +34,9 @@ from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
 from coterie.runs.best_weights import BestScore
 from coterie.runs.file_data import FileData
+from coterie.sync.codecs.slices import is_large
 from coterie.tracebacks import is_of_user_code
+from coterie.training.freed_memory import return_freed_memory
 from coterie.training.user_loop import LoopEnded
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import (
@@ -57,6 +60,7 @@ from coterie.transport.control.messages import (
     UserLoopEnded,
     WhoAreYou,
 )
+from coterie.types import Layout
 
 
 class Worker(GroupMember):
@@ -116,6 +120,7 @@ class Worker(GroupMember):
                 self.batch_in_progress = max(order.batch_sizes)
                 free_bytes = self.hello.memory_bytes if self.hello else math.inf
                 profile = yield from probe_steps(self.learner, order, free_bytes)
+                _free_scratch_copy(self.layout)
                 cores = {"cores": self.get_granted_cores()}
                 yield effects.SendMessage(profile.model_copy(update=cores))
             case ProbeHosts(endpoints=endpoints):
@@ -237,7 +242,7 @@ class Worker(GroupMember):
             if self._is_outdated(block, round_number):
                 return
             is_new = self.pending is None or self.pending.contribution.round < round_number
-            self.cohort = tuple(m for m in self.membership.members if m in leases)
+            self.cohort = self.shares(leases).cohort
             if not any(leases[member].num_samples for member in self.cohort):
                 if self.pending is not None and is_new:
                     yield from finish_sync(self)  # this round may be void after it
@@ -273,7 +278,7 @@ class Worker(GroupMember):
                 yield from average_buffers(self, round_number, self.sample_weights(leases))
             return False
         self.pending = PendingSync(contribution)
-        self.cohort = tuple(m for m in self.membership.members if m in leases)
+        self.cohort = self.shares(leases).cohort
         return True
 
     def _skip_round(self, round_number: int) -> effects.EffectGenerator[None]:
@@ -298,6 +303,13 @@ class Worker(GroupMember):
         if order.next_epoch is not None:
             self.learner.hooks.finish()
         yield effects.SendInBackground(lambda: _state_chunks(files, order.ticket))
+
+
+def _free_scratch_copy(layout: Layout) -> None:
+    """Return the memory of the learner that was measured on, whose parts refer to each other."""
+    if is_large(layout.size):
+        gc.collect()
+        return_freed_memory()
 
 
 def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -> BestScore | None:

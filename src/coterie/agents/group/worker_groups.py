@@ -81,6 +81,7 @@ def train_in_fast_group(
         except TrainingError:  # no member of the group has a finite gradient: nobody steps
             continue
         learner.apply_gradient(agreed.vector_K)
+    learner.release_gradients()
     return loss_sum, learner.vector()
 
 

@@ -53,6 +53,8 @@ def measure_layers(
         names = (*names[:1], *cuts)
     elif not _is_worth_cutting(learner):
         return ()
+    learner.reset_optimizer()  # its memory serves the copies by which stages are checked
+    learner.release_gradients()
     stages = yield effects.Compute(lambda: _warm_stages(learner, names, indices), (len(indices),))
     if not stages:
         return ()

@@ -26,7 +26,7 @@ MIN_STEPS = 3
 MAX_STEPS = 50
 NUM_PINGS = 5
 UNCHECKED_FRACTION = 0.25  # of free memory: larger steps are estimated before they are tried
-OVERHEAD_FACTOR = 1.5  # measured: process memory over tensor memory, for kernels and allocators
+OVERHEAD_FACTOR = 1.5  # measured: process memory over that of samples, for kernels and allocators
 MAX_MEMORY_FRACTION = 0.8  # of free memory, for trying steps
 
 
@@ -94,7 +94,7 @@ def _estimate_by_shapes(
 
     try:
         fixed, per_sample = step_bytes(learner, (max(2, filling_size // 4), max(4, filling_size)))
-        return (OVERHEAD_FACTOR * fixed, OVERHEAD_FACTOR * per_sample), ""
+        return (fixed, OVERHEAD_FACTOR * per_sample), ""
     except Exception as error:  # of user code, or of torch's private modules
         return None, failure_text(error)
 
@@ -127,7 +127,7 @@ def _fitting_sizes(
 def _measure_saved(learner: ModelLearner, indices: list[int]) -> int:
     """The bytes that a step saves for the backward pass; also the warm-up before timing."""
     with saved_bytes() as sizes:
-        learner.gradient(indices)
+        learner.backward(indices)
     return sum(sizes.values())
 
 

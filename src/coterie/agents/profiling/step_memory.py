@@ -48,7 +48,9 @@ def step_bytes(learner: ModelLearner, sizes: tuple[int, int]) -> tuple[float, fl
     examples = learner.task.fetch(list(range(NUM_EXAMPLES))).data
     small_bytes, large_bytes = (_peak_bytes(learner, examples, size) for size in sizes)
     per_sample = max(0.0, (large_bytes - small_bytes) / (large - small))
-    return small_bytes - per_sample * small, per_sample
+    # A large batch peaks before there are gradients, a small one with all of them.
+    least_bytes = _peak_bytes(learner, examples, NUM_EXAMPLES) - per_sample * NUM_EXAMPLES
+    return max(small_bytes - per_sample * small, least_bytes), per_sample
 
 
 def failure_text(error: Exception) -> str:

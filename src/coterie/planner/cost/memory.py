@@ -5,17 +5,22 @@ from __future__ import annotations
 from dataclasses import replace
 
 from coterie.planner.cost.communication import BYTES_PER_VALUE, StrategyProfile
+from coterie.sync.codecs import ErrorFeedback
+from coterie.sync.codecs.slices import is_large
 from coterie.sync.groups import Pipeline
+from coterie.sync.large_vectors import lands_in_place, reduces_whole
 from coterie.world import World
+
+SLICE_VECTORS = 1.25  # measured: the copies of a slice, and the gaps that they leave in the heap
+LANDING_VECTORS = 4.0  # that an outer optimizer with momentum makes where it cannot work in place
 
 
 def extra_bytes(profile: StrategyProfile, num_members: int) -> int:
-    """An upper bound of one member's memory beyond plain training, in bytes.
+    """One member's peak memory beyond plain training, in bytes.
 
-    Two flat vectors of gradients, of which one is synchronised while the optimizer may still read
-    the other; with local steps an update, the global parameters and the outer optimizer's state;
-    with compression the residual and the payloads of all members. A single device without local
-    steps needs none of these.
+    The vectors of a large model are counted. Those of a small one weigh little beside the process,
+    and are estimated: two of gradients, one more with local steps, and with compression one more
+    and the payloads of all members. A single device without local steps needs none of these.
 
     >>> from coterie.planner.cost.communication import profile_of
     >>> from coterie.sync import recipes
@@ -25,13 +30,54 @@ def extra_bytes(profile: StrategyProfile, num_members: int) -> int:
     12000
     >>> [extra_bytes(profile_of(recipes.all_reduce(), layout), num_members=n) for n in (1, 2)]
     [0, 8000]
+    >>> extra_bytes(profile_of(recipes.all_reduce(), Layout(("w",), ((10_000_000,),))), 2)
+    40000000
     """
     strategy, is_packed = profile.strategy, profile.strategy.pack is not None
     if num_members == 1 and not strategy.has_local_steps and not is_packed:
         return 0
+    if is_large(profile.layout.size):
+        num_counted = _kept_vectors(profile, num_members) + _passing_vectors(profile, num_members)
+        return int(BYTES_PER_VALUE * profile.layout.size * num_counted)
     num_vectors = 2 + strategy.has_local_steps + is_packed
     payload_bytes = max(payload.num_bytes for payload in profile.payloads) if is_packed else 0
     return BYTES_PER_VALUE * profile.layout.size * num_vectors + num_members * payload_bytes
+
+
+def _kept_vectors(profile: StrategyProfile, num_members: int) -> float:
+    """Vectors that stay between rounds: global parameters, the outer state and residuals."""
+    strategy = profile.strategy
+    num_moments = (
+        2 if any(hasattr(each, "b2") for each in strategy.pieces) else strategy.momentum > 0
+    )
+    return strategy.has_local_steps + num_moments + _num_residuals(profile, num_members)
+
+
+def _num_residuals(profile: StrategyProfile, num_members: int) -> int:
+    """That of error feedback, and that of packing a combined part again."""
+    strategy = profile.strategy
+    repacks = strategy.codec is not None and profile.payloads[0].in_parts(num_members)
+    return isinstance(strategy.pack, ErrorFeedback) + repacks
+
+
+def _passing_vectors(profile: StrategyProfile, num_members: int) -> float:
+    """Vectors at the peak of a synchronisation, but for one that takes the gradients' place."""
+    strategy, layout = profile.strategy, profile.layout
+    packet = max(each.num_bytes for each in profile.payloads) / (BYTES_PER_VALUE * layout.size)
+    residuals = _num_residuals(profile, num_members)  # twice, until the round counts
+    if not strategy.has_local_steps or lands_in_place(strategy, layout):
+        landing = 0.0
+    else:
+        landing = LANDING_VECTORS if strategy.momentum else LANDING_VECTORS / 2
+    # Steps go on during the synchronisation, and its result is kept.
+    overlapping = 1 + 1 / strategy.num_fragments if strategy.overlap else 0.0
+    if reduces_whole(strategy, layout):
+        exchanging = 1.0 if strategy.codec is None else packet + residuals + SLICE_VECTORS
+        return max(1.0, exchanging, landing) + overlapping
+    payload = profile.payloads[0]
+    num_rows = 1 if payload.summable or payload.in_parts(num_members) else num_members
+    part = (residuals + max(2 + num_rows, 1 + landing)) / strategy.num_fragments
+    return part + packet * (strategy.pack is not None) + (strategy.num_fragments > 1) + overlapping
 
 
 def displaced_bytes(world: World, profile: StrategyProfile) -> int:

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import abc
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, cast
 
 from coterie.errors import StrategyError, TrainingError
+from coterie.sync.codecs.slices import is_large, slices
 from coterie.sync.collective_ops import Collective
 from coterie.sync.transforms import Memory, Transform
 
@@ -81,6 +82,17 @@ class Codec(Pack):
         codes = packed[bytes_per_value * where.start : bytes_per_value * where.stop]
         part_packet[: codes.numel()] = codes
         return part_packet
+
+    def decode_slices(
+        self, packed: Tensor, like_N: Tensor, ctx: StepContext
+    ) -> Iterator[tuple[slice, Tensor]]:
+        """The update in a packet, each part with its position; a large one is never whole."""
+        size = like_N.numel()
+        if not (self.divisible and is_large(size)):
+            yield slice(0, size), self.decode(packed, like_N, ctx)
+            return
+        for where in slices(size, self.block):
+            yield where, self.decode(self.part(packed, size, where), like_N[where], ctx)
 
     def num_bytes(self, layout: Layout) -> int:
         """Bytes of the packet of the whole vector."""
@@ -155,7 +167,9 @@ class ErrorFeedback(Pack):
         if isinstance(self.codec, Sketch):
             return wanted_N, memory  # the loss is known after the synchronisation: see `settle`
         packed = self.codec.encode(wanted_N, ctx)
-        return packed, (wanted_N.sub_(self.codec.decode(packed, wanted_N, ctx)), codec_memory)
+        for where, sent in self.codec.decode_slices(packed, wanted_N, ctx):
+            wanted_N[where].sub_(sent)
+        return packed, (wanted_N, codec_memory)
 
     def settle(self, wanted_N: Tensor, agreed_N: Tensor, memory: Memory) -> Memory:
         """The memory after a sketch: the residual is what the result lacks of this update.

@@ -184,7 +184,7 @@ class Blockwise(Codec):
             (
                 self._header_bytes(num),
                 self._header_bytes(size) + where.start * self._code_bits() // BITS_PER_BYTE,
-                self._header_bytes(size) + where.stop * self._code_bits() // BITS_PER_BYTE,
+                self._header_bytes(size) - (-where.stop * self._code_bits() // BITS_PER_BYTE),
             ),
         ):
             section = packed[first:stop]
