@@ -2,7 +2,9 @@
 
     python benchmarks/bench_scale.py [--turns 3] [PART ...]
 
-The floor of each ratio is 10, or what plain PyTorch shows for the same work.
+Each row ends with the floor of its ratio: 10, unless the work itself grows otherwise. `log-memory`
+is in megabytes that Python holds at most while it explains a run. Set OMP_NUM_THREADS=1: threads
+that wait count as CPU time.
 """
 
 from __future__ import annotations
@@ -11,9 +13,11 @@ import argparse
 import statistics
 import tempfile
 import time
+import tracemalloc
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 import yaml
@@ -23,7 +27,8 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
-from coterie.runs.event_log import EventLog
+from coterie.runs.audit import audit as audit_events
+from coterie.runs.event_log import EventLog, StoredEvents
 
 Work = Callable[[], object]
 NUM_STEPS = 10
@@ -43,13 +48,31 @@ def command(*words: object) -> None:
     assert result.exit_code == 0, result.output
 
 
-def audit(num_epochs: int, folder: Path) -> Work:
+def write_log(num_epochs: int, folder: Path) -> None:
     with EventLog(folder / "events.jsonl") as log:
         log.write("run", num_train=100)
         for epoch in range(num_epochs):
             log.write("committed", data_epoch=epoch, last_round=epoch, leases={"a": [(0, 100)]})
             log.write("epoch", data_epoch=epoch)
+
+
+def audit(num_epochs: int, folder: Path) -> Work:
+    write_log(num_epochs, folder)
     return partial(command, "audit", folder, "--json")
+
+
+def run_end(num_epochs: int, folder: Path) -> Work:
+    """What a coordinator checks before it ends."""
+    write_log(num_epochs, folder)
+    return lambda: audit_events(StoredEvents(folder / "events.jsonl")).is_exact
+
+
+def explain(num_reports: int, folder: Path) -> Work:
+    with EventLog(folder / "events.jsonl") as log:
+        log.write("run", num_train=100)
+        for step in range(num_reports):
+            log.write("progress", steps=step, loss=1.0, samples=step, per_s=1.0, elapsed_s=step)
+    return partial(command, "explain", folder)
 
 
 def simulate(num_machines: int, folder: Path) -> Work:
@@ -100,23 +123,43 @@ def separate(knowledge: dict[str, int] | None, num_tasks: int, folder: Path) -> 
     return partial(coterie.train, tasks, torch.optim.Adam, show=lambda event: None, **options)
 
 
-PARTS: dict[str, tuple[Callable[[int, Path], Work], int]] = {
-    "audit": (audit, 2_000),
-    "simulate": (simulate, 100),
-    "losses-plain": (partial(losses, None), 20),
-    "losses": (partial(losses, "equal"), 20),
-    "upgrad": (partial(losses, "upgrad"), 20),
-    "separate": (partial(separate, None), 10),
-    "separate-sharing": (partial(separate, {"every": 10}), 10),
+def cpu_s(work: Work) -> float:
+    began_s = time.process_time()
+    work()
+    return time.process_time() - began_s
+
+
+def peak_mb(work: Work) -> float:
+    tracemalloc.start()
+    work()
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    return peak_bytes / 1e6
+
+
+class Part(NamedTuple):
+    make: Callable[[int, Path], Work]
+    size: int
+    floor: str = "10"
+    measure: Callable[[Work], float] = cpu_s
+    unit: str = "s"
+
+    def cost(self, size: int) -> float:
+        with tempfile.TemporaryDirectory() as folder:
+            return self.measure(self.make(size, Path(folder)))
+
+
+PARTS = {
+    "audit": Part(audit, 2_000),
+    "run-end": Part(run_end, 2_000),
+    "log-memory": Part(explain, 5_000, "1", peak_mb, "MB"),
+    "simulate": Part(simulate, 100),
+    "losses-plain": Part(partial(losses, None), 20),
+    "losses": Part(partial(losses, "equal"), 20, "that of losses-plain"),
+    "upgrad": Part(partial(losses, "upgrad"), 20, "10 for gradients, 1,000 for their projections"),
+    "separate": Part(partial(separate, None), 10),
+    "separate-sharing": Part(partial(separate, {"every": 10}), 4, "10 to 100: all read all"),
 }
-
-
-def cpu_s(part: str, size: int) -> float:
-    with tempfile.TemporaryDirectory() as folder:
-        work = PARTS[part][0](size, Path(folder))
-        began_s = time.process_time()
-        work()
-        return time.process_time() - began_s
 
 
 def main() -> None:
@@ -125,15 +168,17 @@ def main() -> None:
     parser.add_argument("--turns", type=int, default=3)
     args = parser.parse_args()
     torch.set_num_threads(1)
-    for part in args.parts:
-        size = PARTS[part][1]
-        cpu_s(part, 2)  # imports
-        turns = [(cpu_s(part, size), cpu_s(part, 10 * size)) for _ in range(args.turns)]
-        small_s, large_s = map(statistics.median, zip(*turns, strict=True))
+    for name in args.parts:
+        part = PARTS[name]
+        part.cost(2)  # imports
+        turns = [(part.cost(part.size), part.cost(10 * part.size)) for _ in range(args.turns)]
+        small, large = map(statistics.median, zip(*turns, strict=True))
         ratios = [large / small for small, large in turns]
         print(
-            f"{part:17} {size:>5}: {small_s:.3f} s  {10 * size:>6}: {large_s:.3f} s  ratio "
-            f"{statistics.median(ratios):.1f} ({min(ratios):.1f}, {max(ratios):.1f})"
+            f"{name:17} {part.size:>5}: {small:.3f} {part.unit}  {10 * part.size:>6}: {large:.3f} "
+            f"{part.unit}  ratio {statistics.median(ratios):.1f} ({min(ratios):.1f}, "
+            f"{max(ratios):.1f})  floor {part.floor}",
+            flush=True,
         )
 
 

@@ -18,7 +18,8 @@ MIN_ETA_FRACTION = 0.02  # of the run, before the remaining time is estimated
 def progress_report(run: Run) -> dict[str, Any]:
     """How far and how fast the run is."""
     fraction, elapsed_s, throughput = run.fraction(), run.elapsed_s, run.measurements.throughput
-    members = [n for n in run.membership.members if n in run.membership.group.members]
+    in_group = set(run.membership.group.members)
+    members = [name for name in run.membership.members if name in in_group]
     equal_per_s = throughput.by_arm["equal"].samples_per_s or run.planning.equal_shares_per_s
     return {
         "round": run.progress.ledger.committed,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any
 
 from coterie.leases import (
@@ -51,7 +52,7 @@ class RoundLeases:
         """Samples over all members."""
         return sum(lease.num_samples for lease in self.leases.values())
 
-    @property
+    @cached_property
     def num_steps(self) -> int:
         """Optimizer steps of the member that takes most."""
         return max((lease.num_steps for lease in self.leases.values()), default=0)

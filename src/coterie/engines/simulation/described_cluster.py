@@ -67,6 +67,7 @@ class ClusterSimulation(Simulation):
         for event in self._driver.events[self._num_shown :]:
             self._show(self._now_s, event)
         self._num_shown = len(self._driver.events)
+        del self._driver.checkpoints[:-1]  # only the last one is written
         return has_more
 
     # -- measurements -----------------------------------------------------------------------------

@@ -46,6 +46,7 @@ class EffectEngine(VirtualTimeEngine):
         self._transport = MemoryTransport()
         self._memberships: dict[str, messages.Membership] = {}
         self._finished_workers: dict[str, Worker] = {}
+        self._last_sum: tuple[World, tuple[tuple[str, ...], int], float] | None = None
 
     def _send_via_server(self, sender: str, receiver: str, channel: str, data: bytes) -> None:
         """Data to or from the parameter server arrives after its time on the member's link."""
@@ -219,9 +220,7 @@ class EffectEngine(VirtualTimeEngine):
 
         coroutine.convert_answer = convert_total
         version, total = coroutine.schedule_version, effects.AllReduce(torch.cat(parts))
-        members = self._memberships[name].members
-        call, links = collective_call(name, 0, total), self._links_among(members)
-        sum_s = collective_cost_s(call, members, links)
+        sum_s = self._sum_s(name, total)
         begins_s = seconds - overlapped_reduce_s(len(parts), sum_s, seconds)
 
         def join_collective() -> None:
@@ -234,6 +233,19 @@ class EffectEngine(VirtualTimeEngine):
         self._schedule(
             begins_s, lambda: self._run_in_agent(name, join_collective, is_internal=True)
         )
+
+    def _sum_s(self, name: str, total: effects.AllReduce) -> float:
+        """Seconds of a sum over a member's group, found once for all members."""
+        members = self._memberships[name].members
+        key = members, total.vector_N.nbytes
+        if (
+            self._last_sum is None
+            or self._last_sum[0] is not self._world
+            or self._last_sum[1] != key
+        ):
+            call, links = collective_call(name, 0, total), self._links_among(members)
+            self._last_sum = self._world, key, collective_cost_s(call, members, links)
+        return self._last_sum[2]
 
     def _run_pipeline_pass(
         self,

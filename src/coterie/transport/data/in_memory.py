@@ -61,7 +61,7 @@ class MemoryTransport:
         key = (call.group_version, call.op, participants)
         calls = self._pending_calls.setdefault(key, {})
         calls[member] = call
-        if not all(participant in calls for participant in participants):
+        if len(calls) < len(participants) or not all(each in calls for each in participants):
             return None
         del self._pending_calls[key]
         return _complete(call.op, {participant: calls[participant] for participant in participants})
@@ -75,7 +75,8 @@ class MemoryTransport:
         if call.op.startswith("pass:"):
             return tuple(call.op.split(":")[1:])
         members = self._members[call.group_version]
-        return tuple(m for m in members if m in call.among) if call.among else members
+        among = frozenset(call.among)
+        return tuple(m for m in members if m in among) if among else members
 
 
 def _complete(op: str, calls: dict[str, PendingCollective]) -> dict[str, Any]:
