@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-from coterie.coordinator.state.checkpoints import AwaitedBest, CheckpointData, PartialCheckpoint
+from coterie.coordinator.state.checkpoints import (
+    ArrivingFiles,
+    AwaitedBest,
+    CheckpointData,
+    PartialCheckpoint,
+)
 from coterie.coordinator.state.outbox import Outbox
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.runs.weights_file import WeightsFile
@@ -84,7 +89,7 @@ class RunResults:
         self.has_shrunk_since_save = False  # whether the group lost or left out members
         self.best_value: float | None = None  # of the best weights that are stored
         self.awaited_best: AwaitedBest | None = None
-        self.incoming_best: dict[str, FileAssembler] = {}  # by member
+        self.incoming_best: dict[str, ArrivingFiles] = {}  # by member
         self.frozen_file: WeightsFile | None = None  # completes files without frozen weights
         self.incoming_frozen: tuple[str, FileAssembler] | None = None  # with its sender
 

@@ -96,7 +96,8 @@ class SeparateTasksEngine:
         self._save_checkpoint: Callable[[CheckpointData], None] = lambda checkpoint: None
         self._save_best: Callable[[str, FileData], None] = lambda name, data: None
         self.now_s = self._last_tick_s = 0.0
-        self.events: list[dict[str, Any]] = []
+        self.events: list[dict[str, Any]] = []  # from which a coordinator is replaced
+        self.keeps_events = True
         self._newest_checkpoint: CheckpointData | None = None
         self._stop_reason = ""  # until the coordinator has it
         self.coordinator: SeparateCoordinator | None = SeparateCoordinator(
@@ -233,7 +234,8 @@ class SeparateTasksEngine:
             return
         run = self.coordinator.run
         for kind, fields in run.outbox.events:
-            self.events.append({"kind": kind, **fields})
+            if self.keeps_events:
+                self.events.append({"kind": kind, **fields})
             self._log_event(kind, **fields)
         for name, message in run.outbox.messages:
             if name in self._agents:
