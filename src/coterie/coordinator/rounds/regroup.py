@@ -115,16 +115,16 @@ def _next_group(
 def probe_unknown_links(run: Run) -> Steps:
     """Have the group measure its links, if any of them is unknown."""
     links = run.measurements.links
-    pairs = {frozenset(pair) for pair in combinations(run.membership.group.members, 2)}
-    if run.membership.is_aborted or pairs <= links.keys():
+    members = run.membership.group.members
+    if run.membership.is_aborted or all(frozenset(p) in links for p in combinations(members, 2)):
         return
     if run.planning.is_asynchronous:
         # Members are not connected to each other: a newcomer's links are assumed to be slow.
         known = list(links.values())
         bytes_per_s = min((link.bytes_per_s for link in known), default=DEFAULT_BYTES_PER_S)
         latency_s = max((link.latency_s for link in known), default=0.0)
-        for a, b in sorted(sorted(pair) for pair in pairs - links.keys()):
-            links[frozenset((a, b))] = Link(a, b, latency_s, bytes_per_s)
+        for a, b in combinations(sorted(members), 2):
+            links.setdefault(frozenset((a, b)), Link(a, b, latency_s, bytes_per_s))
         return
     yield from probe_links(run)
 
