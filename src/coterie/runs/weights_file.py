@@ -11,7 +11,7 @@ import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 _METADATA = "__metadata__"
 _FROZEN_KEY = "coterie.frozen"
@@ -30,6 +30,22 @@ class Frozen(NamedTuple):
         ({'coterie.frozen': '[["w"], "0f"]'}, {})
         """
         return {_FROZEN_KEY: json.dumps(self)} if self.names else {}
+
+
+class _InBlocks(Protocol):
+    """A file that need not be in memory."""
+
+    def blocks(self) -> Iterator[bytes | memoryview]: ...
+
+
+def _read_if_frozen(file: _InBlocks) -> bytes:
+    """All bytes of a file whose header names frozen weights; any other stays where it is."""
+    blocks, head = file.blocks(), bytearray()
+    for block in blocks:
+        head += block
+        if len(head) >= 8 + int.from_bytes(head[:8], "little"):
+            break
+    return b"".join([head, *blocks]) if _FROZEN_KEY.encode() in head else b""
 
 
 class _Tensor(NamedTuple):
@@ -51,14 +67,15 @@ class WeightsFile:
     frozen: Frozen
 
     @classmethod
-    def parse(cls, data: object) -> WeightsFile | None:
+    def parse(cls, data: bytes | _InBlocks | None) -> WeightsFile | None:
         """The file in these bytes; None unless it is one of a model with frozen weights.
 
         >>> WeightsFile.parse(b"something else") is None
         True
         """
-        if not isinstance(data, bytes):
-            return data if isinstance(data, WeightsFile) else None
+        if data is None or isinstance(data, WeightsFile):
+            return data
+        data = data if isinstance(data, bytes) else _read_if_frozen(data)
         start = 8 + int.from_bytes(data[:8], "little")
         try:
             entries = json.loads(data[8:start])

@@ -19,7 +19,7 @@ from coterie.transport.control.file_chunks import FileAssembler, split_file
 FROZEN_TICKET = -2  # of a state that is wanted for its frozen weights only
 
 
-def completed(results: RunResults, data: bytes) -> FileData | None:
+def completed(results: RunResults, data: FileData) -> FileData | None:
     """A file that an agent sent, with its frozen weights; None if it relies on unknown ones."""
     file, held = WeightsFile.parse(data), results.frozen_file
     if file is None:
