@@ -6,8 +6,8 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.stamp
 SOURCES := src tests $(wildcard examples) $(wildcard benchmarks)
 PAGES := docs $(wildcard README.md)
-# Ray has an environment of its own.
-BENCHES := $(sort $(filter-out %/bench_ray.py %/bench_flower.py,$(wildcard benchmarks/bench_*.py)))
+# Ray, Flower and pretrained models have environments of their own.
+BENCHES := $(sort $(filter-out %/bench_ray.py %/bench_flower.py %/bench_fine_tuning.py,$(wildcard benchmarks/bench_*.py)))
 
 .PHONY: demo test test-processes test-long test-libraries test-ray check lint types arrows doctests fmt clean
 .PHONY: bench bench-sync bench-faults bench-decide bench-own-loop bench-knowledge bench-ray

@@ -80,7 +80,9 @@ class Idle:
     def step(self, _: Any) -> float:
         return 0.0
 
-    backward = step
+    def release_gradients(self) -> None: ...
+
+    backward, reset_optimizer = step, release_gradients
 
 
 @pytest.fixture(scope="module", autouse=True)  # it must not outlive this folder

@@ -94,5 +94,6 @@ def copy_parts(parts: Sequence[memoryview]) -> FileData:
 
 def blocks_of(data: FileData | memoryview) -> Iterator[bytes | memoryview]:
     """The content in order, without holding more of it in memory than is there already."""
-    is_in_blocks = isinstance(data, SpooledData | SpooledChunks | WeightsFile)
-    return data.blocks() if is_in_blocks else iter([data])
+    if isinstance(data, SpooledData | SpooledChunks | WeightsFile):
+        return data.blocks()
+    return iter([data])
