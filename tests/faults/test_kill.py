@@ -80,6 +80,7 @@ def test_a_coordinator_that_keeps_dying_ends_the_run_and_keeps_its_checkpoints(
     assert resumed.answer["samples_lost"] == resumed.answer["samples_repeated"] == 0
 
 
+@pytest.mark.long
 def test_a_run_continues_by_itself_when_all_members_die(desk: Any) -> None:
     """First from its start, then from a checkpoint, with a remote agent that was cut off."""
     job = desk.job(
