@@ -7,13 +7,11 @@
 
 from __future__ import annotations
 
-import atexit
 import io
 import os
 import sys
-import threading
 from contextlib import suppress
-from typing import Annotated, NoReturn
+from typing import Annotated
 
 import typer
 
@@ -38,6 +36,7 @@ from coterie.cli import (
     train,
     up,
 )
+from coterie.cli.process_exit import exit_process
 
 # Python's own tracebacks: those of typer would print the user's values.
 app = typer.Typer(
@@ -57,9 +56,7 @@ def main() -> None:
     try:
         app(prog_name="coterie")
     except SystemExit as system_exit:
-        if not any(thread.daemon for thread in threading.enumerate()):
-            raise
-        _exit_process(system_exit)
+        exit_process(system_exit)
 
 
 def _let_threads_sleep_if_busy() -> None:
@@ -71,21 +68,6 @@ def _let_threads_sleep_if_busy() -> None:
     with suppress(AttributeError, OSError):  # not on all systems
         if os.getloadavg()[0] > (os.cpu_count() or 1):
             os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
-
-
-def _exit_process(system_exit: SystemExit) -> NoReturn:
-    """End this process although daemon threads still wait in torch's C++ code.
-
-    If one returned from there while Python shuts down, it would abort the process (signal 6).
-    """
-    for thread in threading.enumerate():
-        if thread is not threading.current_thread() and not thread.daemon:
-            thread.join()
-    atexit._run_exitfuncs()
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError):  # the reader of a pipe may have ended
-            stream.flush()
-    os._exit(system_exit.code if isinstance(system_exit.code, int) else 1)
 
 
 def _print_version(is_wanted: bool) -> None:

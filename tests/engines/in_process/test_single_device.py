@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import io
 import re
+import signal
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
@@ -19,6 +20,7 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.checkpoint_writer import CheckpointWriter
+from coterie.engines.in_process import single_device
 from coterie.engines.in_process.single_device import SingleDeviceRun
 from coterie.engines.simulation.simulation import simulate
 from coterie.errors import CheckpointError, JobError, TrainingError
@@ -250,6 +252,18 @@ def test_an_interruption_ends_at_the_next_step_and_is_resumable(tmp_path: Path) 
     ran.train()
     assert checkpoint.load(tmp_path).step == 5
     assert read(tmp_path / "events.jsonl")[-1]["reason"] == "interrupted"
+
+
+def test_ctrl_c_while_other_reasons_to_stop_are_read_is_not_lost(tmp_path, monkeypatch):
+    def take_nothing(folder, request):
+        if request == "stop" and ran.learner.num_steps == 2:
+            signal.raise_signal(signal.SIGINT)
+        return False
+
+    monkeypatch.setattr(single_device, "PROGRESS_S", 0.0)
+    monkeypatch.setattr(single_device, "take_request", take_nothing)
+    ran = solo(tmp_path, {"epochs": 9.0})
+    assert ran.train()["steps"] == 2
 
 
 def test_signal_handlers_do_not_call_repr_of_a_data_set(tmp_path: Path) -> None:

@@ -199,7 +199,8 @@ class SingleDeviceRun:
             self._log_data_warnings()
             self._log_checkpoints(wait=False)
             self._memory.record(AGENT_NAME, psutil.Process().memory_info().rss)
-            self.is_interrupted |= take_request(self.run_folder, "stop")
+            if take_request(self.run_folder, "stop"):  # `|=` could undo a signal handler's change
+                self.is_interrupted = True
             if take_request(self.run_folder, "save"):
                 self._last_save_s = -math.inf
         if now_s - self._last_save_s >= self.save_every_s(now_s) and not self._writer.is_busy:
@@ -220,7 +221,8 @@ class SingleDeviceRun:
         return {"epochs": self._epochs_done(), "steps": steps, "minutes": minutes}
 
     def _stop_reason(self, metrics: dict[str, float]) -> str:
-        self.is_interrupted |= self._callbacks.has_stopped
+        if self._callbacks.has_stopped:
+            self.is_interrupted = True
         if self.is_interrupted:
             return "interrupted"
         current = {**self._limit_values(), **metrics}
