@@ -8,6 +8,7 @@ import threading
 import numpy as np
 import pytest
 
+from coterie.serving import batching
 from coterie.serving.batching import Batcher, Overloaded
 from coterie.serving.figures import ServingFigures
 from coterie.serving.model import TensorSpec
@@ -113,3 +114,54 @@ def test_more_work_than_can_be_done_in_time_is_refused_at_once():
 
     is_measured, may_end, model = threading.Event(), threading.Event(), Slow()
     assert asyncio.run(ask()) == (1, 0)
+
+
+def threads_of(requests, quick_s, monkeypatch, is_steady=True):
+    """Where each of these requests is computed, when they come one after the other."""
+
+    class Telling(SumModel):
+        has_steady_cost = is_steady
+
+        def predict(self, inputs):
+            threads.append("loop" if threading.current_thread() is loop_thread else "thread")
+            return super().predict(inputs)
+
+    async def ask():
+        batcher = Batcher(ServingFigures(), 64, 10.0)
+        for inputs in requests:
+            await batcher.predict(model, inputs)
+            await asyncio.to_thread(batcher._computing.acquire)  # the thread is idle again
+            batcher._computing.release()
+        batcher.close()
+
+    monkeypatch.setattr(batching, "QUICK_S", quick_s)
+    threads, loop_thread, model = [], threading.current_thread(), Telling()
+    asyncio.run(ask())
+    return threads
+
+
+def test_only_batches_like_quick_ones_are_computed_in_the_event_loop(monkeypatch):
+    other_shape = {"input": np.ones((1, 2), np.float32)}
+    requests = [rows(1), rows(1, 2), rows(*range(5)), rows(1), other_shape]
+    assert threads_of(requests, 60, monkeypatch) == ["thread", "loop", "thread", "loop", "thread"]
+
+
+@pytest.mark.parametrize(("quick_s", "is_steady"), [(0, True), (60, False)])
+def test_slow_models_and_those_that_may_wait_never_stop_the_event_loop(
+    monkeypatch, quick_s, is_steady
+):
+    assert threads_of(3 * [rows(1)], quick_s, monkeypatch, is_steady) == 3 * ["thread"]
+
+
+def test_requests_of_successive_turns_share_a_batch():
+    async def ask():
+        batcher, futures = Batcher(ServingFigures(), 64, 10.0), []
+        for value in range(5):
+            futures.append(batcher.predict(model, rows(value)))
+            await asyncio.sleep(0)
+        await asyncio.gather(*futures)
+        batcher.close()
+
+    model = SumModel()
+    asyncio.run(ask())
+    assert model.batch_sizes == [5]

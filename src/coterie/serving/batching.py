@@ -1,7 +1,8 @@
-"""Runs models in a thread of its own, on all requests that wait: no timer delays a batch.
+"""Runs models on all requests that wait: no timer delays a batch.
 
 While the model computes, requests arrive; the next batch is all of them. So batches grow with the
-load, and a single client never waits for others.
+load, and a single client never waits for others. Batches are computed in a thread of their own,
+except those so quick that handing them over would cost more than they do.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from numpy.typing import NDArray
 
 from coterie.errors import CoterieError
 from coterie.serving.figures import ServingFigures
-from coterie.serving.model import Arrays, ServedModel
+from coterie.serving.model import Arrays, ServedModel, has_steady_cost
 
 Outputs = dict[str, NDArray[Any]]
 
 SPEED_DECAY = 0.9  # by how much each batch lowers the weight of earlier ones
+QUICK_S = 0.002  # the longest batch for which the event loop may stand still
 
 
 class Overloaded(CoterieError):
@@ -57,7 +59,10 @@ class Batcher:
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[_Request] = deque()
         self._recent_rows = self._recent_s = 0.0
-        self._is_woken = False
+        self._is_gathering = False
+        self._quick_key: Hashable = None  # of the last batches, if they were quick
+        self._quick_rows = 0  # of the largest of those
+        self._computing = threading.Lock()
         self._wake_ups: SimpleQueue[bool] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="model", daemon=True)
         self._thread.start()
@@ -74,27 +79,50 @@ class Batcher:
         request = _Request(model, inputs, num_rows, batch_key, self._loop.create_future())
         self._figures.num_waiting_rows += num_rows
         self._waiting.append(request)
-        if not self._is_woken:
-            # At the end of this turn of the loop, so that what arrived together is one batch.
-            self._is_woken = True
-            self._loop.call_soon(self._wake_ups.put, True)
+        if not self._is_gathering:
+            self._is_gathering = True
+            self._loop.call_soon(self._gather, 0)
         return request.answer
 
     def close(self) -> None:
         """Let the thread end after the requests that wait."""
         self._wake_ups.put(False)
 
+    def _gather(self, num_seen: int) -> None:
+        """Begin a batch once it is full, or a turn of the event loop has brought no request."""
+        if num_seen < (num_waiting := len(self._waiting)) < self._max_rows:
+            self._loop.call_soon(self._gather, num_waiting)
+            return
+        self._is_gathering = False
+        if self._computing.acquire(blocking=False):
+            try:
+                while self._waiting and self._is_quick():
+                    self._deliver(*self._compute_batch())
+            finally:
+                self._computing.release()
+        if self._waiting:
+            self._wake_ups.put(True)
+
+    def _is_quick(self) -> bool:
+        """Whether all that waits is like the quick batches before, and at most twice as much."""
+        return self._figures.num_waiting_rows <= 2 * self._quick_rows and all(
+            request.batch_key == self._quick_key for request in self._waiting
+        )
+
     def _run(self) -> None:
         """The thread of the models."""
         while self._wake_ups.get():
-            self._is_woken = False  # before looking, so that no later request is overlooked
-            while self._waiting:
-                requests = self._take_batch()
-                start_s = time.perf_counter()
-                for group in _groups(requests):
-                    self._answer(group)
-                seconds = time.perf_counter() - start_s
-                self._loop.call_soon_threadsafe(self._deliver, requests, seconds)
+            with self._computing:
+                while self._waiting:
+                    self._loop.call_soon_threadsafe(self._deliver, *self._compute_batch())
+
+    def _compute_batch(self) -> tuple[list[_Request], float]:
+        """The next requests, with their results, and the seconds that these took."""
+        requests = self._take_batch()
+        start_s = time.perf_counter()
+        for group in _groups(requests):
+            self._answer(group)
+        return requests, time.perf_counter() - start_s
 
     def _take_batch(self) -> list[_Request]:
         """The requests that wait longest: one, and others up to the largest batch."""
@@ -139,6 +167,7 @@ class Batcher:
         self._figures.add_batch(num_rows, seconds)
         self._recent_rows = SPEED_DECAY * self._recent_rows + num_rows
         self._recent_s = SPEED_DECAY * self._recent_s + seconds
+        self._note_speed(requests, num_rows, seconds)
         for request in requests:
             if request.answer.done():  # its client has left
                 continue
@@ -146,6 +175,20 @@ class Batcher:
                 request.answer.set_exception(request.result)
             elif request.result is not None:
                 request.answer.set_result(request.result)
+
+    def _note_speed(self, requests: Sequence[_Request], num_rows: int, seconds: float) -> None:
+        """Remember which batches are quick."""
+        first = requests[0]
+        is_like_first = all(
+            request.batch_key == first.batch_key and not isinstance(request.result, Exception)
+            for request in requests
+        )
+        if seconds > QUICK_S or not is_like_first or not has_steady_cost(first.model):
+            self._quick_rows = 0
+        elif first.batch_key == self._quick_key:
+            self._quick_rows = max(self._quick_rows, num_rows)
+        else:
+            self._quick_key, self._quick_rows = first.batch_key, num_rows
 
 
 def _joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
@@ -155,10 +198,10 @@ def _joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
     [[1.0, 1.0], [0.0, 0.0]]
     """
     first = arrays[0]
-    is_alike = all(each.dtype == first.dtype for each in arrays)
+    is_alike = len({each.dtype for each in arrays}) == 1
     if len(arrays) == 1 or first.dtype.hasobject or not first.size or not is_alike:
         return np.concatenate(arrays)
-    data = bytearray().join([np.ascontiguousarray(each).data for each in arrays])
+    data = bytearray().join(map(np.ascontiguousarray, arrays))
     return np.frombuffer(data, first.dtype).reshape(-1, *first.shape[1:])
 
 
@@ -168,10 +211,15 @@ def _is_batchable(model: ServedModel) -> bool:
 
 def _batch_key(model: ServedModel, inputs: Arrays) -> tuple[int, Hashable]:
     """The number of rows, and what the requests of a batch have in common."""
-    shapes = [array.shape for array in inputs.values()]
-    if not _is_batchable(model) or any(shape[0] != shapes[0][0] for shape in shapes):
-        return 1, object()
-    return shapes[0][0], (id(model), *[shape[1:] for shape in shapes])
+    key: list[Hashable] = [id(model)]
+    num_rows = None
+    for array in inputs.values():
+        shape = array.shape
+        if not shape or num_rows not in (None, shape[0]):
+            return 1, object()
+        num_rows = shape[0]
+        key.append(shape[1:])
+    return (num_rows, tuple(key)) if num_rows and _is_batchable(model) else (1, object())
 
 
 def _groups(requests: Sequence[_Request]) -> list[list[_Request]]:
@@ -187,11 +235,13 @@ def _split(outputs: Outputs, requests: Sequence[_Request]) -> None:
     if len(requests) == 1:
         requests[0].result = outputs
         return
-    num_rows = sum(request.num_rows for request in requests)
+    num_rows = sum([request.num_rows for request in requests])
     if any(len(array) != num_rows for array in outputs.values()):
         raise ValueError("the model gave no output for each row")
-    start = 0
+    start, named = 0, list(outputs.items())
     for request in requests:
         stop = start + request.num_rows
-        request.result = {name: array[start:stop] for name, array in outputs.items()}
+        request.result = result = {}
+        for name, array in named:
+            result[name] = array[start:stop]
         start = stop

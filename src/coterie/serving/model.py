@@ -73,3 +73,8 @@ class ServedModel(Protocol):
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """The outputs for a batch of raw inputs; called by one thread at a time."""
+
+
+def has_steady_cost(model: ServedModel) -> bool:
+    """Whether a model says that inputs of one shape take the same time, and wait for nothing."""
+    return bool(getattr(model, "has_steady_cost", False))

@@ -56,6 +56,11 @@ class TorchModel:
         """What people send."""
         return self.preprocessing.inputs
 
+    @property
+    def has_steady_cost(self) -> bool:
+        """Whether the shape of its inputs says how much work they are, unlike a text or a file."""
+        return all(spec.datatype != "BYTES" for spec in self.inputs)
+
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """The outputs for a batch of raw inputs."""
         with torch.inference_mode():

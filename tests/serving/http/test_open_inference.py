@@ -55,3 +55,22 @@ def test_lengths_that_do_not_fit_are_refused(num_bytes, num_sent, length, messag
     with pytest.raises(Refusal) as refused:
         read(request(num_bytes), bytes(num_sent), length)
     assert message in str(refused.value)
+
+
+@pytest.mark.parametrize("named", [{}, {"id": "7"}])
+def test_binary_answers_describe_their_own_outputs_each_time(named):
+    head = request(12, parameters={"binary_data_output": True}, **named)
+    protocol, plan, _ = read(head, bytes(12))
+    for output, datatype, num_bytes in (
+        (np.float32([[6, -6]]), "FP32", 8),
+        (np.int32([[6, -6]]), "INT32", 8),
+        (np.int32([[6], [-6]]), "INT32", 8),
+        (np.array(["a"], object), "BYTES", 5),
+        (np.array(["abc"], object), "BYTES", 7),
+    ):
+        body, num_json = protocol.write(plan, {"output": output})
+        answer = json.loads(body[:num_json])
+        (found,) = answer["outputs"]
+        assert (found["datatype"], found["shape"]) == (datatype, list(output.shape))
+        assert found["parameters"]["binary_data_size"] == len(body) - num_json == num_bytes
+        assert answer.get("id") == named.get("id")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import http.client
+import json
 import re
 import socket
 from pathlib import Path
@@ -91,3 +92,27 @@ def test_clients_that_have_just_connected_are_answered_although_the_server_ends(
             client.request("POST", PREDICT, BODY)
             assert client.getresponse().status == 200
             client.close()
+
+
+def test_requests_sent_without_waiting_are_answered_in_order_and_the_last_may_close():
+    def request(value, more=b""):
+        body = b'{"instances": [[%d, 0, 0]]}' % value
+        head = b"POST %b HTTP/1.1\r\nContent-Length: %d\r\n" % (PREDICT.encode(), len(body))
+        return head + more + b"\r\n" + body
+
+    def answer(file):
+        assert file.readline() == b"HTTP/1.1 200 OK\r\n"
+        headers = http.client.parse_headers(file)
+        body = json.loads(file.read(int(headers["content-length"])))
+        return body["predictions"][0][0], headers.keys()
+
+    with (
+        serving(SumModel()) as (port, _),
+        socket.create_connection(("127.0.0.1", port)) as sock,
+        sock.makefile("rb") as file,
+    ):
+        sock.sendall(request(1) + request(2))
+        usual = ["date", "content-type", "content-length"]
+        assert [answer(file), answer(file)] == [(1, usual), (2, usual)]
+        sock.sendall(request(3, b"Connection: close\r\n"))
+        assert (answer(file), file.read()) == ((3, [*usual, "connection"]), b"")

@@ -24,10 +24,14 @@ SHAPES = arrays.array_shapes(max_dims=3, max_side=4)
 
 
 @settings(max_examples=50)
+def from_binary(data, datatype, shape):
+    return array_from_binary(b"{}" + data + b"more", (2, 2 + len(data)), datatype, shape, "data")
+
+
 @given(st.sampled_from(NUMBERS).flatmap(lambda dtype: arrays.arrays(dtype, SHAPES)))
 def test_numbers_are_the_same_after_both_ways(array):
     datatype = datatype_of(array)
-    binary = array_from_binary(memoryview(binary_from_array(array)), datatype, array.shape, "data")
+    binary = from_binary(binary_from_array(array), datatype, array.shape)
     assert binary.dtype == array.dtype
     np.testing.assert_array_equal(binary, array)
     if np.isfinite(array).all():  # JSON has no other numbers
@@ -41,7 +45,7 @@ def test_bytes_are_the_same_after_both_ways(values):
     array = np.empty(len(values), object)
     array[:] = values
     sent = memoryview(binary_from_array(array))
-    assert array_from_binary(sent, "BYTES", array.shape, "data").tolist() == values
+    assert from_binary(bytes(sent), "BYTES", array.shape).tolist() == values
     received = array_from_json(json_from_array(array), "BYTES", "data").tolist()
     assert [v.encode() if isinstance(v, str) else v for v in received] == values
 
@@ -64,4 +68,4 @@ def test_values_of_another_type_are_named(data, datatype, message):
 
 def test_elements_that_do_not_fill_their_bytes_are_refused():
     with pytest.raises(Refusal, match="expected 2 elements"):
-        array_from_binary(memoryview(b"\x01\0\0\0a"), "BYTES", (2,), "data")
+        from_binary(b"\x01\0\0\0a", "BYTES", (2,))

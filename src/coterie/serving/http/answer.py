@@ -16,6 +16,7 @@ Send = Callable[[Message], Awaitable[None]]
 
 JSON = b"application/json"
 OCTETS = b"application/octet-stream"
+WRITE_AT_ONCE = "coterie.write_at_once"  # in the scope of a request to `coterie serve`
 MAX_UNREAD_BYTES = 1 << 27  # that are taken and dropped after a refusal, so that it is read
 MAX_UNREAD_S = 5.0
 
@@ -39,13 +40,20 @@ def refusal_answer(refusal: Refusal) -> Answer:
     return Answer(orjson.dumps({"error": str(refusal)}), JSON, refusal.headers, refusal.status)
 
 
+def answer_headers(content_type: bytes, num_bytes: int, more: Headers) -> Headers:
+    """All headers of an answer."""
+    return [(b"content-type", content_type), (b"content-length", b"%d" % num_bytes), *more]
+
+
+def is_written_at_once(answer: Answer, scope: Message) -> bool:
+    """Hand an answer to a server that can take it whole; False if it is still to be sent."""
+    write = scope.get(WRITE_AT_ONCE)
+    return write is not None and bool(write(scope, answer))
+
+
 async def send_answer(answer: Answer, send: Send, has_more: bool = False) -> None:
     """Send an answer; with `has_more` the exchange stays open."""
-    headers = [
-        (b"content-type", answer.content_type),
-        (b"content-length", b"%d" % len(answer.body)),
-        *answer.headers,
-    ]
+    headers = answer_headers(answer.content_type, len(answer.body), answer.headers)
     await send({"type": "http.response.start", "status": answer.status, "headers": headers})
     await send({"type": "http.response.body", "body": answer.body, "more_body": has_more})
 

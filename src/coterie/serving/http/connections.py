@@ -10,9 +10,19 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import (
+    HEADER_RE,
+    HEADER_VALUE_RE,
+    STATUS_LINE,
+    HttpToolsProtocol,
+)
+
+from coterie.serving.http.answer import WRITE_AT_ONCE, Answer, answer_headers
+from coterie.serving.http.body import Message
+from coterie.serving.http.refusal import Headers
 
 MAX_TURNS = 256  # requests in progress, once there are more connections than that
 MAX_TURN_WAIT_S = 2.0  # after which a request is refused
@@ -38,6 +48,7 @@ class Connection(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
+        self.scope = None  # type: ignore[assignment]  # it refers to this
         self._turns.end_turn(self)
 
     def data_received(self, data: bytes) -> None:
@@ -47,11 +58,25 @@ class Connection(HttpToolsProtocol):
     def on_message_begin(self) -> None:
         self.is_reading = True
         super().on_message_begin()
+        self.scope[WRITE_AT_ONCE] = self.write_at_once  # type: ignore[literal-required]
 
-    def on_headers_complete(self) -> None:
-        super().on_headers_complete()
-        if self.scope["method"] == "POST" and not self.expect_100_continue:
-            self.cycle.transport = _HeadWithBody(self.transport)  # type: ignore[assignment]
+    def write_at_once(self, scope: Message, answer: Answer) -> bool:
+        """Write a prediction as one packet, with a head that is kept; False if it is no usual one.
+
+        Two packets, and a check of each header each time, cost more than a small model.
+        """
+        cycle = self.cycle
+        is_usual = answer.status == 200 and scope["method"] == "POST" and not self.pipeline
+        if not is_usual or not cycle.keep_alive or cycle.disconnected or self.flow.write_paused:
+            return False
+        body, content_type, headers, _ = answer
+        head = _head(tuple(cycle.default_headers), content_type, tuple(headers), len(body))
+        if head is None:
+            return False
+        self.transport.write(head + body)
+        cycle.response_started = cycle.response_complete = True
+        self.on_response_complete()
+        return True
 
     def on_message_complete(self) -> None:
         self.is_reading = False
@@ -90,28 +115,21 @@ class Connection(HttpToolsProtocol):
         if is_busy or self.transport.is_closing() or self.transport.get_write_buffer_size():
             return
         self.connections.discard(self)
-        self.parser = self.cycle = None  # type: ignore[assignment]  # both refer to this
+        self.parser = self.cycle = self.scope = None  # type: ignore[assignment]  # they refer to this
         parked = _Parked(self._turns, self.transport, self.loop.time())
         self._turns.parked.add(parked)
         _switch(self.transport, parked)
 
 
-@dataclass(slots=True)
-class _HeadWithBody:
-    """Sends the head of an answer with its body: a packet costs more than a small model."""
-
-    transport: asyncio.Transport
-    head: bytes | None = None
-
-    def write(self, data: bytes) -> None:
-        if self.head is None:
-            self.head = data
-        else:
-            self.transport.write(self.head + data)
-            self.head = b""
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.transport, name)
+@lru_cache(256)
+def _head(
+    server_headers: Headers, content_type: bytes, headers: Headers, num_bytes: int
+) -> bytes | None:
+    """The head of a successful answer; None if uvicorn would refuse a header."""
+    lines = [*server_headers, *answer_headers(content_type, num_bytes, headers)]
+    if any(HEADER_RE.search(name) or HEADER_VALUE_RE.search(value) for name, value in lines):
+        return None
+    return b"".join([STATUS_LINE[200], *(b"%b: %b\r\n" % line for line in lines), b"\r\n"])
 
 
 @dataclass(slots=True, eq=False)

@@ -1,33 +1,19 @@
-"""Sends what a request comes to: an answer, or why there is none."""
+"""Tells a client why its request has no answer."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
-
 from coterie.serving.figures import ServingFigures
-from coterie.serving.http.answer import (
-    Answer,
-    Send,
-    refusal_answer,
-    send_answer,
-    send_early_answer,
-)
-from coterie.serving.http.body import ClientLeft, Receive
+from coterie.serving.http.answer import Send, refusal_answer, send_answer, send_early_answer
+from coterie.serving.http.body import Receive
 from coterie.serving.http.refusal import EarlyRefusal, Refusal
 
 
-async def send_or_refuse(
-    awaited: Awaitable[Answer], figures: ServingFigures, receive: Receive, send: Send
+async def send_refusal(
+    refusal: Refusal, figures: ServingFigures, receive: Receive, send: Send
 ) -> None:
-    """Send an answer once it is there, or why the request is refused."""
-    try:
-        answer = await awaited
-    except ClientLeft:
-        return
-    except Refusal as refusal:
-        answer = refusal_answer(refusal)
-        figures.num_by_status[refusal.status] += 1
-        if isinstance(refusal, EarlyRefusal):
-            await send_early_answer(answer, receive, send)
-            return
-    await send_answer(answer, send)
+    """Count a refusal, and send it."""
+    figures.num_by_status[refusal.status] += 1
+    if isinstance(refusal, EarlyRefusal):
+        await send_early_answer(refusal_answer(refusal), receive, send)
+    else:
+        await send_answer(refusal_answer(refusal), send)

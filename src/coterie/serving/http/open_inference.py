@@ -117,23 +117,23 @@ class InferPlan:
     inputs: tuple[_Input, ...]
     outputs: tuple[_Output, ...]
     binary_bytes: int
+    is_all_binary: bool  # the JSON part of its answer depends on types and shapes alone
 
-    def arrays(self, binary: memoryview) -> dict[str, Array]:
-        """The inputs, with the values of the binary part."""
-        if len(binary) != self.binary_bytes:
+    def arrays(self, body: Body, start: int) -> dict[str, Array]:
+        """The inputs, with the values of the binary part, which begins at `start`."""
+        if len(body) - start != self.binary_bytes:
             raise Refusal(
                 400,
                 f"expected {self.binary_bytes} bytes behind the JSON, as binary_data_size says, "
-                f"found {len(binary)}",
+                f"found {len(body) - start}",
             )
-        return {
-            each.spec.name: array_from_binary(
-                binary[each.start : each.stop], each.spec.datatype, each.shape, each.field
-            )
-            if each.array is None
-            else each.array
-            for each in self.inputs
-        }
+        arrays = {}
+        for each in self.inputs:
+            if (array := each.array) is None:
+                place = start + each.start, start + each.stop
+                array = array_from_binary(body, place, each.spec.datatype, each.shape, each.field)
+            arrays[each.spec.name] = array
+        return arrays
 
 
 class OpenInference:
@@ -145,24 +145,26 @@ class OpenInference:
         self._class_names = model.class_names
         self._head = {"model_name": model.name, "model_version": model.version}
         self._plan_repeated: Callable[[bytes], InferPlan] = lru_cache(NUM_CACHED)(self._plan)
+        self._describe_repeated = lru_cache(NUM_CACHED)(self._describe)
 
     def read(self, body: Body, json_bytes: bytes | None) -> tuple[InferPlan, dict[str, Array]]:
         """What a body asks for, and its inputs; `json_bytes` is the header with that length."""
         if json_bytes is None:
             plan = self._plan(body)
-            return plan, plan.arrays(memoryview(b""))
-        if not json_bytes.isdigit() or int(json_bytes) > len(body):
+            return plan, plan.arrays(b"", 0)
+        if not json_bytes.isdigit() or (num := int(json_bytes)) > len(body):
             raise Refusal(
                 400,
                 "Inference-Header-Content-Length: expected the length of the JSON part, at most "
                 f"the {len(body)} bytes of the body, found {json_bytes.decode('latin-1')!r:.40}",
             )
-        num = int(json_bytes)
         plan = (self._plan_repeated if num <= MAX_CACHED_BYTES else self._plan)(bytes(body[:num]))
-        return plan, plan.arrays(memoryview(body)[num:])
+        return plan, plan.arrays(body, num)
 
     def write(self, plan: InferPlan, outputs: Arrays) -> tuple[bytes, int | None]:
         """The body of an answer, and the length of its JSON part if tensors follow."""
+        if plan.is_all_binary:
+            return self._write_binary(plan, outputs)
         described, binary = [], []
         for wanted in plan.outputs:
             array = outputs[wanted.name]
@@ -186,6 +188,28 @@ class OpenInference:
         text = orjson.dumps(answer, option=orjson.OPT_SERIALIZE_NUMPY)
         return (b"".join((text, *binary)), len(text)) if binary else (text, None)
 
+    def _write_binary(self, plan: InferPlan, outputs: Arrays) -> tuple[bytes, int]:
+        """As `write`, where the JSON part has no values, and so is mostly the same."""
+        forms, parts = [], [b""]
+        for wanted in plan.outputs:
+            array = outputs[wanted.name]
+            parts.append(data := binary_from_array(array))
+            forms.append((wanted.name, array.dtype, array.shape, len(data)))
+        parts[0] = text = self._describe_repeated(*forms)
+        return b"".join(parts), len(text)
+
+    def _describe(self, *forms: tuple[str, np.dtype[Any], tuple[int, ...], int]) -> bytes:
+        described = [
+            {
+                "name": name,
+                "datatype": datatype_of(np.empty(0, dtype)),
+                "shape": shape,
+                "parameters": {"binary_data_size": num_bytes},
+            }
+            for name, dtype, shape, num_bytes in forms
+        ]
+        return orjson.dumps({**self._head, "outputs": described})
+
     def _plan(self, text: Body) -> InferPlan:
         """The plan for the JSON part of a request."""
         data = parse_json(text)
@@ -203,7 +227,9 @@ class OpenInference:
             raise Refusal(
                 400, f"inputs: expected {_listed(self._inputs)}, found {_listed(names) or 'none'}"
             )
-        return InferPlan(request.get("id", ""), tuple(inputs), self._wanted(request), end)
+        name, wanted = request.get("id", ""), self._wanted(request)
+        is_all_binary = not name and all(each.is_binary and not each.num_classes for each in wanted)
+        return InferPlan(name, tuple(inputs), wanted, end, is_all_binary)
 
     def _input(self, given: InferInput, field: str, start: int) -> _Input:
         """An input that fits the model; raises Refusal for another."""

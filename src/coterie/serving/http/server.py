@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
 import socket
 import threading
@@ -27,6 +28,7 @@ MAX_SILENCE_S = 65
 MAX_SILENCE_AT_END_S = 5
 CHECK_S = 1.0
 HAND_OVER_S = 1  # in which clients learn that the server ends, while it still answers them
+MIN_NEW_OBJECTS = 20_000  # before the garbage collector looks at them
 BACKLOG = 1 << 14  # the system may allow less
 
 
@@ -95,7 +97,7 @@ class Server(uvicorn.Server):
         self._turns = Turns(self._make_connection, self._refuse)
 
     async def serve(self, sockets: list[socket.socket] | None = None) -> None:
-        with _signals_end_only_the_server():
+        with _signals_end_only_the_server(), _rare_garbage_collection():
             await super().serve(sockets or [self._endpoint.sock])
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -149,6 +151,17 @@ class Server(uvicorn.Server):
                 if isinstance(connection, Connection):
                     connection.check_silence(max_silence_s)
             self._turns.check_silence(max_silence_s)
+
+
+@contextmanager
+def _rare_garbage_collection() -> Iterator[None]:
+    """Keep the collector from walking through the requests of each batch, which free themselves."""
+    before = gc.get_threshold()
+    gc.set_threshold(max(MIN_NEW_OBJECTS, before[0]))
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
 
 
 @contextmanager

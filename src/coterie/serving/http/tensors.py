@@ -29,6 +29,7 @@ _JSON_TYPES: dict[str, tuple[frozenset[type], str]] = {
     "O": (frozenset({str, dict}), 'texts, or {"b64": ...} for other bytes'),
 }
 _DATATYPE_NAMES = {dtype: name for name, dtype in DATATYPES.items()}
+_NUMBER_TYPES = frozenset(dtype for dtype, name in _DATATYPE_NAMES.items() if name != "BYTES")
 
 
 def datatype_of(array: Array) -> str:
@@ -67,19 +68,21 @@ def array_from_json(data: Any, datatype: str, field: str) -> Array:
         raise Refusal(400, f"{field}: expected numbers that {datatype} holds: {error}") from None
 
 
-def array_from_binary(data: memoryview, datatype: str, shape: Sequence[int], field: str) -> Array:
-    """The elements in `data`, without a copy unless they are BYTES or BOOL.
+def array_from_binary(
+    body: bytes | bytearray, place: tuple[int, int], datatype: str, shape: Sequence[int], field: str
+) -> Array:
+    """The elements from start to stop of `body`, without a copy unless they are BYTES or BOOL.
 
-    >>> array_from_binary(memoryview(b"\\x01\\x00\\x02\\x00"), "INT16", (2,), "data")
+    >>> array_from_binary(b"{}\\x01\\x00\\x02\\x00", (2, 6), "INT16", (2,), "data")
     array([1, 2], dtype=int16)
     """
+    start, stop = place
     if datatype == "BYTES":
-        return _array_of_elements(list(_split_elements(data, math.prod(shape), field))).reshape(
-            shape
-        )
-    array = np.frombuffer(data, DATATYPES[datatype])
+        elements = _split_elements(memoryview(body)[start:stop], math.prod(shape), field)
+        return _array_of_elements(list(elements)).reshape(shape)
+    array: Array = np.ndarray(shape, DATATYPES[datatype], body, start)
     # A byte other than 0 and 1 is no valid boolean in memory.
-    return (array.view(np.uint8) != 0 if datatype == "BOOL" else array).reshape(shape)
+    return array.view(np.uint8) != 0 if datatype == "BOOL" else array
 
 
 def binary_from_array(array: Array) -> bytes:
@@ -88,7 +91,7 @@ def binary_from_array(array: Array) -> bytes:
     >>> binary_from_array(np.array(["yes"]))
     b'\\x03\\x00\\x00\\x00yes'
     """
-    if datatype_of(array) != "BYTES":
+    if array.dtype in _NUMBER_TYPES:
         return array.tobytes()
     elements = [_as_bytes(value) for value in array.flat]
     return b"".join(part for each in elements for part in (LENGTH_PREFIX.pack(len(each)), each))
