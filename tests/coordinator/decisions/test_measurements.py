@@ -357,3 +357,25 @@ def test_links_are_doubted_only_where_synchronising_matters(harness, round_s, is
     for sync_s in (run.planning.plan.exchange_s, 0.5):
         update_sync_cost(run, sync_s)
     assert run.measurements.has_doubtful_links == is_doubted
+
+
+@pytest.mark.parametrize(
+    ("usual_s", "waits_s", "is_doubted"),
+    [
+        (0.05, [(0.0, 0.3, 0.3), (0.3, 0.0, 0.3), (0.3, 0.3, 0.0)], False),  # late in turns
+        (0.05, 3 * [(0.3, 0.3, 0.3)], True),
+        (0.3, 3 * [(-0.25, -0.25, -0.25)], False),  # more than the fastest links could save
+    ],
+)
+def test_waiting_for_one_another_is_no_reason_to_probe_links(harness, usual_s, waits_s, is_doubted):
+    h = road(harness, 1e-3)
+    for _ in range(20):
+        update_sync_cost(h.run, usual_s)
+    h.run.measurements.next_link_probe_s = 0.0
+    h.run.measurements.member_timings.clear()
+    step_s = h.run.membership.members["a"].device.step_s(8)
+    for of_round in waits_s:
+        for name, wait_s in zip("abc", of_round, strict=True):
+            feed(h, name, step_s=step_s, meeting_s=usual_s + wait_s)
+    update_estimates(h.run)
+    assert h.run.measurements.has_doubtful_links == is_doubted

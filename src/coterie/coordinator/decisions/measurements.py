@@ -168,7 +168,10 @@ def update_estimates(run: Run) -> None:
     strategy = run.planning.strategy
     if len(due_timings) > 1:
         sync_s = _exchange_itself_s(run, [timings.sync_s for timings in due_timings.values()])
-        update_sync_cost(run, sync_s if changed_sync_s is None else changed_sync_s)
+        if changed_sync_s is None:
+            update_sync_cost(run, sync_s, min(t.shortest_sync_s for t in due_timings.values()))
+        else:
+            update_sync_cost(run, changed_sync_s)
         if changed_sync_s is not None and strategy is not None and strategy.overlap:
             measurements.has_doubtful_links = True
 
@@ -254,23 +257,28 @@ def update_core_grant(run: Run, name: str, cores: float | None) -> bool:
 # -- synchronisation costs -----------------------------------------------------------------------
 
 
-def update_sync_cost(run: Run, sync_s: float) -> None:
+def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> None:
     """Learn what a synchronisation costs beside its bytes, and how long its bytes take.
 
     sync_s = latencies and packing + a + c · seconds of its bytes on the links as probed
 
     There are two unknowns. Until exchanges of another size were measured, a difference is
     attributed to the one that is less certain: a few milliseconds, or a good part of the bytes.
+
+    Members that are late in turns all wait, whatever their links. So it is no change of these if
+    the `shortest_s` of any of them is as usual, or if more is saved than links take.
     """
     strategy, measurements = run.planning.strategy, run.measurements
     if strategy is None or strategy.overlap:
         return
     fixed_s, bytes_s = _predicted_sync_s(run)
     expected_s = _expected_sync_s(measurements, fixed_s, bytes_s)
-    is_sudden = is_jump(max(MIN_SYNC_S, sync_s), expected_s)
+    surest_s = min(sync_s, max(shortest_s, expected_s))
+    is_sudden = is_jump(max(MIN_SYNC_S, surest_s), expected_s)
     round_s = run.planning.plan.round_s if run.planning.plan else 0.0
     is_notable = max(sync_s, expected_s) > MIN_PROBED_FRACTION * round_s
-    if is_sudden and is_notable and measurements.has_learned_sync_cost and can_probe_links(run):
+    may_be_links = is_sudden and is_notable and sync_s >= measurements.sync_cost.intercept
+    if may_be_links and measurements.has_learned_sync_cost and can_probe_links(run):
         measurements.has_doubtful_links = True  # a probe will show which of them has changed
         return
     noise = expected_s * (JUMP_NOISE_FACTOR if is_sudden else 1.0)

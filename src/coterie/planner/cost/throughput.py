@@ -97,6 +97,11 @@ class MemberTimings:
         """The median seconds of a synchronisation, including the wait for other members."""
         return median(sync_s for _, _, sync_s in self._reports)
 
+    @property
+    def shortest_sync_s(self) -> float:
+        """Seconds of a synchronisation in the report with the least waiting."""
+        return min(sync_s for _, _, sync_s in self._reports)
+
 
 @dataclass
 class ThroughputMeter:
