@@ -40,7 +40,7 @@ def test_estimates_follow_after_a_few_reports(harness):
     assert "a" not in run.measurements.member_timings
 
 
-@pytest.mark.parametrize(("step_s", "expected_s"), [(2.6, 2.35), (9.0, 2.0)])
+@pytest.mark.parametrize(("step_s", "expected_s"), [(2.6, 2.5), (9.0, 2.0)])
 def test_one_long_round_corrects_all_estimates_or_none(harness, step_s, expected_s):
     h = harness(until=ENDLESS).run_until_training()
     members = h.run.membership.members
@@ -320,6 +320,20 @@ def test_shares_change_at_most_twice_in_a_hundred_stationary_rounds(harness, kin
     _, shares = stationary(harness, NOISE[kind], num_rounds=300)
     changes = sum(before != after for before, after in pairwise(shares))
     assert changes <= 6
+
+
+@pytest.mark.parametrize("factor", [0.7, 1.4])
+def test_shares_by_a_wrong_probe_are_corrected_within_four_long_rounds(harness, factor):
+    h = harness(until={"steps": 1e9}, batch=448, strategy="local-sgd(4)")
+    h.num_train = 448_000
+    h.sample_s = {"a": 0.003, "b": 0.006, "c": 0.012}
+    h.run_until_training()
+    h.sample_s["a"] *= factor
+    first = h.run.progress.ledger.committed
+    h.run_until(lambda: h.run.progress.ledger.committed >= first + 4)
+    devices = h.run.world.devices
+    true = [replace(d, overhead_s=0.002, per_sample_s=h.sample_s[d.name]) for d in devices]
+    assert step_s(h.run.planning.plan.shares, true) <= 1.05 * step_s(exact_shares(448, true), true)
 
 
 def test_shares_are_near_the_new_optimum_five_rounds_after_a_threefold_slowdown(harness):

@@ -225,9 +225,9 @@ def _jumped_members(membership: GroupMembership, measurements: Measurements) -> 
     }
 
 
-def max_prediction_error(membership: GroupMembership) -> float:
-    """The largest relative error of members' predicted step times."""
-    return max((member.prediction_error for member in membership.members.values()), default=0.0)
+def max_step_time_noise(membership: GroupMembership) -> float:
+    """The largest relative noise of members' step times."""
+    return max((member.step_time_noise for member in membership.members.values()), default=0.0)
 
 
 def update_core_grant(run: Run, name: str, cores: float | None) -> bool:

@@ -12,7 +12,7 @@ from coterie.config.task_specs import MultiSpec
 from coterie.coordinator.decisions.measurements import (
     awaits_more_jumps,
     has_sudden_change,
-    max_prediction_error,
+    max_step_time_noise,
     update_estimates,
 )
 from coterie.coordinator.decisions.outlier_members import reprobe_left_out, update_trust
@@ -295,7 +295,7 @@ def _would_gain(run: Run, plan: Option) -> bool:
     current = predict(group, layout, strategy, plan.shares)
     is_same_group = (best.strategy, best.shares.keys()) == (current.strategy, plan.shares.keys())
     min_gain = MIN_SHARES_GAIN if is_same_group else MIN_CHANGE_GAIN
-    min_gain = max(min_gain, max_prediction_error(run.membership))  # less may be noise
+    min_gain = max(min_gain, max_step_time_noise(run.membership))  # less may be noise
     bandit = run.measurements.bandit
     best_per_s, current_per_s = (
         option.goodput_per_s * bandit.correction(option.strategy, run.now_s)

@@ -21,7 +21,7 @@ from coterie.planner.cost.throughput import MemberTimings
 MIN_REPORTS = 3  # before the estimates are updated
 NUM_AGREEING = 2  # measurements in a row that make a sudden change certain
 MAX_NOISE_LOG_RATIO = 0.99 * JUMP_LOG_RATIO
-ERROR_SMOOTHING = 0.2  # of the prediction error, with each update
+NOISE_SMOOTHING = 0.2  # of the noise of step times, with each update
 OBSERVATION_S = 2.0  # of steps, which count as one observation of a member's speed
 MAX_OBSERVATIONS = 8  # in one update: little of the old estimate is left after these
 
@@ -34,6 +34,7 @@ def update_step_time(member: AgentRecord, timings: MemberTimings) -> None:
         steps = timings.latest_steps(NUM_AGREEING)
         factor = fmean(step_s / model.predict(batch) for batch, step_s in steps)
         model = rescale(model, timings.batch, factor * model.predict(timings.batch))
+        member.last_log_error = None
     else:
         log_error = math.log(timings.step_s / model.predict(timings.batch))
         if timings.num_reports >= NUM_AGREEING:  # a large error that does not last is noise
@@ -41,9 +42,16 @@ def update_step_time(member: AgentRecord, timings: MemberTimings) -> None:
         step_s = model.predict(timings.batch) * math.exp(log_error)
         for _ in range(max(1, num_observations(member, timings))):
             model = observe_step(model, timings.batch, step_s)
-        error = min(MAX_NOISE_LOG_RATIO, abs(log_error))
-        member.prediction_error += ERROR_SMOOTHING * (error - member.prediction_error)
+        _update_noise(member, log_error)
+        member.last_log_error = math.log(step_s / model.predict(timings.batch))
     member.step_time_model, member.device = model, with_step_times(member.device, model)
+
+
+def _update_noise(member: AgentRecord, log_error: float) -> None:
+    """By how successive measurements differ: an error that they share is the estimate's."""
+    if member.last_log_error is not None:
+        noise = min(MAX_NOISE_LOG_RATIO, abs(log_error - member.last_log_error) / math.sqrt(2))
+        member.step_time_noise += NOISE_SMOOTHING * (noise - member.step_time_noise)
 
 
 def num_observations(member: AgentRecord, timings: MemberTimings) -> int:

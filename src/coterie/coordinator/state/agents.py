@@ -45,7 +45,8 @@ class AgentRecord:
     step_time_model: OnlineRegression | None = None  # learned from its reports
     granted_cores: float | None = None  # by its machine, where it differs from `hello`
     stage_baseline: StageBaseline | None = None
-    prediction_error: float = 0.0  # of its step times, relative
+    step_time_noise: float = 0.0  # relative
+    last_log_error: float | None = None  # of its last measured step time, against the estimate
     frozen_digest: str = ""  # see StepProfile
     frozen_bytes: int = 0
     # After it reconnected:

@@ -6,11 +6,13 @@ import math
 from dataclasses import replace
 
 from coterie.errors import JobError
-from coterie.planner.cost.online_regression import FORGETTING_RATE, OnlineRegression
+from coterie.planner.cost.online_regression import OnlineRegression
 from coterie.world import Device
 
 JUMP_LOG_RATIO = 0.5  # a factor of 1.65: a larger change is not noise
 JUMP_WEIGHT = 0.7
+# A probe, or the two steps of a jump, are short: they count as one measurement, not as a history.
+SCALE_UNCERTAINTY = 1.0
 SPLIT_UNCERTAINTY = 1.0  # of the split into a and c, in units of one measurement's noise
 
 
@@ -34,8 +36,8 @@ def observe_step(regression: OnlineRegression, batch: int, step_s: float) -> Onl
     until a second batch size is measured. `step_s` must not include waiting for other members.
 
     >>> laptop = step_time_regression(Device("laptop", 0.25, 0.25, 64), batch=3)
-    >>> observe_step(laptop, batch=3, step_s=1.5).predict(3)
-    1.1
+    >>> round(observe_step(laptop, batch=3, step_s=1.45).predict(3), 6)
+    1.25
     """
     if batch < 1 or not (math.isfinite(step_s) and step_s > 0):
         raise JobError(
@@ -69,9 +71,9 @@ def _correlated_regression(intercept: float, slope: float, batch: int) -> Online
     return OnlineRegression(
         intercept,
         slope,
-        intercept_variance=FORGETTING_RATE * intercept * intercept + tilt_variance,
-        slope_variance=FORGETTING_RATE * slope * slope + tilt_variance / batch**2,
-        covariance=FORGETTING_RATE * intercept * slope - tilt_variance / batch,
+        intercept_variance=SCALE_UNCERTAINTY * intercept * intercept + tilt_variance,
+        slope_variance=SCALE_UNCERTAINTY * slope * slope + tilt_variance / batch**2,
+        covariance=SCALE_UNCERTAINTY * intercept * slope - tilt_variance / batch,
     )
 
 
