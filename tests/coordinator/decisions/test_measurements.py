@@ -13,6 +13,7 @@ import pytest
 from coterie.coordinator.decisions.measurements import (
     awaits_more_jumps,
     has_sudden_change,
+    should_probe_links,
     update_estimates,
     update_sync_cost,
 )
@@ -393,3 +394,12 @@ def test_waiting_for_one_another_is_no_reason_to_probe_links(harness, usual_s, w
             feed(h, name, step_s=step_s, meeting_s=usual_s + wait_s)
     update_estimates(h.run)
     assert h.run.measurements.has_doubtful_links == is_doubted
+
+
+@pytest.mark.parametrize(("round_s", "is_probed"), [(10.0, True), (1_000.0, False)])
+def test_links_that_seem_slower_are_probed_only_where_bytes_matter(harness, round_s, is_probed):
+    run = road(harness, 1.0).run
+    run.planning.plan = replace(run.planning.plan, round_s=round_s)
+    run.measurements.sync_cost = replace(run.measurements.sync_cost, slope=3.0)
+    run.measurements.next_link_probe_s = 0.0
+    assert should_probe_links(run) == is_probed

@@ -335,8 +335,15 @@ def can_probe_links(run: Run) -> bool:
 def should_probe_links(run: Run) -> bool:
     """Whether synchronisation times contradict the links as they were probed."""
     measurements = run.measurements
-    is_doubtful = measurements.has_doubtful_links or is_jump(measurements.sync_cost.slope, 1.0)
-    return is_doubtful and can_probe_links(run)
+    if not can_probe_links(run):
+        return False
+    if measurements.has_doubtful_links:
+        return True
+    slope, plan = measurements.sync_cost.slope, run.planning.plan
+    if plan is None or not is_jump(slope, 1.0):
+        return False
+    _, bytes_s = _predicted_sync_s(run)
+    return max(1.0, slope) * bytes_s > MIN_PROBED_FRACTION * plan.round_s
 
 
 def _predicted_sync_s(run: Run) -> tuple[float, float]:
