@@ -1,17 +1,18 @@
 """PPO on three agents at speeds of 4 : 2 : 1, one of them killed and returning, and on one alone.
 
-    python benchmarks/bench_reinforcement_unequal.py [--seeds 5] [--arms three one] [--runs FOLDER]
+    python benchmarks/bench_reinforcement_unequal.py [--seeds 5] [--arms auto one] [--runs FOLDER]
 
-`of_sum` is the steps per second of the passes in which all three took part, without tests, over
-the sum of three learners that exchange nothing. These have the same parts of a core, take whole
-batches, and run at the same time, since the machine's speed drifts. `computing` is the part of the
-passes in which agents did not wait, weighted by their speeds. Runs that have ended in FOLDER are
-not made again.
+`of_sum` is the steps per second while all three took part, over the sum of three learners that
+exchange nothing. These have the same parts of a core, take whole batches, and run at the same time,
+since the machine's speed drifts. With `auto` all rest while the policy is tested, and that time is
+left out; asynchronous agents learn on, and it counts. Runs that have ended in FOLDER are not made
+again.
 """
 
 from __future__ import annotations
 
 import argparse
+import math
 import subprocess
 import sys
 import tempfile
@@ -33,11 +34,14 @@ from coterie.runs.audit import audit
 from coterie.runs.event_log import read
 
 JOB = EXAMPLES / "acrobot.yaml"
-NUM_COMPARED = 4  # passes whose returns are shown
+GOAL, NUM_COMPARED = -100.0, 6  # the example's return; passes of the agent alone
+THREE: dict[str, Any] = {"until": {"epochs": 10.0}, "drill": Drill(kill="agent-1", at=0.22)}
 ARMS: dict[str, dict[str, Any]] = {
-    "three": {"until": {"epochs": 10.0}, "drill": Drill(kill="agent-1", at=0.22)},
+    "auto": THREE,
+    "asynchronous": {**THREE, "strategy": "asynchronous(2)"},
     "one": {"until": {"epochs": float(NUM_COMPARED)}, "agents": Agents(local=1)},
 }
+Interval = tuple[float, float]
 
 
 def learn_alone(seed: int) -> None:
@@ -56,7 +60,7 @@ def learn_alone(seed: int) -> None:
 
 
 @contextmanager
-def learners_alone(seed: int, runs: Path) -> Iterator[None]:
+def learners_alone(seed: int, folder: Path) -> Iterator[None]:
     """One for each agent, at its speed; they end after the step that follows the block."""
 
     def await_step(path: Path) -> None:
@@ -65,13 +69,13 @@ def learners_alone(seed: int, runs: Path) -> Iterator[None]:
             time.sleep(0.1)
 
     speeds, paths = load_job(JOB).agents.speeds, []
-    runs.mkdir(parents=True, exist_ok=True)
+    folder.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:
         for number, speed in enumerate(speeds):
             cores = THROTTLED_FRACTION * granted_cores() * speed / sum(speeds)
             throttle = CgroupThrottle(f"alone-{number}", cores)
             stack.callback(throttle.close)
-            paths.append(runs / f"alone-seed{seed}-{number}.txt")
+            paths.append(folder / f"{number}.txt")
             file = stack.enter_context(paths[-1].open("w"))
             command = [sys.executable, __file__, "--alone", str(seed)]
             process = stack.enter_context(subprocess.Popen(command, stdout=file))
@@ -83,12 +87,12 @@ def learners_alone(seed: int, runs: Path) -> Iterator[None]:
             await_step(path)
 
 
-def steps_alone(seed: int, runs: Path, began_s: float, ended_s: float) -> float:
+def steps_alone(folder: Path, interval: Interval) -> float:
     """The steps that the learners alone took together in this time."""
     num_batches = 0.0
-    for path in runs.glob(f"alone-seed{seed}-*.txt"):
+    for path in folder.glob("*.txt"):
         ends_s = np.loadtxt(path)
-        num_batches += np.diff(np.interp([began_s, ended_s], ends_s, range(len(ends_s))))[0]
+        num_batches += np.diff(np.interp(interval, ends_s, range(len(ends_s))))[0]
     return num_batches * load_job(JOB).batch
 
 
@@ -99,57 +103,78 @@ def events_of(arm: str, seed: int, runs: Path) -> list[Any]:
         if any(event.get("ok") for event in read(path)):
             return list(read(path))
     job = load_job(JOB, [f"name={name}", f"seed={seed}"])
-    with learners_alone(seed, runs) if arm == "three" else nullcontext():
+    with nullcontext() if arm == "one" else learners_alone(seed, runs / f"{arm}-seed{seed}-alone"):
         result = launch(job.model_copy(update=ARMS[arm]), runs, None, lambda event: None)
     return list(read(result.folder / "events.jsonl"))
 
 
-def speeds(events: list[Any], steps_per_pass: int, seed: int, runs: Path) -> dict[str, float]:
-    """The speed of all three together, over the sum of their speeds: alone, and while computing."""
-    work: list[Any] = []
-    passes, began_s, has_all = [], 0.0, True
+def whole_passes(events: list[Any]) -> Iterator[tuple[Interval, float]]:
+    """The time and the steps of each pass in which all three took part, without its test."""
+    began_s, has_all, work = 0.0, True, []
     for event in events:
         match event["kind"]:
             case "decision":
                 began_s = began_s or event["time_s"]
             case "agent" if began_s:
                 has_all = False
-            case "committed":
-                has_all &= len(event["leases"]) == 3
             case "work":
                 work.append(event)
             case "scores":
                 if has_all and len({each["member"] for each in work}) == 3:
-                    passes.append((began_s, event["time_s"] - event["seconds"], work))
+                    interval = began_s, event["time_s"] - event["seconds"]
+                    yield interval, sum(each["num_samples"] for each in work)
                 began_s, has_all, work = event["time_s"], True, []
-    num_steps = steps_per_pass * len(passes)
-    return {
-        "of_sum": num_steps / sum(steps_alone(seed, runs, a, b) for a, b, _ in passes),
-        "computing": num_steps / sum((b - a) * computing_per_s(work) for a, b, work in passes),
-    }
 
 
-def computing_per_s(work: list[Any]) -> float:
-    """The sum of the agents' speeds while they computed."""
-    by_member = ([e for e in work if e["member"] == name] for name in {e["member"] for e in work})
-    return sum(
-        sum(e["num_samples"] for e in own) / sum(e["compute_s"] for e in own) for own in by_member
-    )
+def times_with_all(events: list[Any]) -> Iterator[tuple[Interval, float]]:
+    """The same before the kill and after the return, for agents that have no rounds in common."""
+    began_s = next(event["time_s"] for event in events if event["kind"] == "decision")
+    lost_s = next(event["time_s"] for event in events if event["kind"] == "fault")
+    back_s = next(event["time_s"] for event in events if event.get("state") == "rejoined")
+    for first_s, last_s in ((began_s, lost_s), (back_s, math.inf)):
+        reports: dict[str, list[Any]] = {}
+        for event in events:
+            if event["kind"] == "work" and first_s < event["time_s"] < last_s:
+                reports.setdefault(event["member"], []).append(event)
+        # Between reports of each, since steps are known only once they are reported.
+        interval = (
+            max(own[0]["time_s"] for own in reports.values()),
+            min(own[-1]["time_s"] for own in reports.values()),
+        )
+        num_steps = 0.0
+        for own in reports.values():
+            times_s, counts = zip(*((e["time_s"], e["num_samples"]) for e in own), strict=True)
+            num_steps += np.diff(np.interp(interval, times_s, np.cumsum(counts)))[0]
+        if len(reports) == 3 and interval[0] < interval[1]:
+            yield interval, num_steps
+
+
+def returns_by_steps(events: list[Any]) -> Iterator[tuple[int, float]]:
+    """Each test's return, after the steps that were reported until then."""
+    num_reported, batch = 0, events[0]["batch"]
+    for event in events:
+        if event["kind"] == "work":
+            num_reported += event["num_samples"]
+        elif event["kind"] == "scores":
+            yield num_reported or event["steps"] * batch, event["metrics"]["return"]
 
 
 def figures(arm: str, seed: int, runs: Path) -> dict[str, float]:
     """Returns by steps, and for several agents their speed and what became of the kill."""
     events = events_of(arm, seed, runs)
-    steps = load_job(JOB).task.algorithm.kwargs["steps_per_epoch"]
     [summary] = (event for event in events if event["kind"] == "summary")
+    steps, returns = np.transpose(list(returns_by_steps(events)))
     found = {
-        f"return after {event['epochs'] * steps:,} steps": event["metrics"]["return"]
-        for event in events
-        if event["kind"] == "scores" and event["epochs"] <= NUM_COMPARED
+        f"steps to a return of {GOAL:g}": min(steps[returns >= GOAL], default=math.inf),
+        **{f"return after {num:,}": np.interp(num, steps, returns) for num in (49_152, 98_304)},
     }
     if summary["agents"] > 1:
         found |= {name: summary[name] for name in ("kills_survived", "rejoined")}
-        found |= speeds(events, steps, seed, runs)
+        timed = list((times_with_all if arm == "asynchronous" else whole_passes)(events))
+        alone = runs / f"{arm}-seed{seed}-alone"
+        found["of_sum"] = sum(num for _, num in timed) / sum(
+            steps_alone(alone, t) for t, _ in timed
+        )
     return {**found, "each step counted once": audit(events).is_exact}
 
 
