@@ -12,13 +12,14 @@ Legend: N values of the vector, P parameters.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import cached_property
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.sync.codecs.slices import is_large
-from coterie.training.freed_memory import return_freed_memory
+from coterie.training.freed_memory import FreedGradients
 from coterie.types import Layout
 
 WIDE_DTYPES = (torch.float64, torch.complex128)
@@ -152,7 +153,11 @@ class ParameterVector:
         if is_large(self.layout.size):
             for parameter in self.parameters:
                 parameter.grad = None
-            return_freed_memory()
+            self._freed_gradients.give_back()
+
+    @cached_property
+    def _freed_gradients(self) -> FreedGradients:
+        return FreedGradients(sum(parameter.nbytes for parameter in self.parameters))
 
     def gradient_products(self, other_N: Tensor) -> tuple[float, float]:
         """The gradient's product with itself and with a vector, without a copy of it."""

@@ -403,3 +403,11 @@ def test_links_that_seem_slower_are_probed_only_where_bytes_matter(harness, roun
     run.measurements.sync_cost = replace(run.measurements.sync_cost, slope=3.0)
     run.measurements.next_link_probe_s = 0.0
     assert should_probe_links(run) == is_probed
+
+
+def test_links_are_not_judged_by_a_plan_for_another_group(harness):
+    run = road(harness, 1.0).run
+    run.planning.plan = replace(run.planning.plan, shares={"a": 4, "returning": 4})
+    run.measurements.sync_cost = replace(run.measurements.sync_cost, slope=3.0)
+    run.measurements.next_link_probe_s = 0.0
+    assert not should_probe_links(run)

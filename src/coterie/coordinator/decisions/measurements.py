@@ -342,6 +342,8 @@ def should_probe_links(run: Run) -> bool:
     slope, plan = measurements.sync_cost.slope, run.planning.plan
     if plan is None or not is_jump(slope, 1.0):
         return False
+    if not plan.shares.keys() <= set(run.membership.group.members):  # the group is about to change
+        return False
     _, bytes_s = _predicted_sync_s(run)
     return max(1.0, slope) * bytes_s > MIN_PROBED_FRACTION * plan.round_s
 

@@ -115,7 +115,7 @@ class Connection(HttpToolsProtocol):
         if is_busy or self.transport.is_closing() or self.transport.get_write_buffer_size():
             return
         self.connections.discard(self)
-        self.parser = self.cycle = self.scope = None  # type: ignore[assignment]  # they refer to this
+        self.parser = self.cycle = self.scope = None  # type: ignore[assignment]  # all refer to it
         parked = _Parked(self._turns, self.transport, self.loop.time())
         self._turns.parked.add(parked)
         _switch(self.transport, parked)
