@@ -201,7 +201,8 @@ def _joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
     is_alike = len({each.dtype for each in arrays}) == 1
     if len(arrays) == 1 or first.dtype.hasobject or not first.size or not is_alike:
         return np.concatenate(arrays)
-    data = bytearray().join(map(np.ascontiguousarray, arrays))
+    contiguous: list[Any] = [*map(np.ascontiguousarray, arrays)]  # buffers, unknown to their stubs
+    data = bytearray().join(contiguous)
     return np.frombuffer(data, first.dtype).reshape(-1, *first.shape[1:])
 
 
