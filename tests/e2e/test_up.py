@@ -35,7 +35,8 @@ def test_another_machine_joins_and_runs_code_only_if_allowed(desk: Any) -> None:
     leases = [event["leases"] for event in events if event["kind"] == "committed"]
     assert all(each.keys() == {"agent-0", "guest"} for each in leases)
     assert audit(events).is_exact
-    why = [e["reason"] for e in events if e.get("member") == "other" and e["state"] == "lost"]
+    states = [e for e in events if e["kind"] == "agent" and e["member"] == "other"]
+    why = [e["reason"] for e in states if e["state"] == "lost"]
     assert len(why) == 1
     assert "shop.py" in why[0]
     run = desk.runs / "small"
