@@ -63,28 +63,31 @@ def learn_alone(seed: int) -> None:
 def learners_alone(seed: int, folder: Path) -> Iterator[None]:
     """One for each agent, at its speed; they end after the step that follows the block."""
 
-    def await_step(path: Path) -> None:
+    def await_step(path: Path, process: subprocess.Popen[bytes]) -> None:
         num_bytes = path.stat().st_size
         while path.stat().st_size == num_bytes:
+            if process.poll() is not None:
+                raise RuntimeError(f"expected a step alone, found exit code {process.returncode}")
             time.sleep(0.1)
 
-    speeds, paths = load_job(JOB).agents.speeds, []
+    speeds, learners = load_job(JOB).agents.speeds, []
     folder.mkdir(parents=True, exist_ok=True)
     with ExitStack() as stack:
         for number, speed in enumerate(speeds):
             cores = THROTTLED_FRACTION * granted_cores() * speed / sum(speeds)
             throttle = CgroupThrottle(f"alone-{number}", cores)
             stack.callback(throttle.close)
-            paths.append(folder / f"{number}.txt")
-            file = stack.enter_context(paths[-1].open("w"))
+            path = folder / f"{number}.txt"
+            file = stack.enter_context(path.open("w"))
             command = [sys.executable, __file__, "--alone", str(seed)]
             process = stack.enter_context(subprocess.Popen(command, stdout=file))
             stack.callback(process.kill)
-            await_step(paths[-1])
+            learners.append((path, process))
+            await_step(path, process)
             throttle.apply(process.pid)
         yield
-        for path in paths:
-            await_step(path)
+        for path, process in learners:
+            await_step(path, process)
 
 
 def steps_alone(folder: Path, interval: Interval) -> float:

@@ -23,11 +23,11 @@ NUMBERS = [dtype for name, dtype in DATATYPES.items() if name != "BYTES"]
 SHAPES = arrays.array_shapes(max_dims=3, max_side=4)
 
 
-@settings(max_examples=50)
 def from_binary(data, datatype, shape):
     return array_from_binary(b"{}" + data + b"more", (2, 2 + len(data)), datatype, shape, "data")
 
 
+@settings(max_examples=50)
 @given(st.sampled_from(NUMBERS).flatmap(lambda dtype: arrays.arrays(dtype, SHAPES)))
 def test_numbers_are_the_same_after_both_ways(array):
     datatype = datatype_of(array)

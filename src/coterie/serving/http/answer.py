@@ -45,12 +45,6 @@ def answer_headers(content_type: bytes, num_bytes: int, more: Headers) -> Header
     return [(b"content-type", content_type), (b"content-length", b"%d" % num_bytes), *more]
 
 
-def is_written_at_once(answer: Answer, scope: Message) -> bool:
-    """Hand an answer to a server that can take it whole; False if it is still to be sent."""
-    write = scope.get(WRITE_AT_ONCE)
-    return write is not None and bool(write(scope, answer))
-
-
 async def send_answer(answer: Answer, send: Send, has_more: bool = False) -> None:
     """Send an answer; with `has_more` the exchange stays open."""
     headers = answer_headers(answer.content_type, len(answer.body), answer.headers)

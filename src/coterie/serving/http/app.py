@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cached_property, partial
 
 from coterie.errors import CoterieError, quoted
-from coterie.serving.batching import Batcher, Overloaded
+from coterie.serving.batching import Batcher, Outputs, Overloaded
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http import tf_serving
 from coterie.serving.http.access import Access
@@ -20,25 +20,22 @@ from coterie.serving.http.answer import (
     OCTETS,
     Answer,
     Send,
-    is_written_at_once,
     json_answer,
-    send_answer,
 )
-from coterie.serving.http.body import BodyReader, ClientLeft, Message, Receive
-from coterie.serving.http.exchange import send_refusal
+from coterie.serving.http.body import BodyReader, Message, Receive
+from coterie.serving.http.exchange import send_or_refuse
 from coterie.serving.http.metrics import render_metrics
 from coterie.serving.http.open_inference import OpenInference
 from coterie.serving.http.refusal import Refusal
 from coterie.serving.http.routes import (
     OPEN_PATHS,
-    Handler,
     RequestHeaders,
     Routes,
     model_routes,
     server_routes,
     unknown_path,
 )
-from coterie.serving.model import ServedModel
+from coterie.serving.model import Arrays, ServedModel
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -80,19 +77,10 @@ class ServingApp:
         if scope["type"] != "http":
             await self._live(receive, send)
             return
-        headers = dict(scope["headers"])
-        try:
-            answer = await self._handler(scope, headers)(headers, receive)
-            if not is_written_at_once(answer, scope):
-                await send_answer(answer, send)
-        except Refusal as refusal:
-            await send_refusal(refusal, self.figures, receive, send)
-        except ClientLeft:
-            return
+        await send_or_refuse(self._answer(scope, receive), scope, self.figures, receive, send)
 
-    def _handler(self, scope: Message, headers: RequestHeaders) -> Handler:
-        """What answers a request; raises Refusal if nothing does, or it may not ask."""
-        path = scope["path"]
+    async def _answer(self, scope: Message, receive: Receive) -> Answer:
+        path, headers = scope["path"], dict(scope["headers"])
         if prefix := scope.get("root_path"):  # under which a proxy serves the application
             path = path.removeprefix(prefix.rstrip("/")) or "/"
         if path not in OPEN_PATHS:
@@ -108,11 +96,24 @@ class ServingApp:
                 f"expected {allowed} for {path}, found {scope['method']}",
                 [(b"allow", allowed.encode())],
             )
-        return handler
+        return await handler(headers, receive)
 
     @cached_property
     def _batcher(self) -> Batcher:
         return Batcher(self.figures, self.limits.max_batch, self.limits.max_wait_s)
+
+    async def _predict(self, model: ServedModel, inputs: Arrays) -> Outputs:
+        """The outputs of the model; raises Refusal with its reason if it has none."""
+        try:
+            return await self._batcher.predict(model, inputs)
+        except Overloaded as error:
+            retry_after = b"%d" % error.retry_after_s
+            raise Refusal(503, str(error), [(b"retry-after", retry_after)]) from None
+        except CoterieError as error:
+            raise Refusal(400, str(error)) from None
+        except Exception as error:
+            _LOGGER.exception("the model failed")
+            raise Refusal(500, f"expected outputs of the model, found {quoted(error)}") from error
 
     async def _infer(
         self, protocol: OpenInference, model: ServedModel, headers: RequestHeaders, receive: Receive
@@ -122,10 +123,7 @@ class ServingApp:
         start_s = time.perf_counter()
         try:
             plan, inputs = protocol.read(body, headers.get(b"inference-header-content-length"))
-            try:
-                outputs = await self._batcher.predict(model, inputs)
-            except Exception as error:
-                raise _refusal_for(error) from error
+            outputs = await self._predict(model, inputs)
         finally:
             self._bodies.release(body)
         answer, json_bytes = protocol.write(plan, outputs)
@@ -142,10 +140,7 @@ class ServingApp:
         start_s = time.perf_counter()
         try:
             request = tf_serving.read_predict(bytes(body), model)
-            try:
-                outputs = await self._batcher.predict(model, request.inputs)
-            except Exception as error:
-                raise _refusal_for(error) from error
+            outputs = await self._predict(model, request.inputs)
         finally:
             self._bodies.release(body)
         answer = tf_serving.write_predictions(outputs, model, request.is_by_row)
@@ -172,13 +167,3 @@ class ServingApp:
         await receive()
         self.close()
         await send({"type": "lifespan.shutdown.complete"})
-
-
-def _refusal_for(error: Exception) -> Refusal:
-    """What a client is told if the model gave no outputs."""
-    if isinstance(error, Overloaded):
-        return Refusal(503, str(error), [(b"retry-after", b"%d" % error.retry_after_s)])
-    if isinstance(error, CoterieError):
-        return Refusal(400, str(error))
-    _LOGGER.error("the model failed", exc_info=error)
-    return Refusal(500, f"expected outputs of the model, found {quoted(error)}")

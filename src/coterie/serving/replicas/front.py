@@ -17,14 +17,11 @@ from coterie.serving.http.access import Access
 from coterie.serving.http.answer import (
     Answer,
     Send,
-    is_written_at_once,
     json_answer,
-    send_answer,
 )
-from coterie.serving.http.body import BodyReader, ClientLeft, Message, Receive
-from coterie.serving.http.exchange import send_refusal
+from coterie.serving.http.body import BodyReader, Message, Receive
+from coterie.serving.http.exchange import send_or_refuse
 from coterie.serving.http.metrics import render_page, request_metrics
-from coterie.serving.http.refusal import Refusal
 from coterie.serving.http.routes import OPEN_PATHS
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Request, answer_from_frames
@@ -61,14 +58,7 @@ class FrontApp:
         if scope["type"] != "http":
             await self._live(receive, send)
             return
-        try:
-            answer = await self._answer(scope, receive)
-            if not is_written_at_once(answer, scope):
-                await send_answer(answer, send)
-        except Refusal as refusal:
-            await send_refusal(refusal, self.figures, receive, send)
-        except ClientLeft:
-            return
+        await send_or_refuse(self._answer(scope, receive), scope, self.figures, receive, send)
 
     async def _answer(self, scope: Message, receive: Receive) -> Answer:
         path, headers = scope["path"], dict(scope["headers"])
