@@ -237,9 +237,10 @@ class ModelLearner:
         """The last computed gradient as one vector."""
         return self.trained.gradient()
 
-    def apply_gradient(self, gradient_N: Tensor) -> None:
-        """Step the optimizer on an agreed gradient."""
-        self.trained.set_gradient(gradient_N)
+    def apply_gradient(self, gradient_N: Tensor | None = None) -> None:
+        """Step the optimizer on an agreed gradient, or else on the last computed one."""
+        if gradient_N is not None:
+            self.trained.set_gradient(gradient_N)
         self._finish_gradient()
         self.optimizer.step()
         self._after_step()

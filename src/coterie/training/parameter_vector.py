@@ -148,6 +148,13 @@ class ParameterVector:
         self.mark_missing(gradient_N, range(len(blocks)), missing)
         return gradient_N
 
+    def gradient_sum(self) -> float:
+        """The sum of all gradients' values, without a copy of them: not finite if one is not."""
+        dtype, gradients = self.dtype, (p.grad for p in self.parameters if p.grad is not None)
+        values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
+        sums = [as_real(each).sum(dtype=dtype) for each in values]
+        return float(torch.stack(sums).sum()) if sums else 0.0
+
     def release_gradients(self) -> None:
         """Free the gradients if they are large, so that flat vectors can take their place."""
         if is_large(self.layout.size):

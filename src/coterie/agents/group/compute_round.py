@@ -18,7 +18,9 @@ from coterie.agents.group.gradient_round import (
     Batches,
     LocalResult,
     can_average_early,
+    can_step_alone,
     compute_gradient,
+    step_alone,
     step_on_mean_gradient,
 )
 from coterie.agents.group.local_steps import finish_previous_sync, take_local_steps
@@ -90,6 +92,8 @@ def _start(
     """The computation that the strategy asks for."""
     strategy, grouping = member.active_strategy, member.active_strategy.worker_grouping
     if not strategy.has_local_steps:
+        if batches and can_step_alone(member, work.round):
+            return step_alone(member, work, batches)
         if can_average_early(member, work.round):
             return step_on_mean_gradient(member, work, batches, leases)
         return compute_gradient(member, work, batches)

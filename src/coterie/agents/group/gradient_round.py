@@ -1,11 +1,12 @@
 """Computes one gradient: this member's own, or the mean over all members.
 
-The mean is summed while the backward pass still runs, and stepped on at once. Everything else
-goes through `synchronize`. Legend: N trainable parameters.
+The mean is summed while the backward pass still runs, and stepped on at once. So is the gradient of
+a member that is alone. Everything else goes through `synchronize`. Legend: N trainable parameters.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, cast
@@ -16,7 +17,7 @@ from coterie.agents.group import private_parameters
 from coterie.agents.group.commit import finish_round, report_if_separate
 from coterie.agents.group.contribution import RoundWork
 from coterie.agents.group.deviation import update_norms
-from coterie.agents.group.member import GroupMember, RoundResult
+from coterie.agents.group.member import NO_RESULT, GroupMember, RoundResult
 from coterie.agents.group.receipts import confirm_result, forget_confirmed
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted
@@ -60,6 +61,36 @@ def compute_gradient(
     loss, gradient_N = yield from compute(member, work, run, batches)
     member.learner.release_gradients()
     return loss * len(batch), gradient_N
+
+
+def can_step_alone(member: GroupMember, round_number: int) -> bool:
+    """Whether a member has nobody to exchange with, and its strategy changes no gradient."""
+    return (
+        member.membership.members == (member.name,)
+        and member.active_strategy.keeps_gradients_on_device
+        and member.learner.setup.user_loop is None
+        and not private_parameters.has_private_values(member, round_number)
+    )
+
+
+def step_alone(
+    member: GroupMember, work: RoundWork, batches: Batches
+) -> effects.EffectGenerator[LocalResult | None]:
+    """Take the step of a plain loop, which copies no gradient and keeps its memory.
+
+    Returns None once the round is committed, and the gradient where it may not be finite.
+    """
+    learner, (batch,) = member.learner, batches
+    yield from report_if_separate(member, work.round, member.cohort)
+    loss = yield from compute(member, work, partial(learner.backward, batch), batches)
+    work.loss_sum = loss * len(batch)
+    began_s = yield effects.Now()
+    if not math.isfinite(learner.trained.gradient_sum()):
+        return work.loss_sum, _own_gradient(member)
+    member.last_result = NO_RESULT
+    learner.apply_gradient()
+    yield from finish_round(member, work, began_s)
+    return None
 
 
 def can_average_early(member: GroupMember, round_number: int) -> bool:

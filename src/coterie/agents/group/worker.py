@@ -278,7 +278,7 @@ class Worker(GroupMember):
             return False
         contribution = yield from compute_contribution(self, round_number, block.data_epoch, leases)
         if contribution is None:
-            if self.committed_round == round_number:  # by a sum during the backward pass
+            if self.committed_round == round_number:  # without a synchronisation of its own
                 yield from average_buffers(self, round_number, self.sample_weights(leases))
             return False
         self.pending = PendingSync(contribution)
