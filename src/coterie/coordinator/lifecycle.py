@@ -223,7 +223,7 @@ def train_next_block(run: Run) -> Steps:
         yield from offer_next_epoch(run)  # the members of an epoch end it, before any is replaced
         return
     if is_epoch_end_due(run):
-        yield from drain_rounds(run)
+        yield from evaluate(run)
         return
     has_replanned = replan_if_better(run)
     if should_probe_links(run):

@@ -18,13 +18,30 @@ from coterie.transport.control.file_chunks import split_file
 ENDLESS = {"epochs": 1e4}
 
 
+def withhold_evaluation(h):
+    """The member that is to score, its order, and the round before it, once that is committed."""
+    name, order = h.run_until_sent(messages.Evaluate)
+    h.pending.remove((name, order))
+    h.run_until(lambda: not h.pending)
+    return name, order, h.run.progress.ledger.committed
+
+
+def test_the_order_to_score_is_sent_behind_the_last_rounds_and_names_their_end(harness):
+    h = harness(until=ENDLESS).connect()
+    _, order = h.run_until_sent(messages.Evaluate)
+    assert not h.run.progress.ledger.is_idle
+    h.run_until(lambda: h.events_of("scores"))
+    (scores,) = h.events_of("scores")
+    assert (order.wanted.num_steps, order.wanted.num_epochs) == (20, 1.0)
+    assert (scores["steps"], scores["epochs"]) == (20, 1)
+
+
 def test_the_fastest_member_evaluates_between_rounds(harness):
     h = harness(until=ENDLESS)
     h.sample_s["b"] = 0.0005
     h.connect()
     name, _ = h.run_until_sent(messages.Evaluate)
     assert name == "b"
-    assert h.run.progress.ledger.is_idle
     result = len(h.messages_of(messages.Block))
     h.run_until(lambda: h.events_of("scores"))
     assert h.events_of("scores")[0]["round"] == h.run.progress.ledger.committed
@@ -45,10 +62,8 @@ def test_the_model_is_scored_at_the_end_of_each_pass(harness, every, num_scores)
 
 def test_the_best_weights_are_asked_for_and_awaited_at_the_end(harness):
     h = harness(until={"epochs": 3.0}).connect()
-    name, order = h.run_until_sent(messages.Evaluate)
+    name, order, committed = withhold_evaluation(h)
     assert (order.wanted.best.metric, order.wanted.known_value) == ("accuracy", None)
-    h.pending.remove((name, order))
-    committed = h.run.progress.ledger.committed
     scores = {"metrics": {"accuracy": 0.9}, "seconds": 0.1, "has_best_weights": True}
     h.send(name, messages.Scores(round=committed, **scores))
     _, order = h.run_until_sent(messages.Evaluate)
@@ -64,10 +79,9 @@ def test_the_best_weights_are_asked_for_and_awaited_at_the_end(harness):
 
 def test_a_run_ends_without_the_best_weights_of_a_lost_member(harness):
     h = harness(until={"epochs": 2.0}).connect()
-    name, order = h.run_until_sent(messages.Evaluate)
-    h.pending.remove((name, order))
+    name, _, committed = withhold_evaluation(h)
     scores = {"metrics": {"accuracy": 0.9}, "seconds": 0.1, "has_best_weights": True}
-    h.send(name, messages.Scores(round=h.run.progress.ledger.committed, **scores))
+    h.send(name, messages.Scores(round=committed, **scores))
     h.run_until(lambda: h.checkpoints)
     h.kill(name)
     assert not h.run_to_end().run.failure
@@ -84,18 +98,17 @@ def test_a_long_epoch_is_evaluated_at_intervals(harness):
 
 def test_scores_of_an_earlier_round_are_not_enough(harness):
     h = harness(until=ENDLESS).connect()
-    name, order = h.run_until_sent(messages.Evaluate)
-    h.pending.remove((name, order))
+    name, _, committed = withhold_evaluation(h)
     result = len(h.sent)
     h.send(name, messages.Scores(round=3, metrics={"accuracy": 0.1}, seconds=0.1))
     assert len(h.sent) == result
-    h.send(name, messages.Scores(round=h.run.progress.ledger.committed, metrics={}, seconds=0.1))
+    h.send(name, messages.Scores(round=committed, metrics={}, seconds=0.1))
     assert len(h.sent) > result
 
 
 def test_another_member_evaluates_if_the_first_is_lost(harness):
     h = harness(until=ENDLESS).connect()
-    name, _ = h.run_until_sent(messages.Evaluate)
+    name, _, _ = withhold_evaluation(h)
     h.kill(name)
     other, _ = h.run_until_sent(messages.Evaluate)
     assert other != name

@@ -39,6 +39,22 @@ def test_copies_are_not_written_and_follow_at_an_interval(harness):
     assert not h.checkpoints
 
 
+def test_a_checkpoint_serves_as_the_copy(harness):
+    h = run_alone(harness)
+    h.run_until(lambda: h.run.results.standby_copy)
+    h.run_until(lambda: h.now_s > h.run.results.last_copied_s + 0.7 * COPY_INTERVAL_S)
+    h.run.is_save_requested = True
+    h.run_until(lambda: h.checkpoints)
+    num_requests, saved_s = len(h.messages_of(messages.SendState)), h.run.results.last_saved_s
+    h.run_until(lambda: h.now_s > saved_s + 0.7 * COPY_INTERVAL_S)
+    assert len(h.messages_of(messages.SendState)) == num_requests
+
+
+def test_a_member_that_is_alone_is_asked_for_no_digest(harness):
+    h = run_alone(harness).run_to_end()
+    assert not any(block.digest for block in h.messages_of(messages.Block))
+
+
 def test_without_an_idle_agent_nothing_is_copied(harness):
     h = harness(1, until={"epochs": 20.0}).run_until_training()
     h.run_to_end()

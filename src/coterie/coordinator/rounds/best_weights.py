@@ -11,14 +11,17 @@ from coterie.transport.control import messages
 
 
 def wanted_weights(run: Run) -> WantedWeights:
-    """Which weights a member is to send after it has scored them."""
+    """Which weights a member is to send after it has scored them.
+
+    It does so after the issued rounds, unless it is asynchronous.
+    """
     ledger, results = run.progress.ledger, run.results
-    awaited = results.awaited_best
+    awaited, is_now = results.awaited_best, run.planning.is_asynchronous
     return WantedWeights(
         best=best_metric_of(run.job.best, run.job.task.scores if run.job.task else ()),
         known_value=results.best_value if awaited is None else awaited.value,
-        num_steps=ledger.num_steps,
-        num_epochs=round(ledger.num_epochs_learned, 3),
+        num_steps=ledger.num_steps if is_now else ledger.num_issued_steps,
+        num_epochs=round(ledger.num_epochs_learned if is_now else ledger.num_epochs_issued, 3),
     )
 
 

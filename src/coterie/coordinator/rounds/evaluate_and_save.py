@@ -9,6 +9,7 @@ from coterie.coordinator.rounds.schedule import (
     drain_rounds,
     group_world,
     keep_members_busy,
+    request_reports,
     train_for,
 )
 from coterie.coordinator.state.checkpoints import PartialCheckpoint
@@ -97,16 +98,18 @@ def is_epoch_end_due(run: Run) -> bool:
 
 
 def evaluate(run: Run, trains_on: bool = False) -> Steps:
-    """Have the fastest member evaluate the global parameters; asynchronous ones may train on."""
-    if not run.planning.is_asynchronous:
-        yield from drain_rounds(run)
+    """Have the fastest member evaluate the global parameters; asynchronous ones may train on.
+
+    The order is sent behind the issued rounds, so that the member need not wait for it after them.
+    """
     if run.membership.is_aborted or not run.membership.group.members:
         return
+    waits = [] if run.planning.is_asynchronous else [request_reports(run)]
     world = run.world.subset(tuple(filter(run.speaks_for_all, run.membership.group.members)))
     fastest = min(world.devices, key=lambda d: (d.per_sample_s, d.name)).name
     results, old_scores = run.results, run.results.scores
     # Rounds of asynchronous members cannot be compared.
-    min_round = 0 if run.planning.is_asynchronous else run.progress.ledger.committed
+    min_round = 0 if run.planning.is_asynchronous else run.progress.ledger.next_round - 1
     order = messages.Evaluate(
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),
@@ -118,6 +121,7 @@ def evaluate(run: Run, trains_on: bool = False) -> Steps:
         scores = results.scores
         return scores is not None and scores is not old_scores and scores.round >= min_round
 
+    yield from waits
     while trains_on and not (run.is_interrupted or is_done()):
         yield keep_members_busy(run, is_done)
     yield Wait(

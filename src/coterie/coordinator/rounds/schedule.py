@@ -154,11 +154,16 @@ def train_for(run: Run, shares: Mapping[str, int], seconds: float) -> Steps:
 
 def drain_rounds(run: Run) -> Steps:
     """Wait until every issued round is committed."""
+    yield request_reports(run)
+
+
+def request_reports(run: Run) -> Wait:
+    """Have members report the end of their blocks, which they do only on request; its wait."""
     group, ledger = run.membership.group, run.progress.ledger
     for name in () if run.planning.is_asynchronous else group.members:
-        if name in run.membership.members:  # members report the end of a block only on request
+        if name in run.membership.members:
             run.outbox.send(name, messages.FinishSync(group_version=group.version))
-    yield _wait_for_rounds(
+    return _wait_for_rounds(
         run, lambda: run.membership.is_aborted or ledger.is_idle, ledger.next_round - 1
     )
 
@@ -187,7 +192,8 @@ def _is_digest_due(run: Run) -> bool:
     is_due = run.now_s >= run.membership.last_digest_s + DIGEST_INTERVAL_S
     kinds = {device.partition(" ")[0] for device in run.membership.group.devices}
     rounds_alike = len(kinds) < 2 or not run.planning.needs_equal_optimizers(run.layout)
-    return is_due and rounds_alike and not run.planning.is_asynchronous
+    is_compared = len(run.membership.group.members) > 1 and not run.planning.is_asynchronous
+    return is_due and rounds_alike and is_compared
 
 
 def common_batch(run: Run) -> int | None:

@@ -15,7 +15,7 @@ from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state_cost import estimate_state_cost, has_large_state
 
 COPY_INTERVAL_S = 2.0  # between two copies
-MAX_COPYING_FRACTION = 0.05  # of the time, for pausing and sending; overrides the interval
+MAX_COPYING_FRACTION = 0.02  # of the time, for pausing and sending; overrides the interval
 
 
 def is_copy_due(run: Run) -> bool:

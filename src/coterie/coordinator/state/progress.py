@@ -115,6 +115,7 @@ class RunResults:
         data = partial.to_data()
         if len(partial.meta["members"]) == 1:
             self.standby_copy, self.copy_took_s = data, now_s - partial.began_s
+            self.last_copied_s = partial.began_s
         if not partial.is_standby:
             outbox.checkpoints.append(data)
             self.last_saved_round = partial.after_round

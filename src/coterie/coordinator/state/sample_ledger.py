@@ -120,12 +120,17 @@ class SampleLedger:
         return self.num_steps + sum(issued.num_steps for issued in self.issued.values())
 
     @property
-    def num_epochs_learned(self) -> float:
-        """Epochs trained, with fractions of those in progress; issued rounds do not count."""
+    def num_epochs_issued(self) -> float:
+        """Epochs that are trained once all issued rounds are committed, with fractions."""
         num_train = max(1, self.num_train)  # 0 until an agent has built the task
         begun = sum(1 - count_positions(spans) / num_train for spans in self.free.values())
-        under_way = sum(r.num_samples for r in self.issued.values()) / num_train
-        return self.num_epochs + begun - under_way
+        return self.num_epochs + begun
+
+    @property
+    def num_epochs_learned(self) -> float:
+        """Epochs trained, with fractions of those in progress; issued rounds do not count."""
+        num_under_way = sum(r.num_samples for r in self.issued.values())
+        return self.num_epochs_issued - num_under_way / max(1, self.num_train)
 
     @property
     def num_whole_epochs_learned(self) -> int:
