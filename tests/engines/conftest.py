@@ -227,3 +227,11 @@ def schedule() -> Callable[..., Played]:
 def played() -> Callable[..., Played]:
     """`played(strategy, faults, num_epochs, names, engine, inputs)`."""
     return play
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _probes_of_full_length():
+    """Faults have fixed times, by which training has to be under way, and not yet over."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("coterie.agents.profiling.speed.STEADY_FRACTION", 1.0)
+        yield

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import combinations
+from statistics import fmean, median
 from typing import TypeVar
 
 import numpy as np
@@ -28,6 +29,8 @@ MAX_STEP_S = 3.0  # of such a step, where a smaller batch allows it
 MIN_STEP_S = 1e-9  # which clocks may not resolve
 MIN_STEPS = 3
 MAX_STEPS = 50
+STEADY_FRACTION = 0.25  # of a probe's seconds, which suffices if its steps are steady
+STEADY_TOLERANCE = 0.05  # of their mean against their median; pauses of a CPU quota exceed it
 NUM_PINGS = 5
 UNCHECKED_FRACTION = 0.25  # of free memory: larger steps are estimated before they are tried
 OVERHEAD_FACTOR = 1.5  # measured: process memory over that of samples, for kernels and allocators
@@ -112,13 +115,25 @@ def _time_steps(
     size = len(indices)
     if size not in saved:
         saved[size] = yield effects.Compute(partial(_measure_saved, learner, indices), (size,))
-    timings: list[tuple[int, float]] = []
-    spent_s, min_steps = 0.0, 1 if learner.collector else MIN_STEPS  # it is a mean of many
-    while len(timings) < min_steps or (len(timings) < MAX_STEPS and spent_s < seconds):
-        _, step_s = yield from _timed(partial(learner.step, indices), size)
-        timings.append((size, step_s))
-        spent_s += step_s
-    return timings
+    steps_s: list[float] = []
+    min_steps = 1 if learner.collector else MIN_STEPS  # it is a mean of many
+    while len(steps_s) < min_steps or not _are_enough(steps_s, seconds):
+        steps_s.append((yield from _timed(partial(learner.step, indices), size))[1])
+    return [(size, step_s) for step_s in steps_s]
+
+
+def _are_enough(steps_s: Sequence[float], seconds: float) -> bool:
+    """Whether these timings tell a step's time; all wait for them, so steady ones end early.
+
+    >>> _are_enough([0.02] * 8, 0.6), _are_enough([0.02, 0.02, 0.08] * 3, 0.6)
+    (True, False)
+    """
+    is_steady = len(steps_s) >= MIN_STEPS and math.isclose(
+        fmean(steps_s), median(steps_s), rel_tol=STEADY_TOLERANCE
+    )
+    return len(steps_s) >= MAX_STEPS or sum(steps_s) >= seconds * (
+        STEADY_FRACTION if is_steady else 1
+    )
 
 
 def _time_long_steps(
