@@ -25,7 +25,9 @@ def wait_for_agents(run: Run) -> Steps:
     membership, began_s = run.membership, run.now_s
 
     def has_enough() -> bool:
-        num_ready = len(_ready_agents(membership))
+        if len(membership.members) < run.num_agents and not run.is_auto_resumed:
+            return False
+        num_ready = sum(member.ready is not None for member in membership.members.values())
         if not (run.is_auto_resumed and num_ready):
             return num_ready >= run.num_agents
         # After a loss, some agents may never return.

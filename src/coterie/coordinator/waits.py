@@ -73,10 +73,9 @@ class WaitMonitor:
         """Whether the condition holds, or all awaited agents have been silent for too long."""
         if self._wait.condition():
             return True
-        if math.isinf(self._wait.timeout_s):
+        if now_s <= self._began_s + self._wait.timeout_s:
             return False
-        last_sign_s = self._agents.last_sign_s(*self._wait.missing())
-        return now_s > max(self._began_s, last_sign_s) + self._wait.timeout_s
+        return now_s > self._agents.last_sign_s(*self._wait.missing()) + self._wait.timeout_s
 
     def report(self, now_s: float) -> None:
         """Log what is awaited, once that takes 10 s longer than expected."""

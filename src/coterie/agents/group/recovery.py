@@ -132,8 +132,12 @@ def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
     does one whose optimizer differs. Of earlier orders, rounds stay valid that a member holds a
     part of.
     """
-    rows = yield effects.AllGather(torch.tensor(_progress_of(member), dtype=torch.int64))
-    progress = [MemberProgress(*row) for row in torch.stack(rows).tolist()]
+    own = _progress_of(member)
+    rows = torch.stack((yield effects.AllGather(torch.tensor(own, dtype=torch.int64))))
+    if bool((rows == rows[0]).all()):
+        member.last_valid_round = max(own.committed_round, own.held_round)
+        return False
+    progress = [MemberProgress(*row) for row in rows.tolist()]
     newest_round = max(each.committed_round for each in progress)
     member.last_valid_round = max(newest_round, *(each.held_round for each in progress))
     members, donor_index = member.membership.members, _choose_donor(progress, newest_round)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.outbox import Outbox
@@ -32,14 +32,16 @@ def probe_hosts(run: Run, names: Iterable[str]) -> Steps:
     def is_present(name: str) -> bool:  # one that was started again meanwhile was not asked
         return membership.members.get(name) is asked[name]
 
-    def missing() -> set[str]:
+    def missing() -> Iterator[str]:
         """Agents that have not reported, unless they or the other machine were lost."""
-        open_pairs = untried - membership.dial_results.keys()
+        open_pairs = (pair for pair in untried if pair not in membership.dial_results)
         dialers = ((dialer_of[a], dialer_of[b]) for a, b in open_pairs)
-        return {a for a, b in dialers if is_present(a) and is_present(b)}
+        return (a for a, b in dialers if is_present(a) and is_present(b))
 
     yield Wait(
-        lambda: run.is_interrupted or not missing(), "agents to connect to each other", missing
+        lambda: run.is_interrupted or not any(missing()),
+        "agents to connect to each other",
+        lambda: set(missing()),
     )
 
 

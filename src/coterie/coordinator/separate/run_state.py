@@ -79,8 +79,10 @@ class SeparateRun(BaseRun):
     @property
     def active_learners(self) -> list[LearnerState]:
         """Learners that are not done."""
-        until = self.job.until
-        return [r for r in self.learners.values() if not (r.failure or r.has_reached_limit(until))]
+        return list(filter(self._is_active, self.learners.values()))
+
+    def _is_active(self, learner: LearnerState) -> bool:
+        return not (learner.failure or learner.has_reached_limit(self.job.until))
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -119,7 +121,7 @@ class SeparateRun(BaseRun):
         for name, target in self.job.until.items():
             if name in metrics and metrics[name] >= target:
                 return f"{name} {metrics[name]:.4g} reached {target:g}"
-        if self.active_learners:
+        if any(map(self._is_active, reversed(self.learners.values()))):
             return ""
         failed = [learner.name for learner in self.learners.values() if learner.failure]
         but = f", but {' and '.join(failed)} failed" if failed else ""

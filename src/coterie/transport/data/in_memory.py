@@ -97,4 +97,6 @@ def _complete(op: str, calls: dict[str, PendingCollective]) -> dict[str, Any]:
     if op == "total":
         total_N = reduce(torch.add, rows_MN)  # unlike torch.sum, it keeps the sign of zeros
         return {member: total_N.clone().to(vectors[member].device) for member in calls}
+    if rows_MN.dtype == torch.int64:  # counts are only read; copies would take time for each pair
+        return dict.fromkeys(calls, rows_MN.unbind())
     return {member: list(rows_MN.clone().unbind()) for member in calls}
