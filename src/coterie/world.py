@@ -10,6 +10,8 @@ from functools import cached_property
 from coterie.errors import JobError
 
 DEFAULT_FAILURES_PER_S = 1 / 86_400  # one a day: the prior until failures are counted
+# Until one is measured: members are never ready at the same moment, and each has to be woken.
+FIRST_SYNC_OVERHEAD_S = 0.004
 UNLIMITED_BATCH = 1 << 30  # samples: more than any batch
 
 

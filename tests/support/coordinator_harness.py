@@ -89,6 +89,7 @@ class CoordinatorHarness:
         self.members_by_version: dict[int, tuple[str, ...]] = {0: ()}
         self.last_complete_version = 0  # the newest group that all its members have joined
         self.provisional_rounds: set[int] = set()
+        self._call(lambda c: setattr(c.run.measurements, "first_sync_overhead_s", 0.0))
         self._call(lambda c: c.start(0.0))
 
     # -- inputs -------------------------------------------------------------------------------

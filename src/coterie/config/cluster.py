@@ -30,7 +30,7 @@ from coterie.config.cluster_schema import (
 from coterie.config.validation import validate
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError
-from coterie.world import Link, World
+from coterie.world import FIRST_SYNC_OVERHEAD_S, Link, World
 
 MAX_PAIRWISE_MACHINES = 24  # machines whose links are listed pair by pair
 LAN_LINK = LinkSpec(mbit_per_s=1_000, latency_ms=0.5)  # assumed for an additional machine
@@ -179,7 +179,9 @@ class Cluster(ClusterSection):
         ]
         links = self.links_among(names)
         cut_off = tuple((link.a, link.b) for link in links if self._is_cut_off(link))
-        return World(tuple(devices), links, batch, num_train, cut_off=cut_off)
+        return World(
+            tuple(devices), links, batch, num_train, FIRST_SYNC_OVERHEAD_S, cut_off=cut_off
+        )
 
     def for_job(self, job: str) -> Cluster:
         """This cluster with `task` set to one of `tasks`; raises JobError if it is not there.

@@ -110,6 +110,17 @@ def test_a_small_gain_over_one_device_does_not_start_a_group(slow_s):
     assert decision.chosen in (first.chosen, first.rejected[0])
 
 
+def test_a_gain_that_rests_on_an_unmeasured_long_synchronisation_does_not_start_a_group():
+    devices = Device("d0", 0.12, 0.055), Device("d1", 0.45, 0.097), Device("d2", 0.65, 0.216)
+    links = tuple(Link(a, b, 1e-3, 2.4e6) for a, b in (("d0", "d1"), ("d0", "d2"), ("d1", "d2")))
+    layout = Layout(("w",), ((22_000_000,),))
+    decision = decide(World(devices, links, 48, 768), layout, 1, "first plan")
+    first = refine_first_decision(decision, layout)
+    assert decision.chosen.goodput_per_s > (1 + MIN_CHANGE_GAIN) * first.chosen.goodput_per_s
+    assert first.chosen.shares.keys() == {"d0"}
+    assert "with slower synchronisations than predicted" in first.reasons[0]
+
+
 def test_one_device_alone_is_not_chosen_where_others_help_a_lot():
     decision = decide(world(1e9), LAYOUT, 1, "first plan")
     assert refine_first_decision(decision, LAYOUT) == prefer_current(decision, LAYOUT, None)

@@ -15,6 +15,7 @@ from coterie.coordinator.decisions.measurements import (
 from coterie.coordinator.decisions.step_times import MIN_REPORTS
 from coterie.sync.exchange import P2P_BANDWIDTH_SHARE
 from coterie.types import Layout
+from coterie.world import FIRST_SYNC_OVERHEAD_S
 from tests.support.reports import ENDLESS, feed
 
 
@@ -27,6 +28,16 @@ def test_synchronisation_cost_is_learned_from_the_last_member_to_arrive(harness)
                 feed(h, name, step_s=0.02, meeting_s=waits_s)
         update_estimates(h.run)
     assert h.run.measurements.sync_overhead_s == pytest.approx(0.03 - priced_s, rel=1e-2)
+
+
+def test_the_first_plan_for_short_steps_expects_that_synchronising_takes_time(harness):
+    h = harness(2, strategy="auto", until=ENDLESS)
+    h.run.measurements.first_sync_overhead_s = FIRST_SYNC_OVERHEAD_S
+    h.default_sample_s = 0.0006  # steps of 12 ms
+    h.run_until_training()
+    assert h.run.planning.strategy.has_local_steps
+    h.run_until(lambda: h.events_of("pace"))
+    assert h.run.measurements.sync_overhead_s < 0.001  # as measured
 
 
 def test_a_learned_synchronisation_cost_holds_for_the_next_plan(harness):

@@ -190,7 +190,7 @@ def test_all_wait_for_the_member_with_the_fewest_cores() -> None:
     assert core_wait_s(strategy, granted(cohort(), a1=4.0)) == 0.0
     half, fifth = (core_wait_s(strategy, granted(cohort(), a1=c, a2=0.5)) for c in (0.5, 0.2))
     assert fifth == pytest.approx(4 * half)
-    assert half == pytest.approx(4e-3 + 1.5e-9 * 35.2e6)
+    assert half == pytest.approx(9e-3 + 1.5e-9 * 35.2e6)
 
 
 def test_a_single_member_never_waits_for_a_core() -> None:
@@ -201,4 +201,4 @@ def test_a_single_member_never_waits_for_a_core() -> None:
 def test_sums_inside_a_group_wait_for_a_core_at_every_step() -> None:
     tiers = profile_of(parse("tiers(32, (('a1', 'a2'), ('b1', 'b2')))"), SMALL)
     whole, scarce = cohort(), granted(cohort(), a1=0.1)
-    assert step_s(tiers, scarce) - step_s(tiers, whole) == pytest.approx(9 * (4e-3 + 6e-6))
+    assert step_s(tiers, scarce) - step_s(tiers, whole) == pytest.approx(9 * (9e-3 + 6e-6))

@@ -17,6 +17,7 @@ from coterie.types import Layout
 from coterie.world import Decision, Option, World
 
 MIN_CHANGE_GAIN = 0.05  # of goodput, for another strategy or other members
+UNMEASURED_SYNC_FACTOR = 1.5  # of its predicted time, which the first synchronisation may take
 
 
 def refine_first_decision(
@@ -27,15 +28,26 @@ def refine_first_decision(
     A device alone needs no synchronisation, whose cost is still uncertain. A requested strategy is
     always followed.
     """
-    if requested is not None:
-        return prefer_current(decision, layout, None)
+    with_all = prefer_current(decision, layout, None)
     options = (decision.chosen, *decision.rejected)
     solo_options = [option for option in options if len(option.shares) == 1 and not option.refused]
-    best_solo = max(solo_options, key=lambda option: option.goodput_per_s, default=None)
-    goodput_per_s = decision.chosen.goodput_per_s
-    if best_solo and goodput_per_s < (1 + MIN_CHANGE_GAIN) * best_solo.goodput_per_s:
-        return _choose_instead(decision, best_solo)
-    return prefer_current(decision, layout, None)
+    if requested is not None or not solo_options:
+        return with_all
+    best_solo = max(solo_options, key=lambda option: option.goodput_per_s)
+    for each in (with_all, decision):
+        if cautious_goodput_per_s(each.chosen) >= (1 + MIN_CHANGE_GAIN) * best_solo.goodput_per_s:
+            return each
+    return _choose_instead(decision, best_solo)
+
+
+def cautious_goodput_per_s(option: Option) -> float:
+    """The goodput if synchronisations take longer than predicted, before any was measured.
+
+    >>> cautious_goodput_per_s(Option("", {"a": 1, "b": 1}, 3.0, 2.0, 12, 1.0, 1.0))
+    3.0
+    """
+    longer_s = (UNMEASURED_SYNC_FACTOR - 1) * option.exchange_s
+    return option.goodput_per_s * option.round_s / (option.round_s + longer_s)
 
 
 def prefer_current(decision: Decision, layout: Layout, current: Strategy | None) -> Decision:
@@ -85,9 +97,10 @@ def _choose_instead(decision: Decision, other: Option) -> Decision:
     if other == best:
         return decision
     gain = best.goodput_per_s / other.goodput_per_s - 1
+    doubt = " but with slower synchronisations than predicted" if gain >= MIN_CHANGE_GAIN else ""
     reason = (
-        f"{best.strategy} on {format_names(best.shares)} would bring {gain:.1%} more, less than "
-        f"the {MIN_CHANGE_GAIN:.0%} that a change must bring: {other.strategy} on "
+        f"{best.strategy} on {format_names(best.shares)} would bring {gain:.1%} more,{doubt} less "
+        f"than the {MIN_CHANGE_GAIN:.0%} that a change must bring: {other.strategy} on "
         f"{format_names(other.shares)} is chosen."
     )
     speed = f"A round takes {1e3 * other.round_s:.1f} ms: {other.throughput_per_s:,.0f} samples/s."

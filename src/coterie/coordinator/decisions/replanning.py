@@ -18,6 +18,7 @@ from coterie.coordinator.decisions.measurements import (
 from coterie.coordinator.decisions.outlier_members import reprobe_left_out, update_trust
 from coterie.coordinator.decisions.preferences import (
     MIN_CHANGE_GAIN,
+    cautious_goodput_per_s,
     prefer_current,
     refine_first_decision,
 )
@@ -301,5 +302,8 @@ def _would_gain(run: Run, plan: Option) -> bool:
         option.goodput_per_s * bandit.correction(option.strategy, run.now_s)
         for option in (best, current)
     )
+    is_free_and_alone = len(plan.shares) == 1 and not run.planning.requested_strategy
+    if is_free_and_alone and not run.measurements.has_learned_sync_cost:
+        best_per_s *= cautious_goodput_per_s(best) / best.goodput_per_s
     best_per_s *= 1 - handover_fraction(run, best.shares)
     return best_per_s >= (1 + min_gain) * current_per_s

@@ -13,7 +13,7 @@ from coterie.planner.cost.throughput import MemberTimings, Throughput, Throughpu
 from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.types import Layout
-from coterie.world import Decision, Layer, Link, Option
+from coterie.world import FIRST_SYNC_OVERHEAD_S, Decision, Layer, Link, Option
 
 # A synchronisation takes as long as predicted, give or take 20 ms, and as much again for its bytes.
 SYNC_COST_PRIOR = OnlineRegression(
@@ -97,6 +97,7 @@ class Measurements:
         self.next_link_probe_s = 0.0
         self.link_probe_interval_s = LINK_PROBE_INTERVAL_S
         self.sync_cost = SYNC_COST_PRIOR  # measured against predicted seconds
+        self.first_sync_overhead_s = FIRST_SYNC_OVERHEAD_S
         self.bandit = Bandit()  # results of strategy trials
         self.total_trial_s = 0.0
         self.update_stats: dict[str, UpdateStats] = {}  # by member: deviation from the others
@@ -105,7 +106,8 @@ class Measurements:
     @property
     def sync_overhead_s(self) -> float:
         """Seconds that each synchronisation takes beyond its prediction."""
-        return self.sync_cost.intercept
+        is_guess = self.sync_cost is SYNC_COST_PRIOR
+        return self.first_sync_overhead_s if is_guess else self.sync_cost.intercept
 
     @property
     def has_learned_sync_cost(self) -> bool:

@@ -97,7 +97,7 @@ class Run(BaseRun):
         """The estimated devices, and the links among them."""
         cost, probed = self.measurements.sync_cost, self.probed_world
         links = tuple(replace(k, bytes_per_s=k.bytes_per_s / cost.slope) for k in probed.links)
-        return replace(probed, links=links, meeting_s=cost.intercept)
+        return replace(probed, links=links, meeting_s=self.measurements.sync_overhead_s)
 
     @property
     def probed_world(self) -> World:

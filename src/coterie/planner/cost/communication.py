@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 BYTES_PER_VALUE = 4  # vectors are exchanged and averaged in float32
 BACKWARD_FRACTION = 2 / 3  # of a step: twice the matrix products of the forward pass
 # CPU time of a synchronisation and of each byte. An agent with part of a core waits for it.
-SYNC_CORE_S, CORE_S_PER_BYTE = 4e-3, 1.5e-9
+SYNC_CORE_S, CORE_S_PER_BYTE = 9e-3, 1.5e-9
 GROUP_REDUCE = Reduce()  # how a fast-link group averages each gradient
 SERVER_SYNC_S, SERVER_BYTES_PER_S = 5e-3, 2e8  # a server's time per round, and its total bandwidth
 
@@ -265,7 +265,7 @@ def core_wait_s(profile: StrategyProfile, cohort: Cohort) -> float:
     >>> pair = pair.with_links((Link("a", "b", 0.0, 1e9),))
     >>> tiny = profile_of(recipes.local_sgd(8), Layout(("w",), ((1,),)))
     >>> round(core_wait_s(tiny, cohort_of(pair, {"a": 1, "b": 1})), 4)
-    0.016
+    0.036
     """
     num_bytes = mean_s([float(payload.num_bytes) for payload in profile.payloads])
     return core_sharing_s(num_bytes, cohort.min_cores) if cohort.num_members > 1 else 0.0
