@@ -145,7 +145,8 @@ def _join_once(
 def _connect(name: str, key: JoinKey, settings: JoinSettings) -> ControlClient:
     client = ControlClient(settings.endpoint, key, make_identity(name))
     settings.watch.last_contact_s = lambda: client.last_received_s
-    client.memory_bytes = lambda: psutil.Process().memory_info().rss
+    process = psutil.Process()
+    client.memory_bytes = lambda: process.memory_info().rss
     if settings.is_preemptible:
         leave_on_sigterm(client)
     return client

@@ -40,7 +40,7 @@ class SampleOrder:
     ) -> list[int]:
         """The dataset indices at these positions."""
         order = self.order(data_epoch, part_stops)
-        return [int(i) for start, stop in spans for i in order[start:stop]]
+        return [i for start, stop in spans for i in order[start:stop].tolist()]
 
     def batches(self, data_epoch: int, lease: Lease) -> Iterator[list[int]]:
         """A lease cut into the batches of its steps."""
