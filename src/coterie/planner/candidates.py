@@ -47,7 +47,7 @@ def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple
     optimizer steps on its own gradients, even where an epoch is a single step.
 
     >>> strategies = candidate_strategies(World((), (), batch=64, num_train=160))
-    >>> [strategy.steps_per_sync for strategy in strategies if strategy.pack is None]
+    >>> sorted({strategy.steps_per_sync for strategy in strategies})
     [1, 2, 3]
     >>> candidate_strategies(World((), (), batch=64, num_train=64), needs_local_steps=True)[0]
     chain(Every(1), Reduce(), Outer(1.0))
@@ -125,6 +125,7 @@ def _peer_to_peer_strategies(
     yield chain(CODECS[1], Reduce())
     for num_steps in step_counts:
         yield recipes.local_sgd(num_steps)
+        yield chain(Every(num_steps), Reduce(), LOW_MOMENTUM)
         for codec in CODECS:
             yield chain(Every(num_steps), codec, Reduce(), LOW_MOMENTUM)
         yield chain(Every(num_steps), ErrorFeedback(ChunkTopK()), Reduce(), LOW_MOMENTUM)
