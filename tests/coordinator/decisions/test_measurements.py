@@ -13,6 +13,7 @@ import pytest
 from coterie.coordinator.decisions.measurements import (
     awaits_more_jumps,
     has_sudden_change,
+    max_step_time_noise,
     update_estimates,
 )
 from coterie.coordinator.decisions.step_times import MIN_REPORTS
@@ -219,3 +220,14 @@ def test_a_lost_member_has_a_higher_failure_rate(harness):
     assert world.device("c").failures_per_s == pytest.approx(4 / (86_400 + watched_s))
     assert world.device("b").failures_per_s <= before == pytest.approx(1 / 86_400, rel=1e-3)
     assert h.run.membership.at_work_s["b"] > watched_s
+
+
+@pytest.mark.parametrize("drifting", ["abc", "a"])
+def test_a_drift_of_all_members_alike_is_no_noise(harness, drifting):
+    h = harness(until=ENDLESS).run_until_training()
+    for factor in [1.1, 0.9] * 10:
+        for _ in range(MIN_REPORTS):
+            for name in "abc":
+                feed(h, name, step_s=0.013 * (factor if name in drifting else 1.0))
+        update_estimates(h.run)
+    assert (max_step_time_noise(h.run.membership) > 0.05) is (drifting == "a")

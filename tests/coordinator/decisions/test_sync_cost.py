@@ -13,6 +13,7 @@ from coterie.coordinator.decisions.measurements import (
     update_sync_cost,
 )
 from coterie.coordinator.decisions.step_times import MIN_REPORTS
+from coterie.coordinator.state.checkpoints import AwaitedBest
 from coterie.sync.exchange import P2P_BANDWIDTH_SHARE
 from coterie.types import Layout
 from coterie.world import FIRST_SYNC_OVERHEAD_S
@@ -52,6 +53,25 @@ def test_a_learned_synchronisation_cost_holds_for_the_next_plan(harness):
     h.run_until(lambda: len(h.events_of("pace")) > 48)
     assert h.run.planning.plan.exchange_s > 0.018
     assert h.run.measurements.sync_overhead_s == pytest.approx(learned_s, rel=0.1)
+
+
+def test_links_are_not_doubted_where_more_is_saved_than_they_take(harness):
+    h = harness(until=ENDLESS).run_until_training()
+    h.run.membership.members["c"].granted_cores = 0.1  # 81 ms are expected for it
+    h.run.measurements.next_link_probe_s = 0.0
+    for sync_s in (0.08, 0.02):
+        update_sync_cost(h.run, sync_s)
+    assert not h.run.measurements.has_doubtful_links
+    update_sync_cost(h.run, 0.3)
+    assert h.run.measurements.has_doubtful_links
+
+
+def test_links_are_not_probed_while_the_best_weights_are_sent_over_them(harness):
+    h = harness(until=ENDLESS).run_until_training()
+    h.run.measurements.next_link_probe_s, h.run.measurements.has_doubtful_links = 0.0, True
+    assert should_probe_links(h.run)
+    h.run.results.awaited_best = AwaitedBest("a", 1, 0.9)
+    assert not should_probe_links(h.run)
 
 
 def test_a_synchronisation_faster_than_predicted_has_no_overhead(harness):

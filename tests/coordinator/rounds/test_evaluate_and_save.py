@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from itertools import pairwise
 
 import pytest
@@ -14,6 +15,7 @@ from coterie.planner.cost.failure_rate import MAX_PAUSED_FRACTION, MIN_INTERVAL_
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import split_file
+from coterie.world import Device
 
 ENDLESS = {"epochs": 1e4}
 
@@ -34,6 +36,26 @@ def test_the_order_to_score_is_sent_behind_the_last_rounds_and_names_their_end(h
     (scores,) = h.events_of("scores")
     assert (order.wanted.num_steps, order.wanted.num_epochs) == (20, 1.0)
     assert (scores["steps"], scores["epochs"]) == (20, 1)
+
+
+def test_the_plan_is_checked_while_a_member_scores_and_changed_afterwards(harness):
+    h = harness(until=ENDLESS)
+    h.default_sample_s = 0.01
+    h.run_until_training()
+    h.run_until(lambda: h.events_of("scores"))
+    h.run_until_sent(messages.Evaluate)
+    h.sample_s["c"] = 0.04
+    num_decisions = len(h.events_of("decision"))
+    h.run.planning.last_replan_check_s = -math.inf
+    h.run.membership.members["c"].device = Device("c", 0.002, 0.04)
+    h.run.membership.members["c"].step_time_model = None
+    h.run.measurements.member_timings.clear()
+    name, _, committed = withhold_evaluation(h)
+    assert h.run.planning.replan_cause == "measured speeds have changed"
+    assert len(h.events_of("decision")) == num_decisions
+    h.send(name, messages.Scores(round=committed, metrics={}, seconds=0.1))
+    assert len(h.events_of("decision")) == num_decisions + 1
+    assert h.messages_of(messages.Block)[-1].shares["c"] < 6
 
 
 def test_the_fastest_member_evaluates_between_rounds(harness):

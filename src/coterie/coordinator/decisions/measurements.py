@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from statistics import fmean
+from typing import Any
 
 from coterie.coordinator.decisions.outlier_members import record_norms
 from coterie.coordinator.decisions.step_times import (
@@ -15,6 +16,7 @@ from coterie.coordinator.decisions.step_times import (
     is_consistent_jump,
     is_last_an_outlier,
     num_observations,
+    update_noise,
     update_step_time,
 )
 from coterie.coordinator.state.agents import StageBaseline
@@ -33,7 +35,6 @@ from coterie.planner.partition.pipelines import pipeline_times_s
 from coterie.sync.groups import Pipeline
 from coterie.sync.strategy import Strategy
 from coterie.transport.control.messages import RoundReport
-from coterie.world import Link
 
 MIN_STEPS = 24  # that also suffice for an update, in however few reports
 NOTABLE_ROUND_FRACTION = 0.1  # of a round: smaller changes of synchronisation times are ignored
@@ -140,7 +141,7 @@ def _stage_time_ratios(
 
 def update_estimates(run: Run) -> None:
     """Update the estimates with members' timings where there are enough of them."""
-    measurements, members = run.measurements, run.membership.members
+    measurements = run.measurements
     measurements.has_new_core_grant = False
     jumped, changed_sync_s = _jumped_members(run.membership, measurements), _changed_sync_s(run)
     are_all_timed = _are_all_timed(run.membership, measurements)
@@ -153,18 +154,7 @@ def update_estimates(run: Run) -> None:
         or name in jumped
         or changed_sync_s is not None
     }
-    for name, timings in due_timings.items():
-        member = members.get(name)
-        del measurements.member_timings[name]
-        if member is not None and member.device is not None:
-            is_outlier = is_last_an_outlier(member, timings) and name not in jumped
-            update_step_time(member, timings)
-            if is_outlier:  # the next report will show whether it is a change
-                measurements.member_timings[name] = timings.latest_report()
-        figures = {"batch": timings.batch, "step_s": timings.step_s, "meeting_s": timings.sync_s}
-        if stats := measurements.update_stats.get(name):
-            figures |= {"cosine": stats.cosine, "stretch": stats.norm_ratio}
-        run.outbox.log_event("pace", member=name, **figures)
+    _learn_step_times(run, due_timings, jumped)
     strategy = run.planning.strategy
     if len(due_timings) > 1:
         sync_s = _exchange_itself_s(run, [timings.sync_s for timings in due_timings.values()])
@@ -174,6 +164,24 @@ def update_estimates(run: Run) -> None:
             update_sync_cost(run, changed_sync_s)
         if changed_sync_s is not None and strategy is not None and strategy.overlap:
             measurements.has_doubtful_links = True
+
+
+def _learn_step_times(run: Run, due_timings: Mapping[str, MemberTimings], jumped: set[str]) -> None:
+    measurements, changes = run.measurements, []
+    for name, timings in due_timings.items():
+        member = run.membership.members.get(name)
+        del measurements.member_timings[name]
+        if member is not None and member.device is not None:
+            is_outlier = is_last_an_outlier(member, timings) and name not in jumped
+            if (change := update_step_time(member, timings)) is not None:
+                changes.append((member, change))
+            if is_outlier:  # the next report will show whether it is a change
+                measurements.member_timings[name] = timings.latest_report()
+        figures = {"batch": timings.batch, "step_s": timings.step_s, "meeting_s": timings.sync_s}
+        if stats := measurements.update_stats.get(name):
+            figures |= {"cosine": stats.cosine, "stretch": stats.norm_ratio}
+        run.outbox.log_event("pace", member=name, **figures)
+    update_noise(changes)
 
 
 def _exchange_itself_s(run: Run, syncs_s: Sequence[float]) -> float:
@@ -277,7 +285,9 @@ def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> N
     is_sudden = is_jump(max(MIN_SYNC_S, surest_s), expected_s)
     round_s = run.planning.plan.round_s if run.planning.plan else 0.0
     is_notable = max(sync_s, expected_s) > MIN_PROBED_FRACTION * round_s
-    may_be_links = is_sudden and is_notable and sync_s >= measurements.sync_cost.intercept
+    without_links_s = _exchange_s(run, latency_s=0.0, bytes_per_s=UNLIMITED_BYTES_PER_S)
+    least_s = without_links_s + measurements.sync_cost.intercept
+    may_be_links = is_sudden and is_notable and sync_s >= least_s
     if may_be_links and measurements.has_learned_sync_cost and can_probe_links(run):
         measurements.has_doubtful_links = True  # a probe will show which of them has changed
         return
@@ -326,10 +336,10 @@ def _expected_sync_s(measurements: Measurements, fixed_s: float, bytes_s: float)
 
 
 def can_probe_links(run: Run) -> bool:
-    """Whether members may measure their links again."""
+    """Whether members may measure their links again; not while their files take a part of them."""
     is_synchronous = len(run.membership.group.members) > 1 and not run.planning.is_asynchronous
     is_due = run.now_s >= run.measurements.next_link_probe_s
-    return is_due and is_synchronous and not run.job.deterministic
+    return is_due and is_synchronous and run.results.is_saved and not run.job.deterministic
 
 
 def should_probe_links(run: Run) -> bool:
@@ -350,15 +360,17 @@ def should_probe_links(run: Run) -> bool:
 
 def _predicted_sync_s(run: Run) -> tuple[float, float]:
     """Predicted seconds of a synchronisation: without its bytes, and of these on probed links."""
+    fixed_s = _exchange_s(run, bytes_per_s=UNLIMITED_BYTES_PER_S)
+    return fixed_s, _exchange_s(run) - fixed_s
+
+
+def _exchange_s(run: Run, **link_figures: Any) -> float:
+    """Predicted seconds of a synchronisation on the probed links, with some figures replaced."""
+    layout, strategy, plan = run.layout, run.planning.strategy, run.planning.plan
+    assert layout is not None
+    assert strategy is not None
+    assert plan is not None
     probed = run.probed_world.subset(run.membership.group.members)
-
-    def exchange_s(links: tuple[Link, ...]) -> float:
-        layout, strategy, plan = run.layout, run.planning.strategy, run.planning.plan
-        assert layout is not None
-        assert strategy is not None
-        assert plan is not None
-        option = predict(replace(probed, links=links), layout, strategy, plan.shares)
-        return option.exchange_s - option.hidden_s
-
-    fixed_s = exchange_s(tuple(replace(k, bytes_per_s=UNLIMITED_BYTES_PER_S) for k in probed.links))
-    return fixed_s, exchange_s(probed.links) - fixed_s
+    links = tuple(replace(link, **link_figures) for link in probed.links)
+    option = predict(replace(probed, links=links), layout, strategy, plan.shares)
+    return option.exchange_s - option.hidden_s

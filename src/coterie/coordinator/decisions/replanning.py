@@ -186,7 +186,7 @@ def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
 def adopt_decision(run: Run, decision: Decision) -> None:
     """Make a decision the plan."""
     planning, option = run.planning, decision.chosen
-    planning.plan = option
+    planning.plan, planning.replan_cause = option, ""
     assert run.layout is not None
     assert planning.strategy is not None
     equal_shares = predict_equal_shares(
@@ -260,25 +260,32 @@ def log_decision_outcome(run: Run) -> None:
 
 
 def replan_if_better(run: Run) -> bool:
-    """Update the estimates, and decide again if that gains enough; returns whether it did."""
+    """Decide again if that gains enough; returns whether it did."""
+    check_plan(run)
+    cause, run.planning.replan_cause = run.planning.replan_cause, ""
+    if cause:
+        decide_plan(run, cause)
+    return bool(cause)
+
+
+def check_plan(run: Run) -> None:
+    """Update the estimates if that is due, and note why to decide again, if that gains enough."""
     planning = run.planning
-    if planning.plan is None:
-        return False
+    if planning.plan is None or planning.replan_cause:
+        return
     is_early = run.now_s < planning.last_replan_check_s + REPLAN_INTERVAL_S
     if (is_early and not has_sudden_change(run)) or awaits_more_jumps(run):
-        return False
-    if cause := update_trust(run):
-        decide_plan(run, cause)
-        return True
+        return
+    planning.replan_cause = update_trust(run)
+    if planning.replan_cause:
+        return
     planning.last_replan_check_s = run.now_s
     update_estimates(run)
     if run.job.deterministic:
-        return False
+        return
     reprobe_left_out(run)
-    if not _would_gain(run, planning.plan):
-        return False
-    decide_plan(run, "measured speeds have changed")
-    return True
+    if _would_gain(run, planning.plan):
+        planning.replan_cause = "measured speeds have changed"
 
 
 def _would_gain(run: Run, plan: Option) -> bool:

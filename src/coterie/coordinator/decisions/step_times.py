@@ -26,10 +26,13 @@ OBSERVATION_S = 2.0  # of steps, which count as one observation of a member's sp
 MAX_OBSERVATIONS = 8  # in one update: little of the old estimate is left after these
 
 
-def update_step_time(member: AgentRecord, timings: MemberTimings) -> None:
-    """Learn a member's step time: a sudden change at once, other differences gradually."""
+def update_step_time(member: AgentRecord, timings: MemberTimings) -> float | None:
+    """Learn a member's step time: a sudden change at once, other differences gradually.
+
+    Returns the log ratio of this measurement to the one before, where they can be compared.
+    """
     assert member.device is not None
-    model = _step_time_model(member, timings)
+    model, change = _step_time_model(member, timings), None
     if has_step_time_jumped(member, timings):
         steps = timings.latest_steps(NUM_AGREEING)
         factor = fmean(step_s / model.predict(batch) for batch, step_s in steps)
@@ -42,15 +45,23 @@ def update_step_time(member: AgentRecord, timings: MemberTimings) -> None:
         step_s = model.predict(timings.batch) * math.exp(log_error)
         for _ in range(max(1, num_observations(member, timings))):
             model = observe_step(model, timings.batch, step_s)
-        _update_noise(member, log_error)
+        if member.last_log_error is not None:
+            change = log_error - member.last_log_error
         member.last_log_error = math.log(step_s / model.predict(timings.batch))
     member.step_time_model, member.device = model, with_step_times(member.device, model)
+    return change
 
 
-def _update_noise(member: AgentRecord, log_error: float) -> None:
-    """By how successive measurements differ: an error that they share is the estimate's."""
-    if member.last_log_error is not None:
-        noise = min(MAX_NOISE_LOG_RATIO, abs(log_error - member.last_log_error) / math.sqrt(2))
+def update_noise(changes: Sequence[tuple[AgentRecord, float]]) -> None:
+    """By how members' successive measurements differ, beyond a change that all have in common.
+
+    That one changes no shares, as where agents share a machine whose speed drifts.
+    """
+    num = len(changes)
+    common = fmean(change for _, change in changes) if num > 1 else 0.0
+    deviations = math.sqrt(2 * (num - 1) / num if num > 1 else 2)  # of the rest, for a noise of 1
+    for member, change in changes:
+        noise = min(MAX_NOISE_LOG_RATIO, abs(change - common) / deviations)
         member.step_time_noise += NOISE_SMOOTHING * (noise - member.step_time_noise)
 
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from coterie.coordinator.rounds.evaluate_and_save import evaluate
-from coterie.coordinator.rounds.schedule import drain_rounds
+from coterie.coordinator.rounds.schedule import drain_rounds, missing_reports
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
 
@@ -32,16 +34,9 @@ def take_last_loss(run: Run) -> Steps:
 
 def _await_reports(run: Run) -> Steps:
     """Wait until every member that trained has reported its losses."""
-    membership, progress = run.membership, run.progress
     if run.planning.is_asynchronous:
         return  # each round is of one member, which has reported it
-    last_round = progress.ledger.committed
-
-    def missing() -> list[str]:
-        present = membership.members.keys() & set(membership.group.members)
-        reported = progress.reported_rounds
-        return [n for n in progress.last_cohort if n in present and reported.get(n, 0) < last_round]
-
+    missing = partial(missing_reports, run, run.progress.ledger.committed)
     yield Wait(
         lambda: run.is_interrupted or not missing(), "members to report an epoch's losses", missing
     )

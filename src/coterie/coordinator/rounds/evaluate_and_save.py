@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
+from coterie.coordinator.decisions.replanning import check_plan
 from coterie.coordinator.rounds.best_weights import wanted_weights
 from coterie.coordinator.rounds.schedule import (
     drain_rounds,
     group_world,
     keep_members_busy,
+    missing_reports,
     request_reports,
     train_for,
 )
@@ -100,11 +103,32 @@ def is_epoch_end_due(run: Run) -> bool:
 def evaluate(run: Run, trains_on: bool = False) -> Steps:
     """Have the fastest member evaluate the global parameters; asynchronous ones may train on.
 
-    The order is sent behind the issued rounds, so that the member need not wait for it after them.
+    Others wait for the scores. So the order is sent behind the issued rounds, and the plan is
+    checked while the member scores.
     """
     if run.membership.is_aborted or not run.membership.group.members:
         return
-    waits = [] if run.planning.is_asynchronous else [request_reports(run)]
+    rounds_wait = None if run.planning.is_asynchronous else request_reports(run)
+    scores_wait = _request_scores(run)
+    is_done = scores_wait.condition
+    if rounds_wait is not None:
+        yield rounds_wait
+        last_round = run.progress.ledger.committed
+        yield replace(
+            scores_wait, condition=lambda: is_done() or not missing_reports(run, last_round)
+        )
+        if not (is_done() or run.is_interrupted or run.reached_limit()):
+            check_plan(run)
+    while trains_on and not (run.is_interrupted or is_done()):
+        yield keep_members_busy(run, is_done)
+    yield scores_wait
+    if not run.membership.is_aborted:
+        run.results.last_scored_s = run.now_s
+        run.results.last_scored_epoch = run.progress.ledger.num_whole_epochs_learned
+
+
+def _request_scores(run: Run) -> Wait:
+    """Order the fastest member to score the model after the issued rounds; the wait for that."""
     world = run.world.subset(tuple(filter(run.speaks_for_all, run.membership.group.members)))
     fastest = min(world.devices, key=lambda d: (d.per_sample_s, d.name)).name
     results, old_scores = run.results, run.results.scores
@@ -121,18 +145,12 @@ def evaluate(run: Run, trains_on: bool = False) -> Steps:
         scores = results.scores
         return scores is not None and scores is not old_scores and scores.round >= min_round
 
-    yield from waits
-    while trains_on and not (run.is_interrupted or is_done()):
-        yield keep_members_busy(run, is_done)
-    yield Wait(
+    return Wait(
         lambda: run.membership.is_aborted or is_done(),
         "a member to evaluate the model",
         lambda: [fastest],
         expected_s=2 * old_scores.seconds if old_scores else 0.0,
     )
-    if not run.membership.is_aborted:
-        results.last_scored_s = run.now_s
-        results.last_scored_epoch = run.progress.ledger.num_whole_epochs_learned
 
 
 def is_save_due(run: Run) -> bool:

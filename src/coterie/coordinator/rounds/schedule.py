@@ -108,11 +108,14 @@ def is_next_block_due(run: Run, first_round: int) -> bool:
     reported, awaited_round = run.progress.reported_rounds, _awaited_round(run, first_round)
     if run.progress.ledger.committed < awaited_round:
         return False
-    newest = min(awaited_round, max(reported.values(), default=0))
+    return not missing_reports(run, min(awaited_round, max(reported.values(), default=0)))
+
+
+def missing_reports(run: Run, last_round: int) -> list[str]:
+    """The members of the newest round that are still present, and have not reported this one."""
     present = run.membership.members.keys() & set(run.membership.group.members)
-    return all(
-        reported.get(name, 0) >= newest for name in run.progress.last_cohort if name in present
-    )
+    reported, cohort = run.progress.reported_rounds, run.progress.last_cohort
+    return [name for name in cohort if name in present and reported.get(name, 0) < last_round]
 
 
 def _awaited_round(run: Run, first_round: int) -> int:
