@@ -1,13 +1,13 @@
-"""Whether `auto` decides as well as the best hand-tuned choice: on twelve beds, and as they change.
+"""Whether `auto` decides as well as the best fixed choice: in twenty cells, and as they change.
 
-Three unequal hosts (`testbed`) learn one task (`decide_task`) with a small and a large model. In
-each cell of bandwidth × skew × model `auto`, untuned, runs beside a grid of fixed strategies, the
-fastest host alone and DDP. The same runs tell how well rounds are predicted, how often plans
+Two to four hosts (`testbed`) learn one task (`decide_task`) with one of three models. In each
+cell of model × skew × bandwidth `auto`, untuned, runs beside a grid of fixed strategies and the
+fastest host alone. The same runs tell how well rounds are predicted, how often plans
 change without need, and what the coordinator uses; runs of their own, how soon a plan is right
 again after a host or the links became slow; a last part plays runs in virtual time. Needs root:
 
-    python benchmarks/bench_decide.py --page FILE      # the page of results, or of a part of them
-    python benchmarks/bench_decide.py --parts gauntlet --sizes small --mbit 10 --skews equal
+    python benchmarks/bench_decide.py --page FILE ...  # the page of results, or of a part of them
+    python benchmarks/bench_decide.py --parts gauntlet --cells 0 11
 
 Parts: twenty (DDP at 20 Mbit/s), adapt, links, gauntlet, turns (`auto` and one device, turn by
 turn; only where it is asked for), and of all runs kept so far replan and simulate. Results are kept
@@ -29,7 +29,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict, dataclass, field
 from datetime import date
 from functools import partial
-from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -51,8 +50,32 @@ SKEWS: Mapping[str, Sequence[float]] = {  # cores of each host
     "equal": (0.21, 0.21, 0.21),
     "4:2:1": (0.36, 0.18, 0.09),
     "8x": (0.30, 0.30, 0.0375),
+    "pair": (0.42, 0.21),
+    "3:3:2:1": (0.21, 0.21, 0.14, 0.07),
 }
-MBIT = (100.0, 10.0, 0.0)  # 0: unshaped
+CELLS: Sequence[Cell] = (  # Mbit/s are None for unshaped links
+    ("small", "equal", 100.0),
+    ("small", "4:2:1", 100.0),
+    ("small", "equal", 10.0),
+    ("small", "8x", 10.0),
+    ("small", "4:2:1", None),
+    ("large", "equal", 100.0),
+    ("large", "4:2:1", 100.0),
+    ("large", "4:2:1", 20.0),
+    ("large", "equal", None),
+    ("large", "8x", None),
+    # The planner's constants were fitted on the cells above, and on none of these.
+    ("small", "pair", 3.0),
+    ("small", "3:3:2:1", 30.0),
+    ("small", "equal", 1.0),
+    ("large", "pair", 30.0),
+    ("large", "3:3:2:1", 300.0),
+    ("large", "pair", 1.0),
+    ("recurrent", "equal", 30.0),
+    ("recurrent", "4:2:1", 3.0),
+    ("recurrent", "pair", 300.0),
+    ("recurrent", "3:3:2:1", 10.0),
+)
 GRID = (
     "local-sgd(8)",
     "all-reduce-int8",
@@ -89,10 +112,14 @@ class Campaign:
         runs = [each for each in self.found if each["part"] == "run"]
         return [e for e in runs if (e["size"], e["skew"], e["mbit"]) == cell]
 
-    def alone(self, size: str, skew: str) -> list[Told]:
-        """What the fastest host of a skew came to alone: once, for no link is in it."""
-        runs = [each for each in self.found if each["part"] == "run" and each["arm"] == "single"]
-        return [each for each in runs if (each["size"], each["skew"]) == (size, skew)]
+    def alone(self, cell: Cell) -> list[Told]:
+        """What the fastest host of a cell came to alone."""
+        return [each for each in self.of(cell) if each["arm"] == "single"]
+
+    @property
+    def cells(self) -> list[Cell]:
+        """Those that are asked for."""
+        return [CELLS[number] for number in self.said.cells]
 
     def room(self) -> Path:
         """A folder for the next run."""
@@ -141,13 +168,11 @@ def gauntlet(campaign: Campaign) -> Found:
     """Every cell, the most telling first."""
     said = campaign.said
     for seed in range(said.seeds):
-        for mbit in said.mbit:
-            for size in said.sizes:
-                for skew in said.skews:
-                    if campaign.late:
-                        say("its minutes are over")
-                        return
-                    yield from one_cell(campaign, (size, skew, mbit or None), seed, said.grid)
+        for cell in campaign.cells:
+            if campaign.late:
+                say("its minutes are over")
+                return
+            yield from one_cell(campaign, cell, seed, said.grid)
 
 
 def one_cell(campaign: Campaign, cell: Cell, seed: int, grid: Sequence[str]) -> Found:
@@ -155,7 +180,7 @@ def one_cell(campaign: Campaign, cell: Cell, seed: int, grid: Sequence[str]) -> 
     _, skew, mbit = cell
     finals = campaign.said.finals if grid else 0
     done = [each["arm"] for each in campaign.of(cell) if each["seed"] == seed]
-    if "ddp" in done and done.count("auto") > finals:
+    if done.count("auto") > finals and (grid or "ddp" in done):
         return  # before this campaign was resumed
     with testbed(hosts_of(skew, mbit)) as bed:
         figures = [asdict(figure) for figure in measure(bed, seconds=0.4)]
@@ -165,16 +190,16 @@ def one_cell(campaign: Campaign, cell: Cell, seed: int, grid: Sequence[str]) -> 
 
 
 def arms(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int, grid: Sequence[str]) -> Found:
-    """The fastest host alone, `auto` among the grid in the order that seems best, DDP; finals."""
-    size, skew, _ = cell
+    """The fastest host alone, `auto` among the grid, finals; without a grid, DDP."""
+    size, _, _ = cell
     done = [each["arm"] for each in campaign.of(cell) if each["seed"] == seed]
-    if not campaign.alone(size, skew):
+    if not campaign.alone(cell):
         run = partial(decide_runs.single, hosts, campaign.room(), (size, 0), MOST_S)
         yield guarded(cell, "single", 0, run)
     for arm in in_turn(campaign, size, grid):
         if arm not in done:
             yield ours(campaign, hosts, cell, arm, seed)
-    if "ddp" not in done:
+    if not (grid or "ddp" in done):
         yield ddp(campaign, hosts, cell, seed)
     for _ in range(campaign.said.finals if grid else 0):
         fixed = [each for each in campaign.of(cell) if each["arm"] in grid]
@@ -194,10 +219,10 @@ def in_turn(campaign: Campaign, size: str, grid: Sequence[str]) -> list[str]:
 
 def ours(campaign: Campaign, hosts: Hosts, cell: Cell, arm: str, seed: int) -> Told:
     """One run of ours; a fixed strategy is given up once it cannot be the best of its cell."""
-    size, skew, _ = cell
+    size, _, _ = cell
     rivals = [each for each in campaign.of(cell) if each["arm"] not in ("ddp", "single")]
     if arm != "auto":
-        rivals += campaign.alone(size, skew)
+        rivals += campaign.alone(cell)
     patience = campaign.said.patience if arm != "auto" else campaign.said.auto_patience
     most_s = limit_s(rivals, patience, MOST_S)
     how = (size, arm, seed)
@@ -207,8 +232,8 @@ def ours(campaign: Campaign, hosts: Hosts, cell: Cell, arm: str, seed: int) -> T
 
 def ddp(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int) -> Told:
     """Torch's DDP: steps of one device on the whole batch, seconds of a steady step here."""
-    size, skew, _ = cell
-    steps = next((each.get("steps") for each in campaign.alone(size, skew)), None)
+    size, _, _ = cell
+    steps = next((each.get("steps") for each in campaign.alone(cell)), None)
     timed_s = campaign.said.ddp_s
     run = partial(decide_runs.ddp, hosts, campaign.room(), (size, seed), steps, timed_s)
     return guarded(cell, "ddp", seed, run)
@@ -217,9 +242,9 @@ def ddp(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int) -> Told:
 def turns(campaign: Campaign) -> Found:
     """`auto` and the fastest host alone in turn, each turn with another seed: a machine drifts."""
     said = campaign.said
-    for mbit, size, skew in product(said.mbit, said.sizes, said.skews):
-        with testbed(hosts_of(skew, mbit or None)) as bed, warmed(bed) as hosts:
-            cell = (size, skew, mbit or None)
+    for cell in campaign.cells:
+        size, skew, mbit = cell
+        with testbed(hosts_of(skew, mbit)) as bed, warmed(bed) as hosts:
             for turn in range(said.repeats):
                 single = partial(decide_runs.single, hosts, campaign.room(), (size, turn), MOST_S)
                 how = (size, "auto", turn)
@@ -318,9 +343,9 @@ def words() -> argparse.ArgumentParser:
     """What can be said on the command line."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--parts", type=split, default=PARTS, help="default: all")
-    parser.add_argument("--sizes", type=split, default=tuple(decide_task.SIZES))
-    parser.add_argument("--skews", type=split, default=tuple(SKEWS))
-    parser.add_argument("--mbit", type=float, nargs="+", default=MBIT, help="0: unshaped")
+    numbers = range(len(CELLS))
+    parser.add_argument("--cells", type=int, nargs="+", choices=numbers, default=numbers)
+    parser.add_argument("--sizes", type=split, default=("small", "large"), help="of other parts")
     parser.add_argument("--grid", nargs="+", default=GRID, help="fixed strategies")
     parser.add_argument("--seeds", type=int, default=1, help="of the whole gauntlet")
     parser.add_argument("--finals", type=int, default=1, help="more runs of auto and of the best")
@@ -330,11 +355,11 @@ def words() -> argparse.ArgumentParser:
     parser.add_argument("--repeats", type=int, default=1, help="of each slowdown, or turns")
     parser.add_argument("--link-s", type=float, default=30.0, help="watched after links slowed")
     parser.add_argument("--simulated", type=int, default=1, help="runs of each cell, soonest first")
-    parser.add_argument("--minutes", type=float, default=44.0, help="then no cell is begun")
+    parser.add_argument("--minutes", type=float, default=90.0, help="then no cell is begun")
     results = HERE / "results" / f"decide-{date.today():%Y%m%d}.json"
     parser.add_argument("--results", type=Path, default=results)
     parser.add_argument("--resume", action="store_true", help="go on with the results kept")
-    parser.add_argument("--page", type=Path, help="print the page of these results, measure none")
+    parser.add_argument("--page", type=Path, nargs="+", help="print the page of these results")
     return parser
 
 
@@ -351,7 +376,8 @@ def main() -> None:
     """Measure, keep every number, print the page."""
     said = words().parse_args()
     if said.page:
-        print(decide_page.page(json.loads(said.page.read_text())))
+        kept = [json.loads(path.read_text()) for path in said.page]
+        print(decide_page.page({**kept[0], "measured": [m for k in kept for m in k["measured"]]}))
         return
     if unknown := set(said.parts) - DO.keys():
         raise SystemExit(f"expected parts of {', '.join(DO)}, found {', '.join(unknown)}")

@@ -3,7 +3,9 @@
     python -m benchmarks.bench_small_models [--turns 3] [--strategy auto] [MODEL ...]
 
 Each process takes half of a batch. Samples a second count from the second epoch on, with scores and
-checkpoints; their bound is 1. The floor of the start is the import of torch and the user's module.
+checkpoints. Their bound is what the plain processes would reach by their own times, if they only
+waited for each other every `BOUND_STEPS` steps. The floor of the start is the import of torch and
+the user's module.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
+import numpy as np
 import torch
 import yaml
 
@@ -29,12 +32,14 @@ from coterie.runs.event_log import read
 
 BATCH, NUM_EPOCHS, NUM_TEST = 128, 5, 256
 NUM_TRAIN = {"mlp": 59_648, "cnn": 16_384, "lstm": 16_384, "transformer": 8_192}
+BOUND_STEPS = 16
 ONE_THREAD = os.environ | {"OMP_NUM_THREADS": "1"}
 
 
 class Timing(NamedTuple):
     start_s: float  # from the command to the first step
     samples_per_s: float
+    busy_fraction: float  # of the time in which processes compute; of plain ones, the bound
 
 
 def import_s(folder: Path) -> float:
@@ -45,15 +50,17 @@ def import_s(folder: Path) -> float:
     return time.time() - began_s
 
 
-def plain(kind: str, folder: Path) -> Timing:
+def plain(kind: str, folder: Path, is_ddp: bool = False) -> Timing:
     sizes = BATCH // 2, NUM_TRAIN[kind] // 2, NUM_EPOCHS
     command, began_s = [sys.executable, "small_models.py", kind, *map(str, sizes)], time.time()
-    both = [
-        subprocess.Popen(command, cwd=folder, env=ONE_THREAD, stdout=subprocess.PIPE) for _ in "ab"
-    ]
-    ends_s = [[*map(float, process.communicate()[0].split())] for process in both]
-    per_s = sum((NUM_EPOCHS - 1) * sizes[1] / (each[-1] - each[1]) for each in ends_s)
-    return Timing(max(each[0] for each in ends_s) - began_s, per_s)
+    (folder / small_models.STORE.name).unlink(missing_ok=True)
+    envs = [ONE_THREAD | ({"RANK": rank} if is_ddp else {}) for rank in "01"]
+    both = [subprocess.Popen(command, cwd=folder, env=env, stdout=subprocess.PIPE) for env in envs]
+    ends_s = np.array([[*map(float, process.communicate()[0].split())] for process in both])
+    later_s = ends_s[:, ends_s.shape[1] // NUM_EPOCHS - 1 :]
+    per_s = ((NUM_EPOCHS - 1) * sizes[1] / (later_s[:, -1] - later_s[:, 0])).sum()
+    rounds_s = np.diff(later_s[:, ::BOUND_STEPS])
+    return Timing(ends_s[:, 0].max() - began_s, per_s, rounds_s.mean() / rounds_s.max(0).mean())
 
 
 def ours(kind: str, folder: Path, strategy: str) -> tuple[Timing, str]:
@@ -75,26 +82,39 @@ def ours(kind: str, folder: Path, strategy: str) -> tuple[Timing, str]:
     subprocess.run(command, cwd=folder, check=True, stdout=subprocess.DEVNULL)
     events = read(folder / "runs" / kind / "events.jsonl")
     first_s = next(event["time_s"] for event in events if event["kind"] == "block")
-    ends_s = [event["time_s"] for event in events if event["kind"] == "scores"]
+    scores = [event for event in events if event["kind"] == "scores"]
+    ends_s = [event["time_s"] for event in scores]
     per_s = (NUM_EPOCHS - 1) * NUM_TRAIN[kind] / (ends_s[-1] - ends_s[0])
     (summary,) = (event for event in events if event["kind"] == "summary")
-    return Timing(first_s - began_s, per_s), f"{summary['strategy']} on {len(summary['shares'])}"
+    work = (e for e in events if e["kind"] == "work" and e["last_round"] > scores[0]["round"])
+    busy_fraction = sum(event["compute_s"] for event in work) / (2 * (ends_s[-1] - ends_s[0]))
+    chosen = f"{summary['strategy']} on {len(summary['shares'])}"
+    return Timing(first_s - began_s, per_s, busy_fraction), chosen
 
 
 def compare(kind: str, folder: Path, strategy: str, num_turns: int) -> None:
-    turns = [
-        (import_s(folder), plain(kind, folder), *ours(kind, folder, strategy))
-        for _ in range(num_turns)
-    ]
-    columns = (
-        [1e3 * BATCH / theirs.samples_per_s for _, theirs, _, _ in turns],
-        [own.samples_per_s / theirs.samples_per_s for _, theirs, own, _ in turns],
-        [own.start_s for _, _, own, _ in turns],
-        [own.start_s / floor_s for floor_s, _, own, _ in turns],
-        [own.start_s / theirs.start_s for _, theirs, own, _ in turns],
-    )
-    chosen = "; ".join(f"{n} × {text}" for text, n in Counter(t[-1] for t in turns).items())
-    print(f"| {kind} | {' | '.join(map(spread, columns))} | {chosen} |", flush=True)
+    rows, chosen = [], Counter[str]()
+    for _ in range(num_turns):
+        floor_s, theirs = import_s(folder), plain(kind, folder)
+        own, text = ours(kind, folder, strategy)
+        ddp = plain(kind, folder, is_ddp=True)
+        chosen[text] += 1
+        rows.append(
+            {
+                "plain step, ms": 1e3 * BATCH / theirs.samples_per_s,
+                "speed ÷ plain": own.samples_per_s / theirs.samples_per_s,
+                "computing": own.busy_fraction,
+                "bound": theirs.busy_fraction,
+                "DDP ÷ plain": ddp.samples_per_s / theirs.samples_per_s,
+                "start, s": own.start_s,
+                "start ÷ imports": own.start_s / floor_s,
+                "plain start ÷ imports": theirs.start_s / floor_s,
+                "DDP's start ÷ imports": ddp.start_s / floor_s,
+            }
+        )
+    print(f"{kind}: {'; '.join(f'{num} × {text}' for text, num in chosen.items())}")
+    for name in rows[0]:
+        print(f"  {name:22}{spread(row[name] for row in rows)}", flush=True)
 
 
 def main() -> None:
@@ -104,8 +124,6 @@ def main() -> None:
     parser.add_argument("--strategy", default="auto")
     parser.add_argument("--keep", type=Path, help="a folder in which the last run stays")
     args = parser.parse_args()
-    print("| model | plain step, ms | speed ÷ plain | start, s | ÷ imports | ÷ plain | strategy |")
-    print("|---|---|---|---|---|---|---|")
     with tempfile.TemporaryDirectory() as name:
         folder = args.keep or Path(name)
         folder.mkdir(parents=True, exist_ok=True)

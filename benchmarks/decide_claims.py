@@ -9,7 +9,8 @@ from typing import Any
 
 from benchmarks.decide_sums import Cell, cell_of, compared, judged, share_changes
 
-MEAN_CLAIM, WORST_CLAIM = 1.15, 1.3
+MEAN_CLAIM, WORST_CLAIM = 0.9, 1.05
+NUM_CELLS = 20
 DDP_CLAIM, TWENTY = 3.0, 20.0
 ERROR_CLAIM, CELLS_CLAIM = 0.15, 24
 ROUNDS_CLAIM, CHANGES_CLAIM = 5, 2.0
@@ -100,8 +101,8 @@ def complaints(found: Sequence[Told], num_cores: int) -> list[str]:
 def _against_gauntlet(found: Sequence[Told]) -> Iterable[str]:
     told = of_gauntlet(found)
     ratios = [row["over_best"] for row in told if row["over_best"]]
-    if len(told) < 12:
-        yield f"{len(told)} of 12 cells were measured."
+    if len(told) < NUM_CELLS:
+        yield f"{len(told)} of {NUM_CELLS} cells were measured."
     if ratios and fmean(ratios) > MEAN_CLAIM:
         yield f"The mean over the best fixed, {fmean(ratios):.2f}, is above {MEAN_CLAIM:g}."
     before_s = [e["before_s"] for e in of(found, "run") if e.get("before_s")]
@@ -128,7 +129,7 @@ def _against_gauntlet(found: Sequence[Told]) -> Iterable[str]:
 
 
 def _against_twenty(found: Sequence[Told]) -> Iterable[str]:
-    told = [row for row in rows(found) if row["cell"][2] == TWENTY]
+    told = [row for row in rows(found) if row["cell"][2] == TWENTY and row["ddp"]]
     if not told:
         yield "DDP at 20 Mbit/s was not measured."
     for row in told:

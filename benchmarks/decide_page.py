@@ -37,19 +37,20 @@ from benchmarks.decide_sums import Cell, cell_of, share_changes
 from benchmarks.sync_page import spread, under_headings
 
 HOW = (
-    "Three hosts of the [test bed](testbed) on one machine, with {cores} of a core each, every "
+    "Hosts of the [test bed](testbed) on one machine, with {cores} of a core each, every "
     "link limited at both ends. All arms learn the same windows in the same order with one Adam, "
     "in a batch of {batch} over all hosts, from the same weights: `small` has 0.11 M parameters "
-    "and `large` 1.1 M, at about the same cost a sample ([decide_task.py](decide_task.py)). "
+    "and `large` 1.1 M, at about the same cost a sample, `recurrent` 0.21 M "
+    "([decide_task.py](decide_task.py)). "
     "Targets are held-out losses of {targets} nats a character. An epoch is {epoch} steps: the "
-    "model is scored once an epoch at most, and no walk is longer. Between two scores the loss is "
+    "model is scored once an epoch at most, and no round is longer. Between two scores the loss is "
     "drawn straight over the logarithm of time.",
     "Seconds of ours count from the first decision, less those of scoring. `auto` is given "
     "nothing but the task. A fixed strategy is given up once it has taken {patience:g} times the "
     "soonest time of its cell: it can no longer be the best, and stands as more than that.",
     "The best single device is the fastest host of the skew, by torch's own loop on whole "
     "batches. DDP shares a batch equally: its losses are those of one device on whole batches, so "
-    "its steps to the target are taken from there, and some steady steps are timed in each cell. "
+    "its steps to the target are taken from there, and some steady steps are timed. "
     "Where a cell has one time of an arm it was run once: some hundredths between two arms are "
     "noise.",
 )
@@ -132,8 +133,8 @@ def gauntlet_lines(found: Sequence[Told]) -> list[str]:
         return []
     lines = [
         "| cell | `auto`, s | best fixed, s | `auto` ÷ best fixed | single device, s "
-        "| `auto` ÷ single | DDP, s | DDP ÷ `auto` | `auto` took |",
-        "|---|---|---|---|---|---|---|---|---|",
+        "| `auto` ÷ single | `auto` took |",
+        "|---|---|---|---|---|---|---|",
     ]
     for row in told:
         columns = (
@@ -143,8 +144,6 @@ def gauntlet_lines(found: Sequence[Told]) -> list[str]:
             times(row["over_best"]),
             seconds(row["single"]),
             times(row["over_single"]),
-            seconds(row["ddp"]),
-            times(row["ddp_over"]),
             took(found, row["cell"]),
         )
         lines.append(f"| {' | '.join(columns)} |")
@@ -157,7 +156,6 @@ def verdict(told: Sequence[Mapping[str, Any]]) -> list[str]:
     if not ratios:
         return []
     alone = [row["over_single"] for row in told if row["over_single"]]
-    ddp = [row["ddp_over"] for row in told if row["ddp_over"]]
     words = (
         f"Over {len(ratios)} cells `auto` took {fmean(ratios):.2f} times the time of the "
         f"best fixed strategy on the mean (claimed: at most {MEAN_CLAIM:g}), "
@@ -165,8 +163,6 @@ def verdict(told: Sequence[Mapping[str, Any]]) -> list[str]:
     )
     if alone:
         words += f" Against the best single device {fmean(alone):.2f}, {max(alone):.2f} at worst."
-    if ddp:
-        words += f" DDP took {times(min(ddp))} to {times(max(ddp))} times the time of `auto`."
     return [words]
 
 
@@ -235,7 +231,7 @@ def turn_lines(found: Sequence[Told]) -> list[str]:
 
 def twenty_lines(found: Sequence[Told]) -> list[str]:
     """`auto` against DDP where links are slow and hosts unequal."""
-    told = [row for row in rows(found) if row["cell"][2] == TWENTY]
+    told = [row for row in rows(found) if row["cell"][2] == TWENTY and row["ddp"]]
     if not told:
         return []
     lines = ["| cell | `auto`, s | DDP, s | DDP ÷ `auto` | `auto` took |", "|---|---|---|---|---|"]

@@ -326,11 +326,7 @@ def compared(found: Sequence[Told], cell: Cell) -> dict[str, Any]:
     tried = [each for each in here if each["arm"] == "auto" and not each.get("failed")]
     autos = [each["seconds"] or each["limit_s"] for each in tried]
     fixed = [each for each in here if each["arm"] not in ("auto", "single", "ddp")]
-    singles = [
-        each["seconds"]
-        for each in found
-        if each["arm"] == "single" and cell_of(each)[:2] == cell[:2] and each["seconds"]
-    ]
+    singles = [each["seconds"] for each in here if each["arm"] == "single" and each["seconds"]]
     ddp = next((e["seconds"] for e in here if e["arm"] == "ddp"), None)
     auto = fmean(autos) if autos else None
     best_arm, best = soonest(fixed)

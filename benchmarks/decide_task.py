@@ -1,8 +1,8 @@
-"""The task of the benchmark of decisions: the next character of Shakespeare, by one of two models.
+"""The task of the benchmark of decisions: the next character of Shakespeare, by three models.
 
-Both have the same transformer and cost about the same a sample; `large` also looks up pairs of
-characters in a table, and so has ten times as many parameters to exchange. An epoch is short, for
-the model is scored once an epoch; it also bounds every walk.
+Two have the same transformer and cost about the same a sample; `large` also looks up pairs of
+characters in a table, and so has ten times as many parameters to exchange. `recurrent` is an LSTM.
+An epoch is short, for the model is scored once an epoch; it also bounds the local steps.
 
 Run by itself it prints the loss curves of one process, from which the targets are chosen:
 
@@ -31,14 +31,18 @@ NUM_TEST = 32  # held-out windows that are scored
 
 @dataclass(frozen=True)
 class Size:
-    """One of the two models, and what it is to reach."""
+    """One of the models, and what it is to reach."""
 
     network: str  # its function here
     target: float  # held-out loss, nats a character: some 10 s of the fastest host alone
     lr: float  # of Adam
 
 
-SIZES = {"small": Size("small", 2.32, 4e-3), "large": Size("large", 2.29, 2e-3)}
+SIZES = {
+    "small": Size("small", 2.32, 4e-3),
+    "large": Size("large", 2.29, 2e-3),
+    "recurrent": Size("recurrent", 2.13, 4e-3),
+}
 
 
 class Transformer(nn.Module):
@@ -70,6 +74,25 @@ class Transformer(nn.Module):
         for block in self.blocks:
             x_BTD = block(x_BTD, src_mask=self.mask_TT, is_causal=True)
         return self.guess(self.last(x_BTD))
+
+
+class Recurrent(nn.Module):
+    """An LSTM over characters."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.characters = nn.Embedding(shakespeare.NUM_CHARS, WIDTH)
+        self.lstm = nn.LSTM(WIDTH, 3 * WIDTH, batch_first=True)
+        self.guess = nn.Linear(3 * WIDTH, shakespeare.NUM_CHARS)
+
+    def forward(self, x_BT: Tensor) -> Tensor:
+        """Logits of the next character at each place, B×T×V."""
+        return self.guess(self.lstm(self.characters(x_BT))[0])
+
+
+def recurrent() -> nn.Module:
+    """0.21 M parameters."""
+    return Recurrent()
 
 
 def small() -> nn.Module:

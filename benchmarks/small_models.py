@@ -1,21 +1,25 @@
 """Four small models of Fashion-MNIST, and the plain PyTorch loop that trains one of them.
 
-`python small_models.py KIND BATCH SAMPLES EPOCHS` prints when the first step and each epoch ended.
+`python small_models.py KIND BATCH SAMPLES EPOCHS` prints when each step ended. Where RANK is set,
+it is one of two ranks of DDP.
 """
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from pathlib import Path
 
 import torch
 from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, TensorDataset
 
 SIDE, WIDTH, NUM_CLASSES = 28, 64, 10
 LEARNING_RATE = 1e-3
 IMAGES = Path(__file__).with_name("images.pt")  # written by the benchmark, beside its copy of this
+STORE = Path(__file__).resolve().with_name("store")  # by which the ranks of DDP find each other
 
 
 def mlp() -> nn.Module:
@@ -71,15 +75,17 @@ def samples(num: int, start: int = 0) -> TensorDataset:
 def train_plain(kind: str, batch: int, num_samples: int, num_epochs: int) -> None:
     torch.set_flush_denormal(True)  # as agents do
     net, loader = model(kind), DataLoader(samples(num_samples), batch, shuffle=True)
+    if rank := os.environ.get("RANK"):
+        torch.distributed.init_process_group("gloo", STORE.as_uri(), rank=int(rank), world_size=2)
+        net = DistributedDataParallel(net)
     optimizer, ends_s = torch.optim.Adam(net.parameters(), LEARNING_RATE), list[float]()
     for _ in range(num_epochs):
         for images, labels in loader:
             optimizer.zero_grad()
             nn.functional.cross_entropy(net(images), labels).backward()
             optimizer.step()
-            ends_s = ends_s or [time.time()]
-        ends_s.append(time.time())
-    print(*ends_s)
+            ends_s.append(time.time())
+    print(*ends_s, flush=True)
 
 
 if __name__ == "__main__":

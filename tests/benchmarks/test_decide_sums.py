@@ -144,11 +144,11 @@ def test_where_no_fixed_strategy_came_in_time_the_ratio_is_an_upper_bound() -> N
 
 def test_a_page_of_nothing_says_what_is_missing() -> None:
     words = page(told())
-    assert "0 of 12 cells were measured." in words
+    assert "0 of 20 cells were measured." in words
     assert "A slowdown was not measured." in words
 
 
-@pytest.mark.parametrize(("auto", "is_named"), [(12.0, False), (14.0, True)])
+@pytest.mark.parametrize(("auto", "is_named"), [(10.4, False), (14.0, True)])
 def test_a_page_names_every_cell_beyond_the_claim(auto: float, is_named: bool) -> None:
     plan = {"strategy": "s", "shares": {"a": 1}, "num_rounds": 9}
     plan |= {"promised_s": 1.5, "achieved_s": 1.0}
@@ -168,7 +168,7 @@ def test_a_page_names_every_cell_beyond_the_claim(auto: float, is_named: bool) -
     assert "s on a was kept for 30 s" in words
     assert "A decision, small, this bed: 300 ms." in words
     assert "within 15% of the bed's in 0 of 1 cells" in words
-    assert (f"{auto / 10:.2f} times a, above 1.3" in words) is is_named
+    assert (f"{auto / 10:.2f} times a, above 1.05" in words) is is_named
     assert "times the time of the best single device" in words
     assert "50 % (50, 50)" in words
     assert "> 12.5" in words
