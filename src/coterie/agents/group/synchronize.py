@@ -17,7 +17,7 @@ from coterie.agents.group.missing_gradients import with_missing
 from coterie.agents.group.receipts import confirm_result, forget_confirmed
 from coterie.agents.group.server_client import exchange_with_server
 from coterie.agents.runtime import effects
-from coterie.errors import Aborted, TrainingError
+from coterie.errors import TrainingError
 from coterie.sync import large_vectors
 from coterie.sync.collective_ops import Collective
 from coterie.sync.groups import Islands, Pipeline
@@ -44,7 +44,6 @@ def synchronize(member: GroupMember) -> effects.EffectGenerator[None]:
             raise TrainingError(contribution.skip_reason or str(error)) from error
         agreed, memory = _empty_result(member, contribution), member.memory
     abort = yield from confirm_result(member)
-    buffers_abort = None if abort else (yield from _try_average_buffers(member, contribution))
     contribution.work.exchange_s += (yield effects.Now()) - began_s
     if not isinstance(member.active_strategy.worker_grouping, Pipeline):  # it takes spares' samples
         counted = tuple(m for m in member.cohort if agreed.weights.get(m, 0.0) > 0)
@@ -53,19 +52,7 @@ def synchronize(member: GroupMember) -> effects.EffectGenerator[None]:
         memory = member.active_strategy.unheard(member.memory, memory, contribution.ctx)
     yield from commit_round(member, agreed, memory)
     forget_confirmed(member, abort)
-    if buffers_abort is not None:
-        raise buffers_abort
-
-
-def _try_average_buffers(
-    member: GroupMember, contribution: Contribution
-) -> effects.EffectGenerator[Aborted | None]:
-    """Before the commit, for which all would wait here; the round counts even if it is aborted."""
-    try:
-        yield from average_buffers(member, contribution.round, contribution.sample_weights)
-    except Aborted as abort:
-        return abort
-    return None
+    yield from average_buffers(member, contribution.round, contribution.sample_weights)
 
 
 def _exchange(member: GroupMember, pending: PendingSync) -> effects.EffectGenerator[AgreedResult]:
