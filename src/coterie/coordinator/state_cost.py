@@ -5,15 +5,19 @@ Small states are simply copied. That of a language model takes minutes on a slow
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from typing import NamedTuple
 
+from coterie.config.task_specs import BUDGETS
 from coterie.coordinator.state.run_state import Run
+from coterie.transport.control.file_chunks import CHUNK_BYTES
 
 LARGE_STATE_BYTES = 32 << 20
 BYTES_PER_PARAMETER = 16  # weights, agreed parameters, and two moments of an optimizer
 COPY_BYTES_PER_S = 1e9  # within an agent, which pauses meanwhile
 LOCAL_BYTES_PER_S = 2e8  # to a coordinator on the same machine
+QUEUED_BYTES = 3 * CHUNK_BYTES  # in the queues of an agent, of ZeroMQ and of the kernel
 
 
 class StateCost(NamedTuple):
@@ -46,17 +50,30 @@ def estimate_state_cost(run: Run) -> StateCost:
     )
 
 
+def report_delay_s(run: Run, names: Collection[str]) -> float:
+    """For how long a report of one of these agents may queue behind parts of a file that it sends.
+
+    An agent's link to the coordinator is taken to be as fast as its best one.
+    """
+    rates = dict.fromkeys(set(names) - set(run.own_agents or ()), 0.0)
+    for pair, link in run.measurements.links.items():
+        for name in rates.keys() & pair:
+            rates[name] = max(rates[name], link.bytes_per_s)
+    return QUEUED_BYTES / min(filter(None, rates.values()), default=LOCAL_BYTES_PER_S)
+
+
 def handover_fraction(run: Run, names: Collection[str]) -> float:
-    """The part of the remaining time that it takes until these agents hold a large state."""
+    """The part of the remaining time that it takes until these agents hold the state."""
     lacking = set(names) - run.membership.up_to_date
-    if not (lacking and has_large_state(run) and run.progress.ledger.committed):
+    if not (lacking and run.progress.ledger.committed):
         return 0.0
     holders, links = run.membership.up_to_date, run.measurements.links
     rates = [link.bytes_per_s for pair, link in links.items() if pair & lacking and pair & holders]
     handover_s = len(lacking) * _trained_bytes(run) / min(rates, default=LOCAL_BYTES_PER_S)
     done = run.fraction()
-    # Without a limit to go by, a run is taken to be half over.
-    remaining_s = run.elapsed_s * ((1 - done) / done if done else 1.0)
+    remaining_s = run.elapsed_s * (1 - done) / done if done else math.inf
+    if run.job.until.keys() - set(BUDGETS) or not done:  # its end is unknown: take it as half over
+        remaining_s = min(remaining_s, run.elapsed_s)
     return handover_s / max(remaining_s, 1e-9)
 
 

@@ -44,6 +44,8 @@ class Client:
     def send(self, message: messages.WireMessage) -> None:
         self.sent.append(message)
 
+    send_and_wait = send
+
 
 class Sums:
     """Sums of a single member, which may be aborted."""

@@ -79,3 +79,14 @@ def test_gradients_are_not_streamed_once_a_loop_edits_them(harness):
 def test_every_member_receives_the_same_block(harness):
     h = before_first_block(harness)
     assert h.messages_of(messages.Block, to="a") == h.messages_of(messages.Block, to="b")
+
+
+@pytest.mark.parametrize(("own_agents", "is_longer"), [((), True), (("a", "b"), False)])
+def test_blocks_outlast_reports_that_queue_behind_a_file(harness, own_agents, is_longer):
+    h = harness(2, until={"epochs": 1.0})
+    h.num_train, h.run.own_agents = 10**5, own_agents
+    h.bytes_per_s[frozenset("ab")] = 125e3  # three chunks take 1.6 s
+    h.run_until_training()
+    block = h.messages_of(messages.Block)[0]
+    ahead_s = (len(block.rounds) - block.tells) * h.run.planning.plan.round_s
+    assert (ahead_s > 1.5) is is_longer

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from coterie.coordinator.rounds.standby import COPY_INTERVAL_S
+from coterie.coordinator.state_cost import handover_fraction
 from coterie.transport.control import messages
 
 
@@ -75,3 +78,11 @@ def test_without_a_copy_the_model_is_lost(harness):
     h.kill("a")
     h.run_until(lambda: h.run.is_done)
     assert h.run.is_model_lost
+
+
+@pytest.mark.parametrize(("goal", "is_costly"), [({}, False), ({"accuracy": 0.99}, True)])
+def test_handing_over_a_state_weighs_more_where_the_run_may_end_soon(harness, goal, is_costly):
+    h = harness(2, until={"minutes": 600.0, **goal})
+    h.sample_s, h.bytes_per_s[frozenset("ab")] = {"b": 10.0}, 80.0  # the state takes 2 s
+    h.connect().run_until(lambda: h.run.elapsed_s > 4.0)
+    assert (handover_fraction(h.run, "ab") > 0.3) is is_costly

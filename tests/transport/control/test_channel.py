@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import re
 import socket
 import threading
@@ -12,6 +13,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
+import psutil
 import pytest
 import zmq
 import zmq.utils.monitor
@@ -32,6 +34,7 @@ from coterie.transport.control.messages import (
     WhoAreYou,
 )
 from coterie.transport.control.script_messages import SharedValue
+from coterie.transport.control.unsent_limit import MAX_UNSENT_BYTES
 from coterie.transport.data.relay import RelayServer, ServerTransport
 
 DEADLINE_S = 20.0  # bounds a test that hangs; none waits for it otherwise
@@ -669,3 +672,13 @@ def test_a_sender_can_wait_until_its_message_has_left(listen, dial, receive):
     assert receive(listen(endpoint), 1) == [(b"ann", message)]
     sender.join(DEADLINE_S)
     assert not sender.is_alive()
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_NOTSENT_LOWAT"), reason="the system has no such limit")
+def test_the_kernel_queues_little_in_front_of_a_report(server, dial):
+    dial(server.endpoint).send_and_wait(RunFailed(reason="x" * 100))
+    port = int(server.endpoint.rpartition(":")[2])
+    (own,) = (c for c in psutil.Process().net_connections() if c.raddr and c.raddr.port == port)
+    with socket.socket(fileno=os.dup(own.fd)) as connection:
+        limit_bytes = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT)
+    assert limit_bytes == MAX_UNSENT_BYTES

@@ -30,9 +30,6 @@ from coterie.transport.data.relay import ServerTransport
 from coterie.transport.data.relay_collectives import RelayCollectives
 from coterie.transport.data.relay_mailbox import Mailbox
 
-SEND_PAUSE_S = 2e-4  # between messages in the background: Python runs one thread at a time
-MAX_QUEUED = 64  # of them, 4 MiB: more would fill memory, and delay heartbeats on a slow link
-
 
 def run_effects(run_loop: Generator[Any, Any, str], execute: Callable[[Any], Any]) -> str:
     """Carry out the effects of a run loop to its end; the reason why it ended."""
@@ -200,12 +197,8 @@ class AgentEffectExecutor:
     def _send_in_background(self, make_messages: Callable[[], Iterable[WireMessage]]) -> None:
         def send_all() -> None:
             try:
-                for number, message in enumerate(make_messages(), start=1):
-                    if number % MAX_QUEUED:
-                        self._client.send(message)
-                    else:
-                        self._client.send_and_wait(message)
-                    time.sleep(SEND_PAUSE_S)
+                for message in make_messages():  # one at a time, so that reports pass between them
+                    self._client.send_and_wait(message)
             except Exception as error:  # nobody waits for this thread, so report it
                 self._client.send(RunFailed(reason=f"{self._name}: {error}"))
 

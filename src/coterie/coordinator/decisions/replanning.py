@@ -27,7 +27,7 @@ from coterie.coordinator.owners import add_owners, assign_owners, log_owners
 from coterie.coordinator.state.planning import Measurements
 from coterie.coordinator.state.run_report import decision_to_event
 from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.state_cost import handover_fraction
+from coterie.coordinator.state_cost import handover_fraction, report_delay_s
 from coterie.errors import StrategyError
 from coterie.planner import decide as choices
 from coterie.planner.candidates import candidate_strategies, steps_on_own_gradients
@@ -187,6 +187,7 @@ def adopt_decision(run: Run, decision: Decision) -> None:
     """Make a decision the plan."""
     planning, option = run.planning, decision.chosen
     planning.plan, planning.replan_cause = option, ""
+    planning.report_delay_s = report_delay_s(run, option.shares)
     assert run.layout is not None
     assert planning.strategy is not None
     equal_shares = predict_equal_shares(

@@ -77,7 +77,8 @@ def _block_size(run: Run) -> tuple[int, int]:
     plan, strategy = run.planning.plan, run.planning.strategy
     assert plan is not None
     assert strategy is not None
-    num_rounds, num_steps = max(1, round(BLOCK_S / plan.round_s)), strategy.steps_per_sync
+    block_s = BLOCK_S * _lookahead_s(run) / LOOKAHEAD_S
+    num_rounds, num_steps = max(1, round(block_s / plan.round_s)), strategy.steps_per_sync
     steps_left = run.job.until.get("steps", math.inf) - run.progress.ledger.num_issued_steps
     if steps_left >= num_rounds * num_steps:
         return num_rounds, num_steps
@@ -131,8 +132,13 @@ def _awaited_round(run: Run, first_round: int) -> int:
 def _report_round(run: Run, first_round: int, last_round: int) -> int:
     """The round of a block after which members report, early enough for the next block."""
     assert run.planning.plan is not None
-    num_ahead = max(1, int(LOOKAHEAD_S / run.planning.plan.round_s))
+    num_ahead = max(1, int(_lookahead_s(run) / run.planning.plan.round_s))
     return max(first_round, last_round - num_ahead)
+
+
+def _lookahead_s(run: Run) -> float:
+    """Longer where reports are late on a slow link; asynchronous members have blocks in stock."""
+    return max(LOOKAHEAD_S, 0.0 if run.planning.is_asynchronous else run.planning.report_delay_s)
 
 
 def wait_for_block(run: Run, first_round: int) -> Wait:

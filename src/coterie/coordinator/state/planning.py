@@ -34,6 +34,7 @@ class PlanningState:
         self.equal_shares_per_s: float | None = None  # predicted for equal shares under the plan
         self.logged_quorum = 0
         self.last_replan_check_s = 0.0
+        self.report_delay_s = 0.0  # of the members, while they send files
         self.replan_cause = ""  # why to decide again before the next block
         self.waiting_reason = ""  # why the connected agents cannot train without others
         self.left_out: set[str] = set()  # connected agents without a share

@@ -45,6 +45,7 @@ from coterie.transport.control.messages import (
 )
 from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
 from coterie.transport.control.script_messages import SharedValue
+from coterie.transport.control.unsent_limit import limit_unsent_bytes
 
 # ZeroMQ pings idle connections and reconnects without an answer: TCP alone would wait for minutes.
 PING_INTERVAL_MS, PING_TIMEOUT_MS, CONNECT_TIMEOUT_MS, RECONNECT_MS = 2000, 8000, 1000, 200
@@ -175,7 +176,7 @@ class ControlClient:
 
     def _run(self, key: JoinKey, identity: str) -> None:
         dealer = self._make_socket(key, identity)
-        handshakes = HandshakeMonitor(dealer)
+        handshakes = HandshakeMonitor(dealer, on_connection=limit_unsent_bytes)
         dealer.connect(f"tcp://{self._endpoint}")
         outgoing = self._context.socket(zmq.PULL)
         outgoing.connect("inproc://outgoing")

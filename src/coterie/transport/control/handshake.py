@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from typing import Any
 
@@ -22,26 +23,37 @@ class Handshake(Enum):
 
 
 class HandshakeMonitor:
-    """Interprets the events of a client's socket; `socket` is to be polled for them."""
+    """Interprets the events of a client's socket; `socket` is to be polled for them.
 
-    def __init__(self, client: zmq.Socket[Any]) -> None:
+    `on_connection` gets the descriptor of each new TCP connection.
+    """
+
+    def __init__(
+        self, client: zmq.Socket[Any], on_connection: Callable[[int], None] | None = None
+    ) -> None:
+        self._on_connection = on_connection
         self.socket: Any = client.get_monitor_socket(
             zmq.EVENT_HANDSHAKE_FAILED_AUTH
             | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
             | zmq.EVENT_HANDSHAKE_SUCCEEDED
             | zmq.EVENT_DISCONNECTED
+            | (zmq.EVENT_CONNECTED if on_connection else 0)
         )
         self._num_failures = 0  # in a row
 
     def read(self) -> Handshake:
         """The next event."""
-        return self._interpret(zmq.utils.monitor.recv_monitor_message(self.socket)["event"])
+        return self._interpret(zmq.utils.monitor.recv_monitor_message(self.socket))
 
     async def next(self) -> Handshake:
         """Wait for the next event; for a client of `zmq.asyncio`."""
-        return self._interpret((await zmq.utils.monitor.recv_monitor_message(self.socket))["event"])
+        return self._interpret(await zmq.utils.monitor.recv_monitor_message(self.socket))
 
-    def _interpret(self, event: int) -> Handshake:
+    def _interpret(self, message: Mapping[str, Any]) -> Handshake:
+        event = message["event"]
+        if event == zmq.EVENT_CONNECTED and self._on_connection is not None:
+            self._on_connection(message["value"])
+            return Handshake.PENDING
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
             self._num_failures = 0
             return Handshake.ACCEPTED
