@@ -152,7 +152,7 @@ def test_a_page_of_nothing_says_what_is_missing() -> None:
 def test_a_page_names_every_cell_beyond_the_claim(auto: float, is_named: bool) -> None:
     plan = {"strategy": "s", "shares": {"a": 1}, "num_rounds": 9}
     plan |= {"promised_s": 1.5, "achieved_s": 1.0}
-    single = run("single", 11.0)
+    single = run("single", 10.0)
     found = (single, run("auto", auto, plans=[plan]), run("a", 10.0, plans=[plan]))
     changed = [
         {"part": "slowdown", "arm": "a", "size": "small", "rounds": 7, "seconds": 3.0,
