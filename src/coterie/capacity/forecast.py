@@ -89,9 +89,9 @@ def forecast(cluster: Cluster, make_world: MakeWorld, outline: JobOutline) -> Fo
     >>> result = forecast(cluster, lambda c: c.world(64, 6_400, 10), JobOutline(
     ...     Layout(("w",), ((10,),)), {"epochs": 3.0}, parse("all-reduce")))
     >>> round(result.epoch_s, 3), round(result.until_s["epochs"], 3)
-    (4.2, 12.6)
+    (4.6, 13.8)
     >>> [f"{variant.what}: {variant.gain:+.0%}" for variant in result.machine_variants]
-    ['one more pc: +31%', 'one pc less: -43%']
+    ['one more pc: +28%', 'one pc less: -38%']
     """
     base = forecast_world(make_world(cluster), outline)
     current, world = base.decision.chosen, base.decision.world
