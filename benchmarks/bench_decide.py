@@ -43,39 +43,10 @@ from bed_runs import say  # noqa: E402
 from decide_runs import Hosts, warmed  # noqa: E402
 from decide_sums import Cell, in_order, limit_s, soonest  # noqa: E402
 
-from benchmarks.testbed import Host, measure, testbed  # noqa: E402
+from benchmarks.decide_cells import CELLS, hosts_of  # noqa: E402
+from benchmarks.testbed import measure, testbed  # noqa: E402
 from coterie.errors import CoterieError  # noqa: E402
 
-SKEWS: Mapping[str, Sequence[float]] = {  # cores of each host
-    "equal": (0.21, 0.21, 0.21),
-    "4:2:1": (0.36, 0.18, 0.09),
-    "8x": (0.30, 0.30, 0.0375),
-    "pair": (0.42, 0.21),
-    "3:3:2:1": (0.21, 0.21, 0.14, 0.07),
-}
-CELLS: Sequence[Cell] = (  # Mbit/s are None for unshaped links
-    ("small", "equal", 100.0),
-    ("small", "4:2:1", 100.0),
-    ("small", "equal", 10.0),
-    ("small", "8x", 10.0),
-    ("small", "4:2:1", None),
-    ("large", "equal", 100.0),
-    ("large", "4:2:1", 100.0),
-    ("large", "4:2:1", 20.0),
-    ("large", "equal", None),
-    ("large", "8x", None),
-    # The planner's constants were fitted on the cells above, and on none of these.
-    ("small", "pair", 3.0),
-    ("small", "3:3:2:1", 30.0),
-    ("small", "equal", 1.0),
-    ("large", "pair", 30.0),
-    ("large", "3:3:2:1", 300.0),
-    ("large", "pair", 1.0),
-    ("recurrent", "equal", 30.0),
-    ("recurrent", "4:2:1", 3.0),
-    ("recurrent", "pair", 300.0),
-    ("recurrent", "3:3:2:1", 10.0),
-)
 GRID = (
     "local-sgd(8)",
     "all-reduce-int8",
@@ -130,20 +101,6 @@ class Campaign:
     def late(self) -> bool:
         """Whether its minutes are over."""
         return time.monotonic() > self.until_s
-
-
-def cores_of(skew: str) -> dict[str, float]:
-    """Cores of each host by name.
-
-    >>> cores_of("4:2:1")
-    {'h0': 0.36, 'h1': 0.18, 'h2': 0.09}
-    """
-    return {f"h{rank}": cores for rank, cores in enumerate(SKEWS[skew])}
-
-
-def hosts_of(skew: str, mbit: float | None) -> list[Host]:
-    """Hosts of a bed."""
-    return [Host(name, cores, mbit) for name, cores in cores_of(skew).items()]
 
 
 def guarded(cell: Cell, arm: str, seed: int, run: Callable[[], Told]) -> Told:

@@ -28,10 +28,10 @@ sys.path[:0] = [str(HERE), str(HERE.parent)]
 
 import decide_runs  # noqa: E402
 import torch  # noqa: E402
-from bench_decide import hosts_of  # noqa: E402
 from decide_sums import met_s, plans  # noqa: E402
 from decoupled_runs import BATCH, NUM_TRAIN, machines, play, random_faults  # noqa: E402
 
+from benchmarks.decide_cells import hosts_of  # noqa: E402
 from benchmarks.testbed import testbed  # noqa: E402
 from coterie.runs.audit import audit  # noqa: E402
 

@@ -44,7 +44,8 @@ def test_local_steps_double_up_to_an_epoch() -> None:
         for s in candidate_strategies(world(num_train=128 * 40))
         if not s.overlap and s.pack is None
     ]
-    assert sorted({s.steps_per_sync for s in plain}) == [1, 2, 4, 8, 16, 32, 40]
+    assert [s.steps_per_sync for s in plain if not s.momentum] == [1, 2, 4, 8, 16, 32, 40]
+    assert [s.steps_per_sync for s in plain if s.momentum] == [2, 4, 8, 16, 32, 40]
     assert {s.steps_per_sync for s in candidate_strategies(world(num_train=100))} == {1}
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
+from coterie.machine.borrowed_socket import borrowed_socket
+
 MAX_UNSENT_BYTES = 1 << 14
 
 
@@ -15,9 +17,5 @@ def limit_unsent_bytes(descriptor: int) -> None:
     """
     if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is None:
         return
-    with suppress(OSError):  # it has been closed since
-        connection = socket.socket(fileno=descriptor)
-        try:
-            connection.setsockopt(socket.IPPROTO_TCP, option, MAX_UNSENT_BYTES)
-        finally:
-            connection.detach()  # its owner closes it
+    with suppress(OSError), borrowed_socket(descriptor) as connection:  # it may be closed by now
+        connection.setsockopt(socket.IPPROTO_TCP, option, MAX_UNSENT_BYTES)

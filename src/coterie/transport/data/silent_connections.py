@@ -13,6 +13,8 @@ from contextlib import contextmanager, suppress
 
 import psutil
 
+from coterie.machine.borrowed_socket import borrowed_socket
+
 SILENCE_S = 60
 PROBE_S = 15  # between probes of an idle connection
 # By name, as not every system has all of them.
@@ -38,11 +40,8 @@ def closed_when_silent() -> Iterator[None]:
 
 
 def _limit_silence(descriptor: int) -> None:
-    connection = socket.socket(fileno=descriptor)
-    try:
+    with borrowed_socket(descriptor) as connection:
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for name, value in TCP_OPTIONS.items():
             if (option := getattr(socket, name, None)) is not None:
                 connection.setsockopt(socket.IPPROTO_TCP, option, value)
-    finally:
-        connection.detach()  # its owner closes it
