@@ -11,13 +11,15 @@ from typing import NamedTuple
 
 from coterie.config.task_specs import BUDGETS
 from coterie.coordinator.state.run_state import Run
-from coterie.transport.control.file_chunks import CHUNK_BYTES
+from coterie.transport.control.state_messages import CHUNK_BYTES, MAX_CHUNK_BYTES
+from coterie.transport.control.unsent_limit import MAX_UNSENT_BYTES
 
 LARGE_STATE_BYTES = 32 << 20
 BYTES_PER_PARAMETER = 16  # weights, agreed parameters, and two moments of an optimizer
 COPY_BYTES_PER_S = 1e9  # within an agent, which pauses meanwhile
 LOCAL_BYTES_PER_S = 2e8  # to a coordinator on the same machine
-QUEUED_BYTES = 3 * CHUNK_BYTES  # in the queues of an agent, of ZeroMQ and of the kernel
+NUM_QUEUED_CHUNKS = 3  # in the queues of an agent and of ZeroMQ
+CHUNK_S, MIN_CHUNK_BYTES = 0.05, 1 << 12  # on a slow link
 
 
 class StateCost(NamedTuple):
@@ -50,16 +52,31 @@ def estimate_state_cost(run: Run) -> StateCost:
     )
 
 
-def report_delay_s(run: Run, names: Collection[str]) -> float:
-    """For how long a report of one of these agents may queue behind parts of a file that it sends.
+def chunk_bytes_for(run: Run, name: str) -> int:
+    """The size of the chunks in which an agent is to send files.
 
-    An agent's link to the coordinator is taken to be as fast as its best one.
+    Large ones take less processor time, and reports wait for less behind small ones. Only for this
+    machine is it certain that heartbeats get past the largest.
     """
-    rates = dict.fromkeys(set(names) - set(run.own_agents or ()), 0.0)
-    for pair, link in run.measurements.links.items():
-        for name in rates.keys() & pair:
-            rates[name] = max(rates[name], link.bytes_per_s)
-    return QUEUED_BYTES / min(filter(None, rates.values()), default=LOCAL_BYTES_PER_S)
+    if name in (run.own_agents or ()):
+        return MAX_CHUNK_BYTES
+    return int(min(CHUNK_BYTES, max(MIN_CHUNK_BYTES, CHUNK_S * _upload_bytes_per_s(run, name))))
+
+
+def report_delay_s(run: Run, names: Collection[str]) -> float:
+    """For how long a report of one of these agents may queue behind a file that it sends."""
+    return max(
+        (NUM_QUEUED_CHUNKS * chunk_bytes_for(run, name) + MAX_UNSENT_BYTES)
+        / _upload_bytes_per_s(run, name)
+        for name in names
+    )
+
+
+def _upload_bytes_per_s(run: Run, name: str) -> float:
+    """An agent's link to the coordinator is taken to be as fast as its best one."""
+    links = {} if name in (run.own_agents or ()) else run.measurements.links
+    rates = (link.bytes_per_s for pair, link in links.items() if name in pair)
+    return max(rates, default=LOCAL_BYTES_PER_S)
 
 
 def handover_fraction(run: Run, names: Collection[str]) -> float:

@@ -177,6 +177,12 @@ def test_orders_received_while_waiting_for_a_membership_follow_later(env: Any) -
     assert [m.round for m in group.sent_by("a", messages.Scores)] == [1]
 
 
+def test_a_state_is_sent_in_chunks_of_the_size_asked_for(env: Any) -> None:
+    group = env.pair()
+    group.send(messages.SendState(group_version=1, ticket=3, includes_model=True, chunk_bytes=50))
+    assert max(len(chunk.blob) for chunk in group.sent_by("b", messages.StateChunk)) == 50
+
+
 def test_a_snapshot_is_restored_bit_for_bit(env: Any) -> None:
     group = env.pair()
     group.send(env.block(1, 1, 24, strategy="all-reduce-int8"))

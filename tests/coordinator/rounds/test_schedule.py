@@ -85,8 +85,22 @@ def test_every_member_receives_the_same_block(harness):
 def test_blocks_outlast_reports_that_queue_behind_a_file(harness, own_agents, is_longer):
     h = harness(2, until={"epochs": 1.0})
     h.num_train, h.run.own_agents = 10**5, own_agents
-    h.bytes_per_s[frozenset("ab")] = 125e3  # three chunks take 1.6 s
+    h.bytes_per_s[frozenset("ab")] = 25e3  # three chunks and what the kernel holds take 1.1 s
     h.run_until_training()
     block = h.messages_of(messages.Block)[0]
     ahead_s = (len(block.rounds) - block.tells) * h.run.planning.plan.round_s
-    assert (ahead_s > 1.5) is is_longer
+    assert (ahead_s > 1.0) is is_longer
+
+
+@pytest.mark.parametrize(
+    ("own_agents", "bytes_per_s", "chunk_bytes"),
+    [((), 25e3, 4096), ((), 125e3, 6250), ((), 1e9, 1 << 16), (("a", "b"), 125e3, 1 << 20)],
+)
+def test_files_are_asked_for_in_chunks_that_suit_the_link(
+    harness, own_agents, bytes_per_s, chunk_bytes
+):
+    h = harness(2, until={"epochs": 1.0})
+    h.run.own_agents, h.bytes_per_s[frozenset("ab")] = own_agents, bytes_per_s
+    h.connect().run_to_end()
+    for kind in (messages.Evaluate, messages.SendState):
+        assert {order.chunk_bytes for order in h.messages_of(kind)} == {chunk_bytes}

@@ -30,15 +30,23 @@ def _small_limit(monkeypatch):
     monkeypatch.setattr(checkpoints, "MAX_MEMORY_BYTES", 100_000)
 
 
-def test_a_large_file_is_not_held_in_memory():
+@pytest.mark.parametrize("chunk_bytes", [4096, 65_536])
+def test_a_large_file_is_not_held_in_memory(chunk_bytes):
     arriving = ArrivingFiles()
     tracemalloc.start()
-    for chunk in split_file(0, "model", CONTENT):
+    for chunk in split_file(0, "model", CONTENT, chunk_bytes=chunk_bytes):
         arriving.add(chunk)
     _, peak_bytes = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak_bytes < len(CONTENT) / 4
     assert b"".join(blocks_of(arriving.files["model"])) == CONTENT
+
+
+def test_a_file_of_few_large_chunks_waits_on_disk():
+    arriving = ArrivingFiles()
+    for chunk in split_file(0, "model", CONTENT, chunk_bytes=len(CONTENT) - 1):
+        arriving.add(chunk)
+    assert isinstance(arriving.files["model"], file_data.SpooledChunks)
 
 
 @pytest.mark.parametrize("fills_up", [False, True])

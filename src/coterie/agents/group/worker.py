@@ -185,7 +185,7 @@ class Worker(GroupMember):
             weights = self.learner.weight_views(self.constrained_params())
             weights, metadata = weights_to_send(self.learner, weights, order.held_frozen)
             if self.best_sender.offer(self.committed_round, weights, score, metadata):
-                yield effects.SendInBackground(self.best_sender.messages)
+                yield effects.SendInBackground(lambda: self.best_sender.messages(order.chunk_bytes))
 
     def _begin_epoch(self, order: OfferEpoch) -> effects.EffectGenerator[None]:
         """Let the user's own loop end its epoch and begin the next one, or end."""
@@ -310,7 +310,7 @@ class Worker(GroupMember):
         yield effects.SendMessage(StateCopied(ticket=order.ticket, pause_s=pause_s))
         if order.next_epoch is not None:
             self.learner.hooks.finish()
-        yield effects.SendInBackground(lambda: _state_chunks(files, order.ticket))
+        yield effects.SendInBackground(lambda: _state_chunks(files, order))
 
 
 def _free_scratch_copy(layout: Layout) -> None:
@@ -328,7 +328,7 @@ def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -
     return score if score.beats(wanted.known_value) else None
 
 
-def _state_chunks(files: Mapping[str, FileData], ticket: int) -> Iterator[StateChunk]:
+def _state_chunks(files: Mapping[str, FileData], order: SendState) -> Iterator[StateChunk]:
     """A member's part of a checkpoint, in chunks."""
     for name, data in files.items():
-        yield from split_file(ticket, name, data)
+        yield from split_file(order.ticket, name, data, chunk_bytes=order.chunk_bytes)

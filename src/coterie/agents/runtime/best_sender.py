@@ -12,6 +12,7 @@ from coterie.runs.file_data import FileData, copy_parts
 from coterie.training.serialization import tensor_parts
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import StateChunk
+from coterie.transport.control.state_messages import CHUNK_BYTES
 
 MAX_WAIT_S = 600.0  # at the end of a script, for a slow link
 
@@ -46,11 +47,11 @@ class BestSender:
             was_sending, self._is_sending = self._is_sending, True
         return not was_sending
 
-    def messages(self) -> Iterator[StateChunk]:
+    def messages(self, chunk_bytes: int = CHUNK_BYTES) -> Iterator[StateChunk]:
         """The weights in chunks, until none wait."""
         while (waiting := self._take()) is not None:
             ticket, data = waiting
-            yield from split_file(ticket, BEST_FILE, data)
+            yield from split_file(ticket, BEST_FILE, data, chunk_bytes=chunk_bytes)
 
     def wait(self) -> None:
         """Wait until all is sent, before the process ends."""

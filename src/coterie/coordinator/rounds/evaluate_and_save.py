@@ -17,7 +17,7 @@ from coterie.coordinator.rounds.schedule import (
 )
 from coterie.coordinator.state.checkpoints import PartialCheckpoint
 from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.state_cost import estimate_state_cost
+from coterie.coordinator.state_cost import chunk_bytes_for, estimate_state_cost
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.planner.cost.goodput import equal_shares_for
@@ -138,6 +138,7 @@ def _request_scores(run: Run) -> Wait:
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),
         held_frozen=results.held_frozen,
+        chunk_bytes=chunk_bytes_for(run, fastest),
     )
     run.outbox.send(fastest, order)
 
@@ -200,6 +201,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
             epoch_loss=run.progress.epoch_loss,
             epoch_scores=run.epoch_scores,
             held_frozen=run.results.held_frozen,
+            chunk_bytes=chunk_bytes_for(run, name),
         )
         run.outbox.send(name, request)
 

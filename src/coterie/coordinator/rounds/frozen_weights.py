@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 from coterie.coordinator.state.progress import RunResults
 from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state_cost import chunk_bytes_for
 from coterie.runs.file_data import FileData
 from coterie.runs.stored_weights import WEIGHTS_FILE
 from coterie.runs.weights_file import WeightsFile
@@ -41,7 +42,10 @@ def fetch_frozen_nearby(run: Run) -> None:
         results.incoming_frozen = holders[0], FileAssembler()
         version = membership.group.version
         request = messages.SendState(
-            group_version=version, ticket=FROZEN_TICKET, includes_model=True
+            group_version=version,
+            ticket=FROZEN_TICKET,
+            includes_model=True,
+            chunk_bytes=chunk_bytes_for(run, holders[0]),
         )
         run.outbox.send(holders[0], request)
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coterie.runs.file_data import MAX_MEMORY_BYTES, FileData, SpooledChunks, blocks_of
-from coterie.transport.control.file_chunks import CHUNK_BYTES, FileAssembler
+from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import StateChunk
 
 
@@ -16,21 +16,23 @@ class ArrivingFiles:
 
     def __init__(self) -> None:
         self.files: dict[str, FileData] = {}  # the complete ones
-        self._small = FileAssembler()
-        self._large: dict[tuple[str, int], SpooledChunks] = {}  # by name and number of chunks
+        self._partial: dict[tuple[str, int], FileAssembler | SpooledChunks] = {}
 
     def add(self, chunk: StateChunk) -> None:
         """Add a chunk; a complete file appears in `files`."""
-        if chunk.total * CHUNK_BYTES <= MAX_MEMORY_BYTES:
-            self._small.add(chunk)
-            if chunk.file in self._small.files:
-                self.files[chunk.file] = self._small.files.pop(chunk.file)
-            return
         key = chunk.file, chunk.total
-        if key not in self._large:
-            self._large[key] = SpooledChunks()
-        if self._large[key].add(chunk.index, chunk.blob) == chunk.total:
-            self.files[chunk.file] = self._large.pop(key)
+        if key not in self._partial:
+            is_small = chunk.total * len(chunk.blob) <= MAX_MEMORY_BYTES
+            self._partial[key] = FileAssembler() if is_small else SpooledChunks()
+        whole: FileData | None
+        if isinstance(partial := self._partial[key], FileAssembler):
+            partial.add(chunk)
+            whole = partial.files.get(chunk.file)
+        else:
+            whole = partial if partial.add(chunk.index, chunk.blob) == chunk.total else None
+        if whole is not None:
+            self.files[chunk.file] = whole
+            del self._partial[key]
 
 
 @dataclass(frozen=True)

@@ -8,25 +8,26 @@ from dataclasses import dataclass, field
 
 from coterie.runs.file_data import FileData, blocks_of
 from coterie.transport.control.messages import StateChunk
+from coterie.transport.control.state_messages import CHUNK_BYTES
 
-CHUNK_BYTES = 1 << 16  # a slow link sends it between two heartbeats
 
-
-def split_file(ticket: int, file: str, *buffers: FileData | memoryview) -> Iterator[StateChunk]:
-    """A file, given as several buffers, as chunks of at most 64 KiB.
+def split_file(
+    ticket: int, file: str, *buffers: FileData | memoryview, chunk_bytes: int = CHUNK_BYTES
+) -> Iterator[StateChunk]:
+    """A file, given as several buffers, as chunks of one size but for the last.
 
     >>> [len(chunk.blob) for chunk in split_file(0, "model", b"head", bytes(CHUNK_BYTES))]
     [65536, 4]
     """
-    num_chunks = max(1, -(-sum(map(len, buffers)) // CHUNK_BYTES))
+    num_chunks = max(1, -(-sum(map(len, buffers)) // chunk_bytes))
     blocks = (memoryview(block) for buffer in buffers for block in blocks_of(buffer) if len(block))
     rest: memoryview | None = None
     for index in range(num_chunks):
-        chunk = bytearray()
-        while (space := CHUNK_BYTES - len(chunk)) and (rest := rest or next(blocks, None)):
-            chunk += rest[:space]
-            rest = rest[space:]
-        blob = bytes(chunk)
+        parts, space_bytes = [], chunk_bytes
+        while space_bytes and (rest := rest or next(blocks, None)):
+            parts.append(rest[:space_bytes])
+            rest, space_bytes = rest[space_bytes:], space_bytes - len(parts[-1])
+        blob = b"".join(parts)
         yield StateChunk(ticket=ticket, file=file, index=index, total=num_chunks, blob=blob)
 
 

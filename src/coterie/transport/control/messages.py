@@ -22,6 +22,7 @@ from coterie.transport.control.message_base import (
     PositiveCount,
 )
 from coterie.transport.control.message_base import WireMessage as WireMessage
+from coterie.transport.control.state_messages import CHUNK_BYTES, ChunkBytes
 from coterie.transport.control.state_messages import SendState as SendState
 from coterie.transport.control.state_messages import StateChunk as StateChunk
 from coterie.transport.control.state_messages import StateCopied as StateCopied
@@ -334,6 +335,7 @@ class Evaluate(WireMessage):
     group_version: int
     wanted: WantedWeights | None = None
     held_frozen: str = ""  # see SendState
+    chunk_bytes: ChunkBytes = CHUNK_BYTES
 
 
 class OfferEpoch(WireMessage):

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
 from coterie.transport.control.message_base import FilePath, NonNegative, WireMessage
+
+CHUNK_BYTES = 1 << 16  # a slow link sends it between two heartbeats
+MAX_CHUNK_BYTES = 1 << 20
+ChunkBytes = Annotated[int, Field(gt=0, le=MAX_CHUNK_BYTES)]
 
 
 class StateChunk(WireMessage):
@@ -45,3 +49,4 @@ class SendState(WireMessage):
     epoch_loss: float | None = None
     epoch_scores: dict[str, float] = Field(default_factory=dict)
     held_frozen: str = ""  # digest of the frozen weights that need not be sent
+    chunk_bytes: ChunkBytes = CHUNK_BYTES
