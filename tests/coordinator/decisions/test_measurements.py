@@ -181,6 +181,14 @@ def test_shares_change_at_most_twice_in_a_hundred_stationary_rounds(harness, kin
     assert changes <= 6
 
 
+def test_noisy_steps_do_not_keep_shares_far_from_the_best(harness):
+    h, shares = stationary(harness, NOISE["a loaded machine"], num_rounds=300)
+    devices = h.run.world.devices
+    true = [replace(d, overhead_s=0.002, per_sample_s=h.sample_s[d.name]) for d in devices]
+    mean_s = sum(step_s(each, true) for each in shares) / len(shares)
+    assert mean_s <= 1.04 * step_s(exact_shares(448, true), true)
+
+
 @pytest.mark.parametrize("factor", [0.7, 1.4])
 def test_shares_by_a_wrong_probe_are_corrected_within_four_long_rounds(harness, factor):
     h = harness(until={"steps": 1e9}, batch=448, strategy="local-sgd(4)")

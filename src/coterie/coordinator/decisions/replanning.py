@@ -41,6 +41,7 @@ from coterie.world import Decision, Option, World
 
 REPLAN_INTERVAL_S = 2.0  # between two checks of the measurements
 MIN_SHARES_GAIN = 0.02  # for new shares of the same members: these cost nothing
+NOISE_FRACTION = 2 / 3  # two standard errors of an estimate, each a third of a report's noise
 MIN_TIMED_ROUNDS = 3  # before the outcome of a decision is logged
 
 
@@ -303,8 +304,10 @@ def _would_gain(run: Run, plan: Option) -> bool:
     group = world if run.planning.is_asynchronous else world.subset(run.membership.group.members)
     current = predict(group, layout, strategy, plan.shares)
     is_same_group = (best.strategy, best.shares.keys()) == (current.strategy, plan.shares.keys())
-    min_gain = MIN_SHARES_GAIN if is_same_group else MIN_CHANGE_GAIN
-    min_gain = max(min_gain, max_step_time_noise(run.membership))  # less may be noise
+    noise = max_step_time_noise(run.membership)
+    min_gain = max(MIN_CHANGE_GAIN, noise)
+    if is_same_group:
+        min_gain = max(MIN_SHARES_GAIN, NOISE_FRACTION * noise)
     bandit = run.measurements.bandit
     best_per_s, current_per_s = (
         option.goodput_per_s * bandit.correction(option.strategy, run.now_s)
