@@ -2,16 +2,17 @@
 
 Two to four hosts (`testbed`) learn one task (`decide_task`) with one of three models. In each
 cell of model × skew × bandwidth `auto`, untuned, runs beside a grid of fixed strategies and the
-fastest host alone. The same runs tell how well rounds are predicted, how often plans
+fastest host alone. In the finals it runs at the same time as the best of these, since a machine's
+speed drifts. The same runs tell how well rounds are predicted, how often plans
 change without need, and what the coordinator uses; runs of their own, how soon a plan is right
 again after a host or the links became slow; a last part plays runs in virtual time. Needs root:
 
     python benchmarks/bench_decide.py --page FILE ...  # the page of results, or of a part of them
-    python benchmarks/bench_decide.py --parts gauntlet --cells 0 11
+    python benchmarks/bench_decide.py --parts gauntlet,finals --cells 0 11
 
-Parts: twenty (DDP at 20 Mbit/s), adapt, links, gauntlet, turns (`auto` and one device, turn by
-turn; only where it is asked for), and of all runs kept so far replan and simulate. Results are kept
-after each outcome; with `--resume` those of the file are not run again.
+Parts: twenty (DDP at 20 Mbit/s), adapt, links, gauntlet, and of all runs kept so far finals, replan
+and simulate. Results are kept after each outcome; with `--resume` those of the file are not run
+again.
 """
 
 from __future__ import annotations
@@ -23,12 +24,15 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
 from datetime import date
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -41,7 +45,8 @@ import decide_runs  # noqa: E402
 import decide_task  # noqa: E402
 from bed_runs import say  # noqa: E402
 from decide_runs import Hosts, warmed  # noqa: E402
-from decide_sums import Cell, in_order, limit_s, soonest  # noqa: E402
+from decide_sums import Cell, cell_of, closest, in_order, limit_s  # noqa: E402
+from faults_runs import START_S  # noqa: E402
 
 from benchmarks.decide_cells import CELLS, hosts_of  # noqa: E402
 from benchmarks.testbed import measure, testbed  # noqa: E402
@@ -57,7 +62,7 @@ GRID = (
     "streaming-diloco(32)",
     "diloco(32)",
 )
-PARTS = ("twenty", "adapt", "links", "gauntlet", "replan", "simulate")  # but for turns
+PARTS = ("twenty", "adapt", "links", "gauntlet", "finals", "replan", "simulate")
 MOST_S = 60.0  # of an arm, where nothing is known of its cell yet
 TWENTY, TWENTY_SKEW = 20.0, "4:2:1"
 SIMULATED_AT_ONCE = 2
@@ -135,9 +140,8 @@ def gauntlet(campaign: Campaign) -> Found:
 def one_cell(campaign: Campaign, cell: Cell, seed: int, grid: Sequence[str]) -> Found:
     """A bed, and on it all arms of a cell that were not run before."""
     _, skew, mbit = cell
-    finals = campaign.said.finals if grid else 0
     done = [each["arm"] for each in campaign.of(cell) if each["seed"] == seed]
-    if done.count("auto") > finals and (grid or "ddp" in done):
+    if {"auto", *(grid or ["ddp"])} <= set(done):
         return  # before this campaign was resumed
     with testbed(hosts_of(skew, mbit)) as bed:
         figures = [asdict(figure) for figure in measure(bed, seconds=0.4)]
@@ -147,7 +151,7 @@ def one_cell(campaign: Campaign, cell: Cell, seed: int, grid: Sequence[str]) -> 
 
 
 def arms(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int, grid: Sequence[str]) -> Found:
-    """The fastest host alone, `auto` among the grid, finals; without a grid, DDP."""
+    """The fastest host alone, and `auto` among the grid; without a grid, DDP."""
     size, _, _ = cell
     done = [each["arm"] for each in campaign.of(cell) if each["seed"] == seed]
     if not campaign.alone(cell):
@@ -158,11 +162,6 @@ def arms(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int, grid: Sequence
             yield ours(campaign, hosts, cell, arm, seed)
     if not (grid or "ddp" in done):
         yield ddp(campaign, hosts, cell, seed)
-    for _ in range(campaign.said.finals if grid else 0):
-        fixed = [each for each in campaign.of(cell) if each["arm"] in grid]
-        for arm in (soonest(fixed)[0], "auto"):
-            if arm in (*grid, "auto"):
-                yield ours(campaign, hosts, cell, arm, seed)
 
 
 def in_turn(campaign: Campaign, size: str, grid: Sequence[str]) -> list[str]:
@@ -196,18 +195,34 @@ def ddp(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int) -> Told:
     return guarded(cell, "ddp", seed, run)
 
 
-def turns(campaign: Campaign) -> Found:
-    """`auto` and the fastest host alone in turn, each turn with another seed: a machine drifts."""
-    said = campaign.said
-    for cell in campaign.cells:
-        size, skew, mbit = cell
-        with testbed(hosts_of(skew, mbit)) as bed, warmed(bed) as hosts:
-            for turn in range(said.repeats):
-                single = partial(decide_runs.single, hosts, campaign.room(), (size, turn), MOST_S)
-                how = (size, "auto", turn)
-                auto = partial(decide_runs.to_target, hosts, campaign.room(), how, MOST_S)
-                for arm, run in (("single", single), ("auto", auto)):
-                    yield {**guarded(cell, arm, turn, run), "part": "turn"}
+def finals(campaign: Campaign) -> Found:
+    """`auto` at the same time as the best fixed strategy, then as the fastest host alone."""
+    done = {(cell_of(e), e["seed"]) for e in campaign.found if e["part"] == "final"}
+    for seed, cell in product(range(campaign.said.repeats), campaign.cells):
+        fixed = [each for each in campaign.of(cell) if each["arm"] in campaign.said.grid]
+        if campaign.late or (cell, seed) in done or not fixed:
+            continue
+        _, skew, mbit = cell
+        with ExitStack() as stack, ThreadPoolExecutor(2) as pool:
+            beds = [stack.enter_context(testbed(hosts_of(skew, mbit))) for _ in range(2)]
+            both = list(pool.map(stack.enter_context, map(warmed, beds)))
+            for rival in (closest(fixed), "single"):
+                run = partial(final, cell, seed, threading.Barrier(2, timeout=START_S).wait)
+                rooms = campaign.room(), campaign.room()
+                auto, other = pool.map(run, ("auto", rival), both, rooms)
+                yield {**auto, "part": "final", "rival": other}
+
+
+def final(
+    cell: Cell, seed: int, begin: Callable[[], object], arm: str, hosts: Hosts, folder: Path
+) -> Told:
+    """One arm of a final; both call `begin` when they are ready to train."""
+    size, _, _ = cell
+    if arm == "single":
+        run = partial(decide_runs.single, hosts, folder, (size, seed), MOST_S, begin)
+    else:
+        run = partial(decide_runs.to_target, hosts, folder, (size, arm, seed), MOST_S, begin)
+    return guarded(cell, arm, seed, run)
 
 
 def twenty(campaign: Campaign) -> Found:
@@ -290,7 +305,7 @@ DO: Mapping[str, Callable[[Campaign], Found]] = {
     "adapt": adapt,
     "links": links,
     "gauntlet": gauntlet,
-    "turns": turns,
+    "finals": finals,
     "replan": replan,
     "simulate": simulate,
 }
@@ -305,11 +320,10 @@ def words() -> argparse.ArgumentParser:
     parser.add_argument("--sizes", type=split, default=("small", "large"), help="of other parts")
     parser.add_argument("--grid", nargs="+", default=GRID, help="fixed strategies")
     parser.add_argument("--seeds", type=int, default=1, help="of the whole gauntlet")
-    parser.add_argument("--finals", type=int, default=1, help="more runs of auto and of the best")
     parser.add_argument("--patience", type=float, default=1.25, help="× the soonest of a cell")
     parser.add_argument("--auto-patience", type=float, default=3.0, help="the same, of auto")
     parser.add_argument("--ddp-s", type=float, default=4.0, help="that steady steps are timed")
-    parser.add_argument("--repeats", type=int, default=1, help="of each slowdown, or turns")
+    parser.add_argument("--repeats", type=int, default=1, help="of each slowdown and final")
     parser.add_argument("--link-s", type=float, default=30.0, help="watched after links slowed")
     parser.add_argument("--simulated", type=int, default=1, help="runs of each cell, soonest first")
     parser.add_argument("--minutes", type=float, default=90.0, help="then no cell is begun")

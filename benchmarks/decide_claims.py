@@ -31,7 +31,7 @@ def rows(found: Sequence[Told]) -> list[dict[str, Any]]:
     """Each cell in which `auto` ran, compared."""
     runs = of(found, "run")
     cells = dict.fromkeys(cell_of(each) for each in runs if each["arm"] == "auto")
-    return [compared(runs, cell) for cell in cells]
+    return [compared([*runs, *of(found, "final")], cell) for cell in cells]
 
 
 def of_gauntlet(found: Sequence[Told]) -> list[dict[str, Any]]:

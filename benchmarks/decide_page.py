@@ -92,7 +92,7 @@ def page(told: Told) -> str:
     sections: Sequence[tuple[str, Callable[[Sequence[Told]], list[str]]]] = (
         ("The gauntlet", gauntlet_lines),
         ("Every strategy in every cell", grid_lines),
-        ("One device alone, turn by turn", turn_lines),
+        ("Finals: both arms at the same time", final_lines),
         ("DDP at 20 Mbit/s", twenty_lines),
         ("What was promised of a round, and what rounds took", promise_lines),
         ("One host three times slower, in mid-run", slowdown_lines),
@@ -203,30 +203,13 @@ def one_time(runs: Sequence[Told]) -> str:
     return spread(run["seconds"] for run in runs)
 
 
-def turn_lines(found: Sequence[Told]) -> list[str]:
-    """`auto` over the best single device, each turn's two runs by one seed, right after another.
-
-    >>> here = {"part": "turn", "size": "small", "skew": "equal", "mbit": None, "seed": 0}
-    >>> runs = [{**here, "arm": arm, "seconds": s} for arm, s in (("auto", 4.0), ("single", 8.0))]
-    >>> turn_lines(runs)[-1]
-    '| small, equal, unshaped | 1 of 1 | 8 | 4 | 0.5 |'
-    """
-    runs = list(of(found, "turn"))
-    lines = [
-        "| cell | turns | single device, s | `auto`, s | `auto` ÷ single |",
-        "|---|---|---|---|---|",
-    ]
-    for cell in dict.fromkeys(map(cell_of, runs)):
-        took = {(e["arm"], e["seed"]): e["seconds"] for e in runs if cell_of(e) == cell}
-        seeds = [seed for arm, seed in took if arm == "auto"]
-        pairs = [(took["single", seed], took["auto", seed]) for seed in seeds]
-        whole = [(alone, auto) for alone, auto in pairs if alone and auto]
-        columns = (
-            *(spread(each) for each in zip(*whole, strict=True)),
-            spread(auto / alone for alone, auto in whole),
-        )
-        lines.append(f"| {named(cell)} | {len(whole)} of {len(pairs)} | {' | '.join(columns)} |")
-    return lines if runs else []
+def final_lines(found: Sequence[Told]) -> list[str]:
+    """The seconds from which the ratios of the gauntlet are taken."""
+    lines = ["| cell | seed | `auto`, s | rival | its seconds |", "|---|---|---|---|---|"]
+    for each in (finals := of(found, "final")):
+        columns = one_time([each]), each["rival"]["arm"], one_time([each["rival"]])
+        lines.append(f"| {named(cell_of(each))} | {each['seed']} | {' | '.join(columns)} |")
+    return lines if finals else []
 
 
 def twenty_lines(found: Sequence[Told]) -> list[str]:

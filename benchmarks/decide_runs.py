@@ -191,7 +191,11 @@ def decided(hosts: Hosts, given: Told, folder: Path) -> Iterator[tuple[Running, 
 
 
 def to_target(
-    hosts: Hosts, folder: Path, arm: tuple[str, str, int], most_s: float
+    hosts: Hosts,
+    folder: Path,
+    arm: tuple[str, str, int],
+    most_s: float,
+    begin: Callable[[], object] = lambda: None,
 ) -> dict[str, Any]:
     """One run of ours, (model, strategy, seed), until it meets the target or has had its time."""
     size, strategy, seed = arm
@@ -203,6 +207,7 @@ def to_target(
 
     given = job("decide", size, strategy, seed, len(hosts.cores))
     with decided(hosts, given, folder) as (run, first):
+        begin()
         process = coordinator_of(run)
         cpu_s, began_s = _cpu_s(process), time.time()
         run.find(met, first["time_s"] + most_s - time.time())
@@ -264,6 +269,7 @@ def plain(
     arm: tuple[str, int],
     over: Callable[[Sequence[Told]], bool],
     most_s: float,
+    begin: Callable[[], object] = lambda: None,
 ) -> list[Told]:
     """Rank 0's log of a plain torch loop, (model, seed), on the hosts named: DDP where several."""
     size, seed = arm
@@ -283,6 +289,7 @@ def plain(
                     bed.run(host, [*argv, "--log", str(log)], env, words, subprocess.PIPE, words)
                 )
         _await(lambda: any(e["kind"] == "ready" for e in _lines(log)), ranks, folder, START_S)
+        begin()
         for host, program in zip(names, ranks, strict=True):
             hosts.settle(host)
             assert program.stdin is not None
@@ -297,7 +304,13 @@ def plain(
             program.wait()
 
 
-def single(hosts: Hosts, folder: Path, arm: tuple[str, int], most_s: float) -> dict[str, Any]:
+def single(
+    hosts: Hosts,
+    folder: Path,
+    arm: tuple[str, int],
+    most_s: float,
+    begin: Callable[[], object] = lambda: None,
+) -> dict[str, Any]:
     """The fastest host alone, to the target, by torch's own loop on whole batches."""
     size, seed = arm
     target = decide_task.SIZES[size].target
@@ -306,7 +319,7 @@ def single(hosts: Hosts, folder: Path, arm: tuple[str, int], most_s: float) -> d
     def over(log: Sequence[Told]) -> bool:
         return any(line.get("loss", target + 1) <= target for line in log)
 
-    log = plain(hosts, [host], folder, arm, over, most_s)
+    log = plain(hosts, [host], folder, arm, over, most_s, begin)
     points = [(0.0, first_loss(size, seed))]
     points += [(line["seconds"], line["loss"]) for line in log if "loss" in line]
     steps = [(0.0, points[0][1]), *((line["step"], line["loss"]) for line in log if "loss" in line)]

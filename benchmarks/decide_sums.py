@@ -312,8 +312,9 @@ def limit_s(found: Iterable[Told], patience: float, most_s: float) -> float:
 def compared(found: Sequence[Told], cell: Cell) -> dict[str, Any]:
     """One cell: `auto` against the best fixed strategy, the best single device, and DDP.
 
-    Where no fixed strategy was as soon as its limit, `over_best` is an upper bound, by the longest
-    of their limits, and `best_arm` says so. An `auto` that was given up counts its limit.
+    Ratios are those of its finals. Without any, and where no fixed strategy was as soon as its
+    limit, `over_best` is an upper bound, and `best_arm` says so. An arm that was given up counts
+    its limit.
 
     >>> here = {"size": "small", "skew": "equal", "mbit": 10.0, "seed": 0}
     >>> times = {"auto": 11.0, "local-sgd(8)": 10.0, "diloco(32)": 12.0, "single": 22.0}
@@ -322,7 +323,11 @@ def compared(found: Sequence[Told], cell: Cell) -> dict[str, Any]:
     >>> row["best_arm"], row["over_best"], row["over_single"], row["ddp_over"]
     ('local-sgd(8)', 1.1, 0.5, None)
     """
-    here = [each for each in found if cell_of(each) == cell]
+    here = [each for each in found if cell_of(each) == cell and "rival" not in each]
+    finals = [each for each in found if cell_of(each) == cell and "rival" in each]
+    over_single = _ratios(each for each in finals if each["rival"]["arm"] == "single")
+    against_fixed = [each for each in finals if each["rival"]["arm"] != "single"]
+    over_best = _ratios(against_fixed)
     tried = [each for each in here if each["arm"] == "auto" and not each.get("failed")]
     autos = [each["seconds"] or each["limit_s"] for each in tried]
     fixed = [each for each in here if each["arm"] not in ("auto", "single", "ddp")]
@@ -336,15 +341,32 @@ def compared(found: Sequence[Told], cell: Cell) -> dict[str, Any]:
         "auto": auto,
         "autos": autos,
         "num_late": sum(not each["seconds"] for each in tried),
-        "best_arm": best_arm,
+        "best_arm": against_fixed[0]["rival"]["arm"] if over_best else best_arm,
         "best": best,
         "single": single,
         "ddp": ddp,
-        "over_best": auto / best if auto and best else None,
-        "over_single": auto / single if auto and single else None,
+        "over_best": _ratio(over_best, auto, best),
+        "over_single": _ratio(over_single, auto, single),
         "ddp_over": ddp / auto if auto and ddp else None,
         "all": {arm: _mean(each for each in fixed if each["arm"] == arm) for arm in _arms(fixed)},
     }
+
+
+def _ratios(finals: Iterable[Told]) -> list[float]:
+    pairs = [(e, e["rival"]) for e in finals if not (e.get("failed") or e["rival"].get("failed"))]
+    return [(a["seconds"] or a["limit_s"]) / (b["seconds"] or b["limit_s"]) for a, b in pairs]
+
+
+def _ratio(of_finals: Sequence[float], auto_s: float | None, other_s: float | None) -> float | None:
+    if of_finals:
+        return fmean(of_finals)
+    return auto_s / other_s if auto_s and other_s else None
+
+
+def closest(fixed: Sequence[Told]) -> str:
+    """The fixed strategy that met the target first; else the one that came nearest to it."""
+    ran = [each for each in fixed if each.get("points")]
+    return str(min(ran, key=lambda e: (e["seconds"] or float("inf"), e["points"][-1][1]))["arm"])
 
 
 def soonest(fixed: Sequence[Told]) -> tuple[str, float | None]:

@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 import decide_task
 import shakespeare
 
-SCORE_EVERY = 8  # steps, alone
+SCORE_EVERY = decide_task.NUM_TRAIN // decide_task.BATCH  # steps, alone: as often as ours
 
 
 def main() -> None:

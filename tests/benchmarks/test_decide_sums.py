@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from benchmarks.decide_page import page
 from benchmarks.decide_sums import (
+    closest,
     compared,
     error,
     in_order,
@@ -140,6 +141,21 @@ def test_where_no_fixed_strategy_came_in_time_the_ratio_is_an_upper_bound() -> N
     found = [run("auto", 6.0), run("a", None, limit_s=7.5), run("b", None, failed="torn")]
     assert compared(found, CELL)["over_best"] == pytest.approx(0.8)
     assert "no fixed strategy came within its limit" in page(told(*found))
+
+
+def test_the_rival_of_a_final_is_the_soonest_or_else_the_nearest() -> None:
+    late = [run(arm, None, points=[(9.0, loss)]) for arm, loss in (("a", 3.0), ("b", 2.5))]
+    assert closest([*late, run("c", None, failed="torn")]) == "b"
+    assert closest([*late, run("d", 8.0, points=[(9.0, 2.6)])]) == "d"
+
+
+def test_ratios_are_those_of_arms_that_ran_at_the_same_time() -> None:
+    found = [run("auto", 6.0), run("a", 12.0), run("single", 6.0)]
+    found += [run("auto", 9.0, part="final", rival=run(*r)) for r in (("a", 10), ("single", 18))]
+    found += [run("auto", 9.0, part="final", rival=run("a", None, failed="torn"))]
+    row = compared(found, CELL)
+    assert (row["over_best"], row["over_single"]) == (0.9, 0.5)
+    assert "| small, equal, 10 Mbit/s | 0 | 9 | single | 18 |" in page(told(*found))
 
 
 def test_a_page_of_nothing_says_what_is_missing() -> None:
