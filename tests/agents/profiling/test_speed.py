@@ -55,6 +55,15 @@ def test_long_steps_are_timed_on_small_batches() -> None:
     assert probe(learner(), (2, 64), seconds=0.6).timings == ((6, 2.0), (2, 1.0))
 
 
+def test_a_first_long_step_is_not_repeated_if_it_fits_the_small_one() -> None:
+    computed = []
+    run_on_virtual_clock(
+        probe_steps(learner(), ProbeSteps(batch_sizes=(2, 64), seconds=0.6)),
+        lambda b: computed.extend(b) or A_S + sum(b),
+    )
+    assert computed == [2, 4, 2]  # the first is the warm-up
+
+
 def test_a_first_long_step_that_is_slow_for_once_does_not_count() -> None:
     delays_s = iter([0.0, 0.0, 3.0])  # of the warm-up, the optimizer's first step, and that step
     probed = run_on_virtual_clock(

@@ -142,7 +142,7 @@ def _time_long_steps(
     """The same by one step of each batch, beside which counting what it saves takes no time.
 
     The first step also maps fresh memory, which can take longer than its work. So it is repeated,
-    except on a device that all others would wait for.
+    unless the small step shows that it did not, or all others would wait for this device.
     """
     if not (learner.needs_closure or learner.optimizer.state):  # a first step allocates it
         yield effects.Compute(learner.optimizer.step, ())
@@ -155,7 +155,7 @@ def _time_long_steps(
     steps_s = []
     for indices in batches:
         steps_s.append((yield from _timed(partial(step, indices), len(indices)))[1])
-    if steps_s[0] < 2 * MAX_STEP_S:
+    if 2 * steps_s[-1] < steps_s[0] < 2 * MAX_STEP_S:
         _, again_s = yield from _timed(partial(step, batches[0]), len(batches[0]))
         steps_s[0] = min(steps_s[0], again_s)
     return list(zip(map(len, batches), steps_s, strict=True))
