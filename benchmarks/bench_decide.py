@@ -44,8 +44,8 @@ import decide_page  # noqa: E402
 import decide_runs  # noqa: E402
 import decide_task  # noqa: E402
 from bed_runs import say  # noqa: E402
+from decide_ratios import Cell, cell_of, closest, in_order, limit_s  # noqa: E402
 from decide_runs import Hosts, warmed  # noqa: E402
-from decide_sums import Cell, cell_of, closest, in_order, limit_s  # noqa: E402
 from faults_runs import START_S  # noqa: E402
 
 from benchmarks.decide_cells import CELLS, hosts_of  # noqa: E402

@@ -35,7 +35,7 @@ from coterie.runs.event_log import read
 
 JOB = EXAMPLES / "acrobot.yaml"
 GOAL, NUM_COMPARED = -100.0, 6  # the example's return; passes of the agent alone
-THREE: dict[str, Any] = {"until": {"epochs": 10.0}, "drill": Drill(kill="agent-1", at=0.22)}
+THREE: dict[str, Any] = {"until": {"epochs": 20.0}, "drill": Drill(kill="agent-1", at=0.11)}
 ARMS: dict[str, dict[str, Any]] = {
     "auto": THREE,
     "asynchronous": {**THREE, "strategy": "asynchronous(2)"},

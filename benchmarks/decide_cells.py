@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from benchmarks.decide_sums import Cell
+from benchmarks.decide_ratios import Cell
 from benchmarks.testbed import Host
 
 SKEWS: Mapping[str, Sequence[float]] = {  # cores of each host

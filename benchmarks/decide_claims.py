@@ -7,7 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, median
 from typing import Any
 
-from benchmarks.decide_sums import Cell, cell_of, compared, judged, share_changes
+from benchmarks.decide_ratios import Cell, cell_of, compared
+from benchmarks.decide_sums import judged, share_changes
 
 MEAN_CLAIM, WORST_CLAIM = 0.9, 1.05
 NUM_CELLS = 20

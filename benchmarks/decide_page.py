@@ -33,7 +33,8 @@ from benchmarks.decide_claims import (
     stationary,
     times,
 )
-from benchmarks.decide_sums import Cell, cell_of, share_changes
+from benchmarks.decide_ratios import Cell, cell_of
+from benchmarks.decide_sums import share_changes
 from benchmarks.sync_page import spread, under_headings
 
 HOW = (

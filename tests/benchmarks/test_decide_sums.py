@@ -10,18 +10,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.decide_page import page
+from benchmarks.decide_ratios import closest, compared, in_order, limit_s, soonest
 from benchmarks.decide_sums import (
-    closest,
-    compared,
     error,
-    in_order,
     judged,
-    limit_s,
     met_s,
     plans,
     recovered,
     share_changes,
-    soonest,
     switched,
 )
 
@@ -144,9 +140,12 @@ def test_where_no_fixed_strategy_came_in_time_the_ratio_is_an_upper_bound() -> N
 
 
 def test_the_rival_of_a_final_is_the_soonest_or_else_the_nearest() -> None:
-    late = [run(arm, None, points=[(9.0, loss)]) for arm, loss in (("a", 3.0), ("b", 2.5))]
-    assert closest([*late, run("c", None, failed="torn")]) == "b"
-    assert closest([*late, run("d", 8.0, points=[(9.0, 2.6)])]) == "d"
+    def late(arm, *times_s):
+        return run(arm, None, limit_s=9.0, points=[*zip((0, *times_s), (4, 3, 2.8), strict=False)])
+
+    found = [late("a", 4.0, 8.0), late("b", 2.5, 5.0), late("c", 8.0), run("d", None, failed="x")]
+    assert closest(found) == "b"
+    assert closest([*found, run("e", 6.0, points=[(0, 4), (3.0, 2.5), (7.0, 2.0)])]) == "e"
 
 
 def test_ratios_are_those_of_arms_that_ran_at_the_same_time() -> None:

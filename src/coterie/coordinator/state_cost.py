@@ -12,13 +12,13 @@ from typing import NamedTuple
 from coterie.config.task_specs import BUDGETS
 from coterie.coordinator.state.run_state import Run
 from coterie.transport.control.state_messages import CHUNK_BYTES, MAX_CHUNK_BYTES
-from coterie.transport.control.unsent_limit import MAX_UNSENT_BYTES
 
 LARGE_STATE_BYTES = 32 << 20
 BYTES_PER_PARAMETER = 16  # weights, agreed parameters, and two moments of an optimizer
 COPY_BYTES_PER_S = 1e9  # within an agent, which pauses meanwhile
 LOCAL_BYTES_PER_S = 2e8  # to a coordinator on the same machine
 NUM_QUEUED_CHUNKS = 3  # in the queues of an agent and of ZeroMQ
+IN_FLIGHT_BYTES = 1 << 16  # in the kernel and the queue of a slow link, or sent again
 CHUNK_S, MIN_CHUNK_BYTES = 0.05, 1 << 12  # on a slow link
 
 
@@ -66,7 +66,7 @@ def chunk_bytes_for(run: Run, name: str) -> int:
 def report_delay_s(run: Run, names: Collection[str]) -> float:
     """For how long a report of one of these agents may queue behind a file that it sends."""
     return max(
-        (NUM_QUEUED_CHUNKS * chunk_bytes_for(run, name) + MAX_UNSENT_BYTES)
+        (NUM_QUEUED_CHUNKS * chunk_bytes_for(run, name) + IN_FLIGHT_BYTES)
         / _upload_bytes_per_s(run, name)
         for name in names
     )

@@ -85,11 +85,11 @@ def test_every_member_receives_the_same_block(harness):
 def test_blocks_outlast_reports_that_queue_behind_a_file(harness, own_agents, is_longer):
     h = harness(2, until={"epochs": 1.0})
     h.num_train, h.run.own_agents = 10**5, own_agents
-    h.bytes_per_s[frozenset("ab")] = 25e3  # three chunks and what the kernel holds take 1.1 s
+    h.bytes_per_s[frozenset("ab")] = 125e3  # three chunks and the bytes in flight take 0.67 s
     h.run_until_training()
     block = h.messages_of(messages.Block)[0]
     ahead_s = (len(block.rounds) - block.tells) * h.run.planning.plan.round_s
-    assert (ahead_s > 1.0) is is_longer
+    assert (ahead_s > 0.6) is is_longer
 
 
 @pytest.mark.parametrize(

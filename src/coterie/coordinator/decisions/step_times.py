@@ -74,8 +74,8 @@ def num_observations(member: AgentRecord, timings: MemberTimings) -> int:
         return 0
     if is_last_an_outlier(member, timings):
         return 0
-    num = int(timings.num_steps * timings.step_s / OBSERVATION_S)
-    return min(num, timings.num_steps, MAX_OBSERVATIONS)
+    num = timings.num_steps * timings.step_s / OBSERVATION_S
+    return min(round(num), timings.num_steps, MAX_OBSERVATIONS) if num >= 1 else 0
 
 
 def _step_time_model(member: AgentRecord, timings: MemberTimings) -> OnlineRegression:
