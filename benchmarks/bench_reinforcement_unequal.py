@@ -111,8 +111,13 @@ def events_of(arm: str, seed: int, runs: Path) -> list[Any]:
     return list(read(result.folder / "events.jsonl"))
 
 
-def whole_passes(events: list[Any]) -> Iterator[tuple[Interval, float]]:
-    """The time and the steps of each pass in which all three took part, without its test."""
+def whole_passes(
+    events: list[Any], never_waiting: bool = False
+) -> Iterator[tuple[Interval, float]]:
+    """The time and the steps of each pass in which all three took part, without its test.
+
+    `never_waiting` are the steps that agents would have taken at the speed at which they computed.
+    """
     began_s, has_all, work = 0.0, True, []
     for event in events:
         match event["kind"]:
@@ -125,7 +130,10 @@ def whole_passes(events: list[Any]) -> Iterator[tuple[Interval, float]]:
             case "scores":
                 if has_all and len({each["member"] for each in work}) == 3:
                     interval = began_s, event["time_s"] - event["seconds"]
-                    yield interval, sum(each["num_samples"] for each in work)
+                    num = sum(each["num_samples"] for each in work)
+                    per_s = {e["member"]: e["num_samples"] / e["compute_s"] for e in work}
+                    most = sum(per_s.values()) * (interval[1] - interval[0])
+                    yield interval, most if never_waiting else num
                 began_s, has_all, work = event["time_s"], True, []
 
 
@@ -175,9 +183,10 @@ def figures(arm: str, seed: int, runs: Path) -> dict[str, float]:
         found |= {name: summary[name] for name in ("kills_survived", "rejoined")}
         timed = list((times_with_all if arm == "asynchronous" else whole_passes)(events))
         alone = runs / f"{arm}-seed{seed}-alone"
-        found["of_sum"] = sum(num for _, num in timed) / sum(
-            steps_alone(alone, t) for t, _ in timed
-        )
+        num_alone = sum(steps_alone(alone, interval) for interval, _ in timed)
+        found["of_sum"] = sum(num for _, num in timed) / num_alone
+        if arm == "auto":
+            found["never waiting"] = sum(num for _, num in whole_passes(events, True)) / num_alone
     return {**found, "each step counted once": audit(events).is_exact}
 
 
