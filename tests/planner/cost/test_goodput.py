@@ -178,3 +178,17 @@ def test_no_synchronous_option_is_predicted_above_the_ideal(batch, overhead_s, p
     alone = {name: share for name, share in shares.items() if share}
     step_s = max(world.device(name).step_s(share) for name, share in alone.items())
     assert batch / step_s <= ideal_samples_per_s(world) * (1 + 1e-12)
+
+
+@pytest.mark.parametrize(("num_train", "hidden_fraction"), [(800, 0.0), (3_200, 0.75)])
+def test_the_last_synchronisation_of_an_epoch_overlaps_with_nothing(num_train, hidden_fraction):
+    strategy, shares = (
+        parse("chain(Every(8, overlap=4), Reduce(), Outer(1.0))"),
+        {"fast": 80, "slow": 20},
+    )
+    option, endless = (
+        predict(replace(WORLD, num_train=num), LAYOUT, strategy, shares)
+        for num in (num_train, 10**12)
+    )
+    assert option.hidden_s == pytest.approx(hidden_fraction * endless.hidden_s)
+    assert endless.hidden_s > 0

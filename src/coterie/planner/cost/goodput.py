@@ -111,6 +111,8 @@ def predict_for_cohort(profile: StrategyProfile, cohort: Cohort) -> Option:
     packing_s = codec_s(profile, cohort.num_members, cohort.min_cores)
     exchange_s = mean_s(transfer_s) + packing_s + core_wait_s(profile, cohort) + sync_overhead_s
     overlapped_s = hidden_s(profile, transfer_s, one_step_s)
+    if profile.overlap_steps:  # the last synchronisation of an epoch ends before it is scored
+        overlapped_s *= 1 - 1 / num_rounds
     round_s = samples_per_round / cohort.batch * one_step_s + exchange_s - overlapped_s
     return Option(
         strategy=profile.text,
