@@ -74,7 +74,9 @@ def num_observations(member: AgentRecord, timings: MemberTimings) -> int:
         return 0
     if is_last_an_outlier(member, timings):
         return 0
-    num = timings.num_steps * timings.step_s / OBSERVATION_S
+    # Steps that took longer than expected are no better evidence for it.
+    step_s = min(timings.step_s, _step_time_model(member, timings).predict(timings.batch))
+    num = timings.num_steps * step_s / OBSERVATION_S
     return min(round(num), timings.num_steps, MAX_OBSERVATIONS) if num >= 1 else 0
 
 
