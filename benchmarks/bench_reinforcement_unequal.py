@@ -4,8 +4,8 @@
 
 `of_sum` is the steps per second while all three took part, over the sum of three learners that
 exchange nothing. These have the same parts of a core, take whole batches, and run at the same time,
-since the machine's speed drifts. With `auto` all rest while the policy is tested, and that time is
-left out; asynchronous agents learn on, and it counts. Runs that have ended in FOLDER are not made
+since the machine's speed drifts. Synchronous agents rest while the policy is tested, and that time
+is left out; asynchronous ones learn on, and it counts. Runs that have ended in FOLDER are not made
 again.
 """
 
@@ -36,8 +36,10 @@ from coterie.runs.event_log import read
 JOB = EXAMPLES / "acrobot.yaml"
 GOAL, NUM_COMPARED = -100.0, 6  # the example's return; passes of the agent alone
 THREE: dict[str, Any] = {"until": {"epochs": 20.0}, "drill": Drill(kill="agent-1", at=0.11)}
+OVERLAP = "chain(Every(4, overlap=1), Reduce(), Outer(0.7, 0.5, nesterov=True))"
 ARMS: dict[str, dict[str, Any]] = {
     "auto": THREE,
+    "overlap": {**THREE, "until": {"epochs": 21.0}, "score_every": 3, "strategy": OVERLAP},
     "asynchronous": {**THREE, "strategy": "asynchronous(2)"},
     "one": {"until": {"epochs": float(NUM_COMPARED)}, "agents": Agents(local=1)},
 }

@@ -133,17 +133,14 @@ def gauntlet_lines(found: Sequence[Told]) -> list[str]:
     if not told:
         return []
     lines = [
-        "| cell | `auto`, s | best fixed, s | `auto` ÷ best fixed | single device, s "
-        "| `auto` ÷ single | `auto` took |",
-        "|---|---|---|---|---|---|---|",
+        "| cell | best fixed | `auto` ÷ best fixed | `auto` ÷ single device | `auto` took |",
+        "|---|---|---|---|---|",
     ]
     for row in told:
         columns = (
             named(row["cell"]),
-            spread(row["autos"]),
-            f"{seconds(row['best'])} {row['best_arm']}",
+            row["best_arm"],
             times(row["over_best"]),
-            seconds(row["single"]),
             times(row["over_single"]),
             took(found, row["cell"]),
         )
