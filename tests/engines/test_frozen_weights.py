@@ -60,7 +60,8 @@ class Metered(Simulation):
         super().__init__(*given, **named)
 
     def _count(self, name: str, message: Any) -> None:
-        if isinstance(message, StateChunk) and message.index == 1:  # nothing else is that long
+        is_first = isinstance(message, StateChunk) and message.index == 0
+        if is_first and message.total * len(message.blob) >= BASE_BYTES:  # nothing else is so long
             self.num_bases[name] += 1
 
     def _send_to_coordinator(self, name: str, message: Any) -> None:
