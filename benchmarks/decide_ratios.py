@@ -72,8 +72,6 @@ def compared(found: Sequence[Told], cell: Cell) -> dict[str, Any]:
         "autos": autos,
         "num_late": sum(not each["seconds"] for each in tried),
         "best_arm": against_fixed[0]["rival"]["arm"] if over_best else best_arm,
-        "best": best,
-        "single": single,
         "ddp": ddp,
         "over_best": _ratio(over_best, auto, best),
         "over_single": _ratio(over_single, auto, single),

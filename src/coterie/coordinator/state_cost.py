@@ -52,31 +52,37 @@ def estimate_state_cost(run: Run) -> StateCost:
     )
 
 
-def chunk_bytes_for(run: Run, name: str) -> int:
-    """The size of the chunks in which an agent is to send files.
+def chunk_sizes_bytes(run: Run, names: Collection[str]) -> dict[str, int]:
+    """The size of the chunks in which each of these agents is to send files.
 
     Large ones take less processor time, and reports wait for less behind small ones. Only for this
     machine is it certain that heartbeats get past the largest.
     """
-    if name in (run.own_agents or ()):
-        return MAX_CHUNK_BYTES
-    return int(min(CHUNK_BYTES, max(MIN_CHUNK_BYTES, CHUNK_S * _upload_bytes_per_s(run, name))))
+    own = set(run.own_agents or ())
+    return {
+        name: MAX_CHUNK_BYTES
+        if name in own
+        else int(min(CHUNK_BYTES, max(MIN_CHUNK_BYTES, CHUNK_S * bytes_per_s)))
+        for name, bytes_per_s in _upload_bytes_per_s(run, names).items()
+    }
 
 
 def report_delay_s(run: Run, names: Collection[str]) -> float:
     """For how long a report of one of these agents may queue behind a file that it sends."""
+    chunk_bytes = chunk_sizes_bytes(run, names)
     return max(
-        (NUM_QUEUED_CHUNKS * chunk_bytes_for(run, name) + IN_FLIGHT_BYTES)
-        / _upload_bytes_per_s(run, name)
-        for name in names
+        (NUM_QUEUED_CHUNKS * chunk_bytes[name] + IN_FLIGHT_BYTES) / bytes_per_s
+        for name, bytes_per_s in _upload_bytes_per_s(run, names).items()
     )
 
 
-def _upload_bytes_per_s(run: Run, name: str) -> float:
+def _upload_bytes_per_s(run: Run, names: Collection[str]) -> dict[str, float]:
     """An agent's link to the coordinator is taken to be as fast as its best one."""
-    links = {} if name in (run.own_agents or ()) else run.measurements.links
-    rates = (link.bytes_per_s for pair, link in links.items() if name in pair)
-    return max(rates, default=LOCAL_BYTES_PER_S)
+    remote, rates = set(names) - set(run.own_agents or ()), dict[str, float]()
+    for pair, link in run.measurements.links.items():
+        for name in pair & remote:
+            rates[name] = max(rates.get(name, 0.0), link.bytes_per_s)
+    return {name: rates.get(name, LOCAL_BYTES_PER_S) for name in names}
 
 
 def handover_fraction(run: Run, names: Collection[str]) -> float:

@@ -17,7 +17,7 @@ from coterie.coordinator.rounds.schedule import (
 )
 from coterie.coordinator.state.checkpoints import PartialCheckpoint
 from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.state_cost import chunk_bytes_for, estimate_state_cost
+from coterie.coordinator.state_cost import chunk_sizes_bytes, estimate_state_cost
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.planner.cost.goodput import equal_shares_for
@@ -138,7 +138,7 @@ def _request_scores(run: Run) -> Wait:
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),
         held_frozen=results.held_frozen,
-        chunk_bytes=chunk_bytes_for(run, fastest),
+        chunk_bytes=chunk_sizes_bytes(run, [fastest])[fastest],
     )
     run.outbox.send(fastest, order)
 
@@ -192,6 +192,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
         len(group.members) + 1, meta, is_standby=is_standby, began_s=run.now_s
     )
     next_epoch = run.progress.ledger.next_epoch if is_final and run.job.script is None else None
+    chunk_bytes = chunk_sizes_bytes(run, group.members)
     for rank, name in enumerate(group.members):
         request = messages.SendState(
             group_version=group.version,
@@ -201,7 +202,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
             epoch_loss=run.progress.epoch_loss,
             epoch_scores=run.epoch_scores,
             held_frozen=run.results.held_frozen,
-            chunk_bytes=chunk_bytes_for(run, name),
+            chunk_bytes=chunk_bytes[name],
         )
         run.outbox.send(name, request)
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from coterie.coordinator.state.progress import RunResults
 from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.state_cost import chunk_bytes_for
+from coterie.coordinator.state_cost import chunk_sizes_bytes
 from coterie.runs.file_data import FileData
 from coterie.runs.stored_weights import WEIGHTS_FILE
 from coterie.runs.weights_file import WeightsFile
@@ -45,7 +45,7 @@ def fetch_frozen_nearby(run: Run) -> None:
             group_version=version,
             ticket=FROZEN_TICKET,
             includes_model=True,
-            chunk_bytes=chunk_bytes_for(run, holders[0]),
+            chunk_bytes=chunk_sizes_bytes(run, holders)[holders[0]],
         )
         run.outbox.send(holders[0], request)
 
