@@ -6,7 +6,7 @@ agent may be lost at any of these points: `is_aborted` then ends the wait.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 
 from coterie.coordinator.decisions.measurements import should_probe_links
 from coterie.coordinator.decisions.replanning import (
@@ -56,6 +56,7 @@ from coterie.transport.control.messages import SERVER
 
 COMPARISON_FRACTIONS = (0.0, 0.2, 0.6, 0.8)  # of the run, at which it is compared
 RECONNECT_TIMEOUT_S = 5.0  # of silence, after which a restarted coordinator awaits no agent
+PROBE_GRACE_S = 0.5  # after the first agent is measured, for those of a similar speed
 GOODBYE_TIMEOUT_S = 3.0  # for agents to leave
 
 
@@ -114,7 +115,7 @@ def train(run: Run, comparisons_due: list[float]) -> Steps:
 
 
 def probe_devices(run: Run) -> Steps:
-    """Have every agent time steps of the task at two batch sizes."""
+    """Have every agent time steps of the task at two batch sizes; slow ones fewer."""
     members = run.membership.members
     run.measurements.is_probing = True  # agents that connect later do so as well
     run.send_to_all(run.make_step_probe())
@@ -122,9 +123,19 @@ def probe_devices(run: Run) -> Steps:
     def missing() -> list[str]:
         return [name for name, member in members.items() if member.device is None]
 
-    yield Wait(
-        lambda: bool(run.stop_reason) or not missing(), "agents to time their steps", missing
-    )
+    def wait_for_all(unless: Callable[[], bool]) -> Wait:
+        return Wait(
+            lambda: bool(run.stop_reason) or not missing() or unless(),
+            "agents to time their steps",
+            missing,
+        )
+
+    yield wait_for_all(unless=lambda: len(missing()) < len(members))
+    until_s = run.now_s + PROBE_GRACE_S
+    yield wait_for_all(unless=lambda: run.now_s >= until_s)
+    for name in missing():
+        run.outbox.send(name, messages.EndProbe())
+    yield wait_for_all(unless=lambda: False)
     if not members:
         raise TrainingError("expected agents to measure, found that all have failed")
 

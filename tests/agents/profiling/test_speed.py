@@ -73,6 +73,26 @@ def test_a_first_long_step_that_is_slow_for_once_does_not_count() -> None:
     assert probed.timings == ((6, 2.0), (2, 1.0))
 
 
+@pytest.mark.parametrize(
+    ("num_computed", "timings"),
+    [(1, ((2, 1.0),)), (2, ((2, 1.0),)), (3, ((6, 2.0), (2, 1.0)))],
+)
+def test_a_slow_device_for_which_others_wait_starts_no_further_step(num_computed, timings):
+    computed = []
+
+    def is_awaited():
+        yield from ()
+        return len(computed) >= num_computed
+
+    order = ProbeSteps(batch_sizes=(2, 64), seconds=0.6)
+    probed = run_on_virtual_clock(
+        probe_steps(learner(), order, is_awaited=is_awaited),
+        lambda b: computed.append(b) or A_S + C_S * sum(b),
+    )
+    assert (len(computed), probed.timings) == (num_computed, timings)
+    assert probed.bytes_per_sample >= probe(learner(), (2, 64), 0.6).bytes_per_sample
+
+
 def test_frozen_weights_need_no_gradient_and_are_named_by_a_digest() -> None:
     def model() -> nn.Module:
         return nn.Sequential(nn.Linear(8, 2**15).requires_grad_(False), nn.Linear(2**15, 2))

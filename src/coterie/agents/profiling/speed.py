@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import combinations
 from statistics import fmean, median
@@ -37,16 +37,26 @@ OVERHEAD_FACTOR = 1.5  # measured: process memory over that of samples, for kern
 MAX_MEMORY_FRACTION = 0.8  # of free memory, for trying steps
 
 T = TypeVar("T")
+IsAwaited = Callable[[], effects.EffectGenerator[bool]]
+
+
+def _is_never_awaited() -> effects.EffectGenerator[bool]:
+    yield from ()
+    return False
 
 
 def probe_steps(
-    learner: ModelLearner, probe: ProbeSteps, free_bytes: float = math.inf
+    learner: ModelLearner,
+    probe: ProbeSteps,
+    free_bytes: float = math.inf,
+    is_awaited: IsAwaited = _is_never_awaited,
 ) -> effects.EffectGenerator[StepProfile]:
     """Time steps of the task at each batch size, on a scratch copy of the learner.
 
     Wall-clock seconds, so that CPU quotas count. Memory is what autograd saves. Where the largest
     batch might not fit into `free_bytes`, memory is estimated from shapes first, and batches that
-    do not fit are not tried. Long steps are timed less often, on smaller batches.
+    do not fit are not tried. Long steps are timed less often, on smaller batches, and not once this
+    device `is_awaited`: the warm-up then stands for the small batch, which is near its share.
     """
     scratch, rng = learner.scratch_copy(), np.random.default_rng(0)
     timings: list[tuple[int, float]] = []
@@ -54,9 +64,9 @@ def probe_steps(
     measure = partial(_measure_saved, scratch, _random_indices(learner, rng, small))
     small_bytes, warm_up_s = yield from _timed(measure, small)
     saved, held_bytes = {small: small_bytes}, _held_bytes(scratch)
-    estimate, warning = None, ""
-    if held_bytes + saved[small] / small * large > UNCHECKED_FRACTION * free_bytes:
-        filling_size = int(free_bytes / max(1, saved[small] / small))
+    estimate, warning, max_sample_bytes = None, "", small_bytes / small  # parameters count in it
+    if held_bytes + max_sample_bytes * large > UNCHECKED_FRACTION * free_bytes:
+        filling_size = int(free_bytes / max(1, max_sample_bytes))
         estimate, warning = yield effects.Compute(
             lambda: _estimate_by_shapes(learner, filling_size), ()
         )
@@ -64,12 +74,14 @@ def probe_steps(
     draw = partial(_random_indices, learner, rng)
     if is_slow := learner.collector is None and _is_slow(warm_up_s / small, sizes, probe.seconds):
         batches = [draw(size) for size in _affordable_sizes(sizes, warm_up_s / small)]
-        timings = yield from _time_long_steps(scratch, batches, saved)
+        timed = yield from _time_long_steps(scratch, batches, saved, is_awaited)
+        timings = timed if len(timed) == len(batches) else [*timed, (small, warm_up_s)]
     for size in () if is_slow else sizes:
         timings += yield from _time_steps(scratch, draw(size), saved, probe.seconds)
-    slope = (saved[max(saved)] - saved[small]) / max(1, max(saved) - small)
-    chain = yield from measure_layers(scratch, draw(small), probe.cuts, is_slow)
-    fixed_bytes, bytes_per_sample = estimate or (held_bytes, max(0.0, slope))
+    skips_layers = is_slow and not probe.cuts and (yield from is_awaited())  # another has them
+    layers = measure_layers(scratch, draw(small), probe.cuts, is_slow)
+    chain = () if skips_layers else (yield from layers)
+    fixed_bytes, bytes_per_sample = estimate or (held_bytes, _sample_bytes(saved))
     return StepProfile(
         timings=tuple(timings),
         fixed_bytes=int(fixed_bytes),
@@ -79,6 +91,18 @@ def probe_steps(
         frozen_digest=describe_frozen(learner).digest,
         frozen_bytes=sum(map(num_bytes, frozen_weights(learner).values())),
     )
+
+
+def _sample_bytes(saved: Mapping[int, int]) -> float:
+    """What a sample adds to the bytes that batches save; an upper bound if only one was tried.
+
+    >>> _sample_bytes({2: 120, 4: 140}), _sample_bytes({2: 120})
+    (10.0, 60.0)
+    """
+    small, large = min(saved), max(saved)
+    if small == large:
+        return saved[small] / small
+    return max(0.0, (saved[large] - saved[small]) / (large - small))
 
 
 def _held_bytes(learner: ModelLearner) -> int:
@@ -137,25 +161,30 @@ def _are_enough(steps_s: Sequence[float], seconds: float) -> bool:
 
 
 def _time_long_steps(
-    learner: ModelLearner, batches: Sequence[list[int]], saved: dict[int, int]
+    learner: ModelLearner,
+    batches: Sequence[list[int]],
+    saved: dict[int, int],
+    is_awaited: IsAwaited,
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
     """The same by one step of each batch, beside which counting what it saves takes no time.
 
     The first step also maps fresh memory, which can take longer than its work. So it is repeated,
-    unless the small step shows that it did not, or all others would wait for this device.
+    unless the small step shows that it did not, or that would take long.
     """
-    if not (learner.needs_closure or learner.optimizer.state):  # a first step allocates it
-        yield effects.Compute(learner.optimizer.step, ())
 
     def step(indices: list[int]) -> None:
         with saved_bytes() as sizes:
             learner.step(indices)
         saved.setdefault(len(indices), sum(sizes.values()))
 
-    steps_s = []
+    if not (learner.needs_closure or learner.optimizer.state or (yield from is_awaited())):
+        yield effects.Compute(learner.optimizer.step, ())  # a first step allocates its state
+    steps_s: list[float] = []
     for indices in batches:
+        if (yield from is_awaited()):
+            return list(zip(map(len, batches), steps_s, strict=False))
         steps_s.append((yield from _timed(partial(step, indices), len(indices)))[1])
-    if 2 * steps_s[-1] < steps_s[0] < 2 * MAX_STEP_S:
+    if 2 * steps_s[-1] < steps_s[0] < 2 * MAX_STEP_S and not (yield from is_awaited()):
         _, again_s = yield from _timed(partial(step, batches[0]), len(batches[0]))
         steps_s[0] = min(steps_s[0], again_s)
     return list(zip(map(len, batches), steps_s, strict=True))

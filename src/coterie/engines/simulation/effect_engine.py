@@ -139,6 +139,8 @@ class EffectEngine(VirtualTimeEngine):
             case effects.ReceiveMessage():
                 coroutine.waits_for = "message"
                 return agent.inbox.popleft() if agent.inbox else PENDING
+            case effects.PollMessage():
+                return agent.inbox.popleft() if agent.inbox else None
             case effects.ReceiveAny(channel):
                 coroutine.waits_for, coroutine.channel = "message", channel
                 if agent.inbox:

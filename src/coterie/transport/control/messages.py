@@ -259,6 +259,12 @@ class ProbeSteps(WireMessage):
     cuts: tuple[str, ...] = ()  # of the requested pipeline, whose stages are timed too
 
 
+class EndProbe(WireMessage):
+    """Others wait: report what is timed so far, where steps are long."""
+
+    kind: Literal["end-probe"] = "end-probe"
+
+
 class ProbeHosts(WireMessage):
     """Try to connect to these hosts."""
 
@@ -365,7 +371,7 @@ AgentMessage = Annotated[
     _BY_KIND,
 ]  # fmt: skip
 CoordinatorMessage = Annotated[
-    Welcome | WhoAreYou | ProbeSteps | ProbeHosts | Membership | ProbeLinks | Block | FinishSync
-    | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat,
+    Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLinks | Block
+    | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat,
     _BY_KIND,
 ]  # fmt: skip

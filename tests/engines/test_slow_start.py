@@ -1,0 +1,17 @@
+"""A slow device does not hold up the start of a run."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from coterie.engines.simulation.simulation import Simulation
+from tests.engines.conftest import BATCH, job, setup, world
+
+
+def test_the_first_plan_waits_for_one_small_step_of_a_slow_device() -> None:
+    slow = replace(world().device("b"), overhead_s=0.0, per_sample_s=5.0)
+    events = Simulation(job("auto", 1.0), setup(), world("ab").with_device(slow)).run(600.0).events
+    decision = next(event for event in events if event["kind"] == "decision")
+    measured = {event["member"]: event for event in events if event["kind"] == "measured"}
+    assert decision["time_s"] < 1.2 * slow.step_s(max(2, BATCH // 8))
+    assert measured["b"]["per_sample_s"] == slow.per_sample_s
