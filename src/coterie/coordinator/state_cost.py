@@ -35,12 +35,15 @@ def has_large_state(run: Run) -> bool:
 
 
 def estimate_state_cost(run: Run) -> StateCost:
-    """The cost of a copy of the group's state; none if it is small.
+    """The cost of a checkpoint; none if the state is small."""
+    return estimate_copy_cost(run) if has_large_state(run) else StateCost()
+
+
+def estimate_copy_cost(run: Run) -> StateCost:
+    """The cost of a copy of the group's state.
 
     Links to the coordinator are not measured: they are taken to be as slow as those among members.
     """
-    if not has_large_state(run):
-        return StateCost()
     trained_bytes, frozen_bytes = _trained_bytes(run), _frozen_bytes(run)
     remote = set(run.membership.group.members) - set(run.own_agents or ())
     rates = [link.bytes_per_s for pair, link in run.measurements.links.items() if pair & remote]

@@ -132,6 +132,12 @@ def send_report(member: GroupMember) -> effects.EffectGenerator[None]:
     yield from send_remarks(member)
 
 
+def send_best_weights(member: GroupMember) -> effects.EffectGenerator[None]:
+    """Send the best weights that this member holds back, if there are any."""
+    if member.best_sender.release():
+        yield effects.SendInBackground(member.best_sender.messages)
+
+
 def send_remarks(member: GroupMember) -> effects.EffectGenerator[None]:
     """Report new warnings about the data."""
     for text in member.remarks.new_remarks():

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from coterie.agents.frozen_weights import describe_frozen
-from coterie.agents.group.commit import commit_round, send_report
+from coterie.agents.group.commit import commit_round, send_best_weights, send_report
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.server_client import pull_params
 from coterie.agents.group.state_transfer import receive_state, send_state
@@ -85,6 +85,7 @@ def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
 def join_group(member: GroupMember, membership: Membership) -> effects.EffectGenerator[None]:
     """Build the group of a membership, and reach a common state with its members."""
     member.membership = membership
+    yield from send_best_weights(member)  # no copy of its state may follow
     if member.pending is not None and member.pending.collective is not None:
         collective, member.pending.collective = member.pending.collective, None
         yield effects.AbandonCollective(collective)  # the others have left it

@@ -15,7 +15,12 @@ from typing import Any
 from coterie.agents.frozen_weights import weights_to_send
 from coterie.agents.group.async_rounds import accept_closed_round, pull_latest_params, push_round
 from coterie.agents.group.buffers import average_buffers
-from coterie.agents.group.commit import report_if_separate, send_remarks, send_report
+from coterie.agents.group.commit import (
+    report_if_separate,
+    send_best_weights,
+    send_remarks,
+    send_report,
+)
 from coterie.agents.group.compute_round import compute_contribution
 from coterie.agents.group.contribution import PendingSync
 from coterie.agents.group.local_steps import finish_sync
@@ -193,8 +198,10 @@ class Worker(GroupMember):
         if score is not None:
             weights = self.learner.weight_views(self.constrained_params())
             weights, metadata = weights_to_send(self.learner, weights, order.held_frozen)
-            if self.best_sender.offer(self.committed_round, weights, score, metadata):
-                yield effects.SendInBackground(lambda: self.best_sender.messages(order.chunk_bytes))
+            self.best_sender.hold(self.committed_round, weights, score, metadata)
+        self.best_sender.chunk_bytes = order.chunk_bytes
+        if not order.holds_best:
+            yield from send_best_weights(self)
 
     def _begin_epoch(self, order: OfferEpoch) -> effects.EffectGenerator[None]:
         """Let the user's own loop end its epoch and begin the next one, or end."""
@@ -306,6 +313,7 @@ class Worker(GroupMember):
     def _save_state(self, order: SendState) -> effects.EffectGenerator[None]:
         """Copy this member's state, and go on: the copy is sent in the background."""
         began_s = yield effects.Now()
+        yield from send_best_weights(self)
         yield from finish_sync(self)
         yield from pull_latest_params(self)
         if order.next_epoch is not None:

@@ -24,34 +24,48 @@ class BestSender:
     >>> sender, score = BestSender(), BestScore("f1", 0.9, False, {"f1": 0.9}, 1, 1.0)
     >>> sender.offer(7, {"w": torch.ones(2)}, score), sender.offer(9, {"w": torch.ones(2)}, score)
     (True, False)
-    >>> [chunk.ticket for chunk in sender.messages()]
-    [9]
+    >>> sender.hold(11, {"w": torch.ones(2)}, score)
+    >>> [chunk.ticket for chunk in sender.messages()], sender.release(), sender.release()
+    ([9], True, False)
     """
 
     def __init__(self) -> None:
+        self.chunk_bytes = CHUNK_BYTES
         self._changed = threading.Condition()
+        self._held: tuple[int, FileData] | None = None
         self._waiting: tuple[int, FileData] | None = None
         self._is_sending = False
 
-    def offer(
+    def offer(self, ticket: int, weights: Mapping[str, Tensor], score: BestScore) -> bool:
+        """Send a copy of weights; true if nothing sends `messages` yet, so that somebody has to."""
+        self.hold(ticket, weights, score)
+        return self.release()
+
+    def hold(
         self,
         ticket: int,
         weights: Mapping[str, Tensor],
         score: BestScore,
         metadata: Mapping[str, str] | None = None,
-    ) -> bool:
-        """Send a copy of weights; true if nothing sends `messages` yet, so that somebody has to."""
-        data = copy_parts(tensor_parts(weights, {**score.to_metadata(), **(metadata or {})}))
+    ) -> None:
+        """Keep a copy of weights in place of earlier ones, until it is released."""
+        parts = tensor_parts(weights, {**score.to_metadata(), **(metadata or {})})
+        self._held = ticket, copy_parts(parts)
+
+    def release(self) -> bool:
+        """Send the weights that are held, if any; true if somebody has to send `messages`."""
+        if self._held is None:
+            return False
         with self._changed:
-            self._waiting = ticket, data
+            self._waiting, self._held = self._held, None
             was_sending, self._is_sending = self._is_sending, True
         return not was_sending
 
-    def messages(self, chunk_bytes: int = CHUNK_BYTES) -> Iterator[StateChunk]:
+    def messages(self) -> Iterator[StateChunk]:
         """The weights in chunks, until none wait."""
         while (waiting := self._take()) is not None:
             ticket, data = waiting
-            yield from split_file(ticket, BEST_FILE, data, chunk_bytes=chunk_bytes)
+            yield from split_file(ticket, BEST_FILE, data, chunk_bytes=self.chunk_bytes)
 
     def wait(self) -> None:
         """Wait until all is sent, before the process ends."""

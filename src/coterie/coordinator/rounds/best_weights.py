@@ -6,6 +6,7 @@ from coterie.config.best_metric import WantedWeights, best_metric_of
 from coterie.coordinator.rounds.frozen_weights import completed
 from coterie.coordinator.state.checkpoints import ArrivingFiles, AwaitedBest
 from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state_cost import has_large_state
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 
@@ -23,6 +24,16 @@ def wanted_weights(run: Run) -> WantedWeights:
         num_steps=ledger.num_steps if is_now else ledger.num_issued_steps,
         num_epochs=round(ledger.num_epochs_learned if is_now else ledger.num_epochs_issued, 3),
     )
+
+
+def can_best_wait(run: Run) -> bool:
+    """Whether the best weights can wait for the next copy of an agent that trains alone.
+
+    If it is lost, the run returns to the last copy and learns them again. Large ones would take
+    memory meanwhile.
+    """
+    is_copied = run.results.standby_copy is not None and bool(run.planning.left_out)
+    return is_copied and not (run.planning.is_asynchronous or has_large_state(run))
 
 
 def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:

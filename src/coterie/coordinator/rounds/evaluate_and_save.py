@@ -6,7 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 from coterie.coordinator.decisions.replanning import check_plan
-from coterie.coordinator.rounds.best_weights import wanted_weights
+from coterie.coordinator.rounds.best_weights import can_best_wait, wanted_weights
 from coterie.coordinator.rounds.schedule import (
     drain_rounds,
     group_world,
@@ -137,6 +137,7 @@ def _request_scores(run: Run) -> Wait:
     order = messages.Evaluate(
         group_version=run.membership.group.version,
         wanted=wanted_weights(run),
+        holds_best=can_best_wait(run),
         held_frozen=results.held_frozen,
         chunk_bytes=chunk_sizes_bytes(run, [fastest])[fastest],
     )

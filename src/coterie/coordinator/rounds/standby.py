@@ -12,7 +12,7 @@ from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
-from coterie.coordinator.state_cost import estimate_state_cost, has_large_state
+from coterie.coordinator.state_cost import estimate_copy_cost
 
 COPY_INTERVAL_S = 2.0  # between two copies
 MAX_COPYING_FRACTION = 0.02  # of the time, for pausing and sending; overrides the interval
@@ -35,10 +35,10 @@ def request_copy(run: Run) -> None:
     """Ask for the state after the issued rounds; training continues meanwhile."""
     results = run.results
     results.last_copied_s = run.now_s
-    if run.resume is None and run.progress.ledger.next_round == 1 and has_large_state(run):
+    if run.resume is None and run.progress.ledger.next_round == 1:
         # Nothing is learned yet, so idle agents hold this state themselves.
         results.standby_copy = CheckpointData(0, {}, checkpoint_meta(run, 0))
-        results.copy_took_s = sum(estimate_state_cost(run))
+        results.copy_took_s = sum(estimate_copy_cost(run))
     else:
         request_checkpoint(run, is_standby=True)
 

@@ -340,6 +340,7 @@ class Evaluate(WireMessage):
     kind: Literal["evaluate"] = "evaluate"
     group_version: int
     wanted: WantedWeights | None = None
+    holds_best: bool = False  # whether they wait for the next SendState or Membership
     held_frozen: str = ""  # see SendState
     chunk_bytes: ChunkBytes = CHUNK_BYTES
 

@@ -1,0 +1,72 @@
+"""An agent that trains alone beside idle ones sends little, and loses no best weights by it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from coterie.coordinator import state_cost
+from coterie.engines.simulation.faults import Fault
+from coterie.engines.simulation.simulation import Simulation
+from coterie.runs.audit import audit
+from coterie.runs.best_weights import BEST_FILE
+from coterie.transport.control import messages
+from tests.engines.conftest import LIMIT_S, job, setup, world
+
+
+class Alone(Simulation):
+    """A run in which `a` trains alone; keeps what agents send."""
+
+    def __init__(self, *faults: Fault) -> None:
+        self.sent: list[Any] = []
+        given = job("auto", 12.0, checkpoint_every_s=1e6)
+        super().__init__(given, setup(), world(latency_s=0.2), faults)
+
+    def _send_to_coordinator(self, name: str, message: Any) -> None:
+        self.sent.append(message)
+        super()._send_to_coordinator(name, message)
+
+    @property
+    def best_rounds(self) -> list[int]:
+        return [m.round for m in self.sent if isinstance(m, messages.Scores) and m.has_best_weights]
+
+    @property
+    def sent_best_rounds(self) -> list[int]:
+        chunks = (m for m in self.sent if isinstance(m, messages.StateChunk))
+        return [chunk.ticket for chunk in chunks if chunk.file == BEST_FILE]
+
+
+@pytest.fixture
+def costly_copies(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_cost, "LOCAL_BYTES_PER_S", 10.0)
+
+
+def test_a_short_run_sends_only_its_last_state_and_best_weights(costly_copies) -> None:
+    run = Alone()
+    run.run(LIMIT_S)
+    assert len(run.best_rounds) > 2
+    assert run.sent_best_rounds == run.best_rounds[-1:]
+    assert sum(isinstance(message, messages.StateCopied) for message in run.sent) == 1
+
+
+def test_best_weights_travel_with_each_copy() -> None:
+    run = Alone()
+    run.run(LIMIT_S)
+    assert 1 < len(run.sent_best_rounds) < len(run.best_rounds)
+    assert run.sent_best_rounds[-1] == run.best_rounds[-1]
+
+
+def test_best_weights_are_sent_before_the_group_changes(costly_copies) -> None:
+    run = Alone(Fault("c", 13.0, 0.5))
+    run.run(LIMIT_S)
+    assert run.sent_best_rounds[0] < run.sent_best_rounds[-1] == run.best_rounds[-1]
+
+
+def test_a_successor_learns_the_lost_best_weights_again(costly_copies) -> None:
+    run = Alone(Fault("a", 15.0))
+    outcome = run.run(LIMIT_S)
+    assert [e["resumed_round"] for e in outcome.events if e["kind"] == "takeover"] == [0]
+    assert run.best_rounds.count(run.best_rounds[0]) == 2
+    assert run.sent_best_rounds[-1] == run.best_rounds[-1]
+    assert audit(outcome.events).is_exact
