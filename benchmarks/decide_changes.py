@@ -10,9 +10,10 @@ from statistics import median
 from typing import Any
 
 from decide_runs import Hosts, decided, job
-from decide_sums import per_s, plans, recovered, switched, world_of
+from decide_sums import per_s, plans, recovered, switched
 from faults_runs import Running
 
+from coterie.coordinator.state.run_report import world_from_event
 from coterie.planner.decide import decide
 from coterie.types import Layout
 from coterie.world import Device, Link, World
@@ -95,7 +96,7 @@ def fresh(events: Sequence[Told], changed_s: float) -> str:
     """What a first decision would take on what was believed before, with links as slow as then."""
     told = [e for e in events if e["kind"] == "decision" and e["time_s"] <= changed_s][-1]
     layout = next(event for event in events if event["kind"] == "layout")
-    world = world_of(told["world"])
+    world = world_from_event(told["world"])
     links = tuple(
         replace(link, bytes_per_s=link.bytes_per_s * SLOW_MBIT / MBIT) for link in world.links
     )
@@ -112,7 +113,7 @@ def replans(runs: Sequence[Told]) -> Iterator[dict[str, Any]]:
     newest = {run["size"]: run for run in runs}
     for size, run in newest.items():
         layout = layout_of(run["shapes"])
-        world = world_of(run["world"])
+        world = world_from_event(run["world"])
         for name, each in (("this bed", world), ("eight devices", eight(world))):
             seconds = [_timed(each, layout) for _ in range(REPEATS)]
             yield {

@@ -19,11 +19,11 @@ sys.path[:0] = [str(HERE), str(HERE.parent)]
 
 import torch  # noqa: E402
 from decide_runs import first_loss, job, summed  # noqa: E402
-from decide_sums import world_of  # noqa: E402
 from decide_task import SIZES  # noqa: E402
 
 from coterie.config.job import parse_job  # noqa: E402
 from coterie.coordinator.rounds import evaluate_and_save  # noqa: E402
+from coterie.coordinator.state.run_report import world_from_event  # noqa: E402
 from coterie.engines.simulation.simulation import Simulation  # noqa: E402
 from coterie.training.job_setup import setup_from_job  # noqa: E402
 
@@ -33,7 +33,7 @@ BEFORE_S = 30.0  # of virtual time, for measuring before the first decision
 def played(asked: Mapping[str, Any]) -> dict[str, Any]:
     """What a run comes to in virtual time."""
     size, seed = asked["size"], asked["seed"]
-    world = world_of(asked["world"])
+    world = world_from_event(asked["world"])
     evaluate_and_save.MAX_EVALUATION_FRACTION = float(
         "inf"
     )  # at every epoch: the clock rests meanwhile

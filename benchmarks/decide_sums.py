@@ -8,13 +8,14 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
+from coterie.coordinator.state.run_report import world_from_event
 from coterie.planner.partition.batch_shares import (
     dynamic_step_shares,
     exact_shares,
     step_s,
     uniform_batch,
 )
-from coterie.world import Device, EfficiencyEstimate, Layer, Link, World
+from coterie.world import Device
 
 Told = Mapping[str, Any]
 
@@ -151,20 +152,6 @@ def share_changes(outcomes: Iterable[Told]) -> tuple[int, int]:
     return changes, num_rounds
 
 
-def world_of(told: Told) -> World:
-    """The world that an event told of.
-
-    >>> world_of({"devices": [], "links": [], "batch": 8, "num_train": 100}).batch
-    8
-    """
-    devices = tuple(Device(**device) for device in told["devices"])
-    links = tuple(Link(**link) for link in told["links"])
-    layers = tuple(Layer(**layer) for layer in told.get("chain", ()))
-    learned = tuple(EfficiencyEstimate(**kind) for kind in told.get("learned", ()))
-    parts = {"devices": devices, "links": links, "chain": layers, "learned": learned}
-    return World(**{**told, **parts})
-
-
 # -- adapting ------------------------------------------------------------------------------------
 
 
@@ -176,7 +163,7 @@ def recovered(events: Sequence[Told], changed_s: float, host: str, factor: float
     or under way under shares that were not near.
     """
     before = [e for e in events if e["kind"] == "decision" and e["time_s"] <= changed_s][-1]
-    world = world_of(before["world"])
+    world = world_from_event(before["world"])
     devices = tuple(slower(d, factor) if d.name == host else d for d in world.devices)
     done = done_by(events, changed_s)
     found: dict[str, Any] = {"rounds": None, "seconds": None, "shares": None, "over_at_last": None}

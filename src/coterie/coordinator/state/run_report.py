@@ -87,27 +87,29 @@ def decision_from_event(event: Mapping[str, Any]) -> Decision:
         known = {name: value for name, value in stored.items() if name in option_fields}
         return Option(**{**known, "strategy": with_current_names(known["strategy"])})
 
-    world = event["world"]
     return Decision(
         number=event["number"],
         cause=event["cause"],
-        world=World(
-            **{
-                **world,
-                "devices": tuple(Device(**device) for device in world["devices"]),
-                "links": tuple(Link(**link) for link in world["links"]),
-                "chain": tuple(Layer(**layer) for layer in world.get("chain", ())),
-                "learned": tuple(
-                    EfficiencyEstimate(**{**kind, "kind": with_current_names(kind["kind"])})
-                    for kind in world.get("learned", ())
-                ),
-                "cut_off": tuple((a, b) for a, b in world.get("cut_off", ())),
-            }
-        ),
+        world=world_from_event(event["world"]),
         chosen=option(event["chosen"]),
         rejected=tuple(map(option, event["rejected"])),
         reasons=tuple(event["reasons"]),
     )
+
+
+def world_from_event(stored: Mapping[str, Any]) -> World:
+    """The estimates that the event of a decision holds."""
+    parts = {
+        "devices": tuple(Device(**device) for device in stored["devices"]),
+        "links": tuple(Link(**link) for link in stored["links"]),
+        "chain": tuple(Layer(**layer) for layer in stored.get("chain", ())),
+        "learned": tuple(
+            EfficiencyEstimate(**{**kind, "kind": with_current_names(kind["kind"])})
+            for kind in stored.get("learned", ())
+        ),
+        "cut_off": tuple((a, b) for a, b in stored.get("cut_off", ())),
+    }
+    return World(**{**stored, **parts})
 
 
 def decision_to_event(decision: Decision) -> dict[str, Any]:
