@@ -52,16 +52,16 @@ def test_the_number_of_steps_is_bounded(seconds: float, num: int) -> None:
 
 
 def test_long_steps_are_timed_on_small_batches() -> None:
-    assert probe(learner(), (2, 64), seconds=0.6).timings == ((6, 2.0), (2, 1.0))
+    assert probe(learner(), (2, 64), seconds=0.6).timings == ((4, 1.5), (2, 1.0))
 
 
 def test_a_first_long_step_is_not_repeated_if_it_fits_the_small_one() -> None:
     computed = []
     run_on_virtual_clock(
         probe_steps(learner(), ProbeSteps(batch_sizes=(2, 64), seconds=0.6)),
-        lambda b: computed.extend(b) or A_S + sum(b),
+        lambda b: computed.extend(b) or (1 + sum(b)) / 8,
     )
-    assert computed == [2, 4, 2]  # the first is the warm-up
+    assert computed == [2, 8, 2]  # the first is the warm-up
 
 
 def test_a_first_long_step_that_is_slow_for_once_does_not_count() -> None:
@@ -70,12 +70,12 @@ def test_a_first_long_step_that_is_slow_for_once_does_not_count() -> None:
         probe_steps(learner(), ProbeSteps(batch_sizes=(2, 64), seconds=0.6)),
         lambda b: A_S + C_S * sum(b) + next(delays_s, 0.0),
     )
-    assert probed.timings == ((6, 2.0), (2, 1.0))
+    assert probed.timings == ((4, 1.5), (2, 1.0))
 
 
 @pytest.mark.parametrize(
     ("num_computed", "timings"),
-    [(1, ((2, 1.0),)), (2, ((2, 1.0),)), (3, ((6, 2.0), (2, 1.0)))],
+    [(1, ((2, 1.0),)), (2, ((2, 1.0),)), (3, ((4, 1.5), (2, 1.0)))],
 )
 def test_a_slow_device_for_which_others_wait_starts_no_further_step(num_computed, timings):
     computed = []

@@ -25,7 +25,8 @@ PROBE_SIZES_BYTES = (1 << 16, 1 << 18, 1 << 20)
 SLOW_TRIP_S = 0.1  # round trip: other delays are small beside it, so larger probes add little
 VERY_SLOW_TRIP_S = 1.0  # the same for the smallest probe
 MAX_PROBE_S = 5.0  # for the fewest steps of all sizes; beyond, one step of each is timed
-MAX_STEP_S = 3.0  # of such a step, where a smaller batch allows it
+MAX_STEP_S = 1.5  # of such a step, where a smaller batch allows it
+MAX_REPEATED_S = 6.0  # of one that may have been slow for once
 MIN_STEP_S = 1e-9  # which clocks may not resolve
 MIN_STEPS = 3
 MAX_STEPS = 50
@@ -125,7 +126,7 @@ def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:
     The largest is first: what a first step costs beside then makes whole batches seem slower, not
     quicker.
 
-    >>> _affordable_sizes((2, 12), 0.3), _affordable_sizes((2, 12), 5.0)
+    >>> _affordable_sizes((2, 12), 0.15), _affordable_sizes((2, 12), 5.0)
     ([10, 2], [4, 2])
     """
     limit = max(2 * min(sizes), int(MAX_STEP_S / sample_s))
@@ -168,8 +169,8 @@ def _time_long_steps(
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
     """The same by one step of each batch, beside which counting what it saves takes no time.
 
-    The first step also maps fresh memory, which can take longer than its work. So it is repeated,
-    unless the small step shows that it did not, or that would take long.
+    The first step also maps fresh memory, which can take longer than its work. So it is repeated
+    if its samples took longer than those of the small step, unless that would take long.
     """
 
     def step(indices: list[int]) -> None:
@@ -184,7 +185,8 @@ def _time_long_steps(
         if (yield from is_awaited()):
             return list(zip(map(len, batches), steps_s, strict=False))
         steps_s.append((yield from _timed(partial(step, indices), len(indices)))[1])
-    if 2 * steps_s[-1] < steps_s[0] < 2 * MAX_STEP_S and not (yield from is_awaited()):
+    explained_s = steps_s[-1] * len(batches[0]) / len(batches[-1])
+    if explained_s < steps_s[0] < MAX_REPEATED_S and not (yield from is_awaited()):
         _, again_s = yield from _timed(partial(step, batches[0]), len(batches[0]))
         steps_s[0] = min(steps_s[0], again_s)
     return list(zip(map(len, batches), steps_s, strict=True))
