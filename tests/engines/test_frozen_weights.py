@@ -98,7 +98,8 @@ def test_an_idle_agent_beside_the_coordinator_provides_them() -> None:
     assert_whole(outcome, "a")
 
 
-def test_an_agent_that_takes_over_is_not_sent_them() -> None:
+def test_an_agent_that_takes_over_is_not_sent_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("coterie.coordinator.rounds.standby.MAX_COPYING_FRACTION", 1.0)
     run = Metered(job("auto", 12.0), setup(), world(latency_s=0.2), [Fault("a", 16.0)])
     outcome = run.run(LIMIT_S)
     assert any(e["kind"] == "takeover" and e["resumed_round"] > 0 for e in outcome.events)
