@@ -47,12 +47,16 @@ def estimate_copy_cost(run: Run) -> StateCost:
     trained_bytes, frozen_bytes = _trained_bytes(run), _frozen_bytes(run)
     remote = set(run.membership.group.members) - set(run.own_agents or ())
     rates = [link.bytes_per_s for pair, link in run.measurements.links.items() if pair & remote]
-    is_frozen_held = run.results.frozen_file or run.results.incoming_frozen
-    sent_bytes = trained_bytes * max(1, len(remote)) + (0 if is_frozen_held else frozen_bytes)
+    sent_bytes = trained_bytes * max(1, len(remote)) + lacking_frozen_bytes(run)
     return StateCost(
         pause_s=(trained_bytes + frozen_bytes) / COPY_BYTES_PER_S,
         send_s=sent_bytes / min([LOCAL_BYTES_PER_S, *rates]),
     )
+
+
+def lacking_frozen_bytes(run: Run) -> int:
+    """The frozen weights that the next file of a member has to carry."""
+    return 0 if run.results.frozen_file or run.results.incoming_frozen else _frozen_bytes(run)
 
 
 def chunk_sizes_bytes(run: Run, names: Collection[str]) -> dict[str, int]:

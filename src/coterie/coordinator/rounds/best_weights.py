@@ -6,7 +6,7 @@ from coterie.config.best_metric import WantedWeights, best_metric_of
 from coterie.coordinator.rounds.frozen_weights import completed
 from coterie.coordinator.state.checkpoints import ArrivingFiles, AwaitedBest
 from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.state_cost import has_large_state
+from coterie.coordinator.state_cost import has_large_state, lacking_frozen_bytes
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 
@@ -30,10 +30,11 @@ def can_best_wait(run: Run) -> bool:
     """Whether the best weights can wait for the next copy of an agent that trains alone.
 
     If it is lost, the run returns to the last copy and learns them again. Large ones would take
-    memory meanwhile.
+    memory meanwhile, and frozen ones would travel twice.
     """
     is_copied = run.results.standby_copy is not None and bool(run.planning.left_out)
-    return is_copied and not (run.planning.is_asynchronous or has_large_state(run))
+    is_costly = has_large_state(run) or lacking_frozen_bytes(run) > 0
+    return is_copied and not (is_costly or run.planning.is_asynchronous)
 
 
 def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
