@@ -117,7 +117,9 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
     # Members that train are estimated by their reports.
     if member.device is None or name in run.planning.left_out:
         memory = _memory_share_bytes(run.membership, name)
-        device = fit_device(name, profile.timings)
+        known = (other.device for other in run.membership.members.values() if other.device)
+        fastest = min(known, key=lambda each: each.step_s(run.job.batch), default=None)
+        device = fit_device(name, profile.timings, like=fastest)
         member.device = device.with_memory(memory, profile.fixed_bytes, profile.bytes_per_sample)
         member.step_time_model, member.granted_cores = None, profile.cores
         measurements.solo_throughput.pop(name, None)

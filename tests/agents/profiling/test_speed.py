@@ -52,33 +52,33 @@ def test_the_number_of_steps_is_bounded(seconds: float, num: int) -> None:
 
 
 def test_long_steps_are_timed_on_small_batches() -> None:
-    assert probe(learner(), (2, 64), seconds=0.6).timings == ((4, 1.5), (2, 1.0))
+    assert probe(learner(), (2, 64), seconds=0.6).timings == ((2, 1.0), (8, 2.5))
 
 
-def test_a_first_long_step_is_not_repeated_if_it_fits_the_small_one() -> None:
+def test_a_long_step_is_not_repeated_if_it_fits_the_small_one() -> None:
     computed = []
     run_on_virtual_clock(
         probe_steps(learner(), ProbeSteps(batch_sizes=(2, 64), seconds=0.6)),
-        lambda b: computed.extend(b) or (1 + sum(b)) / 8,
+        lambda b: computed.extend(b) or A_S + C_S * sum(b),
     )
-    assert computed == [2, 8, 2]  # the first is the warm-up
+    assert computed == [2, 2, 8]  # the first is the warm-up
 
 
-def test_a_first_long_step_that_is_slow_for_once_does_not_count() -> None:
-    delays_s = iter([0.0, 0.0, 3.0])  # of the warm-up, the optimizer's first step, and that step
+def test_a_long_step_that_is_slow_for_once_does_not_count() -> None:
+    delays_s = iter([0.0, 0.0, 0.0, 3.0])  # of the warm-up, the optimizer's first step, both steps
     probed = run_on_virtual_clock(
         probe_steps(learner(), ProbeSteps(batch_sizes=(2, 64), seconds=0.6)),
         lambda b: A_S + C_S * sum(b) + next(delays_s, 0.0),
     )
-    assert probed.timings == ((4, 1.5), (2, 1.0))
+    assert probed.timings == ((2, 1.0), (8, 2.5))
 
 
 @pytest.mark.parametrize(
     ("num_computed", "timings"),
-    [(1, ((2, 1.0),)), (2, ((2, 1.0),)), (3, ((4, 1.5), (2, 1.0)))],
+    [(2, ((2, 1.0 + A_S),)), (3, ((2, 1.0),)), (4, ((2, 1.0), (8, 2.5)))],
 )
 def test_a_slow_device_for_which_others_wait_starts_no_further_step(num_computed, timings):
-    computed = []
+    computed = []  # the warm-up and the optimizer's first step, then the timed steps
 
     def is_awaited():
         yield from ()

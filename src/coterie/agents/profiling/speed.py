@@ -26,7 +26,9 @@ SLOW_TRIP_S = 0.1  # round trip: other delays are small beside it, so larger pro
 VERY_SLOW_TRIP_S = 1.0  # the same for the smallest probe
 MAX_PROBE_S = 5.0  # for the fewest steps of all sizes; beyond, one step of each is timed
 MAX_STEP_S = 1.5  # of such a step, where a smaller batch allows it
-MAX_REPEATED_S = 6.0  # of one that may have been slow for once
+MIN_SIZE_RATIO = 4  # of its two batches: nearer ones say little about the time of a whole batch
+MAX_REPEATED_S = 6.0  # of a step that may have been slow for once
+STEP_TOLERANCE = 1.1  # of the time of a sample in a larger batch over that in a small one
 MIN_STEP_S = 1e-9  # which clocks may not resolve
 MIN_STEPS = 3
 MAX_STEPS = 50
@@ -57,7 +59,7 @@ def probe_steps(
     Wall-clock seconds, so that CPU quotas count. Memory is what autograd saves. Where the largest
     batch might not fit into `free_bytes`, memory is estimated from shapes first, and batches that
     do not fit are not tried. Long steps are timed less often, on smaller batches, and not once this
-    device `is_awaited`: the warm-up then stands for the small batch, which is near its share.
+    device `is_awaited`.
     """
     scratch, rng = learner.scratch_copy(), np.random.default_rng(0)
     timings: list[tuple[int, float]] = []
@@ -75,8 +77,9 @@ def probe_steps(
     draw = partial(_random_indices, learner, rng)
     if is_slow := learner.collector is None and _is_slow(warm_up_s / small, sizes, probe.seconds):
         batches = [draw(size) for size in _affordable_sizes(sizes, warm_up_s / small)]
-        timed = yield from _time_long_steps(scratch, batches, saved, is_awaited)
-        timings = timed if len(timed) == len(batches) else [*timed, (small, warm_up_s)]
+        first_s = warm_up_s + (yield from _start_optimizer(scratch))
+        timings = yield from _time_long_steps(scratch, batches, saved, is_awaited)
+        timings = timings or [(small, first_s)]
     for size in () if is_slow else sizes:
         timings += yield from _time_steps(scratch, draw(size), saved, probe.seconds)
     skips_layers = is_slow and not probe.cuts and (yield from is_awaited())  # another has them
@@ -123,14 +126,11 @@ def _is_slow(sample_s: float, sizes: Sequence[int], seconds: float) -> bool:
 def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:
     """Sizes whose steps are short, yet far enough apart to tell the time of a sample.
 
-    The largest is first: what a first step costs beside then makes whole batches seem slower, not
-    quicker.
-
     >>> _affordable_sizes((2, 12), 0.15), _affordable_sizes((2, 12), 5.0)
-    ([10, 2], [4, 2])
+    ([2, 10], [2, 8])
     """
-    limit = max(2 * min(sizes), int(MAX_STEP_S / sample_s))
-    return sorted({min(size, limit) for size in sizes}, reverse=True)
+    limit = max(MIN_SIZE_RATIO * min(sizes), int(MAX_STEP_S / sample_s))
+    return sorted({min(size, limit) for size in sizes})
 
 
 def _time_steps(
@@ -161,16 +161,25 @@ def _are_enough(steps_s: Sequence[float], seconds: float) -> bool:
     )
 
 
+def _start_optimizer(learner: ModelLearner) -> effects.EffectGenerator[float]:
+    """Have the optimizer allocate its state, by a step on the present gradient; its seconds."""
+    if learner.needs_closure or learner.optimizer.state:
+        return 0.0
+    began_s = yield effects.Now()
+    yield effects.Compute(learner.optimizer.step, ())
+    return float((yield effects.Now()) - began_s)
+
+
 def _time_long_steps(
     learner: ModelLearner,
     batches: Sequence[list[int]],
     saved: dict[int, int],
     is_awaited: IsAwaited,
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """The same by one step of each batch, beside which counting what it saves takes no time.
+    """Time one step of each batch, from the smallest on, and note in `saved` what it saves.
 
-    The first step also maps fresh memory, which can take longer than its work. So it is repeated
-    if its samples took longer than those of the small step, unless that would take long.
+    A larger step also maps fresh memory, which can take longer than its work. So it is repeated if
+    its samples took longer than those of the small step, unless that would take long.
     """
 
     def step(indices: list[int]) -> None:
@@ -178,18 +187,18 @@ def _time_long_steps(
             learner.step(indices)
         saved.setdefault(len(indices), sum(sizes.values()))
 
-    if not (learner.needs_closure or learner.optimizer.state or (yield from is_awaited())):
-        yield effects.Compute(learner.optimizer.step, ())  # a first step allocates its state
-    steps_s: list[float] = []
+    timings: list[tuple[int, float]] = []
     for indices in batches:
         if (yield from is_awaited()):
-            return list(zip(map(len, batches), steps_s, strict=False))
-        steps_s.append((yield from _timed(partial(step, indices), len(indices)))[1])
-    explained_s = steps_s[-1] * len(batches[0]) / len(batches[-1])
-    if explained_s < steps_s[0] < MAX_REPEATED_S and not (yield from is_awaited()):
-        _, again_s = yield from _timed(partial(step, batches[0]), len(batches[0]))
-        steps_s[0] = min(steps_s[0], again_s)
-    return list(zip(map(len, batches), steps_s, strict=True))
+            return timings
+        _, step_s = yield from _timed(partial(step, indices), len(indices))
+        timings.append((len(indices), step_s))
+    (small, small_s), (large, large_s) = timings[0], timings[-1]
+    may_be_once = STEP_TOLERANCE * small_s * large / small < large_s < MAX_REPEATED_S
+    if may_be_once and not (yield from is_awaited()):
+        _, again_s = yield from _timed(partial(step, batches[-1]), large)
+        timings[-1] = large, min(large_s, again_s)
+    return timings
 
 
 def _timed(run: Callable[[], T], size: int) -> effects.EffectGenerator[tuple[T, float]]:

@@ -64,21 +64,30 @@ def sizes_to_time(batch: int) -> tuple[int, int]:
     return small, max(small + 1, batch)
 
 
-def fit_device(name: str, timings: Sequence[tuple[int, float]]) -> Device:
+def fit_device(
+    name: str, timings: Sequence[tuple[int, float]], like: Device | None = None
+) -> Device:
     """Fit a device to (batch, seconds) measurements: t = a + c·b with a ≥ 0 and c > 0.
 
     Least squares through the midmean of each batch size: one slow step in three has no effect, and
     under a CPU quota, where steps take whole periods, the result is near the mean. If times do not
     grow with the batch, or only one size was timed, c gets all of the largest batch's time: an
-    optimistic bound until more is measured.
+    optimistic bound until more is measured. With a device that it is `like`, one size suffices: a
+    and c are then in that one's proportion.
 
     >>> laptop = fit_device("laptop", [(8, 0.75), (8, 9.0), (8, 0.75), (32, 2.25)])
     >>> laptop.overhead_s, laptop.per_sample_s
     (0.25, 0.0625)
+    >>> phone = fit_device("phone", [(8, 3.0)], like=laptop)
+    >>> phone.overhead_s, phone.per_sample_s
+    (1.0, 0.25)
     """
     _check_timings(name, timings)
     sizes = sorted({batch for batch, _ in timings})
     times_s = [_midmean([time_s for batch, time_s in timings if batch == size]) for size in sizes]
+    if len(sizes) == 1 and like is not None:
+        factor = times_s[0] / like.step_s(sizes[0])
+        return Device(name, factor * like.overhead_s, factor * like.per_sample_s)
     overhead_s, per_sample_s = _fit_line(sizes, times_s)
     return Device(name, overhead_s, per_sample_s)
 
