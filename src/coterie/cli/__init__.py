@@ -37,6 +37,7 @@ from coterie.cli import (
     up,
 )
 from coterie.cli.process_exit import exit_process
+from coterie.machine.huge_pages import request_huge_pages
 
 # Python's own tracebacks: those of typer would print the user's values.
 app = typer.Typer(
@@ -53,6 +54,7 @@ def main() -> None:
             # Windows pipes lack some characters; logs are read while their process runs.
             stream.reconfigure(errors="replace", line_buffering=True)
     _let_threads_sleep_if_busy()
+    request_huge_pages()
     try:
         app(prog_name="coterie")
     except SystemExit as system_exit:
