@@ -10,6 +10,7 @@ import pytest
 from coterie.config import installed
 from coterie.config.installed import check_installed
 from coterie.config.job import Job, parse_job
+from coterie.config.named_code import check_named_code
 from coterie.errors import JobError
 
 CODE = "import os, no_such_package\nfrom neighbour import x\nfrom . import y\n"
@@ -51,3 +52,12 @@ def test_an_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(installed.importlib.util, "find_spec", lambda name: None)
     with pytest.raises(JobError, match=r"scikit-learn, .*pip install 'coterie\[demo\]'"):
         check_installed(job(tmp_path, "coterie.tasks.digits:model"))
+
+
+@pytest.mark.parametrize("check", [check_installed, check_named_code])
+@pytest.mark.parametrize(
+    "line", ["sys.path.insert(0, '..')", "sys.path += ['..']", "site.addsitedir('..')"]
+)
+def test_code_that_extends_the_import_path_may_import_from_there(check, line, tmp_path):
+    (tmp_path / "mine.py").write_text(f"import site, sys\n{line}\nfrom one_folder_up import data\n")
+    check(job(tmp_path, optimizer="one_folder_up:optimizer", model="mine:data"))

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from coterie.config.job import Job
 from coterie.config.trackers import TRACKERS, tracker_names
-from coterie.config.user_code import called_names, read_sources
+from coterie.config.user_code import called_names, changes_imports, read_sources
 from coterie.errors import JobError
 
 EXTRAS: dict[
@@ -84,6 +84,8 @@ def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:
         yield "sklearn", "coterie.tasks.digits"
     if job.knowledge is not None and job.knowledge.board and job.agents.num_requested != 1:
         yield "confluent_kafka", "knowledge.board"
+    if changes_imports(job):
+        return
     for file, text in read_sources(job).items():
         try:
             body = ast.parse(text).body

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coterie.config.job import Job
-from coterie.config.user_code import called_names, module_files
+from coterie.config.user_code import called_names, changes_imports, module_files
 from coterie.errors import JobError, quoted
 
 THIS_PROCESS = "this.process"  # in place of a module, for objects without a name
@@ -29,7 +29,11 @@ def check_named_code(job: Job) -> None:
         files = list(module_files(root, module))
         if files:
             _check_name(call, dotted.partition(".")[0], files[-1])
-        elif module != THIS_PROCESS and not _is_elsewhere(module.partition(".")[0]):
+        elif not (
+            module == THIS_PROCESS
+            or _is_elsewhere(module.partition(".")[0])
+            or changes_imports(job)
+        ):
             raise JobError(missing_module_text(module, root.resolve()))
 
 

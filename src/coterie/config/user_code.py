@@ -20,6 +20,12 @@ MAX_SHIPPED_BYTES = 4 << 20  # of all files together
 MAX_NAMED_FILES = 5  # in an error message
 
 
+def changes_imports(job: Job) -> bool:
+    """Whether a job's code may change where modules are found, so that only running it tells."""
+    words = ("sys.path", "sys.meta_path", "sys.modules", "addsitedir")
+    return any(word in text for text in read_sources(job).values() for word in words)
+
+
 def read_sources(job: Job) -> dict[str, str]:
     """The text of each file of the job's code, by path below the job's root.
 
