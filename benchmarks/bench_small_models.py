@@ -6,6 +6,10 @@ Each process takes half of a batch. Samples a second count from the second epoch
 checkpoints. Their bound is what the plain processes would reach by their own times, if they only
 waited for each other every `BOUND_STEPS` steps. The floor of the start is the import of torch and
 the user's module.
+
+A machine's speed drifts between two runs. The figure "without drift" does not depend on that: it is
+the part of their time in which agents compute, divided by how much longer their step takes than a
+plain one, when both alternate in one process.
 """
 
 from __future__ import annotations
@@ -24,15 +28,19 @@ from typing import NamedTuple
 import numpy as np
 import torch
 import yaml
+from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks import small_models
 from benchmarks.knowledge_data import clothes
 from benchmarks.sync_page import spread
+from coterie.config.job import load_job
 from coterie.runs.event_log import read
+from coterie.training.job_setup import setup_from_job
+from coterie.training.learner import ModelLearner
 
 BATCH, NUM_EPOCHS, NUM_TEST = 128, 5, 256
 NUM_TRAIN = {"mlp": 59_648, "cnn": 16_384, "lstm": 16_384, "transformer": 8_192}
-BOUND_STEPS = 16
+BOUND_STEPS, NUM_PAIRED_STEPS = 16, 100
 ONE_THREAD = os.environ | {"OMP_NUM_THREADS": "1"}
 
 
@@ -92,6 +100,24 @@ def ours(kind: str, folder: Path, strategy: str) -> tuple[Timing, str]:
     return Timing(first_s - began_s, per_s, busy_fraction), chosen
 
 
+def step_ratio(kind: str, folder: Path) -> float:
+    """The time of an agent's step over that of a plain one, each with fetching its samples."""
+    torch.set_num_threads(1)
+    torch.set_flush_denormal(True)
+    learner = ModelLearner(setup_from_job(load_job(folder / "job.yaml"), "cpu"))
+    images, labels = (part[: NUM_TRAIN[kind]] for part in clothes().train.parts())
+    batches = iter(DataLoader(TensorDataset(images / 255, labels), BATCH // 2, shuffle=True))
+    net, ratios = small_models.model(kind), []
+    optimizer = torch.optim.Adam(net.parameters(), small_models.LEARNING_RATE)
+    for indices in torch.randint(NUM_TRAIN[kind], (NUM_PAIRED_STEPS, BATCH // 2)).tolist():
+        began_s = time.perf_counter()
+        small_models.step(net, optimizer, *next(batches))
+        between_s = time.perf_counter()
+        learner.step(indices)
+        ratios.append((time.perf_counter() - between_s) / (between_s - began_s))
+    return float(np.median(ratios))
+
+
 def compare(kind: str, folder: Path, strategy: str, num_turns: int) -> None:
     rows, chosen = [], Counter[str]()
     for _ in range(num_turns):
@@ -104,6 +130,7 @@ def compare(kind: str, folder: Path, strategy: str, num_turns: int) -> None:
                 "plain step, ms": 1e3 * BATCH / theirs.samples_per_s,
                 "speed ÷ plain": own.samples_per_s / theirs.samples_per_s,
                 "computing": own.busy_fraction,
+                "without drift": own.busy_fraction / step_ratio(kind, folder),
                 "bound": theirs.busy_fraction,
                 "DDP ÷ plain": ddp.samples_per_s / theirs.samples_per_s,
                 "start, s": own.start_s,

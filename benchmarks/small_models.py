@@ -72,6 +72,12 @@ def samples(num: int, start: int = 0) -> TensorDataset:
     return TensorDataset(images[start : start + num] / 255, labels[start : start + num])
 
 
+def step(net: nn.Module, optimizer: torch.optim.Optimizer, images: Tensor, labels: Tensor) -> None:
+    optimizer.zero_grad()
+    nn.functional.cross_entropy(net(images), labels).backward()
+    optimizer.step()
+
+
 def train_plain(kind: str, batch: int, num_samples: int, num_epochs: int) -> None:
     torch.set_flush_denormal(True)  # as agents do
     net, loader = model(kind), DataLoader(samples(num_samples), batch, shuffle=True)
@@ -81,9 +87,7 @@ def train_plain(kind: str, batch: int, num_samples: int, num_epochs: int) -> Non
     optimizer, ends_s = torch.optim.Adam(net.parameters(), LEARNING_RATE), list[float]()
     for _ in range(num_epochs):
         for images, labels in loader:
-            optimizer.zero_grad()
-            nn.functional.cross_entropy(net(images), labels).backward()
-            optimizer.step()
+            step(net, optimizer, images, labels)
             ends_s.append(time.time())
     print(*ends_s, flush=True)
 
