@@ -38,7 +38,7 @@ from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.error_messages import CodeRaised
 from coterie.transport.control.messages import SERVER
 from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
-from coterie.world import Layer, Link
+from coterie.world import Device, Layer, Link
 
 MAX_SKIPPED_ROUNDS = 3  # in a row
 
@@ -117,9 +117,8 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
     # Members that train are estimated by their reports.
     if member.device is None or name in run.planning.left_out:
         memory = _memory_share_bytes(run.membership, name)
-        known = (other.device for other in run.membership.members.values() if other.device)
-        fastest = min(known, key=lambda each: each.step_s(run.job.batch), default=None)
-        device = fit_device(name, profile.timings, like=fastest)
+        has_one_size = len({batch for batch, _ in profile.timings}) == 1
+        device = fit_device(name, profile.timings, _fastest_device(run) if has_one_size else None)
         member.device = device.with_memory(memory, profile.fixed_bytes, profile.bytes_per_sample)
         member.step_time_model, member.granted_cores = None, profile.cores
         measurements.solo_throughput.pop(name, None)
@@ -138,6 +137,11 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
     figures = {key: value for key, value in asdict(member.device).items() if key in PROBED_FIELDS}
     solo_per_s = measurements.solo_per_s(name)
     run.outbox.log_event("measured", member=name, solo_per_s=solo_per_s, **figures)
+
+
+def _fastest_device(run: Run) -> Device | None:
+    known = (member.device for member in run.membership.members.values() if member.device)
+    return min(known, key=lambda device: device.step_s(run.job.batch), default=None)
 
 
 def _memory_share_bytes(membership: GroupMembership, name: str) -> int:
