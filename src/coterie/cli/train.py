@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from coterie.monitor.screen import Screen
     from coterie.transport.control.keys import JoinKey
 
+AGENT_MODULE = "coterie.agents.process"
 _NOT_FOR_GUESTS = (
     "expected neither --accept-code nor --name with --data, found one; leave it out: a guest runs "
     "its own code, and is named by its key"
@@ -165,8 +166,7 @@ def join(
         rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
         if not int(pid):
             _check_access(endpoint, join_key, agent_name, options.wait)
-        else:  # others may join a server, which needs less of torch
-            import_torch()
+        import_torch(AGENT_MODULE)
         from coterie.agents import process as agent
 
         allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # its own run's
@@ -200,7 +200,7 @@ def stand_by(
     """Build the task and wait, as a spare, to replace an agent that dies."""
     with command_output(as_json=False):
         watch = _watch_parent(beside)
-        import_torch()
+        import_torch(AGENT_MODULE)
         from coterie.agents import process as agent
         from coterie.machine.throttle import DutyCycle
 

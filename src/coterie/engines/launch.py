@@ -63,7 +63,7 @@ def launch(
     ):
         if not is_in_process(job):
             return supervise_run(run_folder, resume, trackers.watching(show))
-        import_torch(with_compiler=False)  # the optimizer of reinforcement learning needs none
+        import_torch()
         if isinstance(job.task, SeparateSpec):
             return _run_separate_tasks(job, run_folder, resume_point, show, setups)
         return _run_single_device(job, run_folder, resume_point, show, setups)

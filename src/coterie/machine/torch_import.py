@@ -1,4 +1,4 @@
-"""Imports torch for a process that will train, without the garbage collector's work."""
+"""Imports torch for a process that will train, without work that training does not need."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import importlib
 import sys
 
 
-def import_torch(with_compiler: bool = True) -> None:
-    """Import torch, and the compiler that its optimizers import, unless somebody has begun to.
+def import_torch(*users: str) -> None:
+    """Import torch and modules that use it, unless somebody has begun to.
 
     Their objects last as long as the process. The collector would search them for garbage many
     times meanwhile, in pauses during training, and for a second at the exit.
@@ -17,7 +17,11 @@ def import_torch(with_compiler: bool = True) -> None:
         return
     gc.disable()
     try:
-        importlib.import_module("torch._dynamo" if with_compiler else "torch")
+        from coterie.machine.compiler_free_optimizers import defer_compiler
+
+        defer_compiler()
+        for name in users:
+            importlib.import_module(name)
         gc.freeze()
     finally:
         gc.enable()
