@@ -105,6 +105,8 @@ class Group:
             case effects.SendInBackground(make_messages):
                 self.sent[name] += make_messages()
                 return True, None
+            case effects.WatchMessages(kind):
+                return True, lambda: any(isinstance(order, kind) for order in self.orders[name])
             case effects.Compute(run, _):
                 return True, value_or_error(run)
             case effects.AwaitUserLoop(run):
@@ -256,10 +258,11 @@ def run_on_virtual_clock(
     now_s, answer = 0.0, None
     while True:
         try:
-            effect = run_loop.send(answer)
+            has_failed = isinstance(answer, Exception)
+            effect = run_loop.throw(answer) if has_failed else run_loop.send(answer)
         except StopIteration as end:
             return end.value
         answer = now_s
         if isinstance(effect, effects.Compute):
-            answer = effect.run()
+            answer = value_or_error(effect.run)
             now_s += seconds(effect.batch_sizes)

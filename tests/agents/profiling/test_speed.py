@@ -48,7 +48,7 @@ def test_each_step_is_timed_by_itself_and_the_warm_up_is_not() -> None:
 
 @pytest.mark.parametrize(("seconds", "num"), [(0.0, MIN_STEPS), (1e9, MAX_STEPS)])
 def test_the_number_of_steps_is_bounded(seconds: float, num: int) -> None:
-    assert len(probe(learner(), (4,), seconds).timings) == num
+    assert len(probe(learner(), (1,), seconds).timings) == num
 
 
 def test_long_steps_are_timed_on_small_batches() -> None:
@@ -81,7 +81,6 @@ def test_a_slow_device_for_which_others_wait_starts_no_further_step(num_computed
     computed = []  # the warm-up and the optimizer's first step, then the timed steps
 
     def is_awaited():
-        yield from ()
         return len(computed) >= num_computed
 
     order = ProbeSteps(batch_sizes=(2, 64), seconds=0.6)
@@ -91,6 +90,30 @@ def test_a_slow_device_for_which_others_wait_starts_no_further_step(num_computed
     )
     assert (len(computed), probed.timings) == (num_computed, timings)
     assert probed.bytes_per_sample >= probe(learner(), (2, 64), 0.6).bytes_per_sample
+
+
+@pytest.mark.parametrize("last", ["forward", "backward"])
+def test_a_slow_device_for_which_others_wait_gives_up_its_long_step(last):
+    seen = []  # the passes of the large batch that have begun or ended
+
+    class Watched(nn.Sequential):
+        def forward(self, inputs):
+            outputs = self[0](inputs)
+            if len(inputs) == 8:
+                seen.append("forward")
+                outputs.register_hook(lambda _: seen.append("backward ended"))
+            outputs = self[1](outputs)
+            if len(inputs) == 8:
+                outputs.register_hook(lambda _: seen.append("backward"))
+            return outputs
+
+    task = Supervised("t", lambda: Watched(nn.Linear(8, 4), nn.ReLU()), PAIRS, PAIRS)
+    mine = ModelLearner(LearnerSetup(task, torch.optim.Adam))
+    order = ProbeSteps(batch_sizes=(2, 64), seconds=0.6)
+    probed = run_on_virtual_clock(
+        probe_steps(mine, order, is_awaited=lambda: last in seen), lambda b: A_S + C_S * sum(b)
+    )
+    assert (seen[-1], probed.timings) == (last, ((2, 1.0),))
 
 
 def test_frozen_weights_need_no_gradient_and_are_named_by_a_digest() -> None:

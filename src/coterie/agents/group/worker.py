@@ -128,7 +128,8 @@ class Worker(GroupMember):
             case ProbeSteps():
                 self.batch_in_progress = max(order.batch_sizes)
                 free_bytes = self.hello.memory_bytes if self.hello else math.inf
-                profile = yield from probe_steps(self.learner, order, free_bytes, self._is_awaited)
+                is_awaited = yield effects.WatchMessages(EndProbe)
+                profile = yield from probe_steps(self.learner, order, free_bytes, is_awaited)
                 _free_scratch_copy(self.layout)
                 cores = {"cores": self.get_granted_cores()}
                 yield effects.SendMessage(profile.model_copy(update=cores))
@@ -142,12 +143,6 @@ class Worker(GroupMember):
                     yield from self._change_membership(order)
             case _ if order.group_version == self.membership.version:  # else it is void
                 yield from self._handle_group_order(order)
-
-    def _is_awaited(self) -> effects.EffectGenerator[bool]:
-        """Whether the next order ends a probe; later ones stay where they can abort a group."""
-        if not self.backlog and (order := (yield effects.PollMessage())) is not None:
-            self.backlog.append(order)
-        return bool(self.backlog) and isinstance(self.backlog[0], EndProbe)
 
     def _change_membership(self, membership: Membership) -> effects.EffectGenerator[None]:
         if membership.at_once:  # the others have left a synchronisation that still runs

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import combinations
 from statistics import fmean, median
@@ -17,6 +18,7 @@ from coterie.agents.frozen_weights import describe_frozen, frozen_weights
 from coterie.agents.profiling.layer_costs import measure_layers
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
+from coterie.errors import Aborted
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import sample_order_of
 from coterie.transport.control.messages import LinkMeasurements, Membership, ProbeSteps, StepProfile
@@ -24,7 +26,7 @@ from coterie.transport.control.messages import LinkMeasurements, Membership, Pro
 PROBE_SIZES_BYTES = (1 << 16, 1 << 18, 1 << 20)
 SLOW_TRIP_S = 0.1  # round trip: other delays are small beside it, so larger probes add little
 VERY_SLOW_TRIP_S = 1.0  # the same for the smallest probe
-MAX_PROBE_S = 5.0  # for the fewest steps of all sizes; beyond, one step of each is timed
+MAX_PROBE_S = 2.5  # for the fewest steps of all sizes; beyond, one step of each is timed
 MAX_STEP_S = 1.5  # of such a step, where a smaller batch allows it
 MIN_SIZE_RATIO = 4  # of its two batches: nearer ones say little about the time of a whole batch
 MAX_REPEATED_S = 6.0  # of a step that may have been slow for once
@@ -40,26 +42,20 @@ OVERHEAD_FACTOR = 1.5  # measured: process memory over that of samples, for kern
 MAX_MEMORY_FRACTION = 0.8  # of free memory, for trying steps
 
 T = TypeVar("T")
-IsAwaited = Callable[[], effects.EffectGenerator[bool]]
-
-
-def _is_never_awaited() -> effects.EffectGenerator[bool]:
-    yield from ()
-    return False
 
 
 def probe_steps(
     learner: ModelLearner,
     probe: ProbeSteps,
     free_bytes: float = math.inf,
-    is_awaited: IsAwaited = _is_never_awaited,
+    is_awaited: Callable[[], bool] = lambda: False,
 ) -> effects.EffectGenerator[StepProfile]:
     """Time steps of the task at each batch size, on a scratch copy of the learner.
 
     Wall-clock seconds, so that CPU quotas count. Memory is what autograd saves. Where the largest
     batch might not fit into `free_bytes`, memory is estimated from shapes first, and batches that
-    do not fit are not tried. Long steps are timed less often, on smaller batches, and not once this
-    device `is_awaited`.
+    do not fit are not tried. Long steps are timed less often, on smaller batches, and no longer
+    once this device `is_awaited`.
     """
     scratch, rng = learner.scratch_copy(), np.random.default_rng(0)
     timings: list[tuple[int, float]] = []
@@ -82,7 +78,7 @@ def probe_steps(
         timings = timings or [(small, first_s)]
     for size in () if is_slow else sizes:
         timings += yield from _time_steps(scratch, draw(size), saved, probe.seconds)
-    skips_layers = is_slow and not probe.cuts and (yield from is_awaited())  # another has them
+    skips_layers = is_slow and not probe.cuts and is_awaited()  # another has them
     layers = measure_layers(scratch, draw(small), probe.cuts, is_slow)
     chain = () if skips_layers else (yield from layers)
     fixed_bytes, bytes_per_sample = estimate or (held_bytes, _sample_bytes(saved))
@@ -174,30 +170,35 @@ def _time_long_steps(
     learner: ModelLearner,
     batches: Sequence[list[int]],
     saved: dict[int, int],
-    is_awaited: IsAwaited,
+    is_awaited: Callable[[], bool],
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
     """Time one step of each batch, from the smallest on, and note in `saved` what it saves.
 
     A larger step also maps fresh memory, which can take longer than its work. So it is repeated if
-    its samples took longer than those of the small step, unless that would take long.
+    its samples took longer than those of the small step, unless that would take long. A step
+    that is under way when this device `is_awaited` is given up.
     """
 
+    def check() -> None:
+        if is_awaited():
+            raise Aborted("others wait for this device")
+
     def step(indices: list[int]) -> None:
-        with saved_bytes() as sizes:
+        with saved_bytes(check=check) as sizes:
             learner.step(indices)
         saved.setdefault(len(indices), sum(sizes.values()))
 
+    def time_step(indices: list[int]) -> effects.EffectGenerator[tuple[int, float]]:
+        check()
+        return len(indices), (yield from _timed(partial(step, indices), len(indices)))[1]
+
     timings: list[tuple[int, float]] = []
-    for indices in batches:
-        if (yield from is_awaited()):
-            return timings
-        _, step_s = yield from _timed(partial(step, indices), len(indices))
-        timings.append((len(indices), step_s))
-    (small, small_s), (large, large_s) = timings[0], timings[-1]
-    may_be_once = STEP_TOLERANCE * small_s * large / small < large_s < MAX_REPEATED_S
-    if may_be_once and not (yield from is_awaited()):
-        _, again_s = yield from _timed(partial(step, batches[-1]), large)
-        timings[-1] = large, min(large_s, again_s)
+    with suppress(Aborted):
+        for indices in batches:
+            timings += [(yield from time_step(indices))]
+        (small, small_s), (large, large_s) = timings[0], timings[-1]
+        if STEP_TOLERANCE * small_s * large / small < large_s < MAX_REPEATED_S:
+            timings[-1] = min(timings[-1], (yield from time_step(batches[-1])))
     return timings
 
 

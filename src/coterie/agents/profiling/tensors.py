@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -32,8 +32,12 @@ def num_bytes(tensor: Tensor) -> int:
 
 
 @contextmanager
-def saved_bytes(ignored: Collection[Tensor] = ()) -> Iterator[dict[int, int]]:
+def saved_bytes(
+    ignored: Collection[Tensor] = (), check: Callable[[], None] = lambda: None
+) -> Iterator[dict[int, int]]:
     """Bytes that autograd saves meanwhile, by memory address; `ignored` tensors do not count.
+
+    `check` is called whenever a tensor is saved or used, and may raise to end either pass.
 
     >>> weight, inputs = torch.ones(3, requires_grad=True), torch.ones(3)
     >>> with saved_bytes([weight]) as sizes:
@@ -47,7 +51,11 @@ def saved_bytes(ignored: Collection[Tensor] = ()) -> Iterator[dict[int, int]]:
     def record(tensor: Tensor) -> Tensor:
         if tensor.data_ptr() not in ignored_pointers:
             sizes[tensor.data_ptr()] = num_bytes(tensor)
+        return checked(tensor)
+
+    def checked(tensor: Tensor) -> Tensor:
+        check()
         return tensor
 
-    with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
+    with torch.autograd.graph.saved_tensors_hooks(record, checked):
         yield sizes

@@ -51,6 +51,13 @@ class PollMessage:
 
 
 @dataclass(frozen=True)
+class WatchMessages:
+    """A function that tells whether a message of this kind waits; a computation may call it."""
+
+    kind: type[WireMessage]
+
+
+@dataclass(frozen=True)
 class Compute:
     """Run a function that processes batches of these sizes; its value."""
 
@@ -194,6 +201,7 @@ Effect = (
     | SendInBackground
     | ReceiveMessage
     | PollMessage
+    | WatchMessages
     | Compute
     | AwaitUserLoop
     | ShareValue

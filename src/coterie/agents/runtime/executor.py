@@ -155,6 +155,8 @@ class AgentEffectExecutor:
                 return self._client.inbox.get()
             case effects.PollMessage():
                 return self._client.inbox.get(0.0)
+            case effects.WatchMessages(kind):
+                return lambda: self._client.inbox.has_message(kind)
             case effects.Compute(run, _):
                 return self._compute(run, is_limited=not isinstance(effect, effects.ComputeMetrics))
             case effects.AwaitUserLoop(run):

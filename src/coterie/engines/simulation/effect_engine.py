@@ -141,6 +141,8 @@ class EffectEngine(VirtualTimeEngine):
                 return agent.inbox.popleft() if agent.inbox else PENDING
             case effects.PollMessage():
                 return agent.inbox.popleft() if agent.inbox else None
+            case effects.WatchMessages(kind):
+                return lambda: any(isinstance(message, kind) for message in agent.inbox)
             case effects.ReceiveAny(channel):
                 coroutine.waits_for, coroutine.channel = "message", channel
                 if agent.inbox:

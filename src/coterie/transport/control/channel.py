@@ -84,9 +84,9 @@ class Inbox:
             self._condition.wait_for(lambda: bool(self._messages), timeout_s)
             return self._messages.popleft() if self._messages else None
 
-    def has_message(self) -> bool:
-        """Whether there is a message."""
-        return bool(self._messages)
+    def has_message(self, kind: type = object) -> bool:
+        """Whether there is a message, of this kind if one is given."""
+        return any(isinstance(message, kind) for message in list(self._messages))
 
     def has_urgent(self) -> bool:
         """Whether there is a message that aborts a synchronisation."""
