@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from coterie.coordinator.rounds.schedule import BLOCK_S, issue_block
+from coterie.planner.cost.speed_update import step_time_regression
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
 
@@ -104,3 +107,34 @@ def test_files_are_asked_for_in_chunks_that_suit_the_link(
     h.connect().run_to_end()
     for kind in (messages.Evaluate, messages.SendState):
         assert {order.chunk_bytes for order in h.messages_of(kind)} == {chunk_bytes}
+
+
+def test_an_agent_that_is_better_alone_gets_longer_blocks(harness):
+    h = harness(2, strategy="auto")
+    h.num_train, h.sample_s["b"] = 64_000, 1.0
+    h.connect().run_until_sent(messages.Block)
+    block = h.messages_of(messages.Block)[0]
+    assert block.shares.keys() == {"a"}
+    assert len(block.rounds) * h.run.planning.plan.round_s == pytest.approx(1.0, rel=0.05)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "exchange_s", "first_steps"),
+    [("auto", 0.01, 5), ("auto", 0.2, 10), ("auto", 0.4, 32), ("local-sgd(32)", 0.01, 32)],
+)
+def test_long_rounds_are_shorter_until_reports_have_corrected_the_shares(
+    harness, strategy, exchange_s, first_steps
+):
+    h = before_first_block(harness, strategy=strategy)
+    planning, local_sgd = h.run.planning, repr(parse("local-sgd(32)"))
+    times_s = {"round_s": 32 + exchange_s, "exchange_s": exchange_s}
+    planning.plan = replace(planning.plan, strategy=local_sgd, **times_s)
+
+    def next_steps():
+        issue_block(h.run, planning.plan.shares)
+        return h.run.outbox.messages[-1][1].every
+
+    assert next_steps() == first_steps
+    for member in h.run.membership.members.values():
+        member.step_time_model = step_time_regression(member.device, 32)
+    assert next_steps() == 32

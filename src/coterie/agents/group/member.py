@@ -44,6 +44,7 @@ from coterie.types import Layout, StepContext
 
 MAX_KEPT_REPORTS = 64  # for a coordinator that was restarted
 REPORT_INTERVAL_S = 0.25  # short rounds are reported together
+ALONE_REPORT_INTERVAL_S = 2.0  # by a member whose reports change nobody's share
 
 
 @dataclass(frozen=True)
@@ -252,7 +253,9 @@ class GroupMember:
         """When to report after this round, with a comparison to what was agreed."""
         if round_number == self.digest_round:
             return -math.inf
-        return self.pending_report.started_at_s + REPORT_INTERVAL_S
+        is_alone = len(self.membership.members) == 1
+        interval_s = ALONE_REPORT_INTERVAL_S if is_alone else REPORT_INTERVAL_S
+        return self.pending_report.started_at_s + interval_s
 
     def reconnect_message(self) -> Reconnected:
         """Identity and progress, for a coordinator that does not know this member."""

@@ -35,7 +35,6 @@ from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
 from coterie.planner.deterministic import fixed_decision
-from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
 
@@ -246,10 +245,10 @@ def log_decision_outcome(run: Run) -> None:
         return
     decision = run.planning.decisions[-1]
     achieved = run.measurements.throughput.by_decision[decision.number]
-    if achieved.round_s and achieved.samples_per_s and achieved.num_rounds >= MIN_TIMED_ROUNDS:
-        predicted, round_s = decision.chosen, achieved.round_s
-        if parse(predicted.strategy).exchange.asynchronous:  # the ledger numbers each single push
-            round_s = predicted.samples_per_round / achieved.samples_per_s
+    if achieved.samples_per_s and achieved.num_rounds >= MIN_TIMED_ROUNDS:
+        # Not by the ledger's rounds: it numbers each asynchronous push, and first ones are shorter.
+        predicted = decision.chosen
+        round_s = predicted.samples_per_round / achieved.samples_per_s
         run.outbox.log_event(
             "outcome",
             decision=decision.number,

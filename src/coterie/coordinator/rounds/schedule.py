@@ -6,6 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping
 
+from coterie.coordinator.decisions.step_times import NUM_AGREEING
 from coterie.coordinator.owners import parts_for_shares
 from coterie.coordinator.state.failure_detector import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_ledger
@@ -21,6 +22,9 @@ from coterie.world import World
 
 BLOCK_S = 0.3
 LOOKAHEAD_S = 0.15  # before a block ends, the next one is issued
+ALONE_LOOKAHEAD_S = 0.5  # for an agent that is better alone: it has no shares to correct
+FIRST_ROUND_S = 5.0  # of local steps, after which reports can correct the first shares
+MAX_FIRST_SYNC_FRACTION = 0.02  # of such a round
 DIGEST_INTERVAL_S = 2.0  # between checks that all members hold the same parameters
 LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
@@ -74,11 +78,9 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
 
 def _block_size(run: Run) -> tuple[int, int]:
     """The rounds of the next block and the steps of each, within the job's limit of steps."""
-    plan, strategy = run.planning.plan, run.planning.strategy
-    assert plan is not None
-    assert strategy is not None
+    assert run.planning.plan is not None
     block_s = BLOCK_S * _lookahead_s(run) / LOOKAHEAD_S
-    num_rounds, num_steps = max(1, round(block_s / plan.round_s)), strategy.steps_per_sync
+    num_rounds, num_steps = max(1, round(block_s / run.planning.plan.round_s)), _round_steps(run)
     steps_left = run.job.until.get("steps", math.inf) - run.progress.ledger.num_issued_steps
     if steps_left >= num_rounds * num_steps:
         return num_rounds, num_steps
@@ -86,6 +88,24 @@ def _block_size(run: Run) -> tuple[int, int]:
     if steps_left >= num_steps:
         return steps_left // num_steps, num_steps
     return 1, max(0, steps_left)
+
+
+def _round_steps(run: Run) -> int:
+    """The steps of the next round; `auto` takes fewer while its shares rest on a few timed steps.
+
+    Not where that costs much time, or where a synchronisation is spread over the steps.
+    """
+    plan, strategy, members = run.planning.plan, run.planning.strategy, run.membership.members
+    assert plan is not None
+    assert strategy is not None
+    num_steps = strategy.steps_per_sync
+    is_spread = run.planning.is_asynchronous or strategy.overlap or strategy.num_fragments > 1
+    are_known = all(members[name].step_time_model for name in plan.shares if name in members)
+    if run.planning.requested_strategy or is_spread or are_known:
+        return num_steps
+    short_s = max(FIRST_ROUND_S, plan.exchange_s / MAX_FIRST_SYNC_FRACTION)
+    num_short = max(NUM_AGREEING, math.ceil(num_steps * short_s / plan.round_s))
+    return num_short if 2 * num_short <= num_steps else num_steps
 
 
 def _lease(
@@ -138,7 +158,11 @@ def _report_round(run: Run, first_round: int, last_round: int) -> int:
 
 def _lookahead_s(run: Run) -> float:
     """Longer where reports are late on a slow link; asynchronous members have blocks in stock."""
-    return max(LOOKAHEAD_S, 0.0 if run.planning.is_asynchronous else run.planning.report_delay_s)
+    planning = run.planning
+    if planning.is_asynchronous:
+        return LOOKAHEAD_S
+    is_alone = bool(planning.left_out) and len(run.membership.group.members) == 1
+    return max(ALONE_LOOKAHEAD_S if is_alone else LOOKAHEAD_S, planning.report_delay_s)
 
 
 def wait_for_block(run: Run, first_round: int) -> Wait:
