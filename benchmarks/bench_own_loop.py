@@ -4,8 +4,9 @@
 machine. Arms, one after the other in each repeat: `solo`, three processes of our script that know
 nothing of one another; `ddp`, the same script for DDP under torchrun; `ours`, under `coterie run`;
 `ours, all-reduce`, with that strategy instead of what it chooses. Each is metered in its steady
-state by the fetches of its dataset. `alone`: the script without Coterie, with its two lines, and
-as the only agent of a run, each on one thread for some steps.
+state by the fetches of its dataset. The machine's speed drifts between arms, so a plain script runs
+beside all of them, and ratios are corrected by its speed. `alone`: the script without Coterie, with
+its two lines, and as the only agent of a run, each on one thread for some steps.
 
     python benchmarks/bench_own_loop.py [--parts unequal,alone] [--repeats 3] [--pairs 10]
         [--results FILE.json]
@@ -24,8 +25,9 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from itertools import chain
 from pathlib import Path
 from statistics import median
 from typing import Any
@@ -48,6 +50,7 @@ START_S = 180.0  # for all processes to come to their first step
 NUM_STEPS = 60  # of each process alone that are metered
 SKIPPED = 5  # steps of each before those
 POLL_S = 0.2
+REFERENCE_CORES = 0.3  # of the plain script that shows the machine's speed
 ARMS = ("solo", "ddp", "ours", "ours, all-reduce")
 ALONE = ("plain", "joined", "run --agents 1")
 
@@ -149,7 +152,8 @@ class Group:
     """What one arm came to."""
 
     per_s: list[float]  # samples of each process
-    busy: list[float] = field(default_factory=list)  # CPU-seconds a second of each
+    busy: list[float]  # CPU-seconds a second of each
+    window_s: tuple[float, float]  # in which it was metered
     strategies: list[str] = field(default_factory=list)  # in the order in which they were taken
     shares: Mapping[str, int] = field(default_factory=dict)
 
@@ -162,7 +166,7 @@ def metered(folder: Path) -> Group:
     stop_s = time.monotonic()
     windows = [within(told, start_s, stop_s) for told in fetches(folder).values()]
     at_work = [window for window in windows if window]  # who is left out of a group has none
-    return Group([per_s(window) for window in at_work], [busy(window) for window in at_work])
+    return Group([*map(per_s, at_work)], [*map(busy, at_work)], (start_s, stop_s))
 
 
 def throttled(starts: Sequence[Sequence[str]], folder: Path) -> Group:
@@ -215,13 +219,35 @@ RUN: Mapping[str, Callable[[Path], Group]] = {
 }
 
 
+@contextmanager
+def reference() -> Iterator[Callable[[float, float], float]]:
+    """A plain script on part of a core; gives its samples per CPU-second between two times."""
+    (throttle,) = make_throttles({"reference": REFERENCE_CORES}).values()
+    assert throttle is not None
+    with (
+        closing(throttle),
+        tempfile.TemporaryDirectory() as name,
+        running([sys.executable, "plain.py"], Path(name)) as program,
+    ):
+        (pid,) = await_first(Path(name), 1, [program])
+        throttle.apply(pid)
+
+        def speed(start_s: float, stop_s: float) -> float:
+            window = within(fetches(Path(name))[pid], start_s, stop_s)
+            return per_s(window) / busy(window)
+
+        yield speed
+
+
 def unequal() -> dict[str, Any]:
     """All arms once."""
     found = {}
-    for arm in ARMS:
-        with tempfile.TemporaryDirectory() as name:
-            found[arm] = vars(RUN[arm](Path(name)))
-        say(f"{arm}: {sum(found[arm]['per_s']):.1f} samples/s {found[arm]['strategies']}")
+    with reference() as speed:
+        for arm in ARMS:
+            with tempfile.TemporaryDirectory() as name:
+                group = RUN[arm](Path(name))
+            found[arm] = vars(group) | {"reference_per_s": speed(*group.window_s)}
+            say(f"{arm}: {sum(group.per_s):.1f} samples/s {group.strategies}")
     return found
 
 
@@ -272,6 +298,9 @@ def page(results: Mapping[str, Sequence[Mapping[str, Any]]]) -> Iterator[str]:
         sums = {arm: [sum(repeat[arm]["per_s"]) for repeat in repeats] for arm in ARMS}
         for arm in ARMS:
             yield f"| {arm}, samples/s | {spread(sums[arm])} |"
+        speeds = {arm: [repeat[arm]["reference_per_s"] for repeat in repeats] for arm in ARMS}
+        yield f"| the reference, samples per CPU-second | {spread([*chain(*speeds.values())])} |"
+        sums = {arm: [a / b for a, b in zip(sums[arm], speeds[arm], strict=True)] for arm in ARMS}
         for arm in ARMS[1:]:
             ratios = [a / b for a, b in zip(sums[arm], sums["solo"], strict=True)]
             yield f"| {arm} ÷ sum of the agents alone | {spread(ratios)} |"
