@@ -29,6 +29,11 @@ class StateCost(NamedTuple):
     send_s: float = 0.0
 
 
+def has_large_weights(run: Run) -> bool:
+    """Whether the next weights that a member sends are large, with frozen ones that are lacking."""
+    return has_large_state(run) or lacking_frozen_bytes(run) > 0
+
+
 def has_large_state(run: Run) -> bool:
     """Whether a member's state is worth not sending."""
     return _trained_bytes(run) + _frozen_bytes(run) > LARGE_STATE_BYTES

@@ -17,6 +17,7 @@ from coterie.coordinator.decisions.measurements import (
     update_estimates,
 )
 from coterie.coordinator.decisions.step_times import MIN_REPORTS
+from coterie.coordinator.state.progress import AwaitedBest
 from coterie.planner.partition.batch_shares import exact_shares, step_s
 from tests.support.coordinator_harness import BATCH
 from tests.support.reports import ENDLESS, feed
@@ -56,6 +57,22 @@ def test_agreeing_reports_change_an_estimate_at_once(harness):
     assert has_sudden_change(h.run)
     update_estimates(h.run)
     assert h.run.membership.members["a"].device.step_s(8) == pytest.approx(0.1)
+
+
+@pytest.mark.parametrize(
+    ("own_agents", "frozen_bytes", "is_change"),
+    [(["a"], 1 << 28, False), ([], 1 << 28, True), (["a"], 0, True)],
+)
+def test_steps_beside_the_transfer_of_large_weights_on_one_machine_are_no_change(
+    harness, own_agents, frozen_bytes, is_change
+):
+    h = harness(until=ENDLESS).run_until_training()
+    h.run.own_agents, h.run.results.awaited_best = own_agents, AwaitedBest("a", 1, 0.5)
+    for member in h.run.membership.members.values():
+        member.frozen_digest, member.frozen_bytes = "digest", frozen_bytes
+    for _ in range(2):
+        feed(h, "a", 0.1)
+    assert has_sudden_change(h.run) == is_change
 
 
 def test_a_script_is_planned_anew_once_all_its_first_estimates_are_corrected(harness):

@@ -23,6 +23,7 @@ from coterie.coordinator.state.agents import StageBaseline
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import Measurements
 from coterie.coordinator.state.run_state import Run
+from coterie.coordinator.state_cost import has_large_weights
 from coterie.planner.cost.goodput import predict
 from coterie.planner.cost.speed_update import (
     is_jump,
@@ -57,7 +58,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         work_fields |= set() if report.cpu_s is None else {"cpu_s"}
         run.outbox.log_event("work", member=name, **report.model_dump(include=work_fields))
         # Most of a report's steps came before the change of cores that it reports.
-        if not update_core_grant(run, name, report.cores):
+        if not (update_core_grant(run, name, report.cores) or _is_storing(run, name)):
             _record_timings(run, name, report)
     record_norms(run, name, report)
     if report.regroup_gap_s:
@@ -65,6 +66,12 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         round_s = run.measurements.throughput.median_round_s()
         pause_s = run.progress.add_recovery_pause(name, since_s, run.now_s, round_s)
         run.outbox.log_event("pause", member=name, seconds=pause_s)
+
+
+def _is_storing(run: Run, name: str) -> bool:
+    """Whether an agent sends large weights within its machine, which slows it for a few steps."""
+    awaited, is_own = run.results.awaited_best, name in (run.own_agents or ())
+    return is_own and awaited is not None and awaited.member == name and has_large_weights(run)
 
 
 def _record_timings(run: Run, name: str, report: RoundReport) -> None:

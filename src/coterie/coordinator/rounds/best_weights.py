@@ -6,7 +6,7 @@ from coterie.config.best_metric import WantedWeights, best_metric_of
 from coterie.coordinator.rounds.frozen_weights import completed
 from coterie.coordinator.state.checkpoints import ArrivingFiles, AwaitedBest
 from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.state_cost import has_large_state, lacking_frozen_bytes
+from coterie.coordinator.state_cost import has_large_weights
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 
@@ -33,8 +33,7 @@ def can_best_wait(run: Run) -> bool:
     memory meanwhile, and frozen ones would travel twice.
     """
     is_copied = run.results.standby_copy is not None and bool(run.planning.left_out)
-    is_costly = has_large_state(run) or lacking_frozen_bytes(run) > 0
-    return is_copied and not (is_costly or run.planning.is_asynchronous)
+    return is_copied and not (has_large_weights(run) or run.planning.is_asynchronous)
 
 
 def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
