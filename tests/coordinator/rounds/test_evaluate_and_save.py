@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import json
 import math
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
 
-from coterie.coordinator.rounds.evaluate_and_save import COMPARISON_S
+from coterie.coordinator.rounds.evaluate_and_save import (
+    COMPARISON_S,
+    EVALUATION_INTERVAL_S,
+    is_evaluation_due,
+)
 from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.leases import epoch_progress
 from coterie.planner.cost.failure_rate import MAX_PAUSED_FRACTION, MIN_INTERVAL_S
@@ -399,3 +404,14 @@ def test_a_request_brings_one_checkpoint(harness):
     h.run.is_save_requested = True
     h.run_until(lambda: h.now_s > 15.0)
     assert len(h.checkpoints) == 1
+
+
+@pytest.mark.parametrize(("left_s", "is_due"), [(10.0, False), (20.0, True)])
+def test_a_long_epoch_is_not_scored_just_before_its_end(harness, left_s, is_due):
+    h = harness(2)
+    h.num_train = 64_000
+    run = h.run_until_training().run
+    num_left = (1 - run.progress.ledger.num_epochs_issued) * h.num_train
+    run.planning.plan = replace(run.planning.plan, round_s=left_s, samples_per_round=num_left)
+    run.now_s += EVALUATION_INTERVAL_S + 1
+    assert is_evaluation_due(run) == is_due

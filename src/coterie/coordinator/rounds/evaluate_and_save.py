@@ -25,6 +25,7 @@ from coterie.transport.control import messages
 
 MAX_EVALUATION_FRACTION = 0.02  # of the time, for scores within an epoch
 EVALUATION_INTERVAL_S = 60.0  # between these
+NEAR_END_FRACTION = 0.25  # of that interval: so soon before the end of an epoch, its scores suffice
 MAX_SENDING_FRACTION = 0.25  # of the time, in which checkpoints occupy links
 COMPARISON_S = 2.5  # of each comparison: short and often, since the speed of machines varies
 
@@ -83,7 +84,16 @@ def is_evaluation_due(run: Run) -> bool:
         return True
     since_s = run.now_s - run.results.last_scored_s
     cost_s = run.results.scores.seconds if run.results.scores else 0.0
-    return since_s >= max(EVALUATION_INTERVAL_S, cost_s / MAX_EVALUATION_FRACTION)
+    interval_s = max(EVALUATION_INTERVAL_S, cost_s / MAX_EVALUATION_FRACTION)
+    return since_s >= interval_s and _until_epoch_scores_s(run) > NEAR_END_FRACTION * interval_s
+
+
+def _until_epoch_scores_s(run: Run) -> float:
+    """Predicted seconds from the issued rounds to the end of the next epoch that is scored."""
+    ledger, plan = run.progress.ledger, run.planning.plan
+    assert plan is not None
+    num_epochs = run.results.last_scored_epoch + run.job.score_every - ledger.num_epochs_issued
+    return num_epochs * ledger.num_train / plan.throughput_per_s
 
 
 def is_score_due_after(run: Run, num_epochs: int) -> bool:
