@@ -48,7 +48,7 @@ def test_each_step_is_timed_by_itself_and_the_warm_up_is_not() -> None:
 
 @pytest.mark.parametrize(("seconds", "num"), [(0.0, MIN_STEPS), (1e9, MAX_STEPS)])
 def test_the_number_of_steps_is_bounded(seconds: float, num: int) -> None:
-    assert len(probe(learner(), (1,), seconds).timings) == num
+    assert len(probe(learner(), (4,), seconds).timings) == num
 
 
 def test_long_steps_are_timed_on_small_batches() -> None:

@@ -26,7 +26,7 @@ from coterie.transport.control.messages import LinkMeasurements, Membership, Pro
 PROBE_SIZES_BYTES = (1 << 16, 1 << 18, 1 << 20)
 SLOW_TRIP_S = 0.1  # round trip: other delays are small beside it, so larger probes add little
 VERY_SLOW_TRIP_S = 1.0  # the same for the smallest probe
-MAX_PROBE_S = 2.5  # for the fewest steps of all sizes; beyond, one step of each is timed
+MAX_PROBE_S = 5.0  # for the fewest steps of all sizes; beyond, one step of each is timed
 MAX_STEP_S = 1.5  # of such a step, where a smaller batch allows it
 MIN_SIZE_RATIO = 4  # of its two batches: nearer ones say little about the time of a whole batch
 MAX_REPEATED_S = 6.0  # of a step that may have been slow for once
