@@ -83,3 +83,7 @@ def test_the_example_ends_where_its_loop_does(desk: Any) -> None:
     assert not audit(desk.events()).num_lost
     printed = [event["text"] for event in desk.events() if event["kind"] == "said"]
     assert [text.split(":")[0] for text in printed] == ["epoch 0", "epoch 1"]
+    decisions = desk.run("explain", "small", "--json", "--runs", desk.runs).answer["decisions"]
+    outcomes = [decision["outcome"] for decision in decisions if decision["outcome"]]
+    assert outcomes
+    assert all(each["predicted_round_s"] > 0 and each["achieved_round_s"] > 0 for each in outcomes)

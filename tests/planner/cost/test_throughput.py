@@ -11,7 +11,7 @@ from coterie.planner.cost.throughput import (
 
 
 def test_throughput_is_unknown_before_the_first_interval():
-    assert (Throughput().samples_per_s, Throughput().round_s) == (None, None)
+    assert Throughput().samples_per_s is None
     assert ThroughputMeter().recent_samples_per_s() == ThroughputMeter().median_round_s() == 0.0
 
 

@@ -100,8 +100,8 @@ def _round_steps(run: Run) -> int:
     assert strategy is not None
     num_steps = strategy.steps_per_sync
     is_spread = run.planning.is_asynchronous or strategy.overlap or strategy.num_fragments > 1
-    are_known = all(members[name].step_time_model for name in plan.shares if name in members)
-    if run.planning.requested_strategy or is_spread or are_known:
+    models = (members[name].step_time_model for name in plan.shares if name in members)
+    if run.planning.requested_strategy or is_spread or all(models):
         return num_steps
     short_s = max(FIRST_ROUND_S, plan.exchange_s / MAX_FIRST_SYNC_FRACTION)
     num_short = max(NUM_AGREEING, math.ceil(num_steps * short_s / plan.round_s))

@@ -31,11 +31,6 @@ class Throughput:
         """Samples a second; None before anything was timed."""
         return self.num_samples / self.seconds if self.seconds else None
 
-    @property
-    def round_s(self) -> float | None:
-        """Seconds a round; None before anything was timed."""
-        return self.seconds / self.num_rounds if self.num_rounds else None
-
 
 @dataclass
 class MemberTimings:
@@ -111,8 +106,8 @@ class ThroughputMeter:
     >>> meter.begin("ours", decision=1)
     >>> for now_s in range(3):
     ...     meter.record(float(now_s), num_samples=50 * now_s, num_rounds=now_s)
-    >>> meter.by_arm["ours"].samples_per_s, meter.by_decision[1].round_s
-    (50.0, 1.0)
+    >>> meter.by_arm["ours"].samples_per_s, meter.by_decision[1].num_rounds
+    (50.0, 2)
     """
 
     by_arm: dict[str, Throughput] = field(default_factory=lambda: defaultdict(Throughput))
