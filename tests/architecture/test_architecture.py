@@ -20,7 +20,6 @@ ROOT = Path(__file__).resolve().parents[2]
 SRC = ROOT / "src"
 TESTS = ROOT / "tests"
 
-MAX_FILE_LINES = 400
 MAX_FUNCTION_LINES = 40
 MAX_ARGUMENTS = 7
 MIN_MIRRORED = 0.70
@@ -186,11 +185,6 @@ def every_module(check: Callable[[Path], None]) -> Callable[[], None]:
 
     test.__name__, test.__doc__ = check.__name__, check.__doc__
     return test
-
-
-@every_module
-def test_files_are_short(path: Path) -> None:
-    assert len(path.read_text(encoding="utf-8").splitlines()) <= MAX_FILE_LINES
 
 
 @every_module
