@@ -6,21 +6,25 @@ Legend of shape suffixes: B samples of a batch.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, is_dataclass
 from typing import Any
 
+import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.errors import JobError
 from coterie.runs.signature import Signature
-from coterie.serving.model import Arrays, TensorSpec
+from coterie.serving.model import DATATYPES, Arrays, TensorSpec
 from coterie.serving.preprocessing import Preprocessing
 from coterie.tasks.outputs import extract_predictions
 from coterie.tasks.samples import device_of, to_device
 
 OUTPUT = "output"
+PLAIN_DTYPES = {
+    getattr(torch, dtype.name): name for name, dtype in DATATYPES.items() if name != "BYTES"
+}
 
 
 @dataclass(frozen=True)
@@ -78,29 +82,71 @@ def call_module(module: nn.Module, data: Any, device: torch.device) -> Any:
 
 
 def name_outputs(returned: Any) -> dict[str, Tensor]:
-    """The tensors that a module returned, by name.
+    """The tensors that a module returned, by name. The name of a nested tensor is its path.
 
-    >>> list(name_outputs({"digit": torch.ones(1), "odd": torch.ones(1)}))
-    ['digit', 'odd']
-    >>> list(name_outputs((torch.ones(1), torch.ones(1))))
-    ['output_0', 'output_1']
+    >>> one = torch.ones(1)
+    >>> list(name_outputs({"digit": one, "extra": {"odd": one}}))
+    ['digit', 'extra_odd']
+    >>> list(name_outputs((one, (one, one))))
+    ['output_0', 'output_1_0', 'output_1_1']
     """
     returned = extract_predictions(returned)
     if isinstance(returned, Tensor):
         return {OUTPUT: returned}
-    if isinstance(returned, Mapping):
-        return {name: part for name, part in returned.items() if isinstance(part, Tensor)}
-    if isinstance(returned, Sequence):
-        tensors = [part for part in returned if isinstance(part, Tensor)]
-        return {f"{OUTPUT}_{number}": part for number, part in enumerate(tensors)}
-    raise JobError(
-        f"expected a model that returns tensors, found {type(returned).__name__}; wrap it in a "
-        "module that does, and name that as the model"
-    )
+    has_names = isinstance(returned, Mapping) or is_dataclass(returned)
+    named: dict[str, Tensor] = {}
+    for path, tensor in _find_tensors(returned):
+        name = "_".join(path if has_names else (OUTPUT, *path))
+        if name in named:
+            raise JobError(f"Two outputs of the model are both called {name!r}. Rename one.")
+        named[name] = tensor
+    if not named:
+        raise JobError(
+            f"expected a model that returns tensors, found {type(returned).__name__}; wrap it in "
+            "a module that does, and name that as the model"
+        )
+    return named
+
+
+def _find_tensors(value: Any) -> list[tuple[tuple[str, ...], Tensor]]:
+    """The tensors, arrays and numbers in a nested value, each with its path."""
+    if isinstance(value, Tensor):
+        return [((), value)]
+    if isinstance(value, bool | int | float | np.ndarray | np.generic):
+        array = np.array(value)
+        return [((), torch.from_numpy(array))] if array.dtype.kind in "biufc" else []
+    if is_dataclass(value) and not isinstance(value, Mapping):
+        value = {each.name: getattr(value, each.name) for each in fields(value)}
+    if isinstance(value, Mapping):
+        parts = [*value.items()]
+    elif isinstance(value, Sequence) and not isinstance(value, str | bytes):
+        parts = [*enumerate(value)]
+    else:
+        return []
+    # Plain tensors come first, so that nested parts do not shift their names and positions.
+    parts.sort(key=lambda part: not isinstance(part[1], Tensor))
+    found = [(key, tensors) for key, part in parts if (tensors := _find_tensors(part))]
+    return [
+        ((str(key if isinstance(value, Mapping) else number), *path), tensor)
+        for number, (key, tensors) in enumerate(found)
+        for path, tensor in tensors
+    ]
 
 
 def as_array(output: Tensor) -> NDArray[Any]:
-    """An output as numpy has it, which knows no bfloat16."""
-    output = output.float() if output.dtype == torch.bfloat16 else output
-    array: NDArray[Any] = output.cpu().numpy()
+    """An output in a datatype of the protocols. A complex number becomes a pair of real ones."""
+    if output.dtype not in PLAIN_DTYPES or output.layout != torch.strided:
+        output = as_plain_tensor(output)
+    array: NDArray[Any] = output.numpy(force=True)
     return array
+
+
+def as_plain_tensor(output: Tensor) -> Tensor:
+    """A dense tensor with the same values, in a datatype that NumPy and the protocols have."""
+    if output.layout != torch.strided:
+        output = output.to_dense()
+    if output.is_quantized:
+        output = output.dequantize()
+    if output.is_complex():
+        output = torch.view_as_real(output.resolve_conj())
+    return output if output.dtype in PLAIN_DTYPES else output.float()
