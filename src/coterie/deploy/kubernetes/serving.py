@@ -62,7 +62,12 @@ def serving_objects(
         minReadySeconds=5,
         strategy={"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 0, "maxSurge": 1}},
     )
-    budget = {"maxUnavailable": 1, "selector": own_pods}
+    # Pods that still wait for weights are not ready, and would block the draining of their node.
+    budget = {
+        "maxUnavailable": 1,
+        "selector": own_pods,
+        "unhealthyPodEvictionPolicy": "AlwaysAllow",
+    }
     return {
         **model_objects(settings, keys),
         "network": [
@@ -94,7 +99,8 @@ def server_template(settings: Settings, serving: Serving, **spec: Any) -> Fields
     container = server_container(
         settings,
         [serving.source, *serving.options],
-        startupProbe=pods.http_probe("/readyz", 2, LOAD_S // 2),
+        # Not /readyz: a server may wait for the first weights of a training for hours.
+        startupProbe=pods.http_probe("/livez", 2, LOAD_S // 2),
         livenessProbe=pods.http_probe("/livez", 10, 6),
         lifecycle={"preStop": {"exec": {"command": ["sleep", str(UNLIST_S)]}}},
     )

@@ -16,7 +16,7 @@ from coterie.errors import EXIT_REFUSED
 
 EDGE_NODE = "node-role.kubernetes.io/edge"
 EXIT_SAVED = 130  # after SIGTERM
-SAVE_S = 120  # for the last checkpoint
+SAVE_S = 120  # for the last checkpoint, which needs the agents and the coordinator
 MAX_RESTARTS = 20  # after failures; evictions do not count
 NODE_PORTS = range(30_000, 32_768)
 LISTEN = f"0.0.0.0:{at.COORDINATOR_PORT}"
@@ -159,7 +159,13 @@ def _agents(settings: Settings, num_agents: int) -> Fields:
     ]
     container = pods.container(settings, "agent", args, livenessProbe=LIVENESS)
     folders = [*mounts.code_and_data(settings), mounts.keys_mount(settings, "join.key")]
-    template = pods.pod_template(settings, "agent", [container], [*folders, pods.SHARED_MEMORY])
+    template = pods.pod_template(
+        settings,
+        "agent",
+        [container],
+        [*folders, pods.SHARED_MEMORY],
+        terminationGracePeriodSeconds=SAVE_S,
+    )
     # Agents of two versions cannot learn together, and new ones would wait for the old ones' GPUs.
     strategy = {"type": "Recreate"}
     return objects.workload(
