@@ -103,4 +103,4 @@ def test_a_run_outlives_an_agent_and_its_time_limit(tmp_path):
     last = {event["kind"]: event for event in read(log)}
     assert last["run"]["resumed_from"] == f"step {saved}"
     assert last["summary"]["accuracy"] > 0.9
-    assert (tmp_path / "scontrol.log").read_text() == "requeue 7\n"
+    assert (tmp_path / "scontrol.log").read_text().count("requeue 7\n") == 1

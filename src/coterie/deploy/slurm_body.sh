@@ -7,13 +7,17 @@ port=${COTERIE_PORT:-$((20000 + job % 10000))}
 cd "$code" || exit 2
 
 # Runs in each task, on a GPU of its own. An agent that dies is started again, unless it was refused.
+# shellcheck disable=SC2317  # srun calls it
 agent() {
   IFS=, read -ra gpus <<<"${CUDA_VISIBLE_DEVICES:-}"
   if ((${#gpus[@]} > 1)); then
     export CUDA_VISIBLE_DEVICES=${gpus[SLURM_LOCALID % ${#gpus[@]}]}
   fi
+  # Slurm may signal this shell alone, and kills the agent as soon as this shell has ended.
+  trap 'kill -TERM "$!" 2>/dev/null; while kill -0 "$!" 2>/dev/null; do wait; done; exit 143' TERM
   for _ in 1 2 3 4; do
-    "$@" --name "$SLURMD_NODENAME-$SLURM_LOCALID"
+    "$@" --name "$SLURMD_NODENAME-$SLURM_LOCALID" &
+    wait "$!"
     status=$?
     if ((status == 0 || status == 2 || status == 143)); then break; fi
   done
@@ -26,17 +30,15 @@ coordinator=$!
 
 stopped_by=
 stop() {
-  if [[ -z $stopped_by ]]; then # a second signal would break off the last checkpoint
-    stopped_by=$1
-    kill -TERM "$coordinator" 2>/dev/null
-  fi
+  stopped_by=$1
+  kill -TERM "$coordinator" 2>/dev/null
 }
-trap 'stop time-limit' USR1
-trap 'stop slurm' TERM
+trap 'stop "${stopped_by:-time-limit}"' USR1
+trap 'stop slurm' TERM # Slurm ends the job, and decides itself whether to requeue it.
 
 # Neither a lost node nor a failed task ends the other agents.
-srun --no-kill --kill-on-bad-exit=0 --wait=0 --label --cpus-per-task="$SLURM_CPUS_PER_TASK" \
-  bash -c "$(declare -f agent); agent \"\$@\"" agent \
+srun --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 --label \
+  --cpus-per-task="$SLURM_CPUS_PER_TASK" bash -c "$(declare -f agent); agent \"\$@\"" agent \
   "$python" -m coterie.cli join "$host:$port" --key "$folder/keys/join.key" --root "$code" \
   --threads "$SLURM_CPUS_PER_TASK" --allow '*' --wait &
 agents=$!
@@ -44,9 +46,14 @@ agents=$!
 # Without agents the coordinator has a minute to finish; it would hold the nodes for nothing.
 alone_s=0
 while kill -0 "$coordinator" 2>/dev/null; do
-  if ! kill -0 "$agents" 2>/dev/null && ((++alone_s == 60)); then
-    echo "expected agents, found that all have ended; their lines above say why" >&2
-    stop no-agents
+  if [[ -z $stopped_by ]] && ! kill -0 "$agents" 2>/dev/null; then
+    wait "$agents"
+    if (($? == 143)); then # When the grace time of a preemption begins, only tasks get SIGTERM.
+      stop preemption
+    elif ((++alone_s == 60)); then
+      echo "All agents have ended. Their output above gives the reason." >&2
+      stop no-agents
+    fi
   fi
   sleep 1
 done
@@ -55,8 +62,10 @@ status=$?
 kill -TERM "$agents" 2>/dev/null
 wait "$agents"
 
-if [[ $stopped_by == time-limit ]] && ((status == 130)); then # saved, with more to do
-  scontrol requeue "$job"
-else
-  exit "$status"
+# Slurm does not requeue a job that ends by itself. A cancelled job must stay cancelled.
+if [[ $stopped_by == time-limit || $stopped_by == preemption ]] && ((status == 130 || status == 143)); then
+  if ! scontrol show job "$job" | grep -qE 'JobState=(CANCELLED|COMPLETING)'; then
+    scontrol requeue "$job" && exit 0
+  fi
 fi
+exit "$status"
