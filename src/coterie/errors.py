@@ -2,6 +2,7 @@
 
 EXIT_FAILED = 1  # exit code of a process that may be started again
 EXIT_REFUSED = 2  # exit code of one that would be refused again
+EXIT_TERMINATED = 143  # exit code of an agent that has received SIGTERM
 
 
 class CoterieError(Exception):

@@ -162,7 +162,9 @@ def test_losing_all_members_ends_the_run_with_a_message(harness):
     h = harness().run_until_training()
     h.kill("a", "b", "c")
     assert h.run.is_done
-    assert h.run.failure == ("expected a member with the trained model, found that all have failed")
+    assert h.run.failure == (
+        "expected a member with the trained model, found that all have failed or left"
+    )
 
 
 def test_losing_all_agents_while_measuring_ends_the_run_with_a_message(harness):

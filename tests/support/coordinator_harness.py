@@ -331,6 +331,8 @@ class CoordinatorHarness:
                 files = [f"state/{name}", *(["model"] if message.includes_model else [])]
                 for file in files:
                     yield from split_file(message.ticket, file, b"x")
+            case messages.Dismissal():
+                self._forget(name)
             case messages.Stop():
                 self._forget(name)
                 yield messages.Goodbye()

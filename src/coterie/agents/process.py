@@ -17,7 +17,7 @@ import torch
 from coterie.agents.group.worker import Worker
 from coterie.agents.runtime.error_output import errors_on_screen
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
-from coterie.agents.runtime.preemption import leave_on_sigterm
+from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
 from coterie.agents.runtime.raised_error import AgentFailed, describe_raised
 from coterie.agents.separate.process import run_separate_agent
 from coterie.agents.user_loop.script import ScriptContext, run_script
@@ -33,6 +33,7 @@ from coterie.config.user_code import check_same_code, remove_sources, write_sour
 from coterie.errors import (
     EXIT_FAILED,
     EXIT_REFUSED,
+    EXIT_TERMINATED,
     CoterieError,
     JobError,
     JoinError,
@@ -72,7 +73,7 @@ class JoinSettings:
     # Answers requests, where the run is a server: its offer, the folder of its code, key, name and
     # the port to connect to; returns why it ended.
     serve: Callable[[Mapping[str, Any], Path, JoinKey, str, str], str] | None = None
-    is_preemptible: bool = False  # whether SIGTERM is reported, since no engine sees the end
+    is_preemptible: bool = False  # whether it handles SIGTERM, which needs the main thread
 
     @property
     def forwarder_endpoint(self) -> str:
@@ -305,5 +306,6 @@ def _run_with_exit_code(run: Callable[[], str]) -> int:
         run()
     except CoterieError as error:
         print(f"coterie: {printable(quoted(error))}", file=sys.stderr)
-        return EXIT_FAILED if isinstance(error, TrainingError) else EXIT_REFUSED
-    return 0
+        if not was_terminated():
+            return EXIT_FAILED if isinstance(error, TrainingError) else EXIT_REFUSED
+    return EXIT_TERMINATED if was_terminated() else 0

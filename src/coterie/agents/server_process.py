@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import sys
 import time
 from pathlib import Path
@@ -101,6 +102,8 @@ def _make_run_loop(hello: Hello, welcome: Welcome) -> effects.EffectGenerator[st
 
 def main(endpoint: str, key_path: str, parent_pid: str) -> int:
     """Run a server process; its exit code."""
+    # Agents need the server for their last rounds; the coordinator ends it afterwards.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     watch = ProcessWatchdog(int(parent_pid))
     watch.start()
     torch.set_num_threads(1)

@@ -173,7 +173,7 @@ def join(
         join_settings = agent.JoinSettings(
             *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
             serve=_serve,
-            is_preemptible=not int(pid),
+            is_preemptible=True,
         )
         raise typer.Exit(agent.main(agent_name, join_settings, options.threads, rest_s))
 
@@ -204,7 +204,7 @@ def stand_by(
         from coterie.agents import process as agent
         from coterie.machine.throttle import DutyCycle
 
-        join_settings = agent.JoinSettings(endpoint, key, root, watch)
+        join_settings = agent.JoinSettings(endpoint, key, root, watch, is_preemptible=True)
         raise typer.Exit(
             agent.run_spare(job, join_settings, threads, lambda duty: DutyCycle(duty).rest_s)
         )

@@ -79,6 +79,8 @@ class Coordinator:
         elif isinstance(message, messages.Goodbye):
             membership.members.pop(name, None)
             membership.suspects.pop(name, None)
+        elif isinstance(message, messages.LeaveRequest):
+            self._handle_leave_request(name)
         elif isinstance(message, messages.Hello | messages.Reconnected):
             membership.suspects.pop(name, None)  # it starts again
             self._handle_message(name, message)
@@ -94,19 +96,11 @@ class Coordinator:
 
     def handle_loss(self, name: str, reason: str, now_s: float) -> None:
         """Continue without an agent or a server that has failed."""
-        run, membership = self.run, self.run.membership
+        run = self.run
         run.now_s = now_s
         if name == SERVER and not run.is_ending:
             self._handle_server_loss(reason)
-        membership.reported_dead.add(name)
-        if (member := membership.find(name)) is not None:
-            if member.device is not None:
-                membership.known_devices[name] = member.device
-            was_needed = self._remove_member(name)
-            membership.suspects.pop(name, None)
-            run.outbox.log_event("agent", member=name, state="lost", reason=reason)
-            membership.num_lost += was_needed
-            membership.failure_counts[name] += was_needed
+        run.lose_agent(name, reason)
         self._advance()
 
     def reject(self, name: str, reason: str, now_s: float) -> None:
@@ -167,6 +161,14 @@ class Coordinator:
             else:
                 run.fail(str(error))
 
+    def _handle_leave_request(self, name: str) -> None:
+        """Dismiss an agent that holds nothing to save; the lifecycle saves before others leave."""
+        run, member = self.run, self.run.membership.members.get(name)
+        if member is not None and (run.is_ending or (run.has_begun and run.has_work(name))):
+            member.is_leaving = True
+        else:
+            run.dismiss(name)
+
     def _record_heartbeat(self, name: str) -> None:
         """Ask a member that was silent for long, and could not be replaced, what it did meanwhile.
 
@@ -217,25 +219,12 @@ class Coordinator:
         """Give a member's work to others until it responds again."""
         membership = self.run.membership
         member = membership.members[name]
-        self._remove_member(name)
+        self.run.remove_member(name)
         member.is_outdated = True
         membership.suspects[name] = member
         self.run.outbox.log_event("agent", member=name, state="suspected", reason=reason)
         membership.num_suspected += 1
         membership.failure_counts[name] += 1
-
-    def _remove_member(self, name: str) -> bool:
-        """Continue without a member; returns whether it had work."""
-        run, membership = self.run, self.run.membership
-        if membership.members.pop(name, None) is None:
-            return False
-        membership.missing.add(name)
-        membership.up_to_date.discard(name)
-        run.planning.left_out.discard(name)
-        run.results.drop_files_of(name)
-        if had_work := run.has_work(name):
-            membership.is_aborted = run.results.has_shrunk_since_save = True
-        return had_work
 
     def _is_replaceable(self, name: str) -> bool:
         """Whether the run can continue without a member: another one holds the parameters."""

@@ -24,6 +24,7 @@ from coterie.coordinator.rounds.evaluate_and_save import (
     request_checkpoint,
     run_comparisons,
 )
+from coterie.coordinator.rounds.leaving import save_for_leaving_agents
 from coterie.coordinator.rounds.reachability import probe_hosts, reject_unreachable
 from coterie.coordinator.rounds.regroup import (
     admit_newcomers,
@@ -91,6 +92,8 @@ def train(run: Run, comparisons_due: list[float]) -> Steps:
     while (membership.is_aborted and run.has_begun) or not (run.stop_reason or run.reached_limit()):
         if membership.is_aborted:
             yield from recover_group(run)
+        elif membership.leaving_names:
+            yield from save_for_leaving_agents(run)
         elif newcomers(run):
             yield from admit_newcomers(run)
         elif run.planning.waiting_reason:

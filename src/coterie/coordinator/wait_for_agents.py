@@ -90,7 +90,8 @@ def wait_for_others(run: Run) -> Steps:
     run.outbox.log_event("warning", text=text)
 
     def can_continue() -> bool:
-        return run.is_interrupted or bool(run.reached_limit() or newcomers(run))
+        has_changed = newcomers(run) or run.membership.leaving_names
+        return run.is_interrupted or bool(run.reached_limit() or has_changed)
 
     def joining() -> list[str]:
         members = run.membership.members

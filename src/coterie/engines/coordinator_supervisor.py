@@ -56,8 +56,8 @@ def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) ->
             if not coordinator.restart_if_needed(has_decided):
                 break
     exit_code = coordinator.popen.returncode
-    if coordinator.is_stop_requested and exit_code < 0:  # before it could handle the signal
-        exit_code = EXIT_INTERRUPTED
+    if coordinator.is_stop_requested and (exit_code < 0 or exit_code == EXIT_MODEL_LOST):
+        exit_code = EXIT_INTERRUPTED  # it ended before it could handle the signal
     if exit_code in (EXIT_MODEL_LOST, EXIT_INTERRUPTED):  # nobody needs the keys to restart it
         remove_keys(run_folder)
     if exit_code == EXIT_REFUSED and not has_decided:

@@ -99,7 +99,10 @@ def test_no_member_copies_parameters_of_a_newcomer(harness):
     h.connect("b")
     h.run_until_sent(messages.Membership, to="b")
     h.kill("a")  # the only one that has learned anything
-    assert h.run.failure == "expected a member with the trained model, found that all have failed"
+    assert (
+        h.run.failure
+        == "expected a member with the trained model, found that all have failed or left"
+    )
 
 
 def leave_c_out(harness, **options):
@@ -150,7 +153,10 @@ def test_an_agent_that_is_left_out_joins_when_it_is_needed(harness):
 def test_an_agent_that_was_left_out_is_outdated_until_it_joins(harness):
     h = call_c_in(harness)
     h.kill("b")
-    assert h.run.failure == "expected a member with the trained model, found that all have failed"
+    assert (
+        h.run.failure
+        == "expected a member with the trained model, found that all have failed or left"
+    )
 
 
 def dismiss_c(harness):

@@ -9,12 +9,22 @@ from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.coordinator.separate.grouping import PATIENCE_S
 from coterie.coordinator.separate.learners import LearnerState
 from coterie.coordinator.separate.placement import PLACEMENT_INTERVAL_S
-from coterie.transport.control.messages import SERVER, Heartbeat, Hello, Rejection
+from coterie.transport.control.file_chunks import split_file
+from coterie.transport.control.messages import (
+    SERVER,
+    Goodbye,
+    Heartbeat,
+    Hello,
+    LeaveRequest,
+    Rejection,
+    Stop,
+)
 from coterie.transport.control.task_messages import (
     AffinityReport,
     LearnerFailed,
     LearnerProgress,
     LearnerReleased,
+    StateSent,
     TaskCapabilities,
 )
 
@@ -268,3 +278,18 @@ def test_a_report_of_progress_does_not_look_at_all_learners(monkeypatch: Any) ->
     monkeypatch.setattr(LearnerState, "has_reached_limit", lambda self, _: seen.add(self.name))
     run.receive("a", learned("t3", 2), 0.1)
     assert seen == {"t3"}
+
+
+def test_an_agent_that_receives_sigterm_sends_its_states_which_are_saved_at_once() -> None:
+    run = make_coordinator(("greek",))
+    run.start(0.0)
+    connect(run, "a", 0.0)
+    run.receive("a", LeaveRequest(), 0.1)
+    assert ("a", Stop(reason="it received SIGTERM")) in run.run.outbox.messages
+    state = split_file(0, "greek/model.safetensors", b"x")
+    for message in (*state, StateSent(pupil="greek", num_steps=5), Goodbye()):
+        run.receive("a", message, 0.2)
+    run.tick(0.3)
+    assert run.run.outbox.checkpoints[-1].meta["steps"] == {"greek": 5}
+    connect(run, "b", 0.4)
+    assert placement(run) == {"greek": "b"}

@@ -6,6 +6,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from coterie.engines.processes.signals import call_on_interrupt
+
 SRC = Path(__file__).parents[3] / "src"
 LONG_CALL = """
 import hashlib
@@ -32,3 +36,15 @@ def test_ctrl_c_is_answered_while_one_call_takes_long() -> None:
     assert "again to stop without saving" in process.stderr.readline()
     process.kill()
     process.communicate()
+
+
+@pytest.mark.parametrize(
+    ("numbers", "num_calls"),
+    [([signal.SIGTERM] * 3, 1), ([signal.SIGINT] * 2, 2), ([signal.SIGTERM, signal.SIGINT], 2)],
+)
+def test_only_ctrl_c_can_be_repeated(numbers: list[int], num_calls: int) -> None:
+    calls: list[None] = []
+    with call_on_interrupt(lambda: calls.append(None)):
+        for number in numbers:
+            signal.raise_signal(number)
+    assert len(calls) == num_calls

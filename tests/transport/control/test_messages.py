@@ -26,6 +26,7 @@ from coterie.transport.control.messages import (
     Block,
     CoordinatorMessage,
     DataWarning,
+    Dismissal,
     EndProbe,
     Evaluate,
     FinishSync,
@@ -35,6 +36,7 @@ from coterie.transport.control.messages import (
     Hello,
     HostReachability,
     JobRefused,
+    LeaveRequest,
     LinkMeasurements,
     Membership,
     OfferEpoch,
@@ -110,6 +112,7 @@ FROM_AGENT: list[WireMessage] = [
     ScriptOutput(text="epoch 1: 0.93"),
     DataWarning(text="ink is left out"),
     Goodbye(),
+    LeaveRequest(),
 ]
 BLOCK = Block(
     term=2,
@@ -138,6 +141,7 @@ FROM_COORDINATOR: list[WireMessage] = [
     OfferEpoch(group_version=2, data_epoch=3, epoch_loss=0.5),
     SendState(group_version=2, ticket=7, includes_model=True),
     Stop(reason="done"),
+    Dismissal(),
     STATE,
     Heartbeat(),
 ]

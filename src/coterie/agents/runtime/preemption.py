@@ -1,25 +1,77 @@
-"""An agent that is told to end says so, so that the others need not wait for its silence."""
+"""What an agent does on SIGTERM: it tells the coordinator, and leaves once its state is saved.
+
+Schedulers signal the processes of a job in any order, and some of them more than once.
+"""
 
 from __future__ import annotations
 
+import functools
 import os
 import signal
 import threading
+import time
 
+from coterie.errors import EXIT_TERMINATED
 from coterie.transport.control.channel import ControlClient
-from coterie.transport.control.messages import Goodbye
+from coterie.transport.control.messages import Goodbye, LeaveRequest
+
+REPEAT_S = 1.0  # a broken connection may lose a request
+MAX_SILENCE_S = 10.0  # of the coordinator, after which nobody is expected to save the state
+
+_was_terminated = threading.Event()
+
+
+def was_terminated() -> bool:
+    """Whether this agent has received SIGTERM."""
+    return _was_terminated.is_set()
 
 
 def leave_on_sigterm(client: ControlClient) -> None:
-    """Have SIGTERM inform the coordinator before it ends the process."""
+    """Have SIGTERM end the process as soon as the coordinator no longer needs it."""
+    if was_terminated():  # while it took part under an earlier coordinator
+        os._exit(EXIT_TERMINATED)
 
     def leave() -> None:
-        client.send(Goodbye(reason="it was told to end (SIGTERM)"))
-        client.close()
-        os.kill(os.getpid(), signal.SIGTERM)
+        wait_for_dismissal(client)
+        os._exit(EXIT_TERMINATED)
 
     def on_signal(number: int, frame: object) -> None:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        threading.Thread(target=leave).start()  # the interrupted one may hold the client's lock
+        if not was_terminated():
+            _was_terminated.set()
+            # The interrupted thread may hold the client's lock.
+            threading.Thread(target=leave, daemon=True).start()
 
     signal.signal(signal.SIGTERM, on_signal)
+    _protect_forked_children()
+
+
+def wait_for_dismissal(client: ControlClient) -> None:
+    """Ask to leave, and return once the coordinator has agreed or is silent."""
+    while time.monotonic() - client.last_received_s < MAX_SILENCE_S:
+        client.send(LeaveRequest())
+        if client.dismissed.wait(REPEAT_S):
+            return
+    client.send(Goodbye(reason=LeaveRequest.REASON))
+
+
+@functools.cache
+def _protect_forked_children() -> None:
+    """Have children such as DataLoader workers outlive a SIGTERM that does not come from the agent.
+
+    The agent needs them for its last steps, and PyTorch raises an exception when a worker dies.
+    """
+    if hasattr(signal, "sigtimedwait"):  # only this call tells who sent a signal
+        os.register_at_fork(after_in_child=_defer_sigterm)
+
+
+def _defer_sigterm() -> None:
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+    threading.Thread(target=_end_with_parent, args=(os.getppid(),), daemon=True).start()
+
+
+def _end_with_parent(parent_pid: int) -> None:
+    """After a SIGTERM, end this process once its parent has sent one too, or has ended."""
+    received: signal.struct_siginfo | None = signal.sigwaitinfo({signal.SIGTERM})
+    while os.getppid() == parent_pid and not (received and received.si_pid == parent_pid):
+        received = signal.sigtimedwait({signal.SIGTERM}, REPEAT_S)
+    os._exit(0)  # as DataLoader workers do; PyTorch reports any other exit code as an error

@@ -38,7 +38,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
     present.sort(key=run.is_guest)  # the first one prints, scores and saves for all
     if not present:
         run.is_model_lost = True
-        reason = "expected a member with the trained model, found that all have failed"
+        reason = "expected a member with the trained model, found that all have failed or left"
         raise TrainingError(run.final_failure or reason)
     # Within a round, members that take local steps keep optimizers of their own.
     must_sync = run.planning.needs_equal_optimizers(run.layout) and not (

@@ -178,6 +178,8 @@ def train_for(run: Run, shares: Mapping[str, int], seconds: float) -> Steps:
     """Train with certain shares for a while, and wait until these rounds are done."""
     until_s = run.now_s + seconds
     while run.now_s < until_s and not (run.is_interrupted or run.reached_limit()):
+        if run.membership.leaving_names:
+            break
         first_round = issue_block(run, shares)
         if first_round == run.progress.ledger.next_round:  # every epoch is issued
             break

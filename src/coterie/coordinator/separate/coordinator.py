@@ -7,6 +7,7 @@ agents continue, and report to the next one.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -145,7 +146,12 @@ class SeparateCoordinator:
                 run.outbox.log_event("said", member=name, text=message.text)
             case messages.Rejection() | messages.DataWarning():
                 run.outbox.log_problem(message)
+            case messages.LeaveRequest():
+                self._handle_leave_request(name)
             case messages.Goodbye(reason=reason):
+                if name in run.membership.leaving_names:
+                    reason = messages.LeaveRequest.REASON
+                    self._last_saved_s = -math.inf  # its last states are saved without delay
                 self._remove_agent(name, reason or "it left")
 
     def handle_loss(self, name: str, reason: str, now_s: float) -> None:
@@ -216,6 +222,16 @@ class SeparateCoordinator:
         if name in membership.suspects and liveness is Liveness.FAILED:
             del membership.suspects[name]
             run.outbox.evicted.append(name)
+
+    def _handle_leave_request(self, name: str) -> None:
+        """Have an agent send its last states and leave; one that has none is dismissed at once."""
+        run, reason = self.run, messages.LeaveRequest.REASON
+        if name in run.capabilities:
+            run.membership.members[name].is_leaving = True
+            run.outbox.send(name, messages.Stop(reason=reason))
+        else:
+            run.outbox.send(name, messages.Dismissal())
+            self._remove_agent(name, reason)
 
     def _query_identity(self, name: str) -> None:
         """Ask an agent that was given up, and is alive, to identify itself and report its state."""

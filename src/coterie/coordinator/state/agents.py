@@ -49,6 +49,7 @@ class AgentRecord:
     last_log_error: float | None = None  # of its last measured step time, against the estimate
     frozen_digest: str = ""  # see StepProfile
     frozen_bytes: int = 0
+    is_leaving: bool = False  # it has received SIGTERM, and waits to be dismissed
     # After it reconnected:
     last_round: int = 0  # that it committed
     has_state: bool = False  # whether it holds the parameters of that round

@@ -60,6 +60,11 @@ class AgentRegistry:
         known = self.members.keys() | self.suspects.keys() | {SERVER}
         return sorted(self.signs_of_life_s.keys() - known)
 
+    @property
+    def leaving_names(self) -> list[str]:
+        """Connected agents that wait to be dismissed."""
+        return [name for name, member in self.members.items() if member.is_leaving]
+
     def find(self, name: str) -> AgentRecord | None:
         """An agent that is connected or suspected."""
         return self.members.get(name) or self.suspects.get(name)

@@ -190,6 +190,38 @@ class Run(BaseRun):
         self.outbox.log_event("agent", member=name, state="refused", reason=reason)
         del self.membership.members[name]
 
+    def dismiss(self, name: str) -> None:
+        """Let an agent go that has asked to leave."""
+        self.outbox.send(name, messages.Dismissal())
+        self.lose_agent(name, messages.LeaveRequest.REASON)
+
+    def lose_agent(self, name: str, reason: str) -> None:
+        """Continue without an agent whose process has ended, or is about to."""
+        membership = self.membership
+        membership.reported_dead.add(name)
+        if (member := membership.find(name)) is None:
+            return
+        if member.device is not None:
+            membership.known_devices[name] = member.device
+        was_needed = self.remove_member(name)
+        membership.suspects.pop(name, None)
+        self.outbox.log_event("agent", member=name, state="lost", reason=reason)
+        membership.num_lost += was_needed
+        membership.failure_counts[name] += was_needed
+
+    def remove_member(self, name: str) -> bool:
+        """Continue without a member; returns whether it had work."""
+        membership = self.membership
+        if membership.members.pop(name, None) is None:
+            return False
+        membership.missing.add(name)
+        membership.up_to_date.discard(name)
+        self.planning.left_out.discard(name)
+        self.results.drop_files_of(name)
+        if had_work := self.has_work(name):
+            membership.is_aborted = self.results.has_shrunk_since_save = True
+        return had_work
+
     def send_to_group(self, message: messages.WireMessage) -> None:
         """Send a message to every connected member of the group, and to its server."""
         if self.membership.server.hello is not None:

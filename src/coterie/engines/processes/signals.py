@@ -21,7 +21,8 @@ SAVING_TEXT = "saving…; press Ctrl-C again to stop without saving"
 def call_on_interrupt(on_interrupt: Callable[[], object]) -> Iterator[None]:
     """Have Ctrl-C and SIGTERM call a function, and answer the first of them at once.
 
-    Only the main thread can receive signals.
+    A repeated SIGTERM is ignored: a scheduler and a wrapper script may each send one, and the
+    second would stop the run without saving. Only the main thread can receive signals.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -56,11 +57,18 @@ def _answered(*numbers: int) -> Iterator[None]:
 
 @contextmanager
 def _handled(on_interrupt: Callable[[], object]) -> Iterator[None]:
-    # A lambda, as `signal` calls repr() on its handler: that of a bound method may be a data set's.
-    previous = {
-        number: signal.signal(number, lambda *_: on_interrupt())
-        for number in (signal.SIGINT, signal.SIGTERM)
-    }
+    has_had_sigterm = False
+
+    # Not a bound method: `signal` calls repr() on its handler, which may be that of a data set.
+    def handle(number: int, frame: object) -> None:
+        nonlocal has_had_sigterm
+        if number == signal.SIGTERM:
+            if has_had_sigterm:
+                return
+            has_had_sigterm = True
+        on_interrupt()
+
+    previous = {number: signal.signal(number, handle) for number in (signal.SIGINT, signal.SIGTERM)}
     try:
         yield
     finally:

@@ -36,6 +36,7 @@ from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import (
     HEARTBEAT_S,
+    Dismissal,
     Heartbeat,
     Hello,
     Membership,
@@ -105,6 +106,7 @@ class ControlClient:
     def __init__(self, endpoint: str, key: JoinKey, identity: str) -> None:
         self.inbox = Inbox()
         self.disconnect_reason = ""  # why this end gave up the connection, if it did
+        self.dismissed = threading.Event()  # answers a LeaveRequest, also while computing
         self.computing_since_s: float | None = None  # on the monotonic clock, while computing
         self.last_received_s = time.monotonic()
         self.memory_bytes: Callable[[], int] = lambda: 0  # for heartbeats; 0 discloses nothing
@@ -249,6 +251,8 @@ class ControlClient:
                 self._has_shared_value.notify_all()
         elif isinstance(message, Heartbeat):
             mark_alive()
+        elif isinstance(message, Dismissal):
+            self.dismissed.set()
         else:
             self._put(message)
 

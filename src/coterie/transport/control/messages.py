@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import cached_property
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import Field
 
@@ -233,6 +233,20 @@ class Goodbye(WireMessage):
     reason: str = ""  # empty if the coordinator asked it to leave
 
 
+class LeaveRequest(WireMessage):
+    """The agent has received SIGTERM, and works on until it is dismissed."""
+
+    REASON: ClassVar[str] = "it received SIGTERM"
+
+    kind: Literal["leave-request"] = "leave-request"
+
+
+class Dismissal(WireMessage):
+    """The run no longer needs an agent that has asked to leave."""
+
+    kind: Literal["dismissal"] = "dismissal"
+
+
 class Welcome(WireMessage):
     """The agent is admitted."""
 
@@ -368,11 +382,11 @@ AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | DataWarning | Goodbye,
+    | DataWarning | Goodbye | LeaveRequest,
     _BY_KIND,
 ]  # fmt: skip
 CoordinatorMessage = Annotated[
     Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLinks | Block
-    | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat,
+    | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal,
     _BY_KIND,
 ]  # fmt: skip
