@@ -14,20 +14,6 @@ from coterie.training.record_privacy import RecordPrivacy
 PRIVACY = Privacy(epsilon=2, unit="record", clip=0.5, noise=4)  # four steps on all records
 
 
-class Centred(nn.Module):
-    def forward(self, x):
-        return x - 0.5 * x.mean(0)
-
-
-class Recurrent(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.lstm = nn.LSTM(1, 4, batch_first=True)
-
-    def forward(self, x):
-        return self.lstm(x[..., None])[0][:, -1]
-
-
 class Remembering(nn.Module):
     def __init__(self):
         super().__init__()
@@ -49,20 +35,10 @@ def flat_gradient(model):
     return torch.cat([p.grad.flatten() for p in model.parameters()])
 
 
-@pytest.mark.parametrize(
-    ("layer", "weights", "uses_opacus"),
-    [
-        (nn.Tanh, None, True),
-        (nn.Tanh, torch.tensor([0.1, 3.0]), True),
-        (Centred, None, False),
-        (Recurrent, None, False),
-        (lambda: nn.ReLU(inplace=True), None, False),
-    ],
-)
-def test_each_record_is_clipped_by_itself(monkeypatch, layer, weights, uses_opacus):
+def test_each_record_is_clipped_by_itself(monkeypatch):
     monkeypatch.setattr("coterie.sync.privacy.mechanism.secret_normal", lambda size: 0.0)
-    monkeypatch.setattr(record_privacy, "_MAX_VALUES", 130)
-    task = task_with(layer(), nn.CrossEntropyLoss(weights))
+    weights = torch.tensor([0.1, 3.0])
+    task = task_with(nn.Tanh(), nn.CrossEntropyLoss(weights))
     model, expected = task.build(), 0
     for x, y in task.train:
         model.zero_grad()
@@ -73,7 +49,6 @@ def test_each_record_is_clipped_by_itself(monkeypatch, layer, weights, uses_opac
     for _ in range(2):
         list(private.gradients(model, 2))
         torch.testing.assert_close(flat_gradient(model), expected)
-    assert private.uses_opacus == uses_opacus
 
 
 def test_an_empty_batch_gets_the_full_noise(monkeypatch):
@@ -82,7 +57,6 @@ def test_an_empty_batch_gets_the_full_noise(monkeypatch):
     model, private = task.build(), RecordPrivacy(PRIVACY, task, 4, 1)
     list(private.gradients(model, 1))
     assert flat_gradient(model).std().item() == pytest.approx(4 * 0.5 / 4, rel=0.04)
-    assert private.uses_opacus
 
 
 def test_steps_are_charged_before_the_first_and_remembered(tmp_path):

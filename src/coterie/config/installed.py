@@ -33,7 +33,6 @@ EXTRAS: dict[
     "kubernetes_validate": ("kubernetes-validate", "deploy"),
     "lightning": ("lightning", "libraries"),
     "matplotlib": ("matplotlib", "plots"),
-    "opacus": ("opacus", "privacy"),
     "peft": ("peft", "libraries"),
     "orjson": ("orjson", "serve"),
     "prometheus_client": ("prometheus-client", "serve"),

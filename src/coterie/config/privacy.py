@@ -56,7 +56,6 @@ class Privacy(JobSection):
         """What has to be installed for it."""
         needed = {
             "dp_accounting": self.epsilon is not None,
-            "opacus": self.protects_records,
             "cryptography": self.secure_aggregation,
             "Crypto": self.secure_aggregation,
         }

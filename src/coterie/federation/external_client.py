@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import warnings
 import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -23,7 +24,7 @@ from coterie.runs.run_lock import exclusive_use
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.kinds import from_spec
 from coterie.tasks.passes import as_map_style
-from coterie.training.record_privacy import RecordPrivacy
+from coterie.training.record_privacy import RecordPrivacy, batch_dependence_warning
 
 Array = NDArray[Any]
 _SERVER_KEYS = ("strategy", "agents", "engine", "baselines", "drill")
@@ -45,6 +46,8 @@ class ExternalClient:
         self._task = from_spec(job.name, job.task, job.root)
         self._trainer = LocalTrainer(job, self._task)
         self._settings = self._trainer.settings
+        if job.privacy and (text := batch_dependence_warning(self._task, self._trainer.model)):
+            warnings.warn(text, stacklevel=2)
         self._ledger_folder = path.resolve().with_name(f"{job.name}-ledger")
         self.first_arrays = [values.numpy() for values in self._trainer.weights().values()]
         self.num_train = self._task.num_train

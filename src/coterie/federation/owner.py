@@ -19,6 +19,7 @@ from coterie.tasks.data_signature import describe_data
 from coterie.tasks.kinds import validate_task
 from coterie.tasks.references import instantiate
 from coterie.tasks.samples import MapStyle
+from coterie.training.record_privacy import batch_dependence_warning
 
 
 def on_data(task: NamedTask, train: MapStyle, test: MapStyle | None = None) -> NamedTask:
@@ -71,6 +72,12 @@ class OwnerAgent:
             "num_values": self.layout.size,
         }
         return terms.model_copy(update=known)
+
+    def warnings(self) -> list[str]:
+        """What the user should know before the first round. It is found on the owner's data."""
+        if self.job.privacy is None or not self.job.privacy.protects_records:
+            return []
+        return [*filter(None, [batch_dependence_warning(self.task, self.trainer.model)])]
 
     def follow(self, state: FederationState) -> None:
         """Fit the owner's own personal parameters, so that the run's model is a whole one."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -14,13 +14,21 @@ from torch import Tensor
 
 from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
-from coterie.federation.messages import BudgetUsed, FederationMessage, Receipt, SecureStep, Train
+from coterie.federation.messages import (
+    BudgetUsed,
+    FederationMessage,
+    FinalModel,
+    Receipt,
+    SecureStep,
+    Train,
+)
 from coterie.federation.terms import summed_norm
 from coterie.sync.privacy.accountant import budget_of, check_one_round
 from coterie.sync.privacy.ledger import BudgetSpent
 from coterie.sync.privacy.mechanism import GRID, clip_to_grid
 from coterie.tasks.base import IndexedTask
 from coterie.training.record_privacy import RecordPrivacy
+from coterie.training.state_guard import StateGuard, task_functions
 
 if TYPE_CHECKING:
     from coterie.sync.privacy.secure_sum import SumClient
@@ -93,10 +101,21 @@ class PrivateGuest(Guest):
             self._noisy = key, super()._update(request)
         return self._noisy[1]
 
+    def _score(self, request: Train | FinalModel) -> dict[str, float]:
+        with forgetting_records(self.trainer, self.task):
+            return super()._score(request)
+
     def _gradients(self, request: Train) -> Iterable[object]:
         if self.records is None:
             return super()._gradients(request)
         return self.records.gradients(self.trainer.model, self._num_steps)
+
+
+def forgetting_records(trainer: LocalTrainer, task: IndexedTask) -> AbstractContextManager[object]:
+    """Under record-level privacy, undo what the model and the loss remember of a block's data."""
+    if trainer.job.privacy is None or not trainer.job.privacy.protects_records:
+        return nullcontext()
+    return StateGuard(trainer.model, *task_functions(task))
 
 
 def make_guest(

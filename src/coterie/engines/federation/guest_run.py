@@ -15,7 +15,7 @@ from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
 from coterie.federation.own_data import OwnData
-from coterie.federation.private_guest import PrivateGuest, make_guest
+from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
 from coterie.runs import checkpoint
 from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.event_text import format_number
@@ -56,7 +56,8 @@ class GuestRun:
                 f"expected the federation's model of {terms.num_values:,} values, found another of "
                 f"{layout.size:,}; install the versions of the packages that its owner has"
             )
-        data.check(self._task, self._trainer.model, samples)
+        with forgetting_records(self._trainer, self._task):
+            data.check(self._task, self._trainer.model, samples)
         say(f"Your data fit: {len(train):,} samples to learn from, {len(test or ()):,} held out.")
         self._newest: Train | FinalModel | None = None
         self._num_saves = 0

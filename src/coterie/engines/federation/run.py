@@ -140,8 +140,8 @@ class FederatedRun:
         if link.is_real and "resumed_round" not in self._run_fields:
             self._save(is_logged=False)  # before any guest knows the address that it keeps
         records.begin(**self._run_fields)
-        if warning:
-            records.log("warning", text=warning)
+        for text in filter(None, [warning, *self._owner.warnings()]):
+            records.log("warning", text=text)
         link.admit(rounds.roster)
         with suppress(_Stopped):
             self._learn()

@@ -6,6 +6,7 @@ import heapq
 import itertools
 import math
 from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from coterie.federation.splits import GuestData, hold_out, split_among
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.references import instantiate
 from coterie.tasks.samples import resolve_dataset
+from coterie.training.state_guard import StateGuard, task_functions
 
 STEPS_PER_S = 100  # of a guest of speed 1
 
@@ -95,7 +97,8 @@ class SimulatedLink:
     def answer_of(self, name: str, request: FederationMessage) -> bytes | None:
         """What a guest sends; None for nothing."""
         try:
-            honest = self.guests[name].answer(request)
+            with self._isolation():
+                honest = self.guests[name].answer(request)
         except Exception as error:
             error.add_note(f"on the data of {name}")
             raise
@@ -115,6 +118,13 @@ class SimulatedLink:
     def close(self, is_over: bool) -> None:
         """Forget what was asked."""
         self._at_work.clear()
+
+    def _isolation(self) -> AbstractContextManager[object]:
+        """What the shared model remembers of a guest would reach the run's weights unprotected."""
+        owner = self._owner
+        if owner.job.privacy is None or not owner.job.privacy.protects_guests:
+            return nullcontext()
+        return StateGuard(owner.trainer.model, *task_functions(owner.task))
 
     def _deliver(self, roster: Roster) -> None:
         settings, batch = self._owner.settings, self._owner.job.batch

@@ -1,0 +1,229 @@
+"""The gradient of each record, as a function of the model and of that record alone.
+
+Each record is collated alone, and passes through the model and the loss as a batch of one.
+`torch.vmap` does that for many records at once. It keeps them apart by construction, and raises an
+error for code that it cannot vectorise. Such code runs in a loop.
+
+Legend of shape suffixes: B records, N trained values.
+"""
+
+from __future__ import annotations
+
+import inspect
+import random
+import secrets
+import warnings
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils._pytree import tree_flatten, tree_unflatten
+
+from coterie.tasks.base import IndexedTask, as_weighted
+from coterie.tasks.keras import KerasParts
+from coterie.tasks.keras_losses import mean_weight
+from coterie.tasks.loss_weights import IGNORED, has_class_weights
+from coterie.tasks.samples import device_of, to_device
+from coterie.tasks.supervised import Supervised, predict_pairs
+from coterie.training.state_guard import StateGuard, task_functions
+from coterie.types import Batch
+
+_MAX_VALUES = 2**25  # of the records' gradients that are held at once
+_SET_DATA = inspect.getattr_static(Tensor, "data").__set__
+
+
+class _Record(NamedTuple):
+    data: Any  # a batch of one
+    weight: float  # what its loss is a mean of
+
+
+class RecordGradients:
+    """Computes the gradients of a task's records, and leaves no trace of them in the model."""
+
+    def __init__(self, task: IndexedTask) -> None:
+        self._task, self._weighted = task, as_weighted(task)
+        self._functions = task_functions(task)
+        self._fetching_functions = task_functions(task, "collate", "weight")
+        self.is_vectorized = True  # until that has failed once
+
+    def compute(self, model: nn.Module, indices: Sequence[int]) -> Iterator[Tensor]:
+        """Yield the gradients of these records in chunks of shape (B, N), in no fixed order."""
+        _seed_secretly(device_of(model))
+        chunk_size = max(1, _MAX_VALUES // sum(p.numel() for p in trained_parameters(model)))
+        guard = StateGuard(model, *self._functions)
+        for start in range(0, len(indices), chunk_size):
+            for group in _group_by_shape(self._fetch(model, indices[start : start + chunk_size])):
+                gradients_BN = None
+                if self.is_vectorized and len(group) > 1:
+                    with guard:
+                        gradients_BN = self._vectorized(model, group)
+                    self.is_vectorized = gradients_BN is not None
+                if gradients_BN is None:
+                    gradients_BN = self._in_loop(model, group, guard)
+                yield gradients_BN.detach().float().cpu()
+
+    def summed_loss(self, model: nn.Module, indices: Sequence[int]) -> Tensor:
+        """The loss of a batch times what it is a mean of, so that its weights do not cancel."""
+        batch = self._task.fetch(indices)
+        return self._summed_loss(model, batch, self._weight(model, batch))
+
+    def _summed_loss(
+        self, model: nn.Module, batch: Batch, weight: float | Tensor, is_vectorized: bool = False
+    ) -> Tensor:
+        with _RecordMode(not _states_weights(self._task), is_vectorized):
+            loss = self._task.loss(model, batch)
+        keras_weight = mean_weight(loss, None)
+        return loss * (weight if keras_weight is None else keras_weight)
+
+    def _weight(self, model: nn.Module, batch: Batch) -> float:
+        return self._weighted.weight(model, batch) if self._weighted else batch.size
+
+    def _fetch(self, model: nn.Module, indices: Sequence[int]) -> Iterator[_Record]:
+        guard = StateGuard(*self._fetching_functions)
+        for index in indices:
+            with guard:
+                batch = self._task.fetch([index])
+                record = _Record(batch.data, self._weight(model, batch))
+            yield record
+
+    def _in_loop(self, model: nn.Module, records: Sequence[_Record], guard: StateGuard) -> Tensor:
+        parameters, keras_states = trained_parameters(model), KerasParts(model).generator_states
+        rows = []
+        for data, weight in records:
+            for parameter in parameters:
+                parameter.grad = None
+            with guard:
+                for state in keras_states:  # restored states would repeat the same dropout mask
+                    state.detach().copy_(torch.tensor([secrets.randbits(31), 0]))
+                loss = self._summed_loss(model, Batch(data, 1), weight)
+                if loss.requires_grad:
+                    torch.autograd.backward(loss)
+            parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
+            rows.append(torch.cat([part.to_dense().flatten() for part in parts]))
+        return torch.stack(rows)
+
+    def _vectorized(self, model: nn.Module, records: Sequence[_Record]) -> Tensor | None:
+        """The result of `_in_loop` for records of equal shapes; None where it could differ."""
+        if any(map(_has_hooks, trained_parameters(model))) or KerasParts(model).generator_states:
+            return None
+        caller, device = _Caller(model, self._summed_loss), device_of(model)
+        values = {name: p.detach() for name, p in caller.named_parameters() if p.requires_grad}
+        rows, structures = zip(*(tree_flatten(record.data) for record in records), strict=True)
+
+        def loss_of(values: dict[str, Tensor], leaves: list[Tensor], weight: Tensor) -> Any:
+            batch = Batch(tree_unflatten(leaves, structures[0]), 1)
+            return torch.func.functional_call(caller, values, (batch, weight))
+
+        vectorized = torch.vmap(
+            torch.func.grad_and_value(loss_of), (None, 0, 0), randomness="different"
+        )
+        random_state = _python_random_state()
+        try:
+            leaves = to_device([torch.stack(column) for column in zip(*rows, strict=True)], device)
+            weights_B = torch.tensor([record.weight for record in records], device=device)
+            with warnings.catch_warnings():
+                warnings.filterwarnings("ignore", "There is a performance drop")
+                gradients, losses_B = vectorized(values, leaves, weights_B)
+        except Exception:  # an error of the task itself is raised again in the loop
+            return None
+        # The first shows a parameter that is used through a reference outside of the module tree,
+        # whose gradient is missing. The second shows a random draw that all records have shared.
+        if losses_B.requires_grad or _python_random_state() != random_state:
+            return None
+        return torch.cat([part.reshape(len(records), -1) for part in gradients.values()], dim=1)
+
+
+def trained_parameters(model: nn.Module) -> list[nn.Parameter]:
+    """The parameters whose gradients make up a row, in order."""
+    return [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+
+class _Caller(nn.Module):
+    """Lets `functional_call` replace a model's parameters while its loss is computed."""
+
+    def __init__(self, model: nn.Module, loss: Callable[..., Tensor]) -> None:
+        super().__init__()
+        self.model, self.loss = model, loss
+
+    def forward(self, batch: Batch, weight: Tensor) -> Tensor:
+        return self.loss(self.model, batch, weight, is_vectorized=True)
+
+
+class _RecordMode(TorchFunctionMode):
+    """Adapts torch's functions to a loss that is computed for a single record.
+
+    A weighted mean over one record would cancel its weight. With `keeps_weights`, torch's losses
+    therefore divide by the number of targets, and not by the sum of their weights.
+    """
+
+    def __init__(self, keeps_weights: bool, is_vectorized: bool) -> None:
+        super().__init__()
+        self._keeps_weights, self._is_vectorized = keeps_weights, is_vectorized
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        options = kwargs or {}
+        if self._is_vectorized and func == _SET_DATA:  # under vmap, it crashes the process
+            raise NotImplementedError("An assignment to `.data` cannot be vectorised.")
+        if func is F.l1_loss and "weight" not in options and (weight := _l1_weight()) is not None:
+            options = {**options, "weight": weight}
+        is_classification = func is F.cross_entropy or func is F.nll_loss
+        is_loss = is_classification or func is F.mse_loss or func is F.l1_loss
+        is_mean = is_loss and options.get("reduction") == "mean"
+        if not (self._keeps_weights and is_mean and options.get("weight") is not None):
+            return func(*args, **options)
+        losses, targets = func(*args, **{**options, "reduction": "none"}), args[1]
+        if not is_classification or targets.is_floating_point():
+            return losses.mean()
+        return losses.sum() / (targets != options.get("ignore_index", IGNORED)).sum().clamp(min=1)
+
+
+def _l1_weight() -> Any:
+    """The `weight` of the running `F.l1_loss`, which torch 2.13 does not pass on to a mode."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_code is not F.l1_loss.__code__:
+        frame = frame.f_back
+    return None if frame is None else frame.f_locals.get("weight")
+
+
+def _states_weights(task: IndexedTask) -> bool:
+    """Whether `task.weight` includes the weights by which the loss divides."""
+    if not isinstance(task, Supervised):
+        return False
+    reads_targets = task.predict is predict_pairs and has_class_weights(task.criterion)
+    return task.get_weight is not None or reads_targets
+
+
+def _group_by_shape(records: Iterator[_Record]) -> list[list[_Record]]:
+    """Group the records that can be stacked. Padding would make one depend on the others."""
+    groups: dict[object, list[_Record]] = {}
+    structures: list[object] = []
+    for record in records:
+        leaves, structure = tree_flatten(record.data)
+        if structure not in structures:
+            structures.append(structure)
+        shapes = ((x.shape, x.dtype) if type(x) is Tensor else object() for x in leaves)
+        groups.setdefault((structures.index(structure), *shapes), []).append(record)
+    return list(groups.values())
+
+
+def _has_hooks(parameter: Tensor) -> bool:
+    """Whether a parameter has gradient hooks. If torch no longer tells, it is assumed to."""
+    names = ("_backward_hooks", "_post_accumulate_grad_hooks")
+    return any(getattr(parameter, name, True) for name in names)
+
+
+def _seed_secretly(device: torch.device) -> None:
+    """Under a known seed, one record would shift the dropout masks of all later ones."""
+    seed = torch.default_generator.manual_seed if device.type == "cpu" else torch.manual_seed
+    seed(secrets.randbits(63))
+    np.random.seed(secrets.randbits(32))
+    random.seed(secrets.randbits(128))
+
+
+def _python_random_state() -> object:
+    numpy_state: Any = np.random.get_state()
+    return random.getstate(), numpy_state[1].tobytes(), numpy_state[2:]

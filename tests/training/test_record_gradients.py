@@ -1,0 +1,161 @@
+import functools
+import random
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+from coterie.tasks.supervised import Supervised
+from coterie.training import record_gradients
+from coterie.training.record_gradients import RecordGradients
+from coterie.training.record_privacy import batch_dependence_warning
+
+WEIGHTS = torch.tensor([0.1, 3.0])
+
+
+class Through(nn.Module):
+    def __init__(self, layer, call):
+        super().__init__()
+        self.layer, self.call = layer, call
+
+    def forward(self, rows):
+        return self.call(self.layer, rows)
+
+
+def with_outside_reference():
+    layer = nn.Linear(4, 4)
+    weight = layer.weight
+    return Through(layer, lambda layer, rows: layer(rows) @ weight)
+
+
+def with_parameter_hook():
+    layer = nn.Linear(4, 4)
+    layer.weight.register_hook(lambda gradient: gradient.tril())
+    return layer
+
+
+def reverses_gradient(layer, rows):
+    if rows.requires_grad:
+        rows.register_hook(lambda gradient: -gradient)
+    return layer(rows)
+
+
+def attention():
+    layer = nn.TransformerEncoderLayer(2, 1, 4, dropout=0.0, batch_first=True)
+    return Through(layer, lambda layer, rows: layer(rows.view(-1, 2, 2)).flatten(1))
+
+
+def task_of(model, loss=F.cross_entropy, **options):
+    rows = torch.randn(7, 3, generator=torch.Generator().manual_seed(0))
+    records = list(zip(rows, torch.arange(7) % 2, strict=True))
+    return Supervised("t", model, records, records, loss, **options)
+
+
+def computed(task, model):
+    gradients = RecordGradients(task)
+    return torch.cat([*gradients.compute(model, range(task.num_train))]), gradients.is_vectorized
+
+
+def by_hand(task, model, loss=F.cross_entropy):
+    rows = []
+    for x, y in task.train:
+        model.zero_grad()
+        loss(model(x[None]), y[None]).backward()
+        rows.append(torch.cat([p.grad.flatten() for p in model.parameters()]))
+    return torch.stack(rows)
+
+
+# None: whether torch can vectorise it depends on its version.
+LAYERS = {
+    "plain": (nn.Tanh, True),
+    "in place": (lambda: nn.ReLU(inplace=True), True),
+    "mixing": (lambda: Through(None, lambda _, rows: rows - rows.mean(0) / 2), True),
+    "shared": (lambda: nn.Sequential(*[nn.Linear(4, 4)] * 2), True),
+    "attention": (attention, None),
+    "lstm": (lambda: Through(nn.LSTM(4, 4), lambda lstm, rows: lstm(rows[None])[0][0]), None),
+    "tensor hook": (lambda: Through(nn.Linear(4, 4), reverses_gradient), None),
+    "checkpoint": (
+        lambda: Through(nn.Linear(4, 4), functools.partial(checkpoint, use_reentrant=True)),
+        None,
+    ),
+    "branch": (lambda: Through(None, lambda _, rows: rows if rows.sum() > 0 else -rows), False),
+    "outside reference": (with_outside_reference, False),
+    "parameter hook": (with_parameter_hook, False),
+    "python random": (lambda: Through(None, lambda _, rows: rows + 0 * random.random()), False),
+}
+
+
+@pytest.mark.parametrize("name", LAYERS)
+def test_gradients_equal_those_of_single_records(monkeypatch, name):
+    monkeypatch.setattr(record_gradients, "_MAX_VALUES", 300)
+    torch.manual_seed(0)
+    make_layer, should_vectorize = LAYERS[name]
+    model = nn.Sequential(nn.Linear(3, 4), make_layer(), nn.Linear(4, 2))
+    found, is_vectorized = computed(task_of(model), model)
+    torch.testing.assert_close(found, by_hand(task_of(model), model))
+    assert should_vectorize in (None, is_vectorized)
+
+
+def test_records_of_different_lengths_are_not_padded():
+    model = Through(nn.Embedding(5, 2), lambda embed, ids: embed(ids).mean(1))
+    records = [(torch.arange(length), torch.tensor(0)) for length in (2, 2, 3, 3, 5)]
+
+    def pad(samples):
+        ids, labels = zip(*samples, strict=True)
+        return nn.utils.rnn.pad_sequence(ids, batch_first=True), torch.stack(labels)
+
+    task = Supervised("t", model, records, records, collate=pad)
+    torch.testing.assert_close(computed(task, model)[0], by_hand(task, model))
+
+
+def weighted_by_hand(logits, labels):
+    losses = F.cross_entropy(logits, labels, reduction="none")
+    return (losses * WEIGHTS[labels]).sum() / WEIGHTS[labels].sum()
+
+
+@pytest.mark.parametrize("in_loop", [False, True])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"loss": nn.CrossEntropyLoss(WEIGHTS)},
+        {"loss": nn.CrossEntropyLoss(WEIGHTS), "predict": lambda net, b: (net(b[0]), b[1])},
+        {"loss": functools.partial(F.cross_entropy, weight=WEIGHTS)},
+        {"loss": lambda logits, labels: F.cross_entropy(logits, labels, WEIGHTS)},
+        {"loss": lambda logits, labels: F.cross_entropy(logits, torch.eye(2)[labels], WEIGHTS)},
+        {"loss": lambda logits, labels: nn.NLLLoss(WEIGHTS)(logits.log_softmax(1), labels)},
+        {"loss": weighted_by_hand, "weight": lambda batch: WEIGHTS[batch[1]].sum()},
+    ],
+)
+def test_class_weights_scale_each_gradient_once(monkeypatch, options, in_loop):
+    monkeypatch.setattr(record_gradients, "_has_hooks", lambda parameter: in_loop)
+    model = nn.Linear(3, 2)
+    task = task_of(model, **options)
+    expected = by_hand(task, model) * WEIGHTS[torch.arange(7) % 2, None]
+    torch.testing.assert_close(computed(task, model)[0], expected)
+    assert not batch_dependence_warning(task, model)
+
+
+@pytest.mark.parametrize("loss", [F.mse_loss, F.l1_loss])
+def test_the_weights_of_a_regression_loss_are_kept(loss):
+    model = nn.Linear(3, 1)
+    task = task_of(model, lambda out, y: loss(out[:, 0], y.float(), weight=WEIGHTS[y]))
+    expected = by_hand(task, model, lambda out, y: loss(out[:, 0], y.float()) * WEIGHTS[y][0])
+    torch.testing.assert_close(computed(task, model)[0], expected)
+
+
+def test_weights_that_cancel_are_reported():
+    torch.manual_seed(0)
+    model = nn.Linear(3, 2)
+    assert "`task.weight`" in batch_dependence_warning(task_of(model, weighted_by_hand), model)
+
+
+def test_dropout_masks_differ_between_records_and_do_not_follow_a_seed():
+    model = nn.Sequential(nn.Linear(3, 200), nn.Dropout(), nn.Linear(200, 2))
+
+    def masks():
+        torch.manual_seed(0)
+        return computed(task_of(model), model)[0][:, 600:800] == 0
+
+    assert len(torch.cat([masks(), masks()]).unique(dim=0)) == 14
