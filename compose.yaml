@@ -14,6 +14,7 @@ x-member: &member
   <<: *coterie
   depends_on:
     keys: {condition: service_completed_successfully}
+  stop_grace_period: 60s
 
 x-agent: &agent
   <<: *member
@@ -34,7 +35,6 @@ services:
     <<: *member
     command: up job.yaml --agents 0 --wait 3 --listen 0.0.0.0:7000 --keys /keys --runs /runs --continue
     restart: on-failure:3
-    stop_grace_period: 60s
     volumes: [*job, "keys:/keys:ro", "runs:/runs"]
 
   fast: {<<: *agent, hostname: fast, cpus: 1.0}

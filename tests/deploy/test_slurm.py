@@ -1,4 +1,5 @@
 import os
+import re
 import shutil
 import signal
 import socket
@@ -19,7 +20,20 @@ for node in a b; do SLURMD_NODENAME=$node SLURM_LOCALID=0 "$@" & groups+=(-$!); 
 trap 'kill -KILL -- "${groups[@]}"' TERM
 wait
 """
-SCONTROL = '#!/bin/bash\necho "$*" >> "$0.log"\n'
+SCONTROL = '#!/bin/bash\necho "$*" >> "$0.log"\necho "JobState=${JOB_STATE:-RUNNING}"\n'
+ONE_TASK_SRUN = """#!/bin/bash
+echo "$*" > "$0.log"
+while [[ $1 == --* ]]; do shift; done
+export SLURMD_NODENAME=a SLURM_LOCALID=0
+exec "$@"
+"""
+# Stands in for `coterie up` and `coterie join`, which take a moment to save after SIGTERM.
+PYTHON = """#!/bin/bash
+declare -A codes=([up]=130 [join]=143)
+trap 'sleep 0.1; touch "$0.$3.saved"; exit "${codes[$3]}"' TERM
+echo "$PPID" > "$0.$3.new" && mv "$0.$3.new" "$0.$3.parent"
+while :; do sleep 0.05; done
+"""
 
 
 def write(folder, *options, job=JOB):
@@ -51,8 +65,8 @@ def test_shellcheck_finds_nothing(tmp_path):
 
 
 @contextmanager
-def submitted(script, tools):
-    for name, text in {"srun": SRUN, "scontrol": SCONTROL}.items():
+def submitted(script, tools, srun=SRUN):
+    for name, text in {"srun": srun, "scontrol": SCONTROL, "stand-in": PYTHON}.items():
         (tools / name).write_text(text)
         (tools / name).chmod(0o755)
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -70,6 +84,33 @@ def submitted(script, tools):
         finally:
             with suppress(ProcessLookupError):
                 os.killpg(job.pid, signal.SIGTERM)
+
+
+@pytest.mark.parametrize(
+    ("receivers", "state", "is_requeued"),
+    [
+        (["task"], "RUNNING", True),  # the grace time of a preemption begins
+        (["task", "script"], "COMPLETING", False),  # scancel
+        (["task"], "COMPLETING", False),  # scancel, whose signal reaches the script late
+    ],
+)
+def test_only_a_preempted_job_is_requeued(tmp_path, monkeypatch, receivers, state, is_requeued):
+    write(tmp_path / "out", "--sbatch=export=NONE")
+    script = tmp_path / "out/train.sbatch"
+    script.write_text(re.sub("(?m)^python=.*", "python=stand-in", script.read_text()))
+    monkeypatch.setenv("JOB_STATE", state)
+    with submitted(script, tmp_path, ONE_TASK_SRUN) as job:
+        while len(list(tmp_path.glob("*.parent"))) < 2:
+            assert job.poll() is None
+            time.sleep(0.02)
+        pids = {"script": job.pid, "task": int((tmp_path / "stand-in.join.parent").read_text())}
+        for receiver in receivers:
+            os.kill(pids[receiver], signal.SIGTERM)
+        assert job.wait() == (0 if is_requeued else 130)
+        assert len(list(tmp_path.glob("*.saved"))) == 2
+    log = tmp_path / "scontrol.log"
+    assert (log.exists() and "requeue 7" in log.read_text()) == is_requeued
+    assert "--export=ALL" in (tmp_path / "srun.log").read_text()
 
 
 @pytest.mark.processes

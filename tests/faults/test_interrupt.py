@@ -6,6 +6,7 @@ import signal
 import subprocess
 from typing import Any
 
+import psutil
 import pytest
 
 pytestmark = pytest.mark.processes
@@ -64,4 +65,18 @@ def test_a_second_interrupt_ends_the_run_at_once(desk: Any) -> None:
         assert "Traceback" not in finished.err
         assert not {"checkpoint", "stopped"} & {event["kind"] for event in desk.events(run)}
         assert not (desk.runs / run / "join.key").exists()
+    assert not desk.await_empty()
+
+
+def test_sigterm_to_every_process_saves_all_that_was_trained(desk: Any) -> None:
+    keys = {"until": {"minutes": 5}, "checkpoint_every_s": 1e6, "strategy": "parameter-server"}
+    command = desk.start("train", desk.job(agents=2, **keys), "--json", "--runs", desk.runs)
+    desk.await_event(lambda event: event["kind"] == "epoch")
+    (coordinator,) = psutil.Process(command.pid).children()
+    for process in (*coordinator.children(), coordinator, command):
+        process.terminate()
+    assert desk.finish(command).code == 130
+    last = {event["kind"]: event for event in desk.events()}
+    assert last["checkpoint"]["round"] == last["committed"]["last_round"]
+    assert last["server"]["state"] == "joined"
     assert not desk.await_empty()

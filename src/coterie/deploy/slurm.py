@@ -17,7 +17,6 @@ from coterie.errors import JobError
 
 SCRIPT_FILE = "train.sbatch"
 SAVE_S = 120  # before the time limit
-MAX_SAVE_FRACTION = 0.25  # of a short time limit, which would otherwise leave no time to train
 
 
 @dataclass(frozen=True)
@@ -67,8 +66,7 @@ def _directives(needs: Needs, allocation: Allocation, num_nodes: int) -> Iterato
     yield from (f"--cpus-per-task={needs.cores}", f"--mem={math.ceil(memory_bytes / MIB)}M")
     if allocation.gpus:
         yield f"--gpus-per-node={allocation.gpus}"
-    save_s = min(SAVE_S, int(MAX_SAVE_FRACTION * 60 * allocation.minutes))
-    yield from (f"--time={allocation.minutes}", f"--signal=B:USR1@{save_s}")
+    yield from (f"--time={allocation.minutes}", f"--signal=B:USR1@{SAVE_S}")
     yield from ("--requeue", "--no-kill", "--open-mode=append", "--output=%x-%j.log")
     for option in allocation.options:
         found = re.fullmatch(r'(?:--)?([a-z][-a-z]+)(?:=([^"\\]+))?', option)

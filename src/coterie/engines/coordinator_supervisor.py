@@ -131,6 +131,8 @@ class _CoordinatorSupervisor:
             return False
         self._starts.record_start(time.monotonic())
         self.popen = self._start(resume, mode)
+        if self.is_stop_requested:  # during the start, so the signal went to the old process
+            self.popen.send_signal(STOP_SIGNALS[0])
         return True
 
     def interrupt(self) -> None:

@@ -12,3 +12,12 @@ def test_a_job_is_served_beside_its_training(deployment):
     writer, reader = training["Job/digits-coordinator"], serving["Deployment/digits-serve"]
     assert reader.get("metadata.annotations")["coterie/existing"] in training
     assert reader.pods[0].spec["affinity"] == writer.pods[0].spec["affinity"]
+
+
+def test_a_server_that_waits_for_weights_is_neither_restarted_nor_in_the_way(deployment):
+    objects = deployment("serving-live")[1]
+    server = objects["Deployment/digits-serve"].pods[0].containers[0]
+    paths = [server[f"{kind}Probe"]["httpGet"]["path"] for kind in ("startup", "readiness")]
+    assert paths == ["/livez", "/readyz"]
+    budget = objects["PodDisruptionBudget/digits-serve"]
+    assert budget.get("spec.unhealthyPodEvictionPolicy") == "AlwaysAllow"

@@ -27,3 +27,9 @@ def test_the_address_of_guests_chooses_the_service(deployment):
         7443,
     )
     assert (node.get("spec.type"), node.get("spec.ports")[0]["nodePort"]) == ("NodePort", 30700)
+
+
+def test_agents_have_as_long_to_save_as_the_coordinator(deployment):
+    objects = deployment("training")[1]
+    pods = [objects[name].pods[0] for name in ("Deployment/digits-agent", "Job/digits-coordinator")]
+    assert [pod.spec["terminationGracePeriodSeconds"] for pod in pods] == [120, 120]
