@@ -4,14 +4,13 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from coterie.agents.runtime import preemption
-from coterie.transport.control.messages import Goodbye, LeaveRequest
+from coterie.transport.control.messages import LeaveRequest
 
 AGENT = """
 import multiprocessing, os, signal, threading, time, types
@@ -21,7 +20,7 @@ def echo(pipe):
     while True:
         pipe.send(pipe.recv())
 
-client = types.SimpleNamespace(dismissed=threading.Event(), last_received_s=float("inf"))
+client = types.SimpleNamespace(dismissed=threading.Event(), is_connected=True)
 asked = threading.Event()
 client.send = lambda message: asked.set()
 leave_on_sigterm(client)
@@ -54,7 +53,7 @@ def test_an_agent_and_its_children_work_until_it_is_dismissed() -> None:
     assert (done.stdout, done.returncode) == ("the child works on\nand ends with 0\n", 143)
 
 
-def test_the_request_is_repeated_until_the_coordinator_is_silent(
+def test_the_request_is_repeated_until_the_coordinator_is_gone(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(preemption, "REPEAT_S", 0.0)
@@ -62,11 +61,10 @@ def test_the_request_is_repeated_until_the_coordinator_is_silent(
 
     def send(message: object) -> None:
         sent.append(message)
-        if len(sent) == 2:
-            client.last_received_s = time.monotonic() - preemption.MAX_SILENCE_S
+        client.is_connected = len(sent) < 2
 
     client: Any = SimpleNamespace(
-        dismissed=threading.Event(), last_received_s=float("inf"), send=send
+        dismissed=threading.Event(), is_connected=True, last_received_s=float("-inf"), send=send
     )
     preemption.wait_for_dismissal(client)
-    assert sent == [LeaveRequest(), LeaveRequest(), Goodbye(reason="it received SIGTERM")]
+    assert sent == [LeaveRequest(), LeaveRequest()]

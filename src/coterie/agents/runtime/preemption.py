@@ -13,10 +13,10 @@ import time
 
 from coterie.errors import EXIT_TERMINATED
 from coterie.transport.control.channel import ControlClient
-from coterie.transport.control.messages import Goodbye, LeaveRequest
+from coterie.transport.control.messages import LeaveRequest
 
 REPEAT_S = 1.0  # a broken connection may lose a request
-MAX_SILENCE_S = 10.0  # of the coordinator, after which nobody is expected to save the state
+MAX_SILENCE_S = 10.0  # without a connection, after which nobody is expected to save the state
 
 _was_terminated = threading.Event()
 
@@ -46,12 +46,11 @@ def leave_on_sigterm(client: ControlClient) -> None:
 
 
 def wait_for_dismissal(client: ControlClient) -> None:
-    """Ask to leave, and return once the coordinator has agreed or is silent."""
-    while time.monotonic() - client.last_received_s < MAX_SILENCE_S:
+    """Ask to leave, and return once the coordinator has agreed or is gone."""
+    while client.is_connected or time.monotonic() - client.last_received_s < MAX_SILENCE_S:
         client.send(LeaveRequest())
         if client.dismissed.wait(REPEAT_S):
             return
-    client.send(Goodbye(reason=LeaveRequest.REASON))
 
 
 @functools.cache

@@ -125,6 +125,11 @@ class ControlClient:
         self._thread = threading.Thread(target=self._run, args=(key, identity), daemon=True)
         self._thread.start()
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether the coordinator's process answers pings, although it may be too busy to send."""
+        return self._is_connected and not self._is_closed
+
     def send(self, message: WireMessage) -> None:
         """Queue a message from any thread; never blocks. After `close` it is discarded."""
         frames = encode(message)
