@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import UserDict
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from coterie.errors import JobError
 from coterie.serving import held_out
@@ -17,3 +19,8 @@ def test_a_task_without_test_samples_needs_a_file(monkeypatch, tmp_path):
     monkeypatch.setattr(held_out, "from_spec", lambda name, spec, root: object())
     with pytest.raises(JobError, match="expected a file with samples, found none"):
         next(held_out.answer_test_samples(SimpleNamespace(), "pole", tmp_path))
+
+
+def test_targets_come_from_any_mapping_and_unlabelled_rows_get_no_class():
+    batch = UserDict(input_ids=torch.ones(3, 2), labels=torch.tensor([1, 0, -1]))
+    assert held_out._targets(batch, ("no", "yes")) == ["yes", "no", -1]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -14,7 +14,7 @@ from coterie.serving.answers import Answer, answer_all
 from coterie.serving.open import OpenedModel
 from coterie.serving.preprocessing import read_tensors
 from coterie.serving.source import Source
-from coterie.serving.torch_model import TorchModel
+from coterie.serving.torch_model import TorchModel, as_array
 from coterie.tasks.data_signature import datasets_of, name_inputs
 from coterie.tasks.huggingface import LABELS
 from coterie.tasks.kinds import from_spec
@@ -38,7 +38,7 @@ def answer_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[An
     indices = range(min(NUM_SHOWN, len(dataset)))
     collate = getattr(task, "collate", None)
     data = gather(dataset, indices, collate) if collate else gather(dataset, indices)
-    inputs = {name: tensor.numpy() for name, tensor in name_inputs(data).items()}
+    inputs = {name: as_array(tensor) for name, tensor in name_inputs(data).items()}
     prepared = replace(model, preprocessing=read_tensors(model.signature))
     targets = _targets(data, model.class_names)
     for place, answer in enumerate(answer_all(prepared, inputs)):
@@ -47,8 +47,13 @@ def answer_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[An
 
 def _targets(data: Any, class_names: Sequence[str]) -> list[Any]:
     """The label of each sample by its name; none if they are more than a number each."""
-    found = data.get(LABELS) if isinstance(data, dict) else data[-1]
-    if not isinstance(found, Tensor) or found is data or found[0].numel() != 1:
+    if isinstance(data, Tensor):
         return []
-    values = found.flatten().tolist()
-    return [class_names[value] for value in values] if class_names else values
+    found = data.get(LABELS) if isinstance(data, Mapping) else data[-1]
+    if not isinstance(found, Tensor) or found[0].numel() != 1:
+        return []
+    values: list[Any] = found.flatten().tolist()
+    if found.is_floating_point():
+        return values
+    # A test set without labels marks them with -1 or -100, which must not index the names.
+    return [class_names[value] if 0 <= value < len(class_names) else value for value in values]
