@@ -50,10 +50,12 @@ def export(
                 "path": str(found.path),
                 "description": str(found.description),
                 "largest_difference": found.largest_difference,
+                "notes": list(found.notes),
             },
             [
                 f"Wrote {found.path}, and {found.description}, which says what it reads.",
                 f"Its answers differ from the model's by {found.largest_difference:.2g} at most.",
+                *found.notes,
             ],
         )
 

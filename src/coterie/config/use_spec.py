@@ -9,6 +9,8 @@ from pydantic import model_validator
 from coterie.config.fields import CallableRef, JobSection
 from coterie.errors import JobError
 
+ImageMode = Literal["RGB", "RGBA", "L", "LA", "P", "CMYK", "YCbCr", "HSV", "I", "I;16", "F"]
+
 
 class UseSpec(JobSection):
     """How `predict`, `export` and `serve` use the trained model; without it, as the data say.
@@ -23,6 +25,10 @@ class UseSpec(JobSection):
     """The name or folder of a Hugging Face tokenizer, for texts; by default that of the model."""
     content: Literal["numbers", "text", "image"] | None = None
     """What the transform is given: numbers, a text, or an image of PIL."""
+    image_mode: ImageMode | None = None
+    """The PIL mode to which images are converted, such as RGB; by default that of the data."""
+    pooling: bool = True
+    """Whether a sentence-transformers folder returns one embedding for each text."""
     columns: list[str] | None = None
     """The columns of a table that are the input, in order; by default those of the data."""
     classes: list[str] | None = None

@@ -15,8 +15,10 @@ import torch
 from coterie.config.job import Job
 from coterie.config.task_specs import SeparateSpec
 from coterie.deploy.needs import EXCHANGE_BYTES, STATE_BYTES, Needs
+from coterie.deploy.quantities import MIB
 from coterie.errors import JobError
 from coterie.machine.resources import granted_cores
+from coterie.serving.longest_input import longest_input
 from coterie.serving.made_up_inputs import make_up_inputs
 from coterie.serving.open import OpenedModel
 from coterie.serving.torch_model import TorchModel
@@ -27,6 +29,8 @@ MIN_SPEEDUP = 1.5  # for which twice the cores are worth asking for
 MIN_PARALLEL_S = 0.01  # shorter steps are too noisy to compare, and gain little
 NUM_TIMED = 3
 SERVED_BATCH = 64
+ENOUGH_GROWTH_BYTES = 192 * MIB  # from which the memory of a larger batch is extrapolated
+RESPONSE_BYTES = 48  # for each value of an output: its JSON text, and copies while it is sent
 
 
 def measure_training(job: Job) -> Needs:
@@ -47,15 +51,45 @@ def measure_training(job: Job) -> Needs:
 
 
 def measure_serving(model: OpenedModel) -> Needs:
-    """By a full batch, and with room for newer weights beside the old ones."""
-    cores, basis = 1, "measured by loading it on this machine"
+    """By a full batch of the longest input, with room for newer weights beside the old ones."""
+    longest, num_values = longest_input(model), 0
+
+    def predict(num_samples: int) -> None:
+        nonlocal num_values
+        num_values = sum(each.numel() for each in longest.predict(num_samples)) // num_samples
+
+    predict(1)  # The weights are read from their file on the first call.
+    idle_bytes = _resident_bytes()
+    batch_bytes = batch_memory_bytes(predict, idle_bytes, _peak_bytes)
+    batch_bytes += SERVED_BATCH * num_values * RESPONSE_BYTES
+    served_bytes = idle_bytes + batch_bytes * longest.scale + longest.decoding_bytes
+    cores = 1
     if isinstance(model, TorchModel):
         answer = partial(make_up_inputs, model.module, model.signature, SERVED_BATCH)
         cores = useful_cores(lambda num: _seconds(answer, num), int(granted_cores()))
-        basis = f"measured by a batch of {SERVED_BATCH} on this machine"
     tensors = chain(model.module.parameters(), model.module.buffers())
     model_bytes = sum(tensor.nbytes for tensor in tensors)
-    return Needs.from_use(_peak_bytes() + model_bytes, cores, model_bytes, basis)
+    basis = f"measured on this machine for a batch of {SERVED_BATCH} {longest.description}"
+    return Needs.from_use(max(served_bytes, _peak_bytes()) + model_bytes, cores, model_bytes, basis)
+
+
+def batch_memory_bytes(
+    predict: Callable[[int], object], idle_bytes: int, peak_bytes: Callable[[], int]
+) -> int:
+    """The memory that a full batch adds to an idle server.
+
+    The batch is doubled until its memory is clear from noise, and the rest is extrapolated. A full
+    batch could take minutes, or more memory than this machine has.
+    """
+    num_samples = 2
+    while True:
+        before_bytes = peak_bytes()
+        predict(num_samples)
+        grown_bytes = peak_bytes() - idle_bytes
+        is_clear = peak_bytes() > before_bytes and grown_bytes >= ENOUGH_GROWTH_BYTES
+        if is_clear or num_samples >= SERVED_BATCH:
+            return grown_bytes * SERVED_BATCH // num_samples
+        num_samples *= 2
 
 
 def useful_cores(seconds_on: Callable[[int], float], max_cores: int) -> int:
@@ -96,4 +130,8 @@ def _peak_bytes() -> int:
     """The most resident memory of this process; where the system keeps none, that of now."""
     with suppress(OSError, IndexError):
         return 1024 * int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
+    return _resident_bytes()
+
+
+def _resident_bytes() -> int:
     return psutil.Process().memory_info().rss

@@ -9,7 +9,7 @@ import copy
 import json
 import logging
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,17 +24,15 @@ from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
 from coterie.serving.answers import writing
-from coterie.serving.made_up_inputs import make_up_inputs
+from coterie.serving.export_check import Checked, Predict, check_export, trace_edges
+from coterie.serving.export_inputs import Case, Cases, axis_of, sizes_to_check
 from coterie.serving.open import OpenedModel
 from coterie.serving.preprocessing import arrange_inputs
+from coterie.serving.sentence_embeddings import SentenceEncoder
 from coterie.serving.torch_model import TorchModel, call_module, name_outputs
 from coterie.tasks.samples import device_of
 
 SUFFIXES = {"safetensors": ".safetensors", "torch-export": ".pt2", "onnx": ".onnx"}
-BATCH_SIZES = (3, 1, 5)  # the first one is traced
-TOLERANCE = 1e-4  # of float32, whose sums other kernels add in another order
-
-Answer = Callable[[Mapping[str, Tensor]], Sequence[Tensor]]
 
 
 @dataclass(frozen=True)
@@ -44,6 +42,7 @@ class Exported:
     path: Path
     description: Path
     largest_difference: float
+    notes: tuple[str, ...] = ()  # on the sizes of inputs
 
 
 def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
@@ -57,18 +56,48 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
             "transformers opens"
         )
     partial, description = path.with_name(f".{path.name}.partial"), path.with_suffix(".json")
-    text = json.dumps(describe_model(model, kind, path.name), indent=2, ensure_ascii=False)
+    if path == description:
+        raise JobError(f"{path} is needed for the description. End --out in {SUFFIXES[kind]}.")
     module = _NamedModule(_on_cpu(model.module), model.signature).eval()
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
-            answer = _WRITERS[kind](module, model, partial)
-            difference = _compare(module, answer, model.signature)
+            checked = _write_and_check(module, model, kind, partial)
             partial.replace(path)
         finally:
             partial.unlink(missing_ok=True)
+        described = describe_model(model, kind, path.name)
+        notes = () if kind == "safetensors" else _add_sizes(described, checked)
+        text = json.dumps(described, indent=2, ensure_ascii=False)
         description.write_text(f"{text}\n", encoding="utf-8")
-    return Exported(path, description, difference)
+    return Exported(path, description, checked.largest_difference, notes)
+
+
+def _write_and_check(module: _NamedModule, model: TorchModel, kind: str, path: Path) -> Checked:
+    cases, traced = Cases.find(module, model.signature)
+    if kind == "safetensors":  # Weights do not depend on the size of an input.
+        return check_export(_write_weights(module, path), traced, ())
+    program = _trace(module, traced)
+    sizes = sizes_to_check(model.signature, traced.sizes, trace_edges(program, model.signature))
+    predict = _write_onnx(program, model, path) if kind == "onnx" else _write_program(program, path)
+    return check_export(predict, traced, cases.accepted(sizes))
+
+
+def _add_sizes(described: dict[str, Any], checked: Checked) -> tuple[str, ...]:
+    """Add the checked range of each dimension to the description, and return notes."""
+    notes, described["checked_sizes"] = [], {}
+    for each in described["inputs"]:
+        sizes = [
+            checked.sizes[axis_of(each["name"], dimension)] if size == -1 else [size]
+            for dimension, size in enumerate(each["shape"])
+        ]
+        each["shape"][1:] = [found[0] if len(found) == 1 else -1 for found in sizes[1:]]
+        described["checked_sizes"][each["name"]] = [[found[0], found[-1]] for found in sizes]
+        ranges = ", ".join(f"{n[0]} to {n[-1]}" if len(n) > 1 else str(n[0]) for n in sizes)
+        notes.append(f"It was checked with {each['name']} of shape [{ranges}].")
+    if checked.too_small:
+        notes.append(f"Unlike the model, it refuses small inputs such as {checked.too_small[-1]}.")
+    return tuple(notes)
 
 
 def describe_model(model: TorchModel, kind: str, file: str) -> dict[str, Any]:
@@ -115,72 +144,71 @@ class _NamedModule(nn.Module):
         return found[0] if len(found) == 1 else tuple(found)
 
 
-def _write_weights(module: _NamedModule, model: TorchModel, path: Path) -> Answer:
-    state = module.module.state_dict()  # layers may share weights: each name gets its own
-    path.write_bytes(save({name: value.contiguous().clone() for name, value in state.items()}))
+def _write_weights(module: _NamedModule, path: Path) -> Predict:
+    state = module.state_dict()  # layers may share weights: each name gets its own
+    # A sentence-transformers model keeps the names that the weights have in its folder.
+    inner = "transformer." if isinstance(module.module, SentenceEncoder) else ""
+    names = {name: name.removeprefix("module.").removeprefix(inner) for name in state}
+    path.write_bytes(save({names[name]: each.contiguous().clone() for name, each in state.items()}))
     saved = load_file(path)
-
-    def answer(inputs: Mapping[str, Tensor]) -> Sequence[Tensor]:
-        names = {f"module.{name}": value for name, value in saved.items()}
-        return _as_list(
-            torch.func.functional_call(module, names, tuple(inputs.values()), tie_weights=False)
-        )
-
-    return answer
+    weights = {name: saved[stored] for name, stored in names.items()}
+    return lambda inputs: _as_list(
+        torch.func.functional_call(module, weights, tuple(inputs.values()), tie_weights=False)
+    )
 
 
-def _write_program(module: _NamedModule, model: TorchModel, path: Path) -> Answer:
+def _write_program(program: ExportedProgram, path: Path) -> Predict:
     with path.open("wb") as file:
-        torch.export.save(_trace(module, model), file)
+        torch.export.save(program, file)
     with path.open("rb") as file:
-        program = torch.export.load(file).module()
-    return lambda inputs: _as_list(program(*inputs.values()))
+        loaded = torch.export.load(file).module()
+    return lambda inputs: _as_list(loaded(*inputs.values()))
 
 
-def _write_onnx(module: _NamedModule, model: TorchModel, path: Path) -> Answer:
+def _write_onnx(program: ExportedProgram, model: TorchModel, path: Path) -> Predict:
     for package in ("onnxscript", "onnxruntime"):
         require_package(package, "--to onnx")
     import onnxruntime
 
     names = [each.name for each in model.signature.inputs]
-    program = _trace(module, model)
-    with _quiet("torch.onnx"):
-        converted = torch.onnx.export(
-            program,
-            input_names=names,
-            output_names=[each.name for each in model.outputs],
-            dynamo=True,
-            verbose=False,
-        )
+    try:
+        with _quiet("torch.onnx"):
+            converted = torch.onnx.export(
+                program,
+                input_names=names,
+                output_names=[each.name for each in model.outputs],
+                dynamo=True,
+                verbose=False,
+            )
+    except torch.onnx.OnnxExporterError as error:
+        raise JobError(
+            f"The model cannot be converted to ONNX: {quoted(error.__cause__ or error):.300}. "
+            "Export it with --to torch-export."
+        ) from error
     assert converted is not None
     converted.save(str(path), external_data=False)
-    session = onnxruntime.InferenceSession(str(path), providers=["CPUExecutionProvider"])
+    options = onnxruntime.SessionOptions()
+    options.log_severity_level = 4  # Its errors are raised as well, and reported by the check.
+    session = onnxruntime.InferenceSession(str(path), options, providers=["CPUExecutionProvider"])
     used = {each.name for each in session.get_inputs()}
 
-    def answer(inputs: Mapping[str, Tensor]) -> Sequence[Tensor]:
+    def predict(inputs: Mapping[str, Tensor]) -> Sequence[Tensor]:
         arrays = {name: tensor.numpy() for name, tensor in inputs.items() if name in used}
         return [torch.from_numpy(output) for output in session.run(None, arrays)]
 
-    return answer
+    return predict
 
 
-_WRITERS: dict[str, Callable[[_NamedModule, TorchModel, Path], Answer]] = {
-    "safetensors": _write_weights,
-    "torch-export": _write_program,
-    "onnx": _write_onnx,
-}
-
-
-def _trace(module: _NamedModule, model: TorchModel) -> ExportedProgram:
+def _trace(module: _NamedModule, case: Case) -> ExportedProgram:
     """The module as a graph, for batches of any size."""
-    example = make_up_inputs(module.module, model.signature, BATCH_SIZES[0])
+    example = tuple(each.clone() for each in case.inputs.values())
     shapes = tuple(
         {0: Dim.DYNAMIC, **{n: Dim.AUTO for n, size in enumerate(each.shape, 1) if size == -1}}
-        for each in model.signature.inputs
+        for each in module.signature.inputs
     )
     try:
         with _quiet("torch.export"):
-            return torch.export.export(module, tuple(example.values()), dynamic_shapes=(shapes,))
+            return torch.export.export(module, example, dynamic_shapes=(shapes,))
     except Exception as error:
         raise JobError(
             f"expected a model that torch.export can trace for batches of any size, found "
@@ -200,25 +228,6 @@ def _quiet(logger_name: str) -> Iterator[None]:
             yield
     finally:
         logger.setLevel(level)
-
-
-def _compare(module: _NamedModule, answer: Answer, signature: Signature) -> float:
-    """The largest difference between both answers; JobError if it is more than rounding."""
-    largest = 0.0
-    for num_samples in BATCH_SIZES:
-        inputs = make_up_inputs(module.module, signature, num_samples)
-        with torch.inference_mode():
-            expected, found = _as_list(module(*inputs.values())), answer(inputs)
-        for one, other in zip(expected, found, strict=True):
-            scale = max(1.0, float(one.abs().max())) if one.numel() else 1.0
-            difference = float((one.double() - other.double()).abs().max()) / scale
-            if not difference <= TOLERANCE:
-                raise JobError(
-                    f"expected the export to answer as the model does, found a difference of "
-                    f"{difference:.3g}; export it in another format"
-                )
-            largest = max(largest, difference)
-    return largest
 
 
 def _as_list(outputs: Any) -> list[Tensor]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import shutil
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,6 +16,7 @@ from coterie.machine.torch_device import fork_random_state
 from coterie.serving import huggingface
 from coterie.serving.answers import writing
 from coterie.serving.load import TrainedModel
+from coterie.serving.sentence_embeddings import sentence_files
 from coterie.tasks.huggingface import base_model
 
 
@@ -36,9 +38,11 @@ def export_folder(trained: TrainedModel, folder: Path, tokenizer: str | None = N
             module.save_pretrained(partial)
             _check_reopened(module, partial)
             _save_tokenizer(trained, tokenizer, partial)
-            folder.mkdir(exist_ok=True)
-            for file in Path(partial).iterdir():
-                file.replace(folder / file.name)
+            _save_processing(trained, Path(partial))
+            for file in [path for path in Path(partial).rglob("*") if path.is_file()]:
+                target = folder / file.relative_to(partial)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                file.replace(target)
     call = f"{type(base_model(module)).__name__}.from_pretrained"
     if not _is_adapted(module):
         return f"{call}({str(folder)!r})"
@@ -81,6 +85,15 @@ def _check_reopened(module: Any, folder: str) -> None:
                 "export all with --to safetensors, or name this layer in the adapter's "
                 "modules_to_save and train again"
             )
+
+
+def _save_processing(trained: TrainedModel, folder: Path) -> None:
+    """Keep the image processor and the pooling of a model that came from a folder."""
+    if not trained.source.is_huggingface:
+        return
+    source = trained.source.path
+    for path in (*sentence_files(source), *source.glob("*processor_config.json")):
+        (shutil.copytree if path.is_dir() else shutil.copyfile)(path, folder / path.name)
 
 
 def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,12 +19,14 @@ from coterie.errors import JobError, quoted
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.model import Arrays, TensorSpec
 from coterie.serving.preprocessing import as_text
+from coterie.serving.sentence_embeddings import SentenceEncoder
 from coterie.tasks.data_signature import INPUT
 from coterie.tasks.huggingface import base_model
 from coterie.tasks.samples import device_of
 
 TOKENS, IMAGES = "input_ids", "pixel_values"  # inputs of its models
-TOKENIZED = TOKENS, "attention_mask"
+MASK, SEGMENTS = "attention_mask", "token_type_ids"
+NO_LIMIT = 10**9  # A tokenizer without a limit states a length above this.
 MAX_NEW_TOKENS = 64  # of models that do not say it
 
 
@@ -45,7 +49,50 @@ def load_tokenizer(name: str, root: str | Path) -> Any:
     import transformers
 
     folder = Path(root, name)
-    return _load(transformers.AutoTokenizer.from_pretrained, folder if folder.is_dir() else name)
+    tokenizer = _load(
+        transformers.AutoTokenizer.from_pretrained, folder if folder.is_dir() else name
+    )
+    # Without its files, transformers builds a tokenizer for which every word is unknown.
+    if set(tokenizer.get_vocab()) <= {*tokenizer.all_special_tokens, "▁"}:
+        raise JobError(
+            f"{name} has no tokenizer files. Save the tokenizer there with save_pretrained, or "
+            "name it with --use tokenizer=NAME."
+        )
+    return tokenizer
+
+
+def load_image_processor(name: str, root: str | Path) -> Any:
+    """The image processor of a folder, looked for below `root` too, or of a name on the hub."""
+    require_package("transformers", "an image processor")
+    require_package("PIL", "an image processor")
+    import transformers
+
+    folder = Path(root, name)
+    try:
+        return transformers.AutoImageProcessor.from_pretrained(
+            str(folder) if folder.is_dir() else name
+        )
+    except (OSError, ValueError, ImportError) as error:
+        raise JobError(
+            f"The image processor of {name} cannot be loaded: {quoted(error):.300}. Save it there "
+            "with save_pretrained, or name a transform with --use transform=my_task:prepare."
+        ) from error
+
+
+def max_tokens(module: nn.Module, tokenizer: Any) -> int | None:
+    """The longest sequence that the tokenizer and the model allow; None if neither has a limit."""
+    config = getattr(base_model(module), "config", None)
+    limits = [tokenizer.model_max_length, getattr(config, "max_position_embeddings", None)]
+    for name, part in module.named_modules():
+        # RoBERTa and its relatives count positions from the padding index.
+        if name.endswith("position_embeddings") and getattr(part, "padding_idx", None) is not None:
+            limits.append(len(part.weight) - part.padding_idx - 1)
+    return min((int(each) for each in limits if each and 0 < each < NO_LIMIT), default=None)
+
+
+def accepts(module: nn.Module, name: str) -> bool:
+    """Whether the module's `forward` has an argument of this name."""
+    return name in inspect.signature(base_model(module).forward).parameters
 
 
 def tokenizer_name(module: nn.Module) -> str:
@@ -58,10 +105,36 @@ def describe_inputs(module: nn.Module) -> Signature:
     """What a model of Hugging Face reads: tokens, images or sound."""
     main = str(getattr(module, "main_input_name", TOKENS))
     if main == TOKENS:
-        tokens = (InputTensor(name=n, datatype="INT64", shape=(-1,)) for n in TOKENIZED)
+        names = (TOKENS, MASK, SEGMENTS) if _reads_segments(module) else (TOKENS, MASK)
+        tokens = (InputTensor(name=n, datatype="INT64", shape=(-1,)) for n in names)
         return Signature(inputs=tuple(tokens))
-    shape = (3, -1, -1) if main == IMAGES else (-1,)
+    shape = _image_shape(module) if main == IMAGES else (-1,)
     return Signature(inputs=(InputTensor(name=main, datatype="FP32", shape=shape),))
+
+
+def _reads_segments(module: nn.Module) -> bool:
+    """Whether the model is told which text of a pair each token belongs to."""
+    if not accepts(module.transformer if isinstance(module, SentenceEncoder) else module, SEGMENTS):
+        return False
+    with suppress(JobError):
+        return SEGMENTS in load_tokenizer(tokenizer_name(module), ".").model_input_names
+    return bool(getattr(module.config, "type_vocab_size", 0) > 1)
+
+
+def _image_shape(module: nn.Module) -> tuple[int, ...]:
+    """Any height and width, unless the model reads only the size in its configuration."""
+    config = getattr(module, "config", None)
+    num_channels, size = getattr(config, "num_channels", 3), getattr(config, "image_size", None)
+    if not size:
+        return num_channels, -1, -1
+    height, width = (size, size) if isinstance(size, int) else size[-2:]
+    other = torch.zeros(1, num_channels, height // 2, width // 2, device=device_of(module))
+    try:
+        with torch.inference_mode():
+            module(other)
+    except (ValueError, RuntimeError):
+        return num_channels, height, width
+    return num_channels, -1, -1
 
 
 def with_any_length(signature: Signature) -> Signature:

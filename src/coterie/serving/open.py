@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from coterie.serving.guess_input import guess_signature
 from coterie.serving.load import ModelSource, TrainedModel, load_trained
 from coterie.serving.made_up_inputs import find_outputs
 from coterie.serving.model import TensorSpec
+from coterie.serving.sentence_embeddings import with_pooling
 from coterie.serving.source import Source
 from coterie.serving.torch_model import TorchModel
 from coterie.tasks.data_signature import describe_data
@@ -52,6 +54,9 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
     """A module with what turns raw inputs into answers; see `open_model`."""
     found, module = trained.source, trained.module
     use_spec = _use_spec(found.spec, use or {})
+    if found.is_huggingface and use_spec.pooling:
+        module = with_pooling(module, found.path)
+        trained = replace(trained, module=module)
     if found.is_huggingface and huggingface.can_generate(module):
         tokenizer = huggingface.load_tokenizer(use_spec.tokenizer or str(found.path), found.root)
         return huggingface.TextGenerator(found.name, trained.version, module, tokenizer)

@@ -5,9 +5,6 @@ Legend of shape suffixes: B samples of a batch.
 
 from __future__ import annotations
 
-import base64
-import binascii
-import io
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -18,10 +15,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
-from coterie.serving.model import Arrays, TensorSpec
+from coterie.serving.images import RawImage, decode_image, in_plain_mode
+from coterie.serving.model import Arrays, ServedModel, TensorSpec
 from coterie.tasks.data_signature import INPUT
 
 Content = Literal["numbers", "text", "image"]
@@ -34,6 +31,14 @@ class Preprocessing:
 
     inputs: tuple[TensorSpec, ...]
     prepare: Callable[[Arrays], Any]
+    other_inputs: tuple[tuple[TensorSpec, ...], ...] = ()  # other forms that `prepare` accepts
+    max_tokens: int | None = None  # to which texts are truncated
+
+
+def input_forms(model: ServedModel) -> tuple[tuple[TensorSpec, ...], ...]:
+    """Every set of inputs that a model accepts. The first is the one in its metadata."""
+    preprocessing = getattr(model, "preprocessing", None)
+    return (model.inputs, *getattr(preprocessing, "other_inputs", ()))
 
 
 def read_tensors(signature: Signature) -> Preprocessing:
@@ -72,7 +77,7 @@ def transform_samples(
 ) -> Preprocessing:
     """Inputs that pass the transform of the training data, one by one."""
     decoders: dict[Content, Callable[[Any], Any]] = {
-        "image": read_image,
+        "image": decode_image,
         "text": as_text,
         "numbers": as_tensor,
     }
@@ -81,29 +86,17 @@ def transform_samples(
         spec = TensorSpec(INPUT, "FP32", (-1, *shape))
 
     def prepare(inputs: Arrays) -> Any:
-        samples = [decoders[content](raw) for raw in inputs[INPUT]]
-        try:
-            return collate([transform(sample) for sample in samples])
+        try:  # Decoded images are large, so only one is held at a time.
+            return collate([transform(decoders[content](raw)) for raw in inputs[INPUT]])
         except JobError:
             raise
         except Exception as error:
             raise JobError(
-                f"expected the transform of the training data to prepare the input, found "
-                f"{quoted(error)}; correct the input, or set task.input in the run's job.yaml"
+                f"The transform failed on this input: {quoted(error)}. Correct the input, or name "
+                "another transform in task.use of the run's job.yaml."
             ) from error
 
     return Preprocessing((spec,), prepare)
-
-
-def tokenize_texts(tokenizer: Any) -> Preprocessing:
-    """Texts that a Hugging Face tokenizer turns into a batch."""
-
-    def prepare(inputs: Arrays) -> Mapping[str, Tensor]:
-        texts = [as_text(raw) for raw in inputs[INPUT]]
-        encoded = tokenizer(texts, padding=True, truncation=True, return_tensors="pt")
-        return dict(encoded)
-
-    return Preprocessing((TensorSpec(INPUT, "BYTES", (-1,), "text"),), prepare)
 
 
 def as_tensor(array: NDArray[Any] | np.generic) -> Tensor:
@@ -130,19 +123,6 @@ def as_text(raw: str | bytes) -> str:
         raise JobError(f"expected text in UTF-8, found {error}; encode it so") from None
 
 
-def read_image(raw: str | bytes | NDArray[Any]) -> Any:
-    """A PIL image from the bytes of its file, as they are or in base64, or from its pixels."""
-    require_package("PIL", "an image")
-    from PIL import Image, UnidentifiedImageError
-
-    if isinstance(raw, np.ndarray):
-        return Image.fromarray(raw)
-    try:
-        data = base64.b64decode(raw, validate=True) if isinstance(raw, str) else bytes(raw)
-        image = Image.open(io.BytesIO(data))
-        image.load()
-    except (UnidentifiedImageError, OSError, SyntaxError, binascii.Error) as error:
-        raise JobError(
-            f"expected the bytes of an image file, found others: {error}; send a PNG or JPEG file"
-        ) from error
-    return image
+def read_image(raw: RawImage) -> Any:
+    """An upright PIL image with grey or RGB pixels, from a file's bytes, base64 text or pixels."""
+    return in_plain_mode(decode_image(raw))

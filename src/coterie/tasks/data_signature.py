@@ -21,6 +21,7 @@ from coterie.tasks.outputs import ANSWER_SPAN
 from coterie.tasks.reinforcement.base import ReinforcementTask
 
 NUM_SAMPLES = 3  # read one by one, to see which sizes differ
+NUM_IMAGES = 16  # read to see whether all have one mode
 INPUT = "input"
 DATATYPES = {
     torch.bool: "BOOL",
@@ -49,7 +50,7 @@ def describe_data(task: IndexedTask) -> Signature:
     raw: Any = None
     with suppress(Exception):  # of the user's code: what fails here fails in training, and says so
         inputs = _describe_inputs(task)
-        raw = _raw_sample(task)
+        raw = _raw_sample(task, 0)
     content = content_of(raw)
     return Signature(
         inputs=inputs,
@@ -64,6 +65,15 @@ def find_transform(task: object) -> Callable[[Any], Any] | None:
     """The `transform` of the test data, which is not random as that of the training data may be."""
     dataset = _transforming_dataset(task)
     return None if dataset is None else dataset.transform
+
+
+def find_image_modes(task: object) -> tuple[str, ...]:
+    """The PIL modes of the images that the `transform` of the test data receives."""
+    dataset = _transforming_dataset(task)
+    last = len(dataset) - 1 if hasattr(dataset, "__len__") else 0
+    indices = {last * number // (NUM_IMAGES - 1) for number in range(NUM_IMAGES)}
+    samples = (_raw_sample(task, index) for index in sorted(indices))
+    return tuple(dict.fromkeys(each.mode for each in samples if content_of(each) == "image"))
 
 
 def content_of(sample: object) -> Literal["", "numbers", "text", "image"]:
@@ -84,8 +94,8 @@ def _transforming_dataset(task: object) -> Any:
     return next((each for each in found if callable(getattr(each, "transform", None))), None)
 
 
-def _raw_sample(task: object) -> Any:
-    """What the `transform` of the test data is given for the first sample; None without one."""
+def _raw_sample(task: object, index: int) -> Any:
+    """What the `transform` of the test data is given for a sample; None without one."""
     dataset = copy.copy(_transforming_dataset(task))
     if dataset is None:
         return None
@@ -98,7 +108,7 @@ def _raw_sample(task: object) -> Any:
 
     dataset.transform = record
     with fork_random_state():
-        dataset[0]
+        dataset[index]
     return next(iter(given), None)
 
 

@@ -1,0 +1,171 @@
+"""Makes up the inputs with which an export is traced and checked, at many sizes of every axis."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from coterie.errors import JobError, quoted
+from coterie.runs.signature import InputTensor, Signature
+from coterie.serving.huggingface import MASK, SEGMENTS, TOKENS
+from coterie.serving.made_up_inputs import DTYPES
+
+BATCH = ("", 0)
+TRACED_BATCH = 3
+BATCH_SIZES = (1, 2, 5, 16)
+# A trace specialises sizes of 1, also those after a stride or a pooling, so large sizes come first.
+TRACED_SIZES = (67, 37, 224, 64, 32, 13, 11, 8, 299, 4)
+CHECKED_SIZES = (1, 2, 7, 8, 20, 32, 33, 64, 129, 224, 300, 512, 1025)
+MAX_SIZE = 4097  # of an axis; attention is quadratic in it
+MAX_VALUES = 1 << 20  # of a sample
+MAX_BATCHED_SIZE = 128  # Samples with a longer axis are checked alone, which is faster.
+
+Axis = tuple[str, int]  # the name of an input, and a dimension of its batch
+Sizes = Mapping[Axis, int]
+
+
+@dataclass(frozen=True)
+class Case:
+    """Inputs that a model accepts, and its outputs for them."""
+
+    sizes: Sizes
+    inputs: Mapping[str, Tensor]
+    outputs: Sequence[Tensor]
+
+    def describe(self) -> str:
+        """The shapes of the inputs, for a message."""
+        return ", ".join(f"{name} {list(each.shape)}" for name, each in self.inputs.items())
+
+
+def axis_of(name: str, dimension: int) -> Axis:
+    """The axis that a dimension of an input has. A tokenizer's outputs share theirs."""
+    if dimension == 0:
+        return BATCH
+    for companion in (MASK, SEGMENTS, "position_ids"):
+        name = name.replace(companion, TOKENS)
+    return name, dimension
+
+
+def open_axes(signature: Signature) -> list[Axis]:
+    """The axes other than the batch that may have any size."""
+    found = (
+        axis_of(each.name, dimension)
+        for each in signature.inputs
+        for dimension, size in enumerate(each.shape, 1)
+        if size == -1
+    )
+    return [*dict.fromkeys(found)]
+
+
+@dataclass(frozen=True)
+class Cases:
+    """Makes cases for a module that takes the inputs of a signature in order."""
+
+    module: Callable[..., Any]
+    signature: Signature
+    num_ids: int  # Integers are drawn below this. With 0, all are 1.
+
+    @classmethod
+    def find(cls, module: nn.Module, signature: Signature) -> tuple[Cases, Case]:
+        """Cases with the most varied integers that the module accepts, and the one to trace."""
+        tables = {part.num_embeddings for part in module.modules() if type(part) is nn.Embedding}
+        axes, failures = open_axes(signature), []
+        candidates = [
+            {BATCH: TRACED_BATCH, **dict.fromkeys(axes, size)}
+            for size in (TRACED_SIZES if axes else TRACED_SIZES[:1])
+        ]
+        candidates.sort(key=lambda sizes: max(_num_values(signature, sizes), MAX_VALUES))
+        for num_ids in sorted({*tables, 2, 0}, reverse=True):
+            cases = cls(module, signature, num_ids)
+            for sizes in candidates:
+                try:
+                    return cases, cases.make(sizes)
+                except Exception as error:  # of the user's module
+                    failures.append(error)
+        raise JobError(
+            f"The model fails on made-up inputs, so an export cannot be checked: "
+            f"{quoted(failures[0]):.300}. Give the shape of one input, as --use shape=[3,32,32]."
+        ) from failures[0]
+
+    def make(self, sizes: Sizes) -> Case:
+        """The case with these sizes. Raises what the module raises."""
+        generator = torch.Generator().manual_seed(sum(sizes.values()))
+        inputs = {
+            each.name: self._values(each, _shape(each, sizes), generator)
+            for each in self.signature.inputs
+        }
+        with torch.no_grad():  # The module gets copies, because it may change its inputs.
+            outputs = self.module(*(each.clone() for each in inputs.values()))
+        return Case(sizes, inputs, [outputs] if isinstance(outputs, Tensor) else list(outputs))
+
+    def accepted(self, all_sizes: Iterable[Sizes]) -> Iterator[Case]:
+        """The cases for those sizes that the module accepts."""
+        for sizes in all_sizes:
+            # An index that is out of range for one table may have been missed in the traced case.
+            for cases in (self, replace(self, num_ids=min(self.num_ids, 2))):
+                try:
+                    case = cases.make(sizes)
+                except IndexError:
+                    continue
+                except Exception:  # of the user's module
+                    break
+                yield case
+                break
+
+    def _values(self, spec: InputTensor, shape: list[int], generator: torch.Generator) -> Tensor:
+        dtype = DTYPES[spec.datatype]
+        if spec.name.endswith((MASK, SEGMENTS)) and len(shape) == 2:
+            # The first row is full, and each further row is shorter.
+            lengths = (shape[1] / torch.arange(1, shape[0] + 1)).ceil().unsqueeze(1)
+            positions = torch.arange(shape[1])
+            is_mask = spec.name.endswith(MASK)
+            has_pairs = self.num_ids > 0
+            found = positions < lengths if is_mask else (2 * positions >= lengths) & has_pairs
+            return found.to(dtype)
+        if dtype.is_floating_point:
+            return torch.randn(shape, generator=generator).to(dtype)
+        if not self.num_ids:
+            return torch.ones(shape, dtype=dtype)
+        limit = 2 if dtype == torch.bool else min(self.num_ids, torch.iinfo(dtype).max)
+        limit = 256 if dtype == torch.uint8 else limit
+        return torch.randint(limit, shape, generator=generator).to(dtype)
+
+
+def sizes_to_check(
+    signature: Signature, traced: Sizes, edges: Mapping[Axis, Sequence[int]]
+) -> list[Sizes]:
+    """Sizes at which all axes change together, each alone, and all but one.
+
+    `edges` are further sizes of an axis, at which the trace may stop being valid.
+    """
+    axes = open_axes(signature)
+    groups = [axes, *([axis] for axis in axes), *([a for a in axes if a != b] for b in axes)]
+    found = [{**traced, BATCH: size} for size in (*BATCH_SIZES, *edges.get(BATCH, ()))]
+    for group in filter(None, groups):
+        for size in sorted({*CHECKED_SIZES, *(n for axis in group for n in edges.get(axis, ()))}):
+            if size > 1 or group == axes:  # Otherwise broadcasting hides that two axes are one.
+                num_samples = 2 if size <= MAX_BATCHED_SIZE else 1
+                found.append({**traced, BATCH: num_samples, **dict.fromkeys(group, size)})
+    max_values = max(MAX_VALUES, 4 * _num_values(signature, traced))
+    unique = {
+        tuple(sizes.values()): sizes
+        for sizes in found
+        if max(sizes.values()) <= MAX_SIZE
+        and _num_values(signature, sizes) * max(1, sizes[BATCH] // max(BATCH_SIZES)) <= max_values
+    }
+    return [*unique.values()]
+
+
+def _num_values(signature: Signature, sizes: Sizes) -> int:
+    """The number of values in one sample."""
+    return sum(math.prod(_shape(each, sizes)[1:]) for each in signature.inputs)
+
+
+def _shape(spec: InputTensor, sizes: Sizes) -> list[int]:
+    dimensions = enumerate((-1, *spec.shape))
+    return [sizes[axis_of(spec.name, n)] if size == -1 else size for n, size in dimensions]

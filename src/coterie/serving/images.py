@@ -1,0 +1,125 @@
+"""Decodes images as a viewer shows them, and converts them to the mode that a model expects."""
+
+from __future__ import annotations
+
+import base64
+import io
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.config.installed import require_package
+from coterie.errors import JobError, quoted
+
+RawImage = str | bytes | NDArray[Any]
+
+DEEP_MODES = ("I", "I;16", "I;16L", "I;16B", "I;16N", "F")  # grey, with more than 8 bits a pixel
+COMMON_MODES = ("RGB", "L", "RGBA")
+
+
+def decode_image(raw: RawImage) -> Any:
+    """An upright PIL image from the bytes of a file, from their base64 text, or from pixels."""
+    require_package("PIL", "an image")
+    from PIL import Image, ImageOps
+
+    if isinstance(raw, np.ndarray):
+        return Image.fromarray(raw)
+    try:
+        data = base64.b64decode(raw, validate=True) if isinstance(raw, str) else bytes(raw)
+        image = Image.open(io.BytesIO(data))
+        image.load()
+        ImageOps.exif_transpose(image, in_place=True)
+    except Image.DecompressionBombError as error:
+        raise JobError(f"The image is too large. Scale it down. {error}") from None
+    except (OSError, SyntaxError, ValueError) as error:
+        raise JobError(
+            f"expected the bytes of an image file, found others: {error}; send a PNG or JPEG file"
+        ) from error
+    return image
+
+
+def in_plain_mode(image: Any) -> Any:
+    """The image with pixels that are grey levels or RGB, not palette indices or inks."""
+    if image.mode in (*COMMON_MODES, *DEEP_MODES):
+        return image
+    return convert_image(image, "L" if image.mode in ("1", "LA") else "RGB")
+
+
+def convert_image(image: Any, mode: str) -> Any:
+    """The image in a PIL mode. Raises JobError if the conversion would change its meaning.
+
+    >>> from PIL import Image
+    >>> convert_image(Image.new("I;16", (1, 1), 0x8000), "RGB").getpixel((0, 0))
+    (128, 128, 128)
+    """
+    from PIL import Image
+
+    if image.mode == mode:
+        return image
+    is_deep = image.mode in DEEP_MODES
+    if is_deep and mode in ("I", "F"):
+        return Image.fromarray(np.asarray(image).astype(np.int32 if mode == "I" else np.float32))
+    if image.mode.startswith("I;16"):  # Pillow would clip every level above 255 to white.
+        pixels = np.asarray(image).astype(np.uint16)
+        if mode in DEEP_MODES:
+            return Image.fromarray(pixels)
+        image, is_deep = Image.fromarray((pixels >> 8).astype(np.uint8)), False
+    if is_deep or mode == "P" or (mode in DEEP_MODES and mode != "F"):
+        raise JobError(
+            f"The model expects images in mode {mode}, and the pixel values of an image in mode "
+            f"{image.mode} have no defined meaning there. Save the image in mode {mode}."
+        )
+    if image.mode == "P":
+        image = image.convert("RGBA")
+    try:
+        return image if image.mode == mode else image.convert(mode)
+    except ValueError as error:
+        raise JobError(
+            f"An image in mode {image.mode} cannot be converted to {mode}: {quoted(error)}. Save "
+            f"the image in mode {mode}."
+        ) from error
+
+
+@dataclass(frozen=True)
+class ImageTransform:
+    """Calls a transform with images in the mode that it was written for."""
+
+    transform: Callable[[Any], Any]
+    modes: Sequence[str] = ()  # that the transform is known to receive
+    shape: Sequence[int] = ()  # of the model's input; it tells the mode if `modes` does not
+
+    def __call__(self, image: Any) -> Any:
+        """The result of the transform for a decoded image."""
+        if image.mode in self.modes:
+            return self.transform(image)
+        if len(self.modes) == 1:
+            return self.transform(convert_image(image, self.modes[0]))
+        if image.mode in DEEP_MODES:
+            raise JobError(
+                f"The image has more than 8 bits per pixel (mode {image.mode}), and it is not "
+                "known whether the transform expects that. Set the mode that it expects, as "
+                f"--use image_mode=RGB or --use 'image_mode={image.mode}'."
+            )
+        return self._in_fitting_mode(in_plain_mode(image))
+
+    def _in_fitting_mode(self, image: Any) -> Any:
+        """The first result that has the model's input shape, or else the result for RGB."""
+        for mode in dict.fromkeys((image.mode, *COMMON_MODES)) if self.shape else ():
+            try:
+                sample = self.transform(convert_image(image, mode))
+            except Exception:  # If no mode works, the call below raises the error.
+                continue
+            if _has_shape(sample, self.shape):
+                return sample
+        return self.transform(convert_image(image, "RGB"))
+
+
+def _has_shape(sample: Any, wanted: Sequence[int]) -> bool:
+    shape = tuple(getattr(sample, "shape", ()))
+    if len(shape) == len(wanted):
+        return all(size in (-1, found) for size, found in zip(wanted, shape, strict=True))
+    return -1 not in wanted and math.prod(shape) == math.prod(wanted)  # The model flattens it.

@@ -1,0 +1,151 @@
+"""Folders of Hugging Face get the preprocessing and the pooling that they describe."""
+
+from __future__ import annotations
+
+import io
+import json
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from safetensors.torch import load_file, save_file
+
+from coterie.errors import JobError
+from coterie.serving.export import export_model
+from coterie.serving.export_folder import export_folder
+from coterie.serving.load import load_trained
+from coterie.serving.longest_input import longest_input
+from coterie.serving.open import open_model
+from coterie.serving.sentence_embeddings import pool
+from coterie.serving.source import Source
+from tests.libraries.tiny_models import bert, gpt2, transformers
+
+WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "good", "bad", "film"]
+
+
+def save(folder, module):
+    tokenizer = transformers.BertTokenizer(vocab={word: n for n, word in enumerate(WORDS)})
+    module.eval().save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+    return lambda *texts: module(**tokenizer(*texts, return_tensors="pt"))[0].detach()
+
+
+def objects(*values):
+    return np.array(values, dtype=object)
+
+
+def write(path, value):
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(json.dumps(value))
+
+
+def list_modules(folder, *kinds):
+    modules = [
+        {"path": f"{n}_{kind}" if n else "", "type": f"sentence_transformers.models.{kind}"}
+        for n, kind in enumerate(("Transformer", "Pooling", *kinds))
+    ]
+    write(folder / "modules.json", modules)
+    write(folder / "1_Pooling/config.json", {"pooling_mode_mean_tokens": True})
+
+
+def test_pairs_have_their_token_types_also_in_an_export(tmp_path):
+    reference = save(tmp_path, bert("BertForSequenceClassification", initializer_range=0.5))
+    model = open_model(tmp_path, device="cpu")
+    wanted = torch.cat([reference("good film", "bad"), reference("bad", "film")])
+    for inputs in (
+        {"input": objects(["good film", "bad"], ["bad", "film"])},
+        {"text": objects("good film", "bad"), "text_pair": objects("bad", "film")},
+    ):
+        assert np.allclose(model.predict(inputs)["output"], wanted, atol=1e-5)
+    program = torch.export.load(export_model(model, "torch-export", tmp_path / "b.pt2").path)
+    ids, mask, types = (model.preprocessing.prepare(inputs)[i.name] for i in model.signature.inputs)
+    assert torch.allclose(program.module()(ids, mask, types), wanted, atol=1e-5)
+
+
+def test_texts_are_truncated_to_the_positions_of_the_model(tmp_path):
+    reference = save(tmp_path, bert("BertForSequenceClassification"))
+    model = open_model(tmp_path, device="cpu")
+    found = model.predict({"input": objects("good " * 99)})["output"]
+    assert np.allclose(found, reference("good " * 14), atol=1e-6)
+    assert longest_input(model).description == "texts of 16 tokens"
+
+
+def test_a_language_model_is_measured_with_its_full_context(tmp_path):
+    save(tmp_path, gpt2())
+    longest = longest_input(open_model(tmp_path, device="cpu"))
+    assert (longest.description, [*longest.predict(2)]) == ("texts of 16 tokens", [])
+
+
+def test_a_folder_without_a_tokenizer_is_refused(tmp_path):
+    bert("BertForSequenceClassification").save_pretrained(tmp_path)
+    with pytest.raises(JobError, match="tokenizer"):
+        open_model(tmp_path, device="cpu")
+
+
+def test_a_sentence_model_applies_all_its_modules(tmp_path):
+    folder = tmp_path / "model"
+    reference = save(folder, bert("BertModel"))
+    list_modules(folder, "Dense", "Normalize")
+    write(folder / "2_Dense/config.json", {"in_features": 16, "out_features": 4})
+    dense = torch.nn.ModuleDict({"linear": torch.nn.Linear(16, 4)})
+    save_file(dense.state_dict(), folder / "2_Dense/model.safetensors")
+    write(folder / "sentence_bert_config.json", {"max_seq_length": 6})
+    prompts = {"prompts": {"query": "film "}, "default_prompt_name": "query"}
+    write(folder / "config_sentence_transformers.json", prompts)
+    means = torch.cat([reference(text).mean(1) for text in ("film good", "film bad bad bad")])
+    wanted = torch.nn.functional.normalize(dense["linear"](means).tanh()).detach()
+
+    export_folder(load_trained(Source.find(folder), device="cpu"), tmp_path / "copy")
+    for each in (folder, tmp_path / "copy"):
+        model = open_model(each, device="cpu")
+        found = model.predict({"input": objects("good", "bad " * 9)})
+        assert np.allclose(found["sentence_embedding"], wanted, atol=1e-5)
+    exported = export_model(model, "safetensors", tmp_path / "weights.safetensors")
+    assert load_file(exported.path).keys() >= load_file(folder / "model.safetensors").keys()
+
+
+def test_a_module_that_cannot_be_applied_is_refused(tmp_path):
+    save(tmp_path, bert("BertModel"))
+    list_modules(tmp_path, "LSTM")
+    with pytest.raises(JobError, match=r"LSTM.*pooling=false"):
+        open_model(tmp_path, device="cpu")
+    assert open_model(tmp_path, use={"pooling": False}).outputs[0].name == "last_hidden_state"
+
+
+@pytest.mark.parametrize(
+    ("mode", "wanted"),
+    {
+        "cls": 1,
+        "lasttoken": 2,
+        "max": 6,
+        "mean": 3,
+        "mean_sqrt_len_tokens": 9 / 3**0.5,
+        "weightedmean": 19 / 6,
+    }.items(),
+)
+def test_pooling_ignores_padding_on_either_side(mode, wanted):
+    tokens = torch.tensor([[1.0, 6, 2, 9], [9, 1, 6, 2]]).unsqueeze(2)
+    mask = torch.tensor([[1, 1, 1, 0], [0, 1, 1, 1]])
+    assert pool(tokens, mask, mode).flatten().tolist() == pytest.approx([wanted] * 2)
+
+
+def save_vit(folder):
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.ViTConfig(image_size=12, patch_size=4, intermediate_size=8, **sizes)
+    module = transformers.ViTForImageClassification(config).eval()
+    module.save_pretrained(folder)
+    settings = {"size": 12, "image_mean": [0.1, 0.2, 0.3], "image_std": [0.5, 0.5, 0.5]}
+    write(folder / "preprocessor_config.json", settings)
+    pixels = ((torch.tensor([1.0, 0, 0]) - torch.tensor([0.1, 0.2, 0.3])) / 0.5).view(1, 3, 1, 1)
+    pixels = pixels.repeat(1, 1, 12, 12)
+    Image.new("RGB", (30, 3), "red").quantize().save(file := io.BytesIO(), "PNG")
+    return file.getvalue(), pixels.numpy(), module(pixels).logits.detach().numpy()
+
+
+def test_an_image_model_reads_files_and_pixel_values(tmp_path):
+    file, pixels, wanted = save_vit(tmp_path)
+    model = open_model(tmp_path, device="cpu")
+    assert model.signature.inputs[0].shape == (3, 12, 12)
+    for inputs in ({"input": objects(file)}, {"pixel_values": pixels}):
+        assert np.allclose(model.predict(inputs)["output"], wanted, atol=1e-5)
