@@ -18,7 +18,7 @@ from torch.utils.data import default_collate
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
 from coterie.serving.images import RawImage, decode_image, in_plain_mode
-from coterie.serving.model import Arrays, ServedModel, TensorSpec
+from coterie.serving.model import Arrays, TensorSpec
 from coterie.tasks.data_signature import INPUT
 
 Content = Literal["numbers", "text", "image"]
@@ -33,12 +33,6 @@ class Preprocessing:
     prepare: Callable[[Arrays], Any]
     other_inputs: tuple[tuple[TensorSpec, ...], ...] = ()  # other forms that `prepare` accepts
     max_tokens: int | None = None  # to which texts are truncated
-
-
-def input_forms(model: ServedModel) -> tuple[tuple[TensorSpec, ...], ...]:
-    """Every set of inputs that a model accepts. The first is the one in its metadata."""
-    preprocessing = getattr(model, "preprocessing", None)
-    return (model.inputs, *getattr(preprocessing, "other_inputs", ()))
 
 
 def read_tensors(signature: Signature) -> Preprocessing:

@@ -28,6 +28,7 @@ from coterie.serving.http.tensors import (
     datatype_of,
     json_from_array,
 )
+from coterie.serving.input_forms import Form, forms_named, input_forms, read_first
 from coterie.serving.model import Arrays, ServedModel, TensorSpec
 
 MAX_CACHED_BYTES = 4096  # of a JSON part: clients that send binary tensors repeat it
@@ -140,7 +141,7 @@ class OpenInference:
     """Reads and writes inference requests for one model."""
 
     def __init__(self, model: ServedModel) -> None:
-        self._inputs = {spec.name: spec for spec in model.inputs}
+        self._forms = input_forms(model)
         self._outputs = {spec.name: spec for spec in model.outputs}
         self._class_names = model.class_names
         self._head = {"model_name": model.name, "model_version": model.version}
@@ -217,27 +218,34 @@ class OpenInference:
             request = _REQUEST.validate_python(data)
         except ValidationError as error:
             raise Refusal(400, explain(error)) from None
+        forms = forms_named(self._forms, [given["name"] for given in request["inputs"]])
+        return read_first(forms, lambda form: self._plan_in_form(request, form), Refusal)
+
+    def _plan_in_form(self, request: InferRequest, form: Form) -> InferPlan:
+        specs = {spec.name: spec for spec in form}
         inputs, end = [], 0
         for index, given in enumerate(request["inputs"]):
-            read = self._input(given, f"inputs[{index}]", end)
+            read = self._input(given, specs, f"inputs[{index}]", end)
             inputs.append(read)
             end = max(end, read.stop)
         names = [each.spec.name for each in inputs]
-        if sorted(names) != sorted(self._inputs):
+        if sorted(names) != sorted(specs):
             raise Refusal(
-                400, f"inputs: expected {_listed(self._inputs)}, found {_listed(names) or 'none'}"
+                400, f"inputs: expected {_listed(specs)}, found {_listed(names) or 'none'}"
             )
         name, wanted = request.get("id", ""), self._wanted(request)
         is_all_binary = not name and all(each.is_binary and not each.num_classes for each in wanted)
         return InferPlan(name, tuple(inputs), wanted, end, is_all_binary)
 
-    def _input(self, given: InferInput, field: str, start: int) -> _Input:
+    def _input(
+        self, given: InferInput, specs: dict[str, TensorSpec], field: str, start: int
+    ) -> _Input:
         """An input that fits the model; raises Refusal for another."""
-        spec = self._inputs.get(given["name"])
+        spec = specs.get(given["name"])
         if spec is None:
             raise Refusal(
                 400,
-                f"{field}.name: expected {_listed(self._inputs, ' or ')}, "
+                f"{field}.name: expected {_listed(specs, ' or ')}, "
                 f"found {quoted_value(given['name'])}",
             )
         if given["datatype"] != spec.datatype:

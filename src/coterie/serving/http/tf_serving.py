@@ -17,6 +17,7 @@ from coterie.serving.http.json_body import parse_json
 from coterie.serving.http.open_inference import check_shape
 from coterie.serving.http.refusal import Refusal
 from coterie.serving.http.tensors import Array, array_from_json, json_from_array
+from coterie.serving.input_forms import forms_named, input_forms, read_first
 from coterie.serving.model import Arrays, ServedModel, TensorSpec
 
 DEFAULT_SIGNATURE = "serving_default"
@@ -46,9 +47,11 @@ def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
     if len(given) != 1:
         found = " and ".join(given) or f"{', '.join(map(quoted_value, data)) or 'neither'}"
         raise Refusal(400, f"expected one of the fields instances and inputs, found {found}")
-    if given == ["inputs"]:
-        return PredictRequest(_read_columns(data["inputs"], model.inputs), False)
-    return PredictRequest(_read_rows(data["instances"], model.inputs), True)
+    values, is_by_row = data[given[0]], given == ["instances"]
+    read = _read_rows if is_by_row else _read_columns
+    first = values[0] if is_by_row and isinstance(values, list) and values else values
+    forms = forms_named(input_forms(model), first if isinstance(first, dict) else ())
+    return PredictRequest(read_first(forms, lambda form: read(values, form), Refusal), is_by_row)
 
 
 def write_predictions(outputs: Arrays, model: ServedModel, is_by_row: bool) -> bytes:

@@ -1,0 +1,65 @@
+"""Finds the form of a request or file, for models that accept more than one set of inputs.
+
+A text model also reads text pairs, and an image model also reads pixel values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from coterie.errors import JobError
+from coterie.serving.model import ServedModel, TensorSpec
+
+Form = tuple[TensorSpec, ...]
+T = TypeVar("T")
+
+FILES_WITH_NAMES = (".csv", ".tsv", ".json", ".jsonl", ".npz")
+
+
+def input_forms(model: ServedModel) -> tuple[Form, ...]:
+    """Every set of inputs that a model accepts. The first is the one in its metadata."""
+    preprocessing = getattr(model, "preprocessing", None)
+    return (model.inputs, *getattr(preprocessing, "other_inputs", ()))
+
+
+def forms_named(forms: Sequence[Form], names: Collection[str]) -> Sequence[Form]:
+    """The forms that have one of these inputs, or all forms if none has."""
+    return [form for form in forms if any(spec.name in names for spec in form)] or forms
+
+
+def read_first(forms: Sequence[Form], read: Callable[[Form], T], refusal: type[Exception]) -> T:
+    """The result for the first form that is not refused. Raises the first refusal if all are."""
+    refusals = []
+    for form in forms:
+        try:
+            return read(form)
+        except refusal as error:
+            refusals.append(error)
+    raise refusals[0]
+
+
+def read_in_any_form(model: ServedModel, files: Sequence[Path], read: Callable[[Form], T]) -> T:
+    """Read files in the form that they have.
+
+    Other fields of a file are ignored. So a file that has `text_pair` must not be read as single
+    texts, even if it cannot be read as pairs.
+    """
+    forms = input_forms(model)
+    if not getattr(model, "columns", ()):
+        for form in forms[1:]:
+            name = form[-1].name
+            if name != forms[0][-1].name and any(_mentions(file, name) for file in files):
+                return read(form)
+    return read_first([form for form in forms if len(form) <= len(forms[0])], read, JobError)
+
+
+def _mentions(file: Path, name: str) -> bool:
+    if file.suffix.lower() not in FILES_WITH_NAMES:
+        return False
+    try:
+        content = file.read_bytes()
+    except OSError:  # The reader reports it.
+        return False
+    return name.encode() in content.replace(b"\0", b"").lower()  # UTF-16 has zeros in between.
