@@ -39,6 +39,8 @@ _SET_DATA = inspect.getattr_static(Tensor, "data").__set__
 class _Record(NamedTuple):
     data: Any  # a batch of one
     weight: float  # what its loss is a mean of
+    leaves: list[Any]  # of `data`
+    structure: Any
 
 
 class RecordGradients:
@@ -87,19 +89,19 @@ class RecordGradients:
         for index in indices:
             with guard:
                 batch = self._task.fetch([index])
-                record = _Record(batch.data, self._weight(model, batch))
+                record = _Record(batch.data, self._weight(model, batch), *tree_flatten(batch.data))
             yield record
 
     def _in_loop(self, model: nn.Module, records: Sequence[_Record], guard: StateGuard) -> Tensor:
         parameters, keras_states = trained_parameters(model), KerasParts(model).generator_states
         rows = []
-        for data, weight in records:
+        for record in records:
             for parameter in parameters:
                 parameter.grad = None
             with guard:
                 for state in keras_states:  # restored states would repeat the same dropout mask
                     state.detach().copy_(torch.tensor([secrets.randbits(31), 0]))
-                loss = self._summed_loss(model, Batch(data, 1), weight)
+                loss = self._summed_loss(model, Batch(record.data, 1), record.weight)
                 if loss.requires_grad:
                     torch.autograd.backward(loss)
             parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
@@ -112,10 +114,10 @@ class RecordGradients:
             return None
         caller, device = _Caller(model, self._summed_loss), device_of(model)
         values = {name: p.detach() for name, p in caller.named_parameters() if p.requires_grad}
-        rows, structures = zip(*(tree_flatten(record.data) for record in records), strict=True)
+        columns = zip(*(record.leaves for record in records), strict=True)
 
         def loss_of(values: dict[str, Tensor], leaves: list[Tensor], weight: Tensor) -> Any:
-            batch = Batch(tree_unflatten(leaves, structures[0]), 1)
+            batch = Batch(tree_unflatten(leaves, records[0].structure), 1)
             return torch.func.functional_call(caller, values, (batch, weight))
 
         vectorized = torch.vmap(
@@ -123,7 +125,7 @@ class RecordGradients:
         )
         random_state = _python_random_state()
         try:
-            leaves = to_device([torch.stack(column) for column in zip(*rows, strict=True)], device)
+            leaves = to_device([torch.stack(column) for column in columns], device)
             weights_B = torch.tensor([record.weight for record in records], device=device)
             with warnings.catch_warnings():
                 warnings.filterwarnings("ignore", "There is a performance drop")
@@ -202,11 +204,10 @@ def _group_by_shape(records: Iterator[_Record]) -> list[list[_Record]]:
     groups: dict[object, list[_Record]] = {}
     structures: list[object] = []
     for record in records:
-        leaves, structure = tree_flatten(record.data)
-        if structure not in structures:
-            structures.append(structure)
-        shapes = ((x.shape, x.dtype) if type(x) is Tensor else object() for x in leaves)
-        groups.setdefault((structures.index(structure), *shapes), []).append(record)
+        if not structures or record.structure != structures[-1]:
+            structures.append(record.structure)
+        shapes = ((x.shape, x.dtype) if type(x) is Tensor else object() for x in record.leaves)
+        groups.setdefault((len(structures), *shapes), []).append(record)
     return list(groups.values())
 
 

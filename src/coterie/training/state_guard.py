@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import functools
 import operator
-import site
 import sys
-import sysconfig
 from collections import OrderedDict, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from pathlib import Path
 from types import CellType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
@@ -24,10 +23,7 @@ from torch.utils.data import Dataset
 from coterie.tasks.base import IndexedTask, NamedTask
 
 _ATOMS = frozenset({type(None), bool, int, float, str, bytes})
-_LIBRARY_FOLDERS = (
-    *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
-    *site.getsitepackages(),
-)
+_LIBRARY_FOLDERS = frozenset({"site-packages", "dist-packages"})
 
 
 class StateGuard:
@@ -159,7 +155,7 @@ def _is_writable(tensor: Tensor) -> bool:
 def _is_users(module_name: str | None) -> bool:
     """Whether a module is neither Coterie's, nor Python's, nor that of an installed package."""
     package = (module_name or "").partition(".")[0]
-    if package == "coterie" or package in sys.stdlib_module_names:
+    if package in ("coterie", "torch") or package in sys.stdlib_module_names:
         return False
     path = getattr(sys.modules.get(package), "__file__", None) or ""
-    return not path.startswith(_LIBRARY_FOLDERS)
+    return _LIBRARY_FOLDERS.isdisjoint(Path(path).parts)
