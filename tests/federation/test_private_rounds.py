@@ -4,13 +4,15 @@ from pathlib import Path
 
 import pytest
 import torch
+from torch import nn
+from torch.utils.data import TensorDataset
 
 import coterie
 from coterie.errors import CoterieError
 from coterie.federation.messages import SecureStep
 from coterie.runs import checkpoint
 from coterie.sync.privacy import mechanism
-from tests.support.federations import SmallFederation, samples, small_task
+from tests.support.federations import SmallFederation, net, samples, small_task
 
 GUEST, SECURE = {"epsilon": 8}, {"secure_aggregation": True}
 RECORD = {"epsilon": 8, "unit": "record"}
@@ -118,3 +120,64 @@ def test_a_run_cannot_resume_with_less_privacy(tmp_path, privacy):
 def test_noise_that_allows_no_round_is_refused(tmp_path, unit):
     with pytest.raises(CoterieError, match=r"one costs 4\.38; raise privacy\.noise"):
         federate(tmp_path, {"epsilon": 1, "noise": 1, "unit": unit}, 2)
+
+
+def test_masks_do_not_clip_running_statistics():
+    def normalised():
+        return nn.Sequential(nn.BatchNorm1d(4), nn.Linear(4, 2))
+
+    rows, labels = samples().tensors
+    data = TensorDataset(rows * torch.tensor([1e-2, 1, 2e4, 1e9]) + 50, labels)
+    masked, plain = (
+        SmallFederation(data=dict.fromkeys("abc", data), model=normalised, privacy=privacy)
+        for privacy in (SECURE, None)
+    )
+    torch.testing.assert_close(masked.values_after(3), plain.values_after(3), rtol=1e-3, atol=1e-3)
+
+
+def late_federation(**settings):
+    """Every guest needs 10 s for a round, and the deadline is 3 s."""
+    speeds = dict.fromkeys("abcd", 0.001)
+    settings |= {"deadline_s": 3, "simulation": {"speeds": speeds}}
+    return SmallFederation(data=data_of("abcd"), privacy=GUEST | {"noise": 20}, **settings)
+
+
+def test_a_missed_deadline_costs_one_round_of_the_budget(no_noise):
+    federation = late_federation()
+    federation.play()
+    federation.link._simulation.speeds.clear()
+    for _ in range(4):
+        before = federation.state.values_N
+        assert not torch.equal(federation.values_after(1), before)
+    assert federation.rounds.ledger().num_releases == 5
+    (warning,) = federation.events("warning")
+    assert "Round 1 was charged to the privacy budget, although 4 of" in warning["text"]
+
+
+@pytest.mark.parametrize(("cohort", "num_rounds"), [(None, 3), (2, 10)])
+def test_a_deadline_that_is_too_short_stops_the_run_and_every_draw_is_charged(
+    monkeypatch, cohort, num_rounds
+):
+    draws = []
+
+    def draw(size, rate):
+        draws.append([*range(round(size * rate))])
+        return draws[-1]
+
+    monkeypatch.setattr(mechanism, "poisson_sample", draw)
+    federation = late_federation(cohort=cohort)
+    with pytest.raises(CoterieError, match=r"Raise `federation\.deadline_s`"):
+        federation.play(30)
+    assert federation.rounds.ledger().num_releases == len(draws) == num_rounds
+
+
+def test_a_shared_model_keeps_nothing_of_a_simulated_guest():
+    def remembering():
+        model = net()
+        model.register_buffer("largest", torch.zeros(()))
+        model.register_forward_hook(lambda m, rows, out: m.largest.copy_(rows[0].max()) * 0 + out)
+        return model
+
+    federation = SmallFederation(model=remembering, privacy=GUEST)
+    federation.play()
+    assert federation.owner.weights(federation.state)["largest"] == 0

@@ -9,11 +9,13 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import numpy as np
 import torch
 from torch import Tensor
 
 from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
+from coterie.federation.masked_statistics import to_digits
 from coterie.federation.messages import (
     BudgetUsed,
     FederationMessage,
@@ -22,7 +24,7 @@ from coterie.federation.messages import (
     SecureStep,
     Train,
 )
-from coterie.federation.terms import summed_norm
+from coterie.federation.terms import num_clipped, summed_norm
 from coterie.sync.privacy.accountant import budget_of, check_one_round
 from coterie.sync.privacy.ledger import BudgetSpent
 from coterie.sync.privacy.mechanism import GRID, clip_to_grid
@@ -75,13 +77,14 @@ class PrivateGuest(Guest):
             return super()._message(ticket, update_N, scores)
         # What is not finite becomes zero: a refusal would tell something about the data.
         limit = summed_norm(self.trainer.job)
-        grid_N = clip_to_grid(update_N.numpy(), limit)
+        num = num_clipped(self.trainer.job, self.trainer.values.layout)
+        grid_N = clip_to_grid(update_N[:num].numpy(), limit)
         if not self._privacy.secure_aggregation:
             message = super()._message(ticket, torch.from_numpy(grid_N * (limit / GRID)), scores)
             return message.model_copy(update={"num_samples": 1})
         from coterie.sync.privacy.secure_sum import SumClient
 
-        self._sum = SumClient(grid_N)
+        self._sum = SumClient(np.concatenate([grid_N, to_digits(update_N[num:].numpy())]))
         return Receipt(ticket=ticket)
 
     def _secure_step(self, request: bytes) -> bytes:

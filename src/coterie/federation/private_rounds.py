@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import functools
 import math
+from collections import deque
 from pathlib import Path
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -15,13 +17,15 @@ import torch
 
 from coterie.config.job import Job
 from coterie.config.privacy import MIN_SECURE_GUESTS
+from coterie.errors import TrainingError
 from coterie.federation.aggregation import Aggregation
+from coterie.federation.masked_statistics import PLACES, mean_of_digits
 from coterie.federation.messages import Receipt, Refusal, SecureStep, Update
-from coterie.federation.roster import Expected, Log, Waits
+from coterie.federation.roster import Expected, Log, Wait, Waits
 from coterie.federation.rounds import PlainRounds, RoundResult, Rounds
 from coterie.federation.state import FederationState
 from coterie.federation.suspects import Suspects
-from coterie.federation.terms import summed_norm
+from coterie.federation.terms import num_clipped, summed_norm
 from coterie.federation.validation import check_update
 from coterie.sync.privacy.accountant import Releases, budget_of, check_one_round, noise_of
 from coterie.sync.privacy.ledger import Ledger, LedgerFile
@@ -31,6 +35,8 @@ if TYPE_CHECKING:
     from coterie.sync.privacy.secure_sum import SumServer
 
 NOISE_MARGIN = 8  # standard deviations by which the length of noise may exceed its mean
+MAX_MISSED_SHARE = 2 / 3  # of the expected updates
+MIN_JUDGED_ROUNDS, MIN_JUDGED_DRAWS = 3, 20  # so that chance rarely stops a run
 
 
 class GuestNoise:
@@ -88,24 +94,61 @@ class _SummedRounds(Rounds):
 
 
 class NoisyRounds(_SummedRounds):
-    """A secret cohort, and a noisy mean of whatever it has sent, even if that is nothing."""
+    """A secret cohort, and a noisy mean of whatever it has sent, even if that is nothing.
+
+    Every draw is released and charged. Skipping or extending a round that got few updates would
+    raise the sampling rate, or let one guest decide whether others count. The budget is protected
+    before the draw instead, by decisions that depend only on guests whose updates did not count.
+    """
 
     has_quarantine = False
 
+    @functools.cached_property
+    def _missed_shares(self) -> deque[float]:
+        """For each recent round, the updates that were missed, as a share of the expected ones."""
+        is_sampled = self.settings.cohort_size < self.settings.num_guests
+        num_rounds = math.ceil(MIN_JUDGED_DRAWS / self.settings.cohort_size) if is_sampled else 0
+        return deque(maxlen=max(MIN_JUDGED_ROUNDS, num_rounds))
+
     def _learn(self) -> Waits[RoundResult | None]:
         assert self._noise is not None
-        mechanism, layout = self._noise.mechanism, self.aggregation.layout
-        sum_N = np.zeros(layout.size, np.int64)
+        mechanism, layout, roster = self._noise.mechanism, self.aggregation.layout, self.roster
+        self._check_attendance()
+        names = self.settings.names
+        num_needed = math.ceil((self.settings.start_with or len(names)) / 2)
+        yield Wait(
+            lambda: len(roster.free()) >= num_needed, math.inf, lambda: {*names} - roster.free()
+        )
+        sum_N, num_expected = np.zeros(layout.size, np.int64), mechanism.rate * len(roster.present)
+        missing = roster.present & set(mechanism.sample(names))
 
         def accept(name: str, update: Update) -> None:
             checked = check_update(update, self.state.round + 1, layout)
             sum_N[:] += mechanism.encode(checked.values_N.numpy())
+            missing.discard(name)
 
-        orders = self._orders(self.roster.free() & set(mechanism.sample(self.settings.names)))
-        for wait in self.roster.ask(orders, Expected(Update, accept), self.settings.deadline_s):
+        orders = self._orders(roster.free() & missing)
+        for wait in roster.ask(orders, Expected(Update, accept), self.settings.deadline_s):
             yield wait._replace(missing=tuple)
         self.aggregation.step(self.state, torch.from_numpy(self._noise.release(sum_N)).float())
+        self._missed_shares.append(len(missing) / num_expected)
+        if self._missed_shares[-1] > MAX_MISSED_SHARE:
+            text = (
+                f"Round {self.state.round} was charged to the privacy budget, although "
+                f"{len(missing)} of its guests sent no valid update within "
+                f"{self.settings.deadline_s:g} s. If this recurs, raise `federation.deadline_s`."
+            )
+            self.log("warning", text=text)
         return RoundResult()
+
+    def _check_attendance(self) -> None:
+        shares = self._missed_shares
+        if len(shares) == shares.maxlen and fmean(shares) > MAX_MISSED_SHARE:
+            raise TrainingError(
+                f"Most guests sent no valid update within {self.settings.deadline_s:g} s in the "
+                f"last {len(shares)} rounds, so the privacy budget was being spent on noise. Raise "
+                "`federation.deadline_s`, and continue with `--resume`."
+            )
 
 
 class SecureRounds(_SummedRounds):
@@ -144,7 +187,9 @@ class SecureRounds(_SummedRounds):
     def _run_phases(self, names: list[str]) -> Waits[SumServer]:
         from coterie.sync.privacy.secure_sum import PHASES, ProtocolError, SumServer
 
-        server = SumServer(names, self.aggregation.layout.size, self._num_needed())
+        layout = self.aggregation.layout
+        num = num_clipped(self.job, layout)
+        server = SumServer(names, num + len(PLACES) * (layout.size - num), self._num_needed())
 
         def accept(name: str, step: SecureStep) -> None:
             try:
@@ -165,7 +210,8 @@ class SecureRounds(_SummedRounds):
     def _checked_mean(self, server: SumServer) -> Floats:
         from coterie.sync.privacy.secure_sum import RoundAbandoned
 
-        sum_N, limit = server.unmask(), summed_norm(self.job)
+        sum_N, digits = np.split(server.unmask(), [num_clipped(self.job, self.aggregation.layout)])
+        limit = summed_norm(self.job)
         if self._noise is None:
             mean_N = sum_N * (limit / GRID / len(server.survivors))
         else:  # the test comes after the noise, or its outcome would be a release of its own
@@ -173,7 +219,9 @@ class SecureRounds(_SummedRounds):
             limit += self._noise.max_noise_norm(len(sum_N))
         if (norm := float(np.linalg.norm(mean_N))) > limit * (1 + 1 / GRID):
             raise RoundAbandoned(f"expected a mean of length {limit:.3g} at most, found {norm:.3g}")
-        return mean_N
+        if (statistics := mean_of_digits(digits, len(server.survivors))) is None:
+            raise RoundAbandoned("the sum of the running statistics is out of range")
+        return np.concatenate([mean_N, statistics])
 
 
 def make_rounds(

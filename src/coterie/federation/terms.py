@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import math
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pydantic import Field
 
@@ -15,6 +15,9 @@ from coterie.runs.event_text import join_some, printable
 from coterie.runs.signature import Shape, Signature
 from coterie.transport.control.message_base import Count, WireMessage
 from coterie.types import BYTES_PER_VALUE
+
+if TYPE_CHECKING:
+    from coterie.federation.shared_values import SharedLayout
 
 _JOB_KEYS = {"name", "task", "optimizer", "batch", "seed", "deterministic", "privacy"}
 _FEDERATION_KEYS = {
@@ -41,6 +44,7 @@ class Terms(WireMessage):
     target: Target | None = None  # None without labels
     layout: str = ""
     num_values: Count = 0
+    frozen: dict[str, tuple[float, float, float]] = Field(default_factory=dict)  # fingerprints
 
     @classmethod
     def of(cls, job: Job) -> Terms:
@@ -57,8 +61,12 @@ class Terms(WireMessage):
     @property
     def digest(self) -> str:
         """Changes with anything that needs a new consent: not with more guests or rounds."""
-        text = self.model_dump_json(exclude={"cohort_size", "num_rounds"})
-        return hashlib.sha256(text.encode()).hexdigest()
+        return hashlib.sha256(self.to_bytes("cohort_size", "num_rounds")).hexdigest()
+
+    def to_bytes(self, *left_out: str) -> bytes:
+        """The terms as JSON. If nothing is frozen, it equals that of earlier releases."""
+        exclude = {*left_out} if self.frozen else {*left_out, "frozen"}
+        return self.model_dump_json(exclude=exclude).encode()
 
     def job_at(self, root: str) -> Job:
         """The job on a guest's machine; the model's name stands in for those of data sets."""
@@ -89,6 +97,12 @@ def summed_norm(job: Job) -> float:
     assert job.federation is not None
     assert job.privacy is not None
     return job.privacy.clip if job.privacy.protects_guests else job.federation.masked_norm
+
+
+def num_clipped(job: Job, layout: SharedLayout) -> int:
+    """How many values at the start of an update `summed_norm` limits. The rest are statistics."""
+    assert job.privacy is not None
+    return layout.size if job.privacy.protects_guests else layout.num_parameters
 
 
 def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:

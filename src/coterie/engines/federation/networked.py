@@ -123,7 +123,7 @@ class NetworkLink:
         self, roster: Roster, name: str, connection: bytes, message: AskTerms | Join
     ) -> None:
         if isinstance(message, AskTerms):
-            payload = self._terms.model_dump_json().encode()
+            payload = self._terms.to_bytes()
             self._send(connection, Offer(name=name, version=coterie.__version__, payload=payload))
         elif message.terms != self._digest:
             self._dismiss(connection, "its terms have changed; join again to see them")
