@@ -46,3 +46,12 @@ def test_updates_are_kept_until_the_quorum_is_there():
 def test_a_thousand_guests_take_part():
     run = SmallFederation(data=dict.fromkeys(map(str, range(1000)), samples(2)))
     assert len(run.play()[0].guests) == 1000
+
+
+@pytest.mark.parametrize(("left_s", "waited_s"), [(-1, 20), (100, 100), (float("inf"), 600)])
+def test_a_silent_guest_does_not_hold_the_final_model_beyond_the_time_limit(left_s, waited_s):
+    federation = SmallFederation()
+    federation.change_answers("guest-1", lambda data: None)
+    federation.drive(federation.rounds.hand_out_model(left_s))
+    assert federation.link.now_s == pytest.approx(waited_s, abs=0.01)
+    assert "sent to guest-1, but" in federation.events("warning")[0]["text"]

@@ -20,6 +20,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.installed import require_package
 from coterie.config.text_encoding import parse_text
 from coterie.errors import JobError, quoted
+from coterie.federation.raw_tables import mark_raw
 from coterie.runs.event_text import join_some
 from coterie.serving.csv_table import CsvTable, parse_csv
 from coterie.serving.input_files import IMAGES
@@ -48,6 +49,7 @@ def read_table(
         raise JobError(f"expected to read {path}, found {quoted(error)}; check it") from None
     dataset = TensorDataset(*tensors)
     vars(dataset).update(columns=tuple(columns), classes=tuple(classes))  # for the signature
+    mark_raw(tensors[0])
     return dataset
 
 

@@ -18,11 +18,11 @@ from coterie.config.privacy import MAX_SECURE_GUESTS
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError, NonFiniteError
 from coterie.federation.local_training import LocalTrainer
+from coterie.federation.raw_tables import federated_task
 from coterie.federation.terms import shares_scores
 from coterie.runs.event_text import join_some, printable
 from coterie.runs.run_lock import exclusive_use
 from coterie.sync.privacy.ledger import LEDGER_FILE
-from coterie.tasks.kinds import from_spec
 from coterie.tasks.passes import as_map_style
 from coterie.training.record_privacy import RecordPrivacy, batch_dependence_warning
 
@@ -42,8 +42,7 @@ class ExternalClient:
 
     def __init__(self, path: Path) -> None:
         self._job = job = _client_job(path)
-        assert job.task is not None
-        self._task = from_spec(job.name, job.task, job.root)
+        self._task = federated_task(job)
         self._trainer = LocalTrainer(job, self._task)
         self._settings = self._trainer.settings
         if job.privacy and (text := batch_dependence_warning(self._task, self._trainer.model)):

@@ -19,6 +19,7 @@ from torch.optim import Optimizer
 from coterie.config.installed import require_package
 from coterie.config.job import Job
 from coterie.errors import JobError
+from coterie.federation.frozen_weights import fingerprints
 from coterie.federation.shared_values import SharedValues
 from coterie.machine.torch_device import best_device
 from coterie.tasks.base import IndexedTask
@@ -48,6 +49,9 @@ class LocalTrainer:
             check_private_model(self.model)
         self.values = SharedValues(self.model, self.settings.personal)
         self.first_personal = self.values.read_personal()
+        self.frozen = fingerprints(
+            self.model, {*self.values.layout.whole.names, *self.first_personal}
+        )
         self._trainable = trainable = [p for p in self.model.parameters() if p.requires_grad]
         self._optimizer: Optimizer = (
             optimizer(trainable) if optimizer else instantiate(job.optimizer, job.root, trainable)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -19,6 +18,7 @@ from coterie.config.job import Job
 from coterie.errors import JobError, quoted
 from coterie.federation.data_files import ImageFiles, class_number, find_images, pixels, read_table
 from coterie.federation.owner import on_data
+from coterie.federation.raw_tables import Transform, transform_of, transform_rows, transformed
 from coterie.federation.splits import GuestData, hold_out
 from coterie.federation.terms import Terms
 from coterie.runs.event_text import join_some
@@ -55,7 +55,9 @@ class OwnData:
     def _read(self, given: str | CallableRef) -> MapStyle:
         source = self.file.source(given)
         if isinstance(source, CallableRef):
-            return resolve_dataset(source.call, instantiate(source, self.file.root))
+            dataset = resolve_dataset(source.call, instantiate(source, self.file.root))
+            samples: MapStyle = transformed(dataset, self._named_transform())
+            return samples
         if len(self.terms.signature.inputs) != 1:
             raise _needs_python(source, "a model with a single input")
         return self._read_images(source) if source.is_dir() else self._read_table(source)
@@ -78,7 +80,7 @@ class OwnData:
         own_label = own_names.get(label, label) if self.terms.target else None
         inputs, *labels = read_table(path, columns, own_label, signature.classes).tensors
         if (transform := self._transform()) is not None:
-            inputs = torch.stack([torch.as_tensor(transform(row)) for row in inputs])
+            inputs = transform_rows(inputs, transform)
         (spec,) = signature.inputs
         if inputs[0].numel() == math.prod(spec.shape):
             inputs = inputs.reshape(-1, *spec.shape)
@@ -102,11 +104,14 @@ class OwnData:
             targets = self._as_targets(torch.tensor([numbers[name] for name in names]), folder)
         return ImageFiles(paths, targets, transform or functools.partial(pixels, shape=shape))
 
-    def _transform(self) -> Callable[[Any], Any] | None:
+    def _named_transform(self) -> Transform | None:
         if self.file.transform is not None:
             return make_transform(self.file.transform, self.file.root)
-        if (use := getattr(self.job.task, "use", None)) and use.transform:
-            return make_transform(use.transform, self.job.root)
+        return transform_of(self.job)
+
+    def _transform(self) -> Transform | None:
+        if (transform := self._named_transform()) is not None:
+            return transform
         if self.terms.signature.content:
             raise JobError(
                 "expected the transform through which the owner's samples pass, found none in the "

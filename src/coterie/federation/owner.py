@@ -12,6 +12,7 @@ from coterie.config.user_code import digests, read_sources
 from coterie.errors import TrainingError
 from coterie.federation.aggregation import Aggregation
 from coterie.federation.local_training import LocalTrainer, MakeOptimizer
+from coterie.federation.raw_tables import transform_of, transformed
 from coterie.federation.state import FederationState
 from coterie.federation.terms import Target, Terms
 from coterie.tasks.base import NamedTask
@@ -47,6 +48,7 @@ class OwnerAgent:
         self.first_values_N = self.trainer.values.read()
         if trusted is None and self.settings.trusted is not None:
             trusted = instantiate(self.settings.trusted, job.root)
+        trusted = transformed(trusted, transform_of(job, task))
         self._last_trusted: tuple[int, Tensor] | None = None
         self._trusted = task if trusted is None else validate_task(on_data(task, trusted))
 
@@ -70,6 +72,7 @@ class OwnerAgent:
             "target": target,
             "layout": self.layout.digest,
             "num_values": self.layout.size,
+            "frozen": self.trainer.frozen,
         }
         return terms.model_copy(update=known)
 

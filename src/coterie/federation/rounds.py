@@ -20,9 +20,12 @@ from coterie.federation.shared_values import to_bytes
 from coterie.federation.state import FederationState
 from coterie.federation.terms import shares_scores
 from coterie.federation.validation import Caps, CheckedUpdate, check_scores, check_update
+from coterie.runs.event_text import join_some
 from coterie.sync.privacy.ledger import Ledger
 
 MIN_VOTES = 3  # for a median that no single guest determines
+HAND_OUT_S = 20.0  # for guests to confirm the final model after the time limit, plus its transfer
+SLOW_BYTES_PER_S = 1.25e6  # 10 Mbit/s
 
 
 class RoundResult(NamedTuple):
@@ -64,15 +67,23 @@ class Rounds(abc.ABC):
         self.num_failures = 0 if result else self.num_failures + 1
         return result
 
-    def hand_out_model(self) -> Waits[None]:
-        """Give the final model to all who are present."""
+    def hand_out_model(self, left_s: float = math.inf) -> Waits[None]:
+        """Send the final model to all who are present; `left_s` is left of the run's time limit."""
         payload = to_bytes(self.state.values_N)
+        grace_s = HAND_OUT_S + len(payload) * len(self.roster.present) / SLOW_BYTES_PER_S
+        timeout_s = min(self.settings.deadline_s, max(left_s, grace_s))
         requests = {
             name: FinalModel(payload=payload, counted=self._counted(name))
             for name in self.roster.present
         }
         take = functools.partial(self._take_scores, self.state.round)
-        yield from self.roster.ask(requests, Expected(Receipt, take), self.settings.deadline_s)
+        yield from self.roster.ask(requests, Expected(Receipt, take), timeout_s)
+        if late := sorted(self.roster.awaited):
+            text = (
+                f"The final model was sent to {join_some(late, ', ')}, but was not confirmed "
+                f"within {timeout_s:.0f} s. The run ends without waiting for their scores."
+            )
+            self.log("warning", text=text)
 
     def stop_reason(self) -> str:
         """Why there can be no further round; empty if there can."""

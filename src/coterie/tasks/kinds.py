@@ -47,8 +47,12 @@ from coterie.tasks.weighing import Balance, GradientConflictRule, LossWeighting
 T = TypeVar("T", bound=NamedTask)
 
 
-def from_spec(name: str, spec: AnySpec, root: str) -> NamedTask:
+def from_spec(
+    name: str, spec: AnySpec, root: str, adapt: Callable[[NamedTask], NamedTask] = lambda task: task
+) -> NamedTask:
     """Build and validate the task of a job file; `root` is the folder of the user's modules.
+
+    `adapt` changes the task before it is validated.
 
     Raises JobError for anything that would fail later: a reference, a dataset, the shapes of the
     loss.
@@ -65,7 +69,7 @@ def from_spec(name: str, spec: AnySpec, root: str) -> NamedTask:
     if use is not None and use.transform:
         resolve(use.transform, root)  # a mistake should not show after the training
     with temporary_ray_client():
-        return validate_task(_build_task(name, spec, root))
+        return validate_task(adapt(_build_task(name, spec, root)))
 
 
 def from_spec_on(name: str, spec: AnySpec, root: str, train: Any, test: Any) -> NamedTask:

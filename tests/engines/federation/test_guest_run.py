@@ -1,6 +1,8 @@
 from types import SimpleNamespace
 
 import pytest
+import torch
+from safetensors.torch import load
 
 from coterie.config.guest_data import GuestDataFile
 from coterie.engines.federation.guest_run import GuestRun
@@ -9,7 +11,7 @@ from coterie.federation.messages import FinalModel, Train
 from coterie.federation.own_data import OwnData
 from coterie.federation.shared_values import to_bytes
 from coterie.runs import checkpoint
-from tests.support.federations import SmallFederation
+from tests.support.federations import SmallFederation, net
 
 MODULE = SmallFederation.__module__
 
@@ -24,7 +26,7 @@ def take_part(terms, folder, requests):
 
     data, sent = OwnData(GuestDataFile(train=f"{MODULE}:samples"), terms, terms.job_at(".")), []
     connection = SimpleNamespace(join=id, receive=receive, send=sent.append)
-    GuestRun("ann", data, [MODULE], folder, len).take_part(connection)
+    GuestRun("ann", data, [MODULE, __name__], folder, len).take_part(connection)
     return sent
 
 
@@ -50,3 +52,38 @@ def test_other_installed_code_and_another_model_are_refused(tmp_path):
     terms.job["task"]["model"] = "math:hypot"
     with pytest.raises(JobError, match="--allow math"):
         take_part(terms, tmp_path, [])
+
+
+def frozen_net():
+    model = net()
+    model[0].requires_grad_(False)
+    return model
+
+
+def test_a_guest_with_other_frozen_weights_is_refused(tmp_path):
+    terms = SmallFederation(model=frozen_net).owner.terms()
+    terms.job["task"]["model"] = f"{__name__}:frozen_net"
+    with pytest.raises(KeyboardInterrupt):
+        take_part(terms, tmp_path, [])
+    terms.job["seed"] += 1
+    with pytest.raises(JobError, match=r"differ from the federation's: 0\.weight, 0\.bias"):
+        take_part(terms, tmp_path, [])
+
+
+def remembering_net():
+    def remember(layer, inputs):
+        layer.largest.copy_(inputs[0].max())
+
+    model = net()
+    model.register_buffer("largest", torch.zeros(()))
+    model.register_forward_pre_hook(remember)
+    return model
+
+
+def test_checking_and_scoring_private_records_leaves_no_trace_in_the_model(tmp_path):
+    privacy = {"epsilon": 8, "unit": "record", "noise": 4}
+    owner = SmallFederation(model=remembering_net, privacy=privacy).owner
+    terms = owner.terms()
+    terms.job["task"]["model"] = f"{__name__}:remembering_net"
+    take_part(terms, tmp_path, [FinalModel(ticket=1, payload=to_bytes(owner.first_values_N))])
+    assert load(bytes(checkpoint.load(tmp_path).files["model.safetensors"]))["largest"] == 0

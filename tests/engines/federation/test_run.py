@@ -9,7 +9,7 @@ from coterie.errors import CoterieError
 from coterie.monitor.run_view import read_run_view
 from coterie.runs.overview import delete_run, overview_of
 from coterie.runs.requests import send_request
-from tests.support.federations import LR, samples, small_task
+from tests.support.federations import LR, net, samples, small_task
 
 
 @pytest.fixture
@@ -82,3 +82,16 @@ def test_wrong_data_of_a_simulated_guest_are_named(federate):
 def test_a_request_in_the_folder_stops_the_run(federate, tmp_path):
     result = federate({"minutes": 9}, show=lambda _: send_request(tmp_path / "small", "stop"))
     assert result.exit_code == 130
+
+
+def test_a_run_does_not_resume_with_other_frozen_weights(tmp_path):
+    def federate(rounds, scale, **options):
+        model = net()
+        model.register_buffer("scale", torch.tensor(scale))
+        options |= {"runs": tmp_path, "show": len}
+        return coterie.federate(small_task(model), torch.optim.SGD, 16, rounds, 2, **options)
+
+    folder = federate({"rounds": 1}, 1.0).folder
+    assert federate({"rounds": 2}, 1.0, resume=folder).exit_code == 0
+    with pytest.raises(CoterieError, match="was saved: scale"):
+        federate({"rounds": 3}, 2.0, resume=folder)

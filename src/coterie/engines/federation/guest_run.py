@@ -11,6 +11,7 @@ from coterie.config.job import dump_job
 from coterie.config.named_code import THIS_PROCESS
 from coterie.engines.federation.connection import FederationConnection
 from coterie.errors import JobError, quoted
+from coterie.federation.frozen_weights import differing
 from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
@@ -55,6 +56,12 @@ class GuestRun:
             raise JobError(
                 f"expected the federation's model of {terms.num_values:,} values, found another of "
                 f"{layout.size:,}; install the versions of the packages that its owner has"
+            )
+        if terms.frozen and (names := differing(terms.frozen, self._trainer.frozen)):
+            raise JobError(
+                f"Your model's frozen weights or buffers differ from the federation's: {names}. "
+                "They are never sent, so load the same pretrained weights as the federation's "
+                "owner, with the same data type."
             )
         with forgetting_records(self._trainer, self._task):
             data.check(self._task, self._trainer.model, samples)

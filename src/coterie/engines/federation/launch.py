@@ -10,16 +10,15 @@ from coterie.engines.federation.run import GuestLink, run_federation
 from coterie.engines.federation.simulated import SimulatedLink, simulated_data
 from coterie.engines.run_folder import RunResult
 from coterie.federation.owner import OwnerAgent
+from coterie.federation.raw_tables import federated_task
 from coterie.runs.event_text import EventCallback
-from coterie.tasks.kinds import from_spec
 
 
 def launch_federation(
     job: Job, is_simulated: bool, runs: Path, resume: Path | None, show: EventCallback
 ) -> RunResult:
     """Run a job with real guests, or with simulated ones; bad input raises a CoterieError."""
-    assert job.task is not None
-    owner = OwnerAgent(job, from_spec(job.name, job.task, job.root))
+    owner = OwnerAgent(job, federated_task(job))
     link: GuestLink = (
         SimulatedLink(owner, simulated_data(owner, None))
         if is_simulated

@@ -16,6 +16,7 @@ from coterie.engines.run_folder import RunResult
 from coterie.engines.train import MakeOptimizer, describe_job, reference_to
 from coterie.errors import JobError
 from coterie.federation.owner import OwnerAgent
+from coterie.federation.raw_tables import transform_of, with_transformed_tables
 from coterie.monitor.error_lines import print_error
 from coterie.monitor.screen import choose_screen
 from coterie.runs.event_text import EventCallback
@@ -73,6 +74,7 @@ def federate(
     del data["agents"]
     data |= {key: value for key, value in options.items() if key not in ("runs", "resume", "show")}
     job = parse_job({**data, "federation": settings}, "coterie.federate")
+    task = with_transformed_tables(task, transform_of(job, task))
     owner = OwnerAgent(job, validate_task(task), optimizer, trusted)
     link = SimulatedLink(
         owner, simulated_data(owner, guests if isinstance(guests, Mapping) else None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -109,6 +110,11 @@ class RunRecords:
         return next((f"{k} {current[k]:.4g} reached {self._job.until[k]:g}" for k in reached), "")
 
     @property
+    def left_s(self) -> float:
+        """The time that is left of `until.minutes`; infinite without that limit."""
+        return 60 * self._job.until.get("minutes", math.inf) - (time.monotonic() - self._began_s)
+
+    @property
     def is_checkpoint_due(self) -> bool:
         """Whether the job's time between checkpoints has passed."""
         now_s, every_s = time.monotonic(), self._job.checkpoint_every_s
@@ -131,6 +137,7 @@ class RunRecords:
             "round": state.round,
             "algorithm": owner.settings.algorithm,
             "layout": checkpoint.describe_layout(owner.layout.whole),
+            "frozen": owner.trainer.frozen,
             "job": job,
             "privacy": job["privacy"],
             "ledger": ledger and ledger.as_json(),

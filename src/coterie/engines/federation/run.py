@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
@@ -21,6 +22,7 @@ from coterie.errors import (
     TrainingError,
     quoted,
 )
+from coterie.federation.frozen_weights import differing
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
 from coterie.federation.roster import Roster, Wait, Waits
@@ -151,7 +153,7 @@ class FederatedRun:
         fields = link.round_fields()
         if reason:
             with suppress(_Stopped):
-                self._drive(rounds.hand_out_model())
+                self._drive(rounds.hand_out_model(records.left_s if link.is_real else math.inf))
                 self.is_over = True
         summary = records.summarise(rounds, **fields)
         records.end(reason or "interrupted", is_ok=bool(reason))
@@ -278,5 +280,10 @@ def _starting_point(
             "promise has to hold for all rounds: keep it, or start a new run"
         )
     checkpoint.check_layout(owner.layout.whole, saved.meta)
+    if names := differing(saved.meta.get("frozen", owner.trainer.frozen), owner.trainer.frozen):
+        raise CheckpointError(
+            f"The model's frozen weights or buffers have changed since {saved.folder} was saved: "
+            f"{names}. Restore them and the job's `seed`, or start a new run."
+        )
     state = FederationState.from_bytes(saved.files[STATE_FILE])
     return state, unpack_state(saved.files[PARTIES_FILE])

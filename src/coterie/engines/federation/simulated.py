@@ -16,6 +16,7 @@ from coterie.federation.guest import Guest
 from coterie.federation.messages import FederationMessage, Notice, Train, encode
 from coterie.federation.owner import OwnerAgent, on_data
 from coterie.federation.private_guest import make_guest
+from coterie.federation.raw_tables import transform_of, transformed
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.splits import GuestData, hold_out, split_among
 from coterie.sync.privacy.ledger import LEDGER_FILE
@@ -41,11 +42,16 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
         parts = split_among(train, len(names), simulation.dirichlet, job.seed)
         given = dict(zip(names, parts, strict=True))
 
+    transform = transform_of(job, owner.task)
+
+    def prepared(role: str, data: Any) -> Any:
+        return transformed(resolve_dataset(role, data), transform)
+
     def pair(name: str, data: Any) -> GuestData:
         role = f"the data of {name}"
         if isinstance(data, tuple) and len(data) == 2:
-            return resolve_dataset(role, data[0]), resolve_dataset(role, data[1])
-        return hold_out(resolve_dataset(role, data), simulation.holdout)
+            return prepared(role, data[0]), prepared(role, data[1])
+        return hold_out(prepared(role, data), simulation.holdout)
 
     return {name: pair(name, data) for name, data in given.items()}
 
@@ -86,7 +92,10 @@ class SimulatedLink:
         while not wait.is_over() and not should_stop():
             if not self._at_work or self._at_work[0][0] > deadline_s:
                 if deadline_s == math.inf:
-                    raise TrainingError("expected more guests, found all there are; add some")
+                    raise TrainingError(
+                        "Too few simulated guests answer for another round. Add guests, or make "
+                        "fewer of them `silent` in `federation.simulation.attacks`."
+                    )
                 self.now_s = deadline_s
                 return
             self.now_s, _, name, request = heapq.heappop(self._at_work)
