@@ -39,3 +39,29 @@ def test_many_samples_are_answered_in_batches():
     found = [answer["output"] for answer in answer_all(model, {"input": np.arange(600)})]
     assert found == [*range(600)]
     assert max(sizes) <= 256
+
+
+def test_texts_are_not_written_as_formulas():
+    texts = ["=1+1", "@A1", "-2+3", "\t=1", "-1", "a\rb"]
+    lines = as_csv({"=name": text, "value": -1.5} for text in texts)
+    assert [*csv.reader(lines)] == [
+        ["'=name", "value"],
+        *([text, "-1.5"] for text in ["'=1+1", "'@A1", "'-2+3", "'\t=1", "-1", "a\rb"]),
+    ]
+
+
+def test_outputs_of_unequal_length_stay_in_their_columns():
+    lines = as_csv([{"a": [1, 2], "b": 7}, {"a": [3, 4, 5], "b": 8}])
+    assert [*csv.DictReader(lines)] == [
+        {"a_0": "1", "a_1": "2", "a_2": "", "b": "7"},
+        {"a_0": "3", "a_1": "4", "a_2": "5", "b": "8"},
+    ]
+
+
+def test_scores_that_are_nan_get_no_class(tmp_path):
+    outputs = {"output": np.array([[np.nan, 1.0], [-np.inf, 1.0]])}
+    answers = [*describe_outputs(outputs, ("cat", "dog"), frozenset({"output"}))]
+    assert [*as_csv(answers)] == ["prediction,probability", ",", "dog,1"]
+    write_answers(answers, tmp_path / "a.json")
+    first = json.loads((tmp_path / "a.json").read_text())[0]
+    assert first == {"prediction": None, "probability": None, "output": [None, 1.0]}

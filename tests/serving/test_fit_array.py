@@ -29,7 +29,7 @@ IMAGE = TensorSpec("input", "FP32", (-1, 3, 4, 4))
 def test_shapes(shape, wanted, found):
     spec = TensorSpec("input", "FP32", (-1, *wanted))
     if found is None:
-        with pytest.raises(JobError, match="expected samples of shape"):
+        with pytest.raises(JobError, match="needs samples of shape"):
             fit_array(np.zeros(shape), spec)
     else:
         assert fit_array(np.zeros(shape), spec).shape == found
@@ -46,7 +46,7 @@ def test_datatypes():
 def test_texts_and_pixels():
     texts = TensorSpec("input", "BYTES", (-1,), "text")
     assert fit_array(["one", "two"], texts).tolist() == ["one", "two"]
-    with pytest.raises(JobError, match="expected texts"):
+    with pytest.raises(JobError, match="Expected texts"):
         fit_array([1, 2], texts)
     images = TensorSpec("input", "BYTES", (-1,), "image")
     pixels = np.zeros((2, 8, 8, 3), np.uint8)

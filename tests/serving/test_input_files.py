@@ -12,8 +12,14 @@ import pytest
 from typer.testing import CliRunner
 
 from coterie.cli import app
+from coterie.errors import JobError
+from coterie.serving.input_files import FileReader
+from coterie.serving.model import TensorSpec
 
 ROWS = np.arange(12, dtype=np.float32).reshape(3, 1, 2, 2) / 4
+NUMBERS = FileReader([TensorSpec("input", "FP32", (-1, 2))])
+NAMED = FileReader(NUMBERS.specs, ["Größe", "b"])
+TEXTS = FileReader([TensorSpec("input", "BYTES", (-1,), "text")])
 
 
 def run(*words):
@@ -53,13 +59,13 @@ def test_several_files_name_each_answer(train):
 @pytest.mark.parametrize(
     ("name", "content", "found"),
     [
-        ("a.json", b"[[1, 2], [3]]", "unequal length"),
-        ("a.json", b"{", "expected JSON"),
-        ("a.json", b'["one"]', "found texts"),
+        ("a.json", b"[[1, 2], [3]]", r"record 2 has the shape \[1\]"),
+        ("a.json", b"{", "not valid JSON"),
+        ("a.json", b'["one"]', 'found "one" in record 1'),
         ("a.csv", b"1,2,3\n", r"samples of shape \[1, 2, 2\]"),
         ("a.csv", b"1,2,3,x\n4,5,6,7\n", "found 'x' in line 1"),
         ("a.npy", b"no array", "numpy.save"),
-        ("a.xlsx", b"", "save it as one of these"),
+        ("a.xlsx", b"", "Save it as .npy"),
         ("a.png", b"", "--use content=image"),
     ],
 )
@@ -70,3 +76,76 @@ def test_bad_files_are_refused_with_a_remedy(train, name, content, found):
     done = run("predict", folder, name)
     assert done.exit_code == 2
     assert re.search(found, done.stderr), done.stderr
+
+
+def read(reader, path, text, encoding="utf-8"):
+    path.write_bytes(text.encode(encoding))
+    return reader.read(path)["input"].tolist()
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "encoding"),
+    [
+        ("a.csv", "b;Größe\r\n2;1\r\n4;3\r\n", "cp1252"),
+        ("a.csv", "b,Größe\n2,1\n4,3\n", "utf-32"),
+        ("a.txt", "b\tGröße\r\n2\t1\r\n4\t3\r\n", "utf-16"),
+        ("a.json", '{"b": [2, 4], "Größe": [1, 3]}', "utf-8"),
+        ("a.json", '{"b": 2, "Größe": 1}\n{"B": "4", "größe": 3}\n', "utf-8-sig"),
+        ("a.jsonl", '[{"b": 2, "Größe": 1}, {"b": 4, "Größe": 3}]', "utf-8"),
+    ],
+)
+def test_columns_are_found_by_name(tmp_path, name, text, encoding):
+    assert read(NAMED, tmp_path / name, text, encoding) == [[1, 2], [3, 4]]
+
+
+@pytest.mark.parametrize(
+    ("reader", "name", "text", "error"),
+    [
+        (NUMBERS, "a.json", "[[1, 2], [NaN, 4]]", "found NaN in record 2"),
+        (NUMBERS, "a.json", "[[1, 2], [1e39, 4]]", r"float32, found 1e\+39 in sample 2"),
+        (NUMBERS, "a.jsonl", "1\n2\n", "Put one sample in each row"),
+        (NUMBERS, "a.csv", "x\n1\n2\n", "Put one sample in each row"),
+        (NUMBERS, "a.jsonl", "[1, 2]\r\n[3, 4]\r\n[5,\r\n", "Line 3 is not valid JSON"),
+        (NAMED, "a.jsonl", '\n{"Größe": 1, "b": null}', "null in line 2, field b"),
+        (NAMED, "a.json", '[{"Größe": 1, "b": 2}, {"Größe": 1}]', "no field b in record 2"),
+        (NAMED, "a.json", '[{"Größe": 1, "b": 2, "b": 3}]', "'b' occurs twice"),
+        (TEXTS, "a.json", '[["a", "b"], ["c", "d"]]', "one text per sample"),
+        (TEXTS, "a.json", '[{"text": "a"}, {"text": 7}]', "found 7 in record 2, field text"),
+        (TEXTS, "a.txt", "a text\0with a NUL\n", "NUL byte in line 1"),
+        (FileReader(TEXTS.specs, "ab"), "a.csv", "a,b\nx,y\n", "one text per sample"),
+        (FileReader(TEXTS.specs, "ab"), "a.jsonl", '{"a": "x", "b": "y"}', "one text per sample"),
+    ],
+)
+def test_errors_name_the_file_the_record_and_the_field(tmp_path, reader, name, text, error):
+    with pytest.raises(JobError, match=f"{name}: .*{error}"):
+        read(reader, tmp_path / name, text)
+
+
+def test_an_array_with_nan_is_refused(tmp_path):
+    np.save(tmp_path / "a.npy", [[1, 2], [3, np.nan]])
+    with pytest.raises(JobError, match=r"a.npy: .* nan in sample 2 of input, at \[1\]"):
+        NUMBERS.read(tmp_path / "a.npy")
+
+
+def test_only_line_ends_separate_texts(tmp_path, capsys):
+    texts = ["a\u2028b", "c\x0cd\x85e", "f"]
+    assert read(TEXTS, tmp_path / "a.txt", "{}\r\n\r\n{}\r{}\n\n".format(*texts)) == texts
+    assert "no values: line 2." in capsys.readouterr().err
+
+
+def test_a_folder_is_read_without_system_files_and_a_broken_image_is_named(train, project):
+    import shelf
+    from PIL import Image
+
+    folder, images = train(shelf.Pictures), project / "images"
+    images.mkdir()
+    Image.new("L", (2, 2)).save(images / "x.png")
+    for name in ("._x.png", "Thumbs.db", "y.heic"):
+        (images / name).write_bytes(b"\0\5\26\7")
+    done = run("predict", folder, "images")
+    assert [row["file"] for row in csv.DictReader(io.StringIO(done.stdout))] == ["images/x.png"]
+    assert "only image files are read: y.heic." in done.stderr
+    (images / "z.png").write_bytes(b"no image")
+    done = run("predict", folder, "images")
+    assert done.exit_code == 2
+    assert "images/z.png" in done.stderr

@@ -13,16 +13,55 @@ WINDOWS = "cp1252"  # what editors on Windows call ANSI
 
 
 def decode_text(content: bytes, errors: str = "strict") -> str:
-    """Text in UTF-8 or UTF-16; UnicodeDecodeError for any other encoding.
+    """Decode UTF-8, UTF-16 or UTF-32; raise UnicodeDecodeError for any other encoding.
 
-    >>> [decode_text("a: 1".encode(name)) for name in ("utf-8", "utf-16", "utf-16-be")]
-    ['a: 1', 'a: 1', 'a: 1']
+    >>> [decode_text("a: 1".encode(name)) for name in ("utf-8", "utf-16", "utf-16-be", "utf-32")]
+    ['a: 1', 'a: 1', 'a: 1', 'a: 1']
     """
+    if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return content.decode("utf-32", errors)
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         return content.decode("utf-16", errors)
-    if b"\0" in content:  # of UTF-16 without its mark, every other byte of ASCII is 0
-        return content.decode("utf-16-le" if content[1:2] == b"\0" else "utf-16-be", errors)
+    if b"\0" in content:  # in UTF-16 without a BOM, every other byte of ASCII text is zero
+        even, odd = content[::2].count(0), content[1::2].count(0)
+        if abs(odd - even) > len(content) / 8:
+            return content.decode("utf-16-le" if odd > even else "utf-16-be", errors)
     return content.decode("utf-8-sig", errors)
+
+
+def parse_legacy_text(content: bytes, parse: Callable[[str], T]) -> T:
+    """Parse a file that may also be in the Windows encoding, in which Excel saves CSV.
+
+    A wrong guess must not change the result, so `parse` may accept only numbers and known names.
+
+    >>> parse_legacy_text("Größe".encode(WINDOWS), ["Alter", "Größe"].index)
+    1
+    """
+    if (text := _decode_unicode(content, "a text file")) is not None:
+        return parse(text)
+    try:
+        return parse(content.removeprefix(codecs.BOM_UTF8).decode(WINDOWS, errors="replace"))
+    except JobError as error:
+        if str(error).isascii():
+            raise
+        raise JobError(
+            f"{error} The file is not in UTF-8. If letters look wrong here, save it as UTF-8."
+        ) from None
+
+
+def _decode_unicode(content: bytes, name: str) -> str | None:
+    """Return the text, or None if it is in a legacy encoding; raise JobError for binary data."""
+    try:
+        text = decode_text(content).removesuffix("\x1a")  # the end-of-file mark of DOS tools
+    except UnicodeDecodeError:
+        text = None
+    if b"\0" in content and (text is None or "\0" in text):
+        line = content.partition(b"\0")[0].count(b"\n") + 1
+        raise JobError(
+            f"expected {name}, found binary data (a NUL byte in line {line}); check the path, or "
+            "save the file as plain text"
+        )
+    return text
 
 
 def parse_text(content: bytes, name: str, parse: Callable[[str], T]) -> T:
@@ -33,16 +72,11 @@ def parse_text(content: bytes, name: str, parse: Callable[[str], T]) -> T:
     >>> parse_text("# café".encode(WINDOWS), "a job file", lambda text: text.split("#")[0])
     ''
     """
-    try:
-        text = decode_text(content)
-    except UnicodeDecodeError as error:
-        if b"\0" in content:
-            raise JobError(f"expected {name}, found binary data; check the path") from error
-    else:
+    if (text := _decode_unicode(content, name)) is not None:
         return parse(text)
-    either, other = (_replace_others(content, letter) for letter in "xy")
-    if (found := parse(either)) == parse(other):
-        return found
+    either, other = (_outcome(parse, _replace_others(content, letter)) for letter in "xy")
+    if either == other:
+        return parse(_replace_others(content, "x"))
     lines = content.split(b"\n")
     others = [n for n, line in enumerate(lines) if not line.isascii()]
     in_values = [n for n in others if not lines[n].partition(b"#")[0].isascii()]
@@ -52,6 +86,14 @@ def parse_text(content: bytes, name: str, parse: Callable[[str], T]) -> T:
         f"expected {name} in UTF-8, found another encoding, probably {WINDOWS} (ANSI), in line "
         f"{number + 1}: {line!r:.60}; save it as UTF-8"
     )
+
+
+def _outcome(parse: Callable[[str], T], text: str) -> T | str:
+    """Return the result of parsing, or the message of its error."""
+    try:
+        return parse(text)
+    except JobError as error:
+        return str(error)
 
 
 def _replace_others(content: bytes, letter: str) -> str:

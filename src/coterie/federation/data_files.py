@@ -8,76 +8,105 @@ from __future__ import annotations
 import unicodedata
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
 from coterie.config.installed import require_package
-from coterie.config.text_encoding import parse_text
+from coterie.config.text_encoding import parse_legacy_text
 from coterie.errors import JobError, quoted
 from coterie.federation.raw_tables import mark_raw
 from coterie.runs.event_text import join_some
-from coterie.serving.csv_table import CsvTable, parse_csv
-from coterie.serving.input_files import IMAGES
+from coterie.serving.csv_table import CsvTable, find_columns, parse_csv
+from coterie.serving.fit_array import convert_numbers
+from coterie.serving.image_folders import list_images
+from coterie.serving.input_files import reading, warn
 from coterie.serving.preprocessing import read_image
 
 
 def read_table(
-    path: str | Path, columns: Sequence[str], label: str | None = None, classes: Sequence[str] = ()
+    path: str | Path,
+    columns: Sequence[str],
+    label: str | None = None,
+    classes: Sequence[str] = (),
+    *,
+    dtype: torch.dtype = torch.float32,
 ) -> TensorDataset:
-    """Columns of numbers as inputs, and a label: one of `classes`, or else a number.
+    """Read `columns` as inputs of `dtype`, and a label: one of `classes`, or else a number.
 
-    Other columns are ignored. Raises JobError with the line of the first wrong cell.
+    Other columns are ignored. Skipped rows are reported on stderr. Raises JobError with the line
+    and column of the first wrong cell.
     """
     path, wanted = Path(path), [*columns, *filter(None, [label])]
-    # In one call, since only all numbers together show whether 1,234 has a decimal comma.
+    # Numbers are parsed in one call, since only together do they show the decimal mark.
     numeric = columns if classes else wanted
-    try:
-        read = _read_parquet if path.suffix.lower() == ".parquet" else _read_csv
-        numbers_SC, labels = read(path, numeric, wanted[len(numeric) :])
-        tensors = [numbers_SC[:, : len(columns)].contiguous()]
-        if label:
-            tensors.append(_classes_in(labels, classes) if classes else numbers_SC[:, -1].clone())
-    except JobError as error:
-        raise JobError(f"{path}: {error}") from None
-    except OSError as error:
-        raise JobError(f"expected to read {path}, found {quoted(error)}; check it") from None
+
+    def as_tensors(numbers_SC: NDArray[Any], table: CsvTable) -> list[Tensor]:
+        tensors = [_convert(numbers_SC[:, : len(columns)], dtype, columns, table)]
+        if label and classes:
+            tensors.append(_classes_in(table.select([label]), classes))
+        elif label:
+            tensors.append(_convert(numbers_SC[:, -1:], torch.float32, [label], table)[:, 0])
+        return tensors
+
+    def parse(text: str) -> list[Tensor]:
+        table = parse_csv(text, wanted, classes=classes).select(wanted)
+        warn(path, table.notes)
+        numbers = table.select(numeric)
+        numbers_SC = numbers.numbers()
+        warn(path, numbers.number_notes())
+        return as_tensors(numbers_SC, table)
+
+    with reading(path):
+        if path.suffix.lower() == ".parquet":
+            tensors = as_tensors(*_read_parquet(path, numeric, wanted[len(numeric) :]))
+        else:
+            tensors = parse_legacy_text(path.read_bytes(), parse)
     dataset = TensorDataset(*tensors)
     vars(dataset).update(columns=tuple(columns), classes=tuple(classes))  # for the signature
     mark_raw(tensors[0])
     return dataset
 
 
-def _read_csv(path: Path, numeric: Sequence[str], texts: Sequence[str]) -> tuple[Tensor, CsvTable]:
-    wanted = [*numeric, *texts]
-    table = parse_text(path.read_bytes(), "a table", lambda t: parse_csv(t, wanted).select(wanted))
-    _check_not_empty(len(table.rows))
-    return torch.from_numpy(table.select(numeric).numbers()).float(), table.select(texts)
+def _convert(
+    numbers_SC: NDArray[Any], dtype: torch.dtype, names: Sequence[str], table: CsvTable
+) -> Tensor:
+    def locate(index: tuple[int, ...]) -> str:
+        return f"{table.row_word} {table.line_numbers[index[0]]}, column {names[index[1]]}"
+
+    like = torch.empty(0, dtype=torch.float32 if dtype == torch.bfloat16 else dtype)
+    converted_SC = convert_numbers(numbers_SC, like.numpy().dtype, locate)
+    return torch.from_numpy(np.ascontiguousarray(converted_SC)).to(dtype)
 
 
 def _read_parquet(
     path: Path, numeric: Sequence[str], texts: Sequence[str]
-) -> tuple[Tensor, CsvTable]:
+) -> tuple[NDArray[Any], CsvTable]:
+    """Return the numeric columns as an array, and the others as a table."""
     require_package("pyarrow", "a Parquet file")
     from pyarrow import ArrowException, parquet
 
     try:
-        names = tuple(parquet.read_schema(path).names)
-        (own_names,) = CsvTable(names, (names,), (0,)).select([*numeric, *texts]).rows
-        table = parquet.read_table(path, columns=list(own_names))
+        names = parquet.read_schema(path).names
+        own_names = [names[place] for place in find_columns(names, [*numeric, *texts])]
+        table = parquet.read_table(path, columns=list(dict.fromkeys(own_names)))
     except ArrowException as error:
         raise JobError(f"expected a Parquet file, found {quoted(error)}; save it again") from None
-    _check_not_empty(table.num_rows)
+    if not table.num_rows:
+        raise JobError("The table has no rows. Add the samples.")
+    row_numbers = tuple(range(1, table.num_rows + 1))
 
     def cells(names: Sequence[str]) -> CsvTable:
         columns = (["" if v is None else str(v) for v in table[n].to_pylist()] for n in names)
-        rows = tuple(zip(*columns, strict=True))
-        return CsvTable(tuple(names), rows, tuple(range(1, len(rows) + 1)))
+        return CsvTable(
+            tuple(names), tuple(zip(*columns, strict=True)), row_numbers, row_word="row"
+        )
 
     def numbers(name: str) -> Any:
         values_S = table[name].to_numpy()
@@ -85,20 +114,16 @@ def _read_parquet(
             return values_S
         return cells([name]).numbers()[:, 0]  # decimals and texts, or the error for a gap
 
-    numbers_SC = np.stack([numbers(n) for n in own_names[: len(numeric)]], 1, dtype=np.float32)
-    return torch.from_numpy(numbers_SC), cells(own_names[len(numeric) :])
-
-
-def _check_not_empty(num_rows: int) -> None:
-    if not num_rows:
-        raise JobError("expected samples below the header, found none; add some")
+    numbers_SC = np.stack([numbers(name) for name in own_names[: len(numeric)]], axis=1)
+    return numbers_SC, replace(cells(own_names[len(numeric) :]), names=tuple(texts))
 
 
 def _classes_in(labels: CsvTable, classes: Sequence[str]) -> Tensor:
     numbers: dict[str, int] = {}
     for line, (cell,) in zip(labels.line_numbers, labels.rows, strict=True):
         if cell not in numbers:
-            numbers[cell] = class_number(cell, classes, f"line {line}, column {labels.names[0]}")
+            place = f"{labels.row_word} {line}, column {labels.names[0]}"
+            numbers[cell] = class_number(cell, classes, place)
     return torch.tensor([numbers[cell] for (cell,) in labels.rows])
 
 
@@ -145,16 +170,10 @@ class ImageFiles:
 
 
 def find_images(folder: Path) -> list[Path]:
-    """The images below a folder, without what operating systems and archives add."""
-
-    def is_image(path: Path) -> bool:
-        is_hidden = any(p.startswith((".", "__MACOSX")) for p in path.relative_to(folder).parts)
-        return path.suffix.lower() in IMAGES and not is_hidden
-
-    paths = sorted(p for top in folder.iterdir() for p in (top, *top.rglob("*")) if is_image(p))
-    if not paths:
-        raise JobError(f"expected images in the folder {folder}, found none; check the path")
-    return paths
+    """Return the images below a folder, and warn about other files."""
+    images, notes = list_images(folder, recursive=True)
+    warn(folder, notes)
+    return images
 
 
 def pixels(image: Any, shape: Sequence[int]) -> Tensor:

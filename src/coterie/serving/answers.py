@@ -5,6 +5,8 @@ from __future__ import annotations
 import csv
 import io
 import json
+import math
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,6 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.errors import JobError, quoted
+from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.model import Arrays, ServedModel
 
 BATCH_SIZE = 256
@@ -33,6 +37,39 @@ def answer_all(model: ServedModel, inputs: Arrays, files: Sequence[str] = ()) ->
             yield {"file": files[sample], **answer} if files else answer
 
 
+def answer_files(
+    model: ServedModel, inputs: Arrays, files: Sequence[str], only_file: Path
+) -> list[Answer]:
+    """Predict all samples, which come from `files`, or from `only_file` if that list is empty.
+
+    Errors and warnings name the file and the sample.
+    """
+
+    def place(sample: int) -> str:
+        if not files:
+            return f"{only_file}, sample {sample + 1}"
+        return f"{files[sample]}, sample {sample - files.index(files[sample]) + 1}"
+
+    answers: list[Answer] = []
+    try:
+        answers.extend(answer_all(model, inputs, files))
+    except JobError:
+        num_samples = len(next(iter(inputs.values())))
+        for n in range(len(answers), min(len(answers) + BATCH_SIZE, num_samples)):
+            try:
+                model.predict({name: values[n : n + 1] for name, values in inputs.items()})
+            except JobError as error:
+                raise JobError(f"{place(n)}: {error}") from None
+        raise
+    if undecided := [n for n, answer in enumerate(answers) if None in answer.values()]:
+        print(
+            f"{WARNING_PREFIX}{len(undecided)} of {len(answers)} samples have no prediction, "
+            f"because the model's scores are not finite. The first is {place(undecided[0])}.",
+            file=sys.stderr,
+        )
+    return answers
+
+
 def describe_outputs(
     outputs: Mapping[str, NDArray[Any]], class_names: tuple[str, ...], logits: frozenset[str]
 ) -> Iterator[Answer]:
@@ -49,15 +86,19 @@ def describe_outputs(
         classes_B = probabilities_BC.argmax(axis=1)
         prefix = "" if len(outputs) == 1 else f"{name}_"
         are_named = len(class_names) == probabilities_BC.shape[1]
-        chosen[prefix + PREDICTION] = [class_names[c] if are_named else int(c) for c in classes_B]
+        labels = [class_names[c] if are_named else int(c) for c in classes_B]
+        chosen[prefix + PREDICTION] = labels
         chosen[prefix + PROBABILITY] = probabilities_BC.max(axis=1).tolist()
+        for sample in np.flatnonzero(np.isnan(probabilities_BC).any(axis=1)):
+            chosen[prefix + PREDICTION][sample] = chosen[prefix + PROBABILITY][sample] = None
     values = {name: output.tolist() for name, output in outputs.items()}
     for sample in range(len(next(iter(outputs.values())))):
         yield {name: column[sample] for name, column in (chosen | values).items()}
 
 
 def _softmax(logits_BC: NDArray[Any]) -> NDArray[np.float64]:
-    shifted_BC = logits_BC.astype(np.float64) - logits_BC.max(axis=1, keepdims=True)
+    with np.errstate(invalid="ignore"):
+        shifted_BC = logits_BC.astype(np.float64) - logits_BC.max(axis=1, keepdims=True)
     exponentials_BC = np.exp(shifted_BC)
     probabilities_BC: NDArray[np.float64] = exponentials_BC / exponentials_BC.sum(
         axis=1, keepdims=True
@@ -73,28 +114,42 @@ def as_csv(answers: Iterable[Answer]) -> Iterator[str]:
     >>> [*as_csv([{"output": [1.0, -1.0]}])]
     ['output_0,output_1', '1.0,-1.0']
     """
-    for number, answer in enumerate(answers):
-        cells = dict(_cells(answer))
-        if number == 0:
-            yield _csv_line(cells)
-        yield _csv_line(cells.values())
+    rows = [dict(_cells(answer)) for answer in answers]
+    names = dict.fromkeys(name for row in rows for name in row)  # outputs may differ in length
+    if rows:
+        yield _csv_line(names)
+    yield from (_csv_line(row.get(name) for name in names) for row in rows)
 
 
 def _cells(answer: Answer) -> Iterator[tuple[str, Any]]:
     """Names and values of a row; the scores of classes are left out."""
     for name, value in answer.items():
         if not isinstance(value, list):
-            yield name, f"{value:.6g}" if name.endswith(PROBABILITY) else value
+            is_probability = name.endswith(PROBABILITY) and isinstance(value, float)
+            yield name, f"{value:.6g}" if is_probability else value
         elif not {PREDICTION, f"{name}_{PREDICTION}"} & answer.keys():
             flat = np.asarray(value).ravel().tolist()
-            names = [f"{name}_{place}" for place in range(len(flat))] if len(flat) > 1 else [name]
+            names = [f"{name}_{place}" for place in range(len(flat))] if len(flat) != 1 else [name]
             yield from zip(names, flat, strict=True)
 
 
 def _csv_line(cells: Iterable[Any]) -> str:
     line = io.StringIO()
-    csv.writer(line, lineterminator="\n").writerow(cells)
-    return line.getvalue().removesuffix("\n")
+    csv.writer(line).writerow(escape_formula(c) if isinstance(c, str) else c for c in cells)
+    return line.getvalue().removesuffix("\r\n")
+
+
+def as_json_values(value: Any) -> Any:
+    """Replace NaN and infinity, which JSON does not have, with None.
+
+    >>> as_json_values([{"output": [1.0, float("nan")]}])
+    [{'output': [1.0, None]}]
+    """
+    if isinstance(value, dict):
+        return {name: as_json_values(item) for name, item in value.items()}
+    if isinstance(value, list):
+        return [as_json_values(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
 
 
 def check_suffix(path: Path) -> None:
@@ -109,11 +164,13 @@ def write_answers(answers: Iterable[Answer], path: Path) -> int:
     if path.suffix.lower() == ".csv":
         lines = [*as_csv(found)]
     elif path.suffix.lower() == ".jsonl":
-        lines = [json.dumps(answer, ensure_ascii=False) for answer in found]
+        lines = [json.dumps(answer, ensure_ascii=False) for answer in as_json_values(found)]
     else:
-        lines = [json.dumps(found, ensure_ascii=False)]
+        lines = [json.dumps(as_json_values(found), ensure_ascii=False)]
+    content = "".join(f"{line}\n" for line in lines).encode(errors="backslashreplace")
     with writing(path):
-        path.write_text("".join(f"{line}\n" for line in lines), encoding="utf-8")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(content)
     return len(found)
 
 

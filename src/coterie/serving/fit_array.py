@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -15,16 +15,17 @@ from coterie.serving.model import TensorSpec
 Shape = tuple[int, ...]
 
 
-def fit_array(values: Any, spec: TensorSpec) -> NDArray[Any]:
-    """The values as a batch of the input's datatype and shape; JobError if they do not fit.
+def fit_array(values: Any, spec: TensorSpec, num_samples: int | None = None) -> NDArray[Any]:
+    """Return the values as a batch of the input's datatype and shape, or raise JobError.
 
-    A single sample becomes a batch of one. Flat samples and missing dimensions of 1 are accepted.
+    Flat samples and missing dimensions of 1 are accepted. Unless `num_samples` says how many
+    samples the values hold, they may also be a single sample without a batch dimension.
 
     >>> fit_array([[1, 2, 3, 4]], TensorSpec("input", "FP32", (-1, 1, 2, 2))).shape
     (1, 1, 2, 2)
     """
     if (values.size if isinstance(values, np.ndarray) else values) in (0, [], ()):
-        raise JobError("expected samples, found none; check the file")
+        raise JobError("The file has no samples. Check its content.")
     if spec.datatype == "BYTES":
         return _fit_objects(values, spec)
     try:
@@ -33,11 +34,40 @@ def fit_array(values: Any, spec: TensorSpec) -> NDArray[Any]:
         found = np.empty(0, object)
     if found.dtype.kind not in "biuf":
         raise JobError(
-            f"expected numbers for {spec.name}, samples of shape {_text(spec.shape[1:])}, found "
-            f"{'texts' if found.dtype.kind in 'US' else 'others, or samples of unequal length'}; "
-            "correct them"
+            f"Expected numbers for {spec.name}, found "
+            f"{'texts' if found.dtype.kind in 'US' else 'other values, or lists of unequal length'}"
+            f". Give samples of shape {_text(spec.shape[1:])}."
         )
-    return _fit_datatype(_fit_shape(found, spec), spec)
+    shaped = _fit_shape(found, spec)
+    if num_samples not in (None, len(shaped)):
+        raise JobError(
+            f"The model needs samples of shape {_text(spec.shape[1:])} for {spec.name}, but each "
+            f"row of the file has the shape {_text(found.shape[1:])}. Put one sample in each row."
+        )
+
+    def locate(index: Shape) -> str:
+        return f"sample {index[0] + 1} of {spec.name}" + (
+            f", at {[*index[1:]]}" if index[1:] else ""
+        )
+
+    return convert_numbers(shaped, spec.dtype, locate)
+
+
+def convert_numbers(
+    values: NDArray[Any], dtype: np.dtype[Any], locate: Callable[[Shape], str]
+) -> NDArray[Any]:
+    """Convert finite numbers to a dtype; the JobError for any other calls `locate` on its index."""
+    with np.errstate(invalid="ignore", over="ignore"):
+        converted = values.astype(dtype, copy=False)
+    is_wrong = ~np.isfinite(converted) if dtype.kind == "f" else converted != values
+    if is_wrong.any():
+        index = tuple(int(n) for n in np.unravel_index(is_wrong.argmax(), is_wrong.shape))
+        kind = "finite" if dtype.kind == "f" else "whole"
+        raise JobError(
+            f"Expected {kind} numbers in the range of {dtype}, found {values[index]} in "
+            f"{locate(index)}. Correct the value, or remove the sample."
+        )
+    return converted
 
 
 def as_objects(values: Iterable[Any]) -> NDArray[Any]:
@@ -55,11 +85,18 @@ def _fit_objects(values: Any, spec: TensorSpec) -> NDArray[Any]:
         is_single = values.ndim == 2 or (values.ndim == 3 and values.shape[0] not in (1, 3, 4))
         is_batch = values.ndim == 4 or (values.ndim == 3 and values.shape[2] not in (3, 4))
         return as_objects(values if is_batch else [values] if is_single else values)
-    items = [values] if isinstance(values, str | bytes) else [*np.asarray(values, object).flat]
-    if not all(isinstance(item, str | bytes) for item in items):
+    found = np.atleast_1d(np.asarray(values, object))
+    if not all(isinstance(item, str | bytes) for item in found.flat):
         wanted = "pixels from 0 to 255 (uint8)" if spec.content == "image" else "texts"
-        raise JobError(f"expected {wanted} for {spec.name}, found others; convert them")
-    return as_objects(items)
+        raise JobError(f"Expected {wanted} for {spec.name}, found other values. Convert them.")
+    if found.ndim > 1 and _fits(found.shape[1:], spec.shape[1:]):
+        return found
+    if found.size != len(found):
+        raise JobError(
+            f"The model reads one text per sample, but each sample has {found[0].size}. Join them "
+            "into one text, or name a single column."
+        )
+    return as_objects(found.flat)
 
 
 def _fit_shape(found: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
@@ -77,8 +114,8 @@ def _fit_shape(found: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
     elif wanted[:1] == (1,) and _fits(found.shape[1:], wanted[1:]):  # grey images without channel
         return found[:, None]
     raise JobError(
-        f"expected samples of shape {_text(wanted)} for {spec.name}, found an array of shape "
-        f"{_text(found.shape)}; give it the shape {_text((-1, *wanted))}"
+        f"The model needs samples of shape {_text(wanted)} for {spec.name}, but the data have the "
+        f"shape {_text(found.shape)}. Give them the shape {_text((-1, *wanted))}."
     )
 
 
@@ -91,16 +128,6 @@ def _fits(shape: Sequence[int], wanted: Sequence[int]) -> bool:
 def _is_same(shape: Shape, wanted: Shape, size: int) -> bool:
     """Whether a sample is flat, or differs by dimensions of 1 only; never if it is transposed."""
     return shape == (size,) or [n for n in shape if n != 1] == [n for n in wanted if n != 1]
-
-
-def _fit_datatype(found: NDArray[Any], spec: TensorSpec) -> NDArray[Any]:
-    converted = found.astype(spec.dtype, copy=False)
-    if spec.dtype.kind != "f" and not np.array_equal(converted, found):
-        raise JobError(
-            f"expected whole numbers in the range of {spec.datatype} for {spec.name}, found "
-            f"others; convert them"
-        )
-    return converted
 
 
 def _text(shape: Shape) -> str:

@@ -1,11 +1,12 @@
-"""Reads the samples that a model shall answer from files: arrays, tables, JSON, texts, images."""
+"""Reads the samples for a model from files: arrays, tables, JSON, texts and images."""
 
 from __future__ import annotations
 
-import json
+import io
 import sys
 import zipfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,14 +14,22 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.config.text_encoding import parse_text
+from coterie.config.text_encoding import parse_legacy_text, parse_text
 from coterie.errors import JobError, quoted
 from coterie.runs.buffered_log import WARNING_PREFIX
-from coterie.serving.csv_table import TEXT_COLUMN, CsvTable, parse_csv
+from coterie.runs.event_text import printable
+from coterie.serving.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note_lines, parse_csv
 from coterie.serving.fit_array import fit_array
+from coterie.serving.image_folders import IMAGES, list_images
+from coterie.serving.json_samples import parse_json
 from coterie.serving.model import ServedModel, TensorSpec
 
-IMAGES = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp")
+Samples = dict[str, NDArray[Any]]
+
+_NO_COLUMN_NAMES = (
+    "The model does not name its columns, so all columns are used in the order of the file. To "
+    "choose them by name, add --use 'columns=[NAME, ...]'."
+)
 
 
 @dataclass(frozen=True)
@@ -32,14 +41,14 @@ class FileReader:
 
     @classmethod
     def for_model(cls, model: ServedModel) -> FileReader:
-        """The reader for what a model is given."""
+        """Return the reader for a model's inputs."""
         return cls(model.inputs, getattr(model, "columns", ()))
 
-    def read(self, path: Path) -> dict[str, NDArray[Any]]:
-        """The samples of a file, by name of input; JobError for one that is no input."""
-        readers: dict[str, Callable[[Path], Mapping[str, Any]]] = {
-            ".npy": lambda path: self._name_single(self._load_array(path)),
-            ".npz": self._read_archive,
+    def read(self, path: Path) -> Samples:
+        """Return the samples of a file by name of input; raise JobError if they do not fit."""
+        readers: dict[str, Callable[[Path], Samples]] = {
+            ".npy": self._read_arrays,
+            ".npz": self._read_arrays,
             ".csv": self._read_table,
             ".tsv": self._read_table,
             ".json": self._read_json,
@@ -47,168 +56,165 @@ class FileReader:
             ".txt": self._read_lines,
             **dict.fromkeys(IMAGES, self._read_image),
         }
-        read = readers.get(path.suffix.lower())
-        if read is None:
-            raise JobError(
-                f"expected a file that ends in {', '.join([*readers][:7])} or in that of an image, "
-                f"found {path.name}; save it as one of these"
-            )
-        try:
-            found = read(path)
-            samples = {spec.name: fit_array(found[spec.name], spec) for spec in self.specs}
-        except JobError as error:
-            raise JobError(f"{path}: {error}") from None
-        except OSError as error:
-            raise JobError(
-                f"expected to read {path}, found {quoted(error)}; check the path"
-            ) from None
-        if len({len(values) for values in samples.values()}) != 1:
-            raise JobError(f"{path}: expected as many samples of each input, found others")
-        return samples
+        with reading(path):
+            path.stat()
+            if (read := readers.get(path.suffix.lower())) is None:
+                raise JobError(
+                    f"This type of file is not supported. Save it as {', '.join([*readers][:7])} "
+                    "or an image."
+                )
+            return read(path)
 
     @property
     def _content(self) -> str:
         return self.specs[0].content
 
-    def _name_single(self, values: Any) -> dict[str, Any]:
-        """The values of the model's single input; JobError if it has several."""
-        if len(self.specs) > 1:
+    def _fit(self, values: Sequence[Any], num_samples: int | None = None) -> Samples:
+        """Convert the values of each input, and check that no samples were merged or split."""
+        if len(values) != len(self.specs):
             names = ", ".join(spec.name for spec in self.specs)
-            raise JobError(f"expected the inputs {names}, found one; use .npz or JSON, by name")
-        return {self.specs[0].name: values}
+            raise JobError(f"The model has the inputs {names}. Give them by name in .npz or JSON.")
+        pairs = zip(self.specs, values, strict=True)
+        samples = {spec.name: fit_array(each, spec, num_samples) for spec, each in pairs}
+        if len({len(each) for each in samples.values()}) != 1:
+            counts = ", ".join(f"{name} has {len(each)}" for name, each in samples.items())
+            raise JobError(f"The inputs differ in their number of samples: {counts}. Correct them.")
+        return samples
 
-    def _load_array(self, path: Path) -> Any:
-        try:
-            return np.load(path, allow_pickle=False)
-        except (ValueError, EOFError, zipfile.BadZipFile) as error:
+    def _read_arrays(self, path: Path) -> Samples:
+        arrays = _load_arrays(path)
+        if len(arrays) == 1 and (len(self.specs) == 1 or "" in arrays):
+            return self._fit([*arrays.values()])
+        if missing := [spec.name for spec in self.specs if spec.name not in arrays]:
             raise JobError(
-                f"expected arrays of numbers or texts as numpy.save writes them, found others "
-                f"({error}); save them without objects"
-            ) from error
-
-    def _read_archive(self, path: Path) -> Mapping[str, Any]:
-        with self._load_array(path) as archive:
-            try:
-                arrays = {name: archive[name] for name in archive.files}
-            except ValueError as error:
-                raise JobError(f"expected arrays without objects, found others ({error})") from None
-        if len(arrays) == 1 and len(self.specs) == 1:
-            return self._name_single(next(iter(arrays.values())))
-        return self._check_names(arrays)
-
-    def _check_names(self, found: Mapping[str, Any]) -> Mapping[str, Any]:
-        if missing := [spec.name for spec in self.specs if spec.name not in found]:
-            raise JobError(
-                f"expected the inputs {', '.join(spec.name for spec in self.specs)}, found "
-                f"{', '.join(found) or 'none'}; add {', '.join(missing)}"
+                f"There is no array {', '.join(missing)} among {', '.join(arrays) or 'none'}. Save "
+                "each input under its name."
             )
-        return found
+        return self._fit([arrays[spec.name] for spec in self.specs])
 
-    def _read_table(self, path: Path) -> Mapping[str, Any]:
+    def _read_table(self, path: Path) -> Samples:
         self._refuse_for_images("a table")
-        is_text = self._content == "text"
-        wanted = self.columns or ([TEXT_COLUMN] if is_text else [])
+        if self._content == "text":
+            return self._read_text_table(path)
+
+        def parse(text: str) -> tuple[CsvTable, NDArray[np.float64]]:
+            table = parse_csv(text, self.columns)
+            table = table.select(self.columns) if self.columns and table.names else table
+            warn(path, table.notes)
+            if len(table.names) > 1 and not self.columns:
+                warn(path, [_NO_COLUMN_NAMES])
+            return table, table.numbers()
+
+        table, numbers = parse_legacy_text(path.read_bytes(), parse)
+        warn(path, table.number_notes())
+        if table.names:
+            return self._fit([numbers], len(numbers))
+        samples = self._fit([numbers])
+        if len(samples[self.specs[0].name]) < len(numbers):  # as numpy.savetxt writes one sample
+            warn(path, [f"The {len(numbers)} rows together have the shape of one sample."])
+        return samples
+
+    def _read_text_table(self, path: Path) -> Samples:
+        names = [spec.name for spec in self.specs]
+        wanted = self.columns or (names if len(names) > 1 else [TEXT_COLUMN])
 
         def parse(text: str) -> CsvTable:
-            table = parse_csv(text, wanted)
-            return table.select(wanted) if wanted and (table.names or is_text) else table
+            return parse_csv(text, wanted, texts=wanted).select(wanted)
 
         table = parse_text(path.read_bytes(), "a table", parse)
-        for note in table.notes:
-            print(f"{WARNING_PREFIX}{path}: {note}", file=sys.stderr)
-        if not is_text:
-            return self._name_single(table.numbers())
-        return self._name_single([row[0] for row in table.rows])
+        rows = zip(table.line_numbers, table.rows, strict=True)
+        empty = [line for line, row in rows if not all(map(str.strip, row))]
+        warn(path, [*table.notes, *note_lines("The model is given an empty text", empty)])
+        if len(wanted) == len(names):
+            return self._fit([*zip(*table.rows, strict=True)], len(table.rows))
+        return self._fit([table.rows], len(table.rows))
 
-    def _read_json(self, path: Path) -> Mapping[str, Any]:
+    def _read_json(self, path: Path) -> Samples:
         self._refuse_for_images("JSON")
         is_lines = path.suffix.lower() == ".jsonl"
-        samples = parse_text(path.read_bytes(), "JSON", _parse_lines if is_lines else _parse_json)
-        if isinstance(samples, dict):
-            samples = samples.get("instances", samples)  # as TensorFlow Serving's clients write it
-        if isinstance(samples, dict):
-            return self._check_names(samples)
-        if not isinstance(samples, list) or not samples:
-            raise JobError(f"expected a list of samples, found {samples!r:.60}; put them into one")
-        if not isinstance(samples[0], dict):
-            return self._name_single(samples)
-        keys = self.columns or [spec.name for spec in self.specs]
-        if self._content == "text" and not self.columns and TEXT_COLUMN in samples[0]:
-            keys = [TEXT_COLUMN]
-        columns = [_values_of(samples, key) for key in keys]
-        if not self.columns and len(self.specs) > 1:
-            return dict(zip(keys, columns, strict=True))
-        return self._name_single(columns[0] if len(keys) == 1 else [*zip(*columns, strict=True)])
 
-    def _read_lines(self, path: Path) -> Mapping[str, Any]:
+        def inputs(text: str) -> tuple[list[Any], int | None]:
+            return parse_json(text, is_lines).inputs(self.specs, self.columns)
+
+        return self._fit(*parse_text(path.read_bytes(), "JSON", inputs))
+
+    def _read_lines(self, path: Path) -> Samples:
         if self._content != "text":
-            raise JobError("expected numbers, found a text file; save them as .csv or .npy")
+            return self._read_table(path)  # spreadsheets save tab-separated tables as .txt
         text = parse_text(path.read_bytes(), "texts", lambda text: text)
-        return self._name_single([line for line in text.splitlines() if line.strip()])
+        lines = [line.rstrip("\n") for line in io.StringIO(text, newline=None)]
+        filled = {number: line for number, line in enumerate(lines, start=1) if line.strip()}
+        skipped = [n for n in range(1, max(filled, default=0)) if n not in filled]
+        warn(path, note_lines(SKIPPED_AS_EMPTY, skipped))
+        return self._fit([[*filled.values()]], len(filled))
 
-    def _read_image(self, path: Path) -> Mapping[str, Any]:
+    def _read_image(self, path: Path) -> Samples:
         if self._content != "image":
             raise JobError(
-                "expected what the model reads, found an image; say how images become that, as "
-                "--use content=image --use transform=my_task:prepare, or in the job's task.use"
+                "The model does not read images. Name a transform that prepares them, with "
+                "--use content=image --use transform=my_task:prepare or in the job's task.use."
             )
-        return self._name_single([path.read_bytes()])
+        return self._fit([[path.read_bytes()]])
 
     def _refuse_for_images(self, found: str) -> None:
         if self._content == "image":
-            raise JobError(f"expected images, found {found}; give image files, or pixels in .npy")
+            raise JobError(
+                f"The model reads images, not {found}. Give image files, or pixels in a .npy file."
+            )
 
 
-def read_files(
-    paths: Sequence[Path], model: ServedModel
-) -> tuple[dict[str, NDArray[Any]], list[str]]:
-    """The samples of all files in order, and the file of each if there are several."""
+def read_files(paths: Sequence[Path], model: ServedModel) -> tuple[Samples, list[str]]:
+    """Return the samples of all files in order, and the file of each unless one file was named."""
     reader = FileReader.for_model(model)
-    paths = [file for path in paths for file in _expand_folder(path)]
-    parts = [reader.read(path) for path in paths]
-    try:
-        joined = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
-    except ValueError as error:
-        raise JobError(
-            f"expected files with samples of one shape, found others ({error}); give them one by "
-            "one"
-        ) from None
+    files = [file for path in paths for file in _expand_folder(path)]
+    parts = [reader.read(file) for file in files]
+    for file, part in zip(files, parts, strict=True):
+        for name, values in part.items():
+            if values.shape[1:] != (first := parts[0][name].shape[1:]):
+                raise JobError(
+                    f"The samples of {file} have the shape {list(values.shape[1:])}, but those of "
+                    f"{files[0]} have {list(first)}. Give these files in separate commands."
+                )
+    joined = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
     sizes = [len(next(iter(part.values()))) for part in parts]
-    files = [str(path) for path, size in zip(paths, sizes, strict=True) for _ in range(size)]
-    return joined, files if len(paths) > 1 else []
+    origins = [str(file) for file, size in zip(files, sizes, strict=True) for _ in range(size)]
+    return joined, origins if len(paths) > 1 or paths[0].is_dir() else []
+
+
+@contextmanager
+def reading(path: Path) -> Iterator[None]:
+    """Name the file in every error that occurs while it is read."""
+    try:
+        yield
+    except JobError as error:
+        raise JobError(f"{path}: {error}") from None
+    except OSError as error:
+        reason = error.strerror or quoted(error)
+        raise JobError(f"Cannot read {path}: {reason}. Check the path.") from None
+
+
+def warn(path: Path, notes: Iterable[str]) -> None:
+    """Print warnings about a file or folder."""
+    for note in notes:
+        print(printable(f"{WARNING_PREFIX}{path}: {note}"), file=sys.stderr)
+
+
+def _load_arrays(path: Path) -> Mapping[str, NDArray[Any]]:
+    """Return the arrays of a file by name; the array of a .npy file has an empty name."""
+    try:
+        with path.open("rb") as file:
+            found = np.load(file, allow_pickle=False)
+            return {"": found} if isinstance(found, np.ndarray) else dict(found)
+    except (ValueError, EOFError, zipfile.BadZipFile) as error:
+        raise JobError(
+            "The file is damaged, holds Python objects, or is not a NumPy file. Save arrays of "
+            "numbers or texts with numpy.save."
+        ) from error
 
 
 def _expand_folder(path: Path) -> list[Path]:
-    """The images in a folder, by name; any other path as it is."""
     if not path.is_dir():
         return [path]
-    images = sorted(file for file in path.iterdir() if file.suffix.lower() in IMAGES)
-    if not images:
-        raise JobError(f"expected images in the folder {path}, found none; name files")
+    images, notes = list_images(path, recursive=False)
+    warn(path, notes)
     return images
-
-
-def _values_of(samples: Sequence[Any], key: str) -> list[Any]:
-    for number, sample in enumerate(samples, start=1):
-        if not isinstance(sample, dict) or key not in sample:
-            keys = ", ".join(map(str, sample)) if isinstance(sample, dict) else "no object"
-            raise JobError(f"expected {key!r} in sample {number}, found {keys}; add it")
-    return [sample[key] for sample in samples]
-
-
-def _parse_json(text: str) -> Any:
-    try:
-        return json.loads(text)
-    except ValueError as error:
-        raise JobError(f"expected JSON, found other text: {error}; correct it") from None
-
-
-def _parse_lines(text: str) -> list[Any]:
-    found = []
-    for number, line in enumerate(text.replace("\r", "\n").split("\n"), start=1):
-        if line.strip():
-            try:
-                found.append(json.loads(line))
-            except ValueError as error:
-                raise JobError(f"expected JSON in line {number}, found {error}") from None
-    return found

@@ -19,26 +19,33 @@ MAX_DOUBTS = 10  # rows with such a label that are no totals; then it is a value
 
 
 def without_totals(
-    rows: Sequence[NumberedRow], read: Readings, text_columns: Collection[int] = ()
+    rows: Sequence[NumberedRow],
+    read: Readings,
+    text_columns: Collection[int] = (),
+    classes: Collection[str] = (),
 ) -> tuple[list[NumberedRow], tuple[str, ...]]:
     """The rows but those that are labelled as totals and add up; and a note on each such label."""
     samples: list[NumberedRow] = []
     notes, group_start, num_doubts = [], 0, 0
+    class_names = {name.strip().casefold() for name in classes}
     for number, row in rows:
-        place, label = next((place, cell.strip()) for place, cell in enumerate(row) if cell.strip())
+        place, label = next(
+            ((n, cell.strip()) for n, cell in enumerate(row) if cell.strip()), (0, "")
+        )
         may_be_label = place not in text_columns and len(label) <= MAX_LABEL_CHARS
         if (
             may_be_label
             and len(samples) > 0
             and num_doubts < MAX_DOUBTS
             and _LABEL.fullmatch(label)
+            and label.casefold() not in class_names
         ):
             is_bare = not any(cell.strip() for cell in row[place + 1 :]) and len(samples[0][1]) > 1
             if is_bare or any(_adds_up(row, samples[at:], read) for at in (group_start, 0)):
-                notes.append(f"line {number} is left out: {label!r} sums up the rows above it")
+                notes.append(f"Line {number} ({label!r}) is skipped as a total of the rows above.")
                 group_start = len(samples)
                 continue
-            notes.append(f"line {number} is taken as a sample: {label!r} is no sum of those above")
+            notes.append(f"Line {number} ({label!r}) is read as a sample, as it is not a total.")
             num_doubts += 1
         samples.append((number, row))
     return samples, tuple(notes)

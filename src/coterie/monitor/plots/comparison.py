@@ -17,6 +17,7 @@ from coterie.monitor.settings import Settings, differing, read_settings
 from coterie.runs.event_log import follow
 from coterie.runs.event_text import BLANK, format_duration, format_number, join_some, printable
 from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.spreadsheet_text import escape_formula
 
 NUM_DEFAULT_CURVES = 4
 LOSSES = ("train/loss", "train/epoch_loss", "train/round_loss")
@@ -129,7 +130,6 @@ def write_csv(runs: Sequence[RunCurves], names: Sequence[str], file: IO[str]) ->
     writer = csv.writer(file)
     writer.writerow(["run", "curve", *Point._fields])
     for run in runs:
-        is_formula = run.name.startswith(("=", "+", "-", "@"))  # to a spreadsheet
-        label = f"'{run.name}" if is_formula else run.name
         for name in names:
-            writer.writerows([label, name, *point] for point in run.points.get(name, ()))
+            labels = [escape_formula(run.name), escape_formula(name)]
+            writer.writerows([*labels, *point] for point in run.points.get(name, ()))
