@@ -23,6 +23,7 @@ from coterie.cli.output import (
     find_run,
     latest_run,
 )
+from coterie.cli.protect_inputs import check_outputs, recording_reads
 from coterie.errors import JobError
 
 
@@ -89,7 +90,9 @@ def graph(
 
             require_package("matplotlib", f"--out {out}")
         folder = find_run(run, runs)
-        view = _interference_view(folder) or _transfer_view(folder)
+        with recording_reads(out) as read:
+            view = _interference_view(folder) or _transfer_view(folder)
+        check_outputs([out] if out else [], [folder, *read])
         lines = [*view.lines, *([f"Wrote {view.save(out)}."] if out else [])]
         write_output({"folder": str(folder), **view.data}, lines)
 

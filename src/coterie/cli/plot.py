@@ -44,10 +44,12 @@ def plot(
 ) -> None:
     """Draw loss and scores by step and by time; compare runs and their settings."""
     with command_output(as_json) as write_output:
+        from coterie.cli.protect_inputs import check_outputs
         from coterie.monitor.plots import comparison, files
 
         files.check_suffix(out)
         folders = [find_run(name, runs) for name in names] if names else [latest_run(runs)]
+        check_outputs([out], folders)
         found = comparison.read_runs(folders)
         files.write_curves(found, metric or (), out)
         shown = comparison.choose_curves(found, metric or ())

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from coterie.cli.model_options import ModelOptions, Source
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
+from coterie.cli.protect_inputs import check_outputs, recording_reads
+
+if TYPE_CHECKING:
+    from coterie.serving.answers import Answer
+    from coterie.serving.open import OpenedModel
 
 
 @expand_options(ModelOptions)
@@ -34,25 +39,44 @@ def predict(
 ) -> None:
     """Answer the samples of files with a trained model, as a table."""
     with command_output(as_json) as write_output:
-        from coterie.serving.answers import answer_all, as_csv, check_suffix, write_answers
-        from coterie.serving.held_out import answer_test_samples
-        from coterie.serving.input_files import read_files
+        from coterie.serving.answers import as_csv, as_json_values, check_suffix, write_answers
 
         if out is not None:
             check_suffix(out)
-        model = options.open_model(source, runs)
-        answers = (
-            answer_all(model, *read_files(files, model))
-            if files
-            else answer_test_samples(model, source, runs)
-        )
+        model, answers = _predict(source, files or [], options, out, runs)
         if out is not None:
             num_answers = write_answers(answers, out)
             write_output({"path": str(out), "samples": num_answers}, [f"Wrote {out}."])
         elif as_json:
-            write_output({"model": model.name, "version": model.version, "answers": [*answers]}, ())
+            found = as_json_values(answers)
+            write_output({"model": model.name, "version": model.version, "answers": found}, ())
         else:
             write_output(None, [*as_csv(answers)])
+
+
+def _predict(
+    source: str, files: list[Path], options: ModelOptions, out: Path | None, runs: Path
+) -> tuple[OpenedModel, list[Answer]]:
+    """Return the model and its predictions; raise JobError if `out` is one of their inputs."""
+    from coterie.serving.answers import answer_files
+    from coterie.serving.held_out import answer_test_samples
+    from coterie.serving.image_folders import list_images
+    from coterie.serving.input_files import read_files
+    from coterie.serving.source import Source as ModelSource
+
+    outputs = [out] if out is not None else []
+    samples = [
+        f for p in files for f in (list_images(p, recursive=False)[0] if p.is_dir() else [p])
+    ]
+    check_outputs(outputs, [*samples, ModelSource.find(source, runs).path])
+    with recording_reads(out) as read:
+        model = options.open_model(source, runs)
+        if files:
+            answers = answer_files(model, *read_files(files, model), files[0])
+        else:
+            answers = list(answer_test_samples(model, source, runs))
+    check_outputs(outputs, read)
+    return model, answers
 
 
 COMMANDS: tuple[Callable[..., None], ...] = (predict,)
