@@ -101,14 +101,15 @@ def test_more_work_than_can_be_done_in_time_is_refused_at_once():
 
     async def ask():
         figures = ServingFigures()
-        batcher = Batcher(figures, 64, max_wait_s=0.0)
+        batcher = Batcher(figures, 2, max_wait_s=0.0)
         await batcher.predict(model, rows(1))
         is_measured.set()
         waiting = batcher.predict(model, rows(2))  # nothing waits before it
         with pytest.raises(Overloaded) as refused:
-            batcher.predict(model, rows(3))
+            batcher.predict(model, rows(3, 4, 5))
+        fitting = batcher.predict(model, rows(5))  # it shares the next batch
         may_end.set()
-        await waiting
+        await asyncio.gather(waiting, fitting)
         batcher.close()
         return refused.value.retry_after_s, figures.num_waiting_rows
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -51,21 +51,23 @@ def serve(
         from coterie.serving import source as sources
         from coterie.serving.http.access import Access
         from coterie.serving.http.endpoint import Endpoint
+        from coterie.serving.http.loading import answering_probes
         from coterie.serving.serving_log import ServingLog
 
         access = Access.choose(options.host, options.token_file)
-        if options.wait:
-            wait_until(lambda: _has_weights(source, options.step, runs), f"weights in {source}")
         endpoint = Endpoint.open(options.host, options.port, options.tls_cert, options.tls_key)
-        found = sources.Source.find(source, runs)
-        with (
-            open_dashboard(options.dashboard, write_output) as show_run,
-            ServingLog.open(runs, options.name or found.name) as log,
-        ):
-            if log.folder:
-                show_run(log.folder)
-            session = ServeSession(source, runs, options, access, endpoint, log, write_output)
-            _serve(session, found)
+        with answering_probes(endpoint) if options.wait else nullcontext():
+            if options.wait:
+                wait_until(lambda: _has_weights(source, options.step, runs), f"weights in {source}")
+            found = sources.Source.find(source, runs)
+            with (
+                open_dashboard(options.dashboard, write_output) as show_run,
+                ServingLog.open(runs, options.name or found.name) as log,
+            ):
+                if log.folder:
+                    show_run(log.folder)
+                session = ServeSession(source, runs, options, access, endpoint, log, write_output)
+                _serve(session, found)
 
 
 def _has_weights(source: str, step: str, runs: Path) -> bool:

@@ -62,6 +62,7 @@ def _find_cluster(address: str) -> str:
 
 def _hand_over(endpoint: Endpoint) -> dict[str, Any]:
     """Free an address; the options with which Ray's proxies take it."""
+    endpoint.stand_in.close()
     endpoint.sock.close()
     options: dict[str, Any] = {"host": endpoint.host, "port": endpoint.port}
     if endpoint.certificate:

@@ -6,13 +6,14 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from coterie.capacity.serving_pipelines import MeasuredMachine, PipelinePlan, plan_pipelines
 from coterie.errors import JobError
 from coterie.serving.http.app import Limits
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.stages.outline import Outline
-from coterie.serving.stages.pipeline import Pipeline
+from coterie.serving.stages.pipeline import Pipeline, with_batching
 from coterie.serving.stages.remote_stage import RemoteStage, StageFailed
 from coterie.serving.stages.weights import MappedWeights
 from coterie.transport.data.calls import CallLost
@@ -156,8 +157,9 @@ class PipelineKeeper:
         await self._finish(lambda other: not set(other.machines).isdisjoint(plan.machines))
         cuts = [layers[0] for layers in plan.stages[1:]]
         await _together(stage.load(outline, cuts, index) for index, stage in enumerate(stages))
-        model = replace(outline.model, version=weights.version)
-        pipeline = Pipeline(model, stages, self._settings.limits)
+        model = await with_batching(replace(outline.model, version=weights.version), stages)
+        on_hang = partial(self.pool.set_hung, plan.name)
+        pipeline = Pipeline(model, stages, self._settings.limits, on_hang)
         if pipeline.lost:
             return
         self._running[plan.name] = plan, pipeline

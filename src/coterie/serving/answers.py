@@ -19,6 +19,7 @@ from coterie.errors import JobError, quoted
 from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.model import Arrays, ServedModel
+from coterie.serving.rows import predict_in_batches
 
 BATCH_SIZE = 256
 PREDICTION, PROBABILITY = "prediction", "probability"
@@ -28,11 +29,9 @@ Answer = dict[str, Any]
 
 def answer_all(model: ServedModel, inputs: Arrays, files: Sequence[str] = ()) -> Iterator[Answer]:
     """An answer for each sample, with its file if these are given; computed in batches."""
-    num_samples = len(next(iter(inputs.values())))
     logits: frozenset[str] = getattr(model, "logits", frozenset())
-    for start in range(0, num_samples, BATCH_SIZE):
-        batch = {name: values[start : start + BATCH_SIZE] for name, values in inputs.items()}
-        answers = describe_outputs(model.predict(batch), model.class_names, logits)
+    for start, outputs in predict_in_batches(model, inputs, BATCH_SIZE):
+        answers = describe_outputs(outputs, model.class_names, logits)
         for sample, answer in enumerate(answers, start=start):
             yield {"file": files[sample], **answer} if files else answer
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,7 @@ from torch import nn
 from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import InputTensor, Signature
-from coterie.serving.model import Arrays, TensorSpec
+from coterie.serving.model import Arrays, Batching, TensorSpec
 from coterie.serving.preprocessing import as_text
 from coterie.serving.sentence_embeddings import SentenceEncoder
 from coterie.tasks.data_signature import INPUT
@@ -173,6 +173,7 @@ class TextGenerator:
     version: str
     module: Any
     tokenizer: Any
+    batching: Batching = field(default_factory=Batching)
 
     inputs = (TensorSpec(INPUT, "BYTES", (-1,), "text"),)
     outputs = (TensorSpec("output", "BYTES", (-1,), "text"),)
@@ -183,17 +184,7 @@ class TextGenerator:
         texts = [as_text(raw) for raw in inputs[INPUT]]
         if not all(texts):
             raise JobError("expected texts to continue, found an empty one; write its beginning")
-        self.tokenizer.padding_side = "left"
-        if self.tokenizer.pad_token is None:
-            self.tokenizer.pad_token = self.tokenizer.eos_token
-        encoded = self.tokenizer(
-            texts,
-            padding=True,
-            truncation=self.module.config.is_encoder_decoder,
-            verbose=False,
-            return_tensors="pt",
-        )
-        encoded = encoded.to(device_of(self.module))
+        encoded = self.encode(texts)
         num_new = self._num_new_tokens(encoded["input_ids"].shape[1])
         if len(texts) > 1 and num_new < self._num_new_tokens(0):
             # A long text would shorten the answers to the others.
@@ -210,6 +201,20 @@ class TextGenerator:
             tokens = tokens[:, encoded["input_ids"].shape[1] :]
         found = self.tokenizer.batch_decode(tokens, skip_special_tokens=True)
         return {"output": np.array(found, dtype=object)}
+
+    def encode(self, texts: list[str]) -> Any:
+        """The tokens of prompts, padded on the left, on the model's device."""
+        self.tokenizer.padding_side = "left"
+        if self.tokenizer.pad_token is None:
+            self.tokenizer.pad_token = self.tokenizer.eos_token
+        encoded = self.tokenizer(
+            texts,
+            padding=True,
+            truncation=self.module.config.is_encoder_decoder,
+            verbose=False,
+            return_tensors="pt",
+        )
+        return encoded.to(device_of(self.module))
 
     def _num_new_tokens(self, num_given: int) -> int:
         """As many as the model's configuration says, within what it can hold."""

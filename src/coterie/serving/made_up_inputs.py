@@ -11,7 +11,7 @@ from coterie.errors import JobError, quoted
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.model import TensorSpec
 from coterie.serving.preprocessing import arrange_inputs
-from coterie.serving.torch_model import call_module, name_outputs
+from coterie.serving.torch_model import PLAIN_DTYPES, as_plain_tensor, call_module, name_outputs
 from coterie.tasks.data_signature import DATATYPES
 from coterie.tasks.samples import device_of
 
@@ -29,10 +29,13 @@ def find_outputs(module: nn.Module, signature: Signature) -> tuple[TensorSpec, .
     (-1, -1, 3)
     """
     calls = [outputs for _, outputs in _successful_calls(module, signature, 2)]
-    return tuple(
-        TensorSpec(name, DATATYPES.get(each.dtype, "FP32"), (-1, *_common_shape(calls, name)))
-        for name, each in calls[0].items()
-    )
+    try:
+        larger = next(_successful_calls(module, signature, 3))[1]
+    except JobError:
+        larger = {}
+    if larger and larger.keys() != calls[0].keys():  # a list with an entry for each sample
+        calls, larger = [outputs for _, outputs in _successful_calls(module, signature, 1)], {}
+    return tuple(_describe_output(name, calls, larger.get(name)) for name in calls[0])
 
 
 def make_up_inputs(module: nn.Module, signature: Signature, num_samples: int) -> Named:
@@ -76,9 +79,16 @@ def _make_up(wanted: InputTensor, num_samples: int, size: int) -> Tensor:
     return torch.ones(shape, dtype=dtype)  # a token that every vocabulary has; a mask without gaps
 
 
-def _common_shape(calls: Sequence[Named], name: str) -> tuple[int, ...]:
-    sizes = zip(*(call[name].shape[1:] for call in calls), strict=True)
-    return tuple(size[0] if len(set(size)) == 1 else -1 for size in sizes)
+def _describe_output(name: str, calls: Sequence[Named], larger: Tensor | None) -> TensorSpec:
+    """Its batch axis is the first that has size 2 in the calls, and size 3 in a larger batch."""
+    found = [as_plain_tensor(call[name]) for call in calls if name in call]
+    grown = () if larger is None else as_plain_tensor(larger).shape
+    shapes = [each.shape for each in found] + [grown] * (larger is not None)
+    sizes = [*zip(*shapes, strict=False)]
+    expected = (2,) * len(found) + (3,)
+    batch_axis = sizes.index(expected) if expected in sizes else None
+    shape = tuple(size[0] if len(set(size)) == 1 else -1 for size in sizes)
+    return TensorSpec(name, PLAIN_DTYPES[found[0].dtype], shape, batch_axis=batch_axis)
 
 
 def _describe(signature: Signature) -> str:

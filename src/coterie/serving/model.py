@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol
 
 import numpy as np
@@ -41,11 +41,25 @@ class TensorSpec:
     datatype: str
     shape: tuple[int, ...]
     content: Literal["", "text", "image"] = ""  # of BYTES; an image is the bytes of its file
+    batch_axis: int | None = 0  # None for an output that has none
 
     @property
     def dtype(self) -> np.dtype[Any]:
         """The numpy type of its values."""
         return DATATYPES[self.datatype]
+
+
+@dataclass(frozen=True)
+class Batching:
+    """What was established about a model's batches when it was loaded."""
+
+    obstacle: str = ""  # why requests cannot share a batch; empty if they can
+    is_coupled: bool = False  # the model computes across rows, so a batch cannot be divided
+    call_s: float = field(default=0.0, compare=False)  # that a small batch took
+    was_tried: bool = True  # False if the model could not read made-up samples
+
+
+_INDEPENDENT = Batching()
 
 
 class ServedModel(Protocol):
@@ -73,6 +87,11 @@ class ServedModel(Protocol):
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """The outputs for a batch of raw inputs; called by one thread at a time."""
+
+
+def batching_of(model: ServedModel) -> Batching:
+    """What is known about a model's batches. `open_model` establishes it."""
+    return getattr(model, "batching", _INDEPENDENT)
 
 
 def has_steady_cost(model: ServedModel) -> bool:

@@ -15,6 +15,7 @@ from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.signature import Signature
 from coterie.runs.stored_weights import BEST
 from coterie.serving import huggingface
+from coterie.serving.choose_batching import generator_batching, model_batching
 from coterie.serving.choose_preprocessing import choose_preprocessing
 from coterie.serving.guess_input import guess_signature
 from coterie.serving.load import ModelSource, TrainedModel, load_trained
@@ -59,11 +60,12 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
         trained = replace(trained, module=module)
     if found.is_huggingface and huggingface.can_generate(module):
         tokenizer = huggingface.load_tokenizer(use_spec.tokenizer or str(found.path), found.root)
-        return huggingface.TextGenerator(found.name, trained.version, module, tokenizer)
+        generator = huggingface.TextGenerator(found.name, trained.version, module, tokenizer)
+        return replace(generator, batching=generator_batching(generator))
     signature = _find_signature(trained, use_spec)
     preprocessing = choose_preprocessing(found, module, signature, use_spec)
     outputs = find_outputs(module, signature)
-    return TorchModel(
+    model = TorchModel(
         found.name,
         trained.version,
         module,
@@ -75,6 +77,7 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
         logits=_logits(trained, outputs),
         metrics=trained.metrics,
     )
+    return replace(model, batching=model_batching(model))
 
 
 def newest_version(
@@ -125,7 +128,8 @@ def _class_names(trained: TrainedModel, signature: Signature, use: UseSpec) -> t
 
 def _logits(trained: TrainedModel, outputs: tuple[TensorSpec, ...]) -> frozenset[str]:
     """The outputs whose softmax is the probabilities of classes: their loss was cross-entropy."""
-    classes = {spec.name for spec in outputs if len(spec.shape) == 2 and spec.shape[1] > 1}
+    by_row = [spec for spec in outputs if spec.batch_axis == 0]
+    classes = {spec.name for spec in by_row if len(spec.shape) == 2 and spec.shape[1] > 1}
     match trained.source.spec:
         case MultiSpec() as spec:
             trained_so = {

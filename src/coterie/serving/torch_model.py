@@ -16,8 +16,9 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError
 from coterie.runs.signature import Signature
-from coterie.serving.model import DATATYPES, Arrays, TensorSpec
+from coterie.serving.model import DATATYPES, Arrays, Batching, TensorSpec
 from coterie.serving.preprocessing import Preprocessing
+from coterie.serving.rows import fit_outputs
 from coterie.tasks.outputs import extract_predictions
 from coterie.tasks.samples import device_of, to_device
 
@@ -50,6 +51,7 @@ class TorchModel:
     columns: tuple[str, ...] = ()
     logits: frozenset[str] = frozenset()  # outputs whose softmax is the probabilities of classes
     metrics: Mapping[str, float] = field(default_factory=dict)  # of its scores, where known
+    batching: Batching = field(default_factory=Batching)
     _device: torch.device = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -71,7 +73,8 @@ class TorchModel:
             found = name_outputs(
                 call_module(self.module, self.preprocessing.prepare(inputs), self._device)
             )
-            return {name: as_array(output) for name, output in found.items()}
+            outputs = {name: as_array(output) for name, output in found.items()}
+        return fit_outputs(outputs, self.outputs, len(next(iter(inputs.values()))))
 
 
 def call_module(module: nn.Module, data: Any, device: torch.device) -> Any:

@@ -157,19 +157,22 @@ def test_overload_is_refused_with_the_seconds_after_which_to_ask_again():
     class Waiting(SumModel):
         def predict(self, inputs):
             if self.batch_sizes:
+                has_begun.set()
                 assert may_end.wait(60)
             return super().predict(inputs)
 
     async def overload():
-        app = ServingApp(Waiting(), Limits(max_wait_s=0.0))
+        app = ServingApp(Waiting(), Limits(max_batch=1, max_wait_s=0.0))
         await ask(app, "POST", INFER, {"inputs": [ROW]})  # now its speed is known
         second = asyncio.create_task(ask(app, "POST", INFER, {"inputs": [ROW]}))
-        while not app.figures.num_waiting_rows:
-            await asyncio.sleep(0)
-        refused = await ask(app, "POST", INFER, {"inputs": [ROW]})
+        assert await asyncio.to_thread(has_begun.wait, 60)
+        # Only the first of these fits in the next batch.
+        later = [asyncio.create_task(ask(app, "POST", INFER, {"inputs": [ROW]})) for _ in range(2)]
+        refused = await later[1]
         may_end.set()
+        await later[0]
         return refused, await second
 
-    may_end = threading.Event()
+    has_begun, may_end = threading.Event(), threading.Event()
     refused, second = asyncio.run(overload())
     assert (refused.status, refused.headers[b"retry-after"], second.status) == (503, b"1", 200)

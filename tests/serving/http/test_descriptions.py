@@ -16,7 +16,13 @@ MODEL = SumModel(inputs=(TensorSpec("input", "BYTES", (-1,), "text"),), class_na
 def test_both_protocols_describe_the_same_tensors():
     described = describe_model(MODEL)
     assert described["inputs"] == [{"name": "input", "datatype": "BYTES", "shape": [-1]}]
-    assert described["parameters"] == {"contents": {"input": "text"}, "class_names": ["a", "b"]}
+    assert described["parameters"] == {
+        "contents": {"input": "text"},
+        "class_names": ["a", "b"],
+        "logits": [],
+        "batch_axes": {"output": 0},
+        "runs_alone": "",
+    }
     configured = describe_configuration(MODEL, 64)
     assert configured["input"] == [{"name": "input", "data_type": "TYPE_STRING", "dims": []}]
     signature = describe_signature(MODEL)["metadata"]["signature_def"]["signature_def"]

@@ -157,3 +157,14 @@ def test_only_predictions_show_the_speed_of_a_replica():
         assert (front.replica_figures()["a"]["answered"], front.figures.version) == (1, "7")
 
     with_front(Replicas("a"), play)
+
+
+def test_the_front_is_not_live_while_all_of_its_replicas_hang():
+    async def play(front):
+        found = []
+        for name, is_hung in (("a", True), ("b", True), ("a", False)):
+            front.pool.set_hung(name, is_hung)
+            found.append((await ask(front, "GET", "/livez")).status)
+        return found, [*front.pool.routing.loads]
+
+    assert with_front(Replicas("a", "b"), play) == ([200, 503, 200], ["a"])

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
+from coterie.serving.model import Batching, TensorSpec
 from coterie.serving.stages.staged_model import StagedModel
 from coterie.serving.stages.tensors import pack_tensors, unpack_tensors
 
@@ -29,7 +30,9 @@ def test_parts_follow_one_another_and_come_back_in_order():
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
     preprocessing = SimpleNamespace(prepare=lambda inputs: torch.from_numpy(inputs["input"]))
-    model = StagedModel("x", SimpleNamespace(preprocessing=preprocessing), (double, double), loop)
+    outputs = (TensorSpec("output", "FP32", (-1, 1)),)
+    outline = SimpleNamespace(preprocessing=preprocessing, outputs=outputs, batching=Batching())
+    model = StagedModel("x", outline, (double, double), loop)
     answered = model.predict({"input": np.array([[9.0], [5.0], [1.0]], np.float32)})
     loop.call_soon_threadsafe(loop.stop)
     thread.join()

@@ -167,3 +167,22 @@ def test_who_answers_gives_up_a_server_that_is_gone(monkeypatch):
             await CallAnswerer(address, KEY, "ann").run(never)
 
     with_caller(play)
+
+
+def test_a_call_that_is_cancelled_is_cancelled_where_it_is_answered():
+    async def play(caller):
+        async def wait(frames):
+            begun.set_result(asyncio.current_task())
+            await asyncio.Event().wait()
+
+        begun = asyncio.get_running_loop().create_future()
+        ann = asyncio.create_task(CallAnswerer(caller.server.address, KEY, "ann", [b"x"]).run(wait))
+        await caller.until("ann", b"x")
+        calling = asyncio.create_task(caller.server.call("ann", [b"?"]))
+        answering = await begun
+        calling.cancel()
+        await asyncio.wait([answering])
+        assert (answering.cancelled(), ann.done()) == (True, False)
+        ann.cancel()
+
+    with_caller(play)

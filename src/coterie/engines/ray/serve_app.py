@@ -107,14 +107,21 @@ def _deployment(
     arguments: ServeArguments, access: Access | None = None, ask_host: AskHost | None = None
 ) -> Any:
     stack = ExitStack()  # each replica gets a copy, together with its class
+    opened: list[ServingApp] = []
 
     def open_app() -> ServingApp:
         name = serve.get_replica_context().replica_id.unique_id
         replica = open_replica(arguments, access or arguments.access(), ask_host, name)
-        return stack.enter_context(replica)
+        opened.append(stack.enter_context(replica))
+        return opened[-1]
 
     class Replica:
         """Ray Serve calls `__del__` after the last answer."""
+
+        def check_health(self) -> None:
+            """Ray Serve replaces a replica for which this raises."""
+            if any(app.is_hung for app in opened):
+                raise RuntimeError("The model hangs.")
 
         def __del__(self) -> None:
             stack.close()

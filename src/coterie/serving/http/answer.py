@@ -17,6 +17,8 @@ Send = Callable[[Message], Awaitable[None]]
 JSON = b"application/json"
 OCTETS = b"application/octet-stream"
 WRITE_AT_ONCE = "coterie.write_at_once"  # in the scope of a request to `coterie serve`
+WATCH = "coterie.watch"  # there too; gets the task to cancel if the client leaves
+CLIENT_LEFT = "the client has left"  # the message of that cancellation
 MAX_UNREAD_BYTES = 1 << 27  # that are taken and dropped after a refusal, so that it is read
 MAX_UNREAD_S = 5.0
 
@@ -37,7 +39,8 @@ def json_answer(value: Mapping[str, Any], status: int = 200) -> Answer:
 
 def refusal_answer(refusal: Refusal) -> Answer:
     """The answer to a request that is refused, as both protocols have it."""
-    return Answer(orjson.dumps({"error": str(refusal)}), JSON, refusal.headers, refusal.status)
+    text = str(refusal).encode(errors="backslashreplace").decode()  # JSON has no lone surrogates
+    return Answer(orjson.dumps({"error": text}), JSON, refusal.headers, refusal.status)
 
 
 def answer_headers(content_type: bytes, num_bytes: int, more: Headers) -> Headers:

@@ -6,13 +6,15 @@ and the batch is their only copy.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
 
 from coterie.errors import CoterieError, quoted
-from coterie.serving.batching import Batcher, Outputs, Overloaded
+from coterie.serving.batching import Batcher, Unavailable
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http import tf_serving
 from coterie.serving.http.access import Access
@@ -20,7 +22,6 @@ from coterie.serving.http.answer import (
     OCTETS,
     Answer,
     Send,
-    json_answer,
 )
 from coterie.serving.http.body import BodyReader, Message, Receive
 from coterie.serving.http.exchange import send_or_refuse
@@ -31,11 +32,13 @@ from coterie.serving.http.routes import (
     OPEN_PATHS,
     RequestHeaders,
     Routes,
+    health_answer,
     model_routes,
     server_routes,
     unknown_path,
 )
-from coterie.serving.model import Arrays, ServedModel
+from coterie.serving.model import Arrays, ServedModel, batching_of
+from coterie.serving.rows import Outputs
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -59,11 +62,18 @@ class ServingApp:
         self.limits, self.access = limits or Limits(), access or Access()
         self.figures = ServingFigures()
         self.is_ready = True
+        self.is_hung = False
+        self.on_hang: Callable[[bool], object] = lambda is_hung: None  # hears of each change
+        self._obstacle = ""  # to sharing batches, as it was last reported
         self._bodies = BodyReader(self.limits.max_body_bytes, self.limits.max_held_bytes)
         self.replace_model(model)
 
     def replace_model(self, model: ServedModel) -> None:
         """Answer new requests with another model; those that came before keep theirs."""
+        obstacle = batching_of(model).obstacle
+        if obstacle and obstacle != self._obstacle:
+            _LOGGER.warning("Each request to %s runs alone, because %s.", model.name, obstacle)
+        self._obstacle = obstacle
         self.model, self.figures.version = model, model.version
         self._routes = self._all_routes(model)
 
@@ -100,13 +110,20 @@ class ServingApp:
 
     @cached_property
     def _batcher(self) -> Batcher:
-        return Batcher(self.figures, self.limits.max_batch, self.limits.max_wait_s)
+        return Batcher(self.figures, self.limits.max_batch, self.limits.max_wait_s, self._set_hung)
+
+    def _set_hung(self, is_hung: bool) -> None:
+        self.is_hung = is_hung
+        self.on_hang(is_hung)
 
     async def _predict(self, model: ServedModel, inputs: Arrays) -> Outputs:
         """The outputs of the model; raises Refusal with its reason if it has none."""
         try:
             return await self._batcher.predict(model, inputs)
-        except Overloaded as error:
+        except asyncio.CancelledError:
+            self._batcher.drop_abandoned()
+            raise
+        except Unavailable as error:
             retry_after = b"%d" % error.retry_after_s
             raise Refusal(503, str(error), [(b"retry-after", retry_after)]) from None
         except CoterieError as error:
@@ -143,19 +160,24 @@ class ServingApp:
             outputs = await self._predict(model, request.inputs)
         finally:
             self._bodies.release(body)
-        answer = tf_serving.write_predictions(outputs, model, request.is_by_row)
+        answer = tf_serving.write_predictions(outputs, model, request.is_by_row, request.num_rows)
         self.figures.add_answer(time.perf_counter() - start_s)
         return Answer(answer)
 
     def _all_routes(self, model: ServedModel) -> Routes:
         infer = partial(self._infer, OpenInference(model), model)
         predict = partial(self._predict_rows, model)
-        return model_routes(model, infer, predict, self.limits.max_batch) | server_routes(
-            model, self.limits.max_body_bytes, self._readiness, self._metrics
+        return model_routes(
+            model, infer, predict, self.limits.max_batch, self._is_live
+        ) | server_routes(
+            model, self.limits.max_body_bytes, self._readiness, self._metrics, self._is_live
         )
 
+    def _is_live(self) -> bool:
+        return not self.is_hung
+
     def _readiness(self) -> Answer:
-        return json_answer({"ready": self.is_ready}, 200 if self.is_ready else 503)
+        return health_answer("ready", self.is_ready and not self.is_hung)
 
     def _metrics(self) -> Answer:
         return Answer(*render_metrics(self.figures, self.model))

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
+import httptools
 from uvicorn.protocols.http.httptools_impl import (
     HEADER_RE,
     HEADER_VALUE_RE,
@@ -20,9 +21,16 @@ from uvicorn.protocols.http.httptools_impl import (
     HttpToolsProtocol,
 )
 
-from coterie.serving.http.answer import WRITE_AT_ONCE, Answer, answer_headers
+from coterie.serving.http.answer import (
+    CLIENT_LEFT,
+    WATCH,
+    WRITE_AT_ONCE,
+    Answer,
+    answer_headers,
+    refusal_answer,
+)
 from coterie.serving.http.body import Message
-from coterie.serving.http.refusal import Headers
+from coterie.serving.http.refusal import Headers, Refusal
 
 MAX_TURNS = 256  # requests in progress, once there are more connections than that
 MAX_TURN_WAIT_S = 2.0  # after which a request is refused
@@ -36,6 +44,8 @@ class Connection(HttpToolsProtocol):
     active_s = 0.0
     unsent_bytes = 0
     is_reading = False  # between the first and the last byte of a request
+    _task: asyncio.Task[Any] | None = None  # that computes an answer for the client
+    _head_without_upgrade = b""
 
     def __init__(self, turns: Turns, **arguments: Any) -> None:
         super().__init__(**arguments)
@@ -49,16 +59,54 @@ class Connection(HttpToolsProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         self.scope = None  # type: ignore[assignment]  # it refers to this
+        if self._task is not None:
+            self._task.cancel(CLIENT_LEFT)
         self._turns.end_turn(self)
 
     def data_received(self, data: bytes) -> None:
         self.active_s = self.loop.time()
-        super().data_received(data)
+        while data:
+            try:
+                self.parser.feed_data(data)
+                return
+            except httptools.HttpParserUpgrade as upgrade:
+                # The parser skips the body of a request that offers an upgrade. We decline the
+                # offer by parsing the request again without it.
+                head, self._head_without_upgrade = self._head_without_upgrade, b""
+                data = head and head + data[upgrade.args[0] :]
+                self.parser = httptools.HttpRequestParser(self)
+            except httptools.HttpParserError:
+                self._refuse_invalid()
+                return
+
+    def on_headers_complete(self) -> None:
+        parser = self.parser
+        if not parser.should_upgrade() or parser.get_method() == b"CONNECT":
+            super().on_headers_complete()
+            return
+        first = b"%b %b HTTP/%b" % (
+            parser.get_method(),
+            self.url,
+            parser.get_http_version().encode(),
+        )
+        lines = [b"%b: %b" % header for header in self.headers if header[0] != b"upgrade"]
+        self._head_without_upgrade = b"\r\n".join([first, *lines, b"", b""])
+
+    def _refuse_invalid(self) -> None:
+        answer = refusal_answer(Refusal(400, "The request is not valid HTTP/1.1."))
+        headers = answer_headers(answer.content_type, len(answer.body), [(b"connection", b"close")])
+        lines = [b"%b: %b\r\n" % header for header in headers]
+        self.transport.write(b"".join([STATUS_LINE[400], *lines, b"\r\n", answer.body]))
+        self.transport.close()
+
+    def _watch(self, task: asyncio.Task[Any] | None) -> None:
+        self._task = task
 
     def on_message_begin(self) -> None:
         self.is_reading = True
         super().on_message_begin()
         self.scope[WRITE_AT_ONCE] = self.write_at_once  # type: ignore[literal-required]
+        self.scope[WATCH] = self._watch  # type: ignore[literal-required]
 
     def write_at_once(self, scope: Message, answer: Answer) -> bool:
         """Write a prediction as one packet, with a head that is kept; False if it is no usual one.
@@ -79,6 +127,8 @@ class Connection(HttpToolsProtocol):
         return True
 
     def on_message_complete(self) -> None:
+        if self._head_without_upgrade:
+            return
         self.is_reading = False
         super().on_message_complete()
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie import __version__
-from coterie.serving.model import ServedModel, TensorSpec
+from coterie.serving.model import ServedModel, TensorSpec, batching_of
 
 PLATFORM = "pytorch_coterie"
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration")
@@ -35,18 +35,23 @@ def describe_model(model: ServedModel) -> dict[str, Any]:
         "parameters": {
             "contents": {spec.name: spec.content for spec in model.inputs if spec.content},
             "class_names": list(model.class_names),
+            "logits": sorted(getattr(model, "logits", ())),
+            "batch_axes": {spec.name: spec.batch_axis for spec in model.outputs},
+            "runs_alone": batching_of(model).obstacle,
         },
     }
 
 
 def describe_configuration(model: ServedModel, max_batch: int) -> dict[str, Any]:
     """The answer to `GET /v2/models/NAME/config`, as far as Triton's clients use it."""
+    # For Triton, a maximum of 0 means that shapes are complete, without an implied batch axis.
+    first_axis = int(all(spec.batch_axis == 0 for spec in model.outputs))
     return {
         "name": model.name,
         "platform": PLATFORM,
-        "max_batch_size": max_batch,
-        "input": _without_batch(model.inputs),
-        "output": _without_batch(model.outputs),
+        "max_batch_size": max_batch if first_axis else 0,
+        "input": _triton_tensors(model.inputs, first_axis),
+        "output": _triton_tensors(model.outputs, first_axis),
     }
 
 
@@ -75,12 +80,12 @@ def _tensor(spec: TensorSpec) -> dict[str, Any]:
     return {"name": spec.name, "datatype": spec.datatype, "shape": list(spec.shape)}
 
 
-def _without_batch(specs: Sequence[TensorSpec]) -> list[dict[str, Any]]:
+def _triton_tensors(specs: Sequence[TensorSpec], first_axis: int) -> list[dict[str, Any]]:
     return [
         {
             "name": spec.name,
             "data_type": f"TYPE_{'STRING' if spec.datatype == 'BYTES' else spec.datatype}",
-            "dims": list(spec.shape[1:]),
+            "dims": list(spec.shape[first_axis:]),
         }
         for spec in specs
     ]

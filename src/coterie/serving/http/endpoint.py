@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import socket
 import ssl
-from dataclasses import dataclass
+from contextlib import ExitStack
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from coterie.errors import JobError
@@ -34,6 +35,8 @@ class Endpoint:
     port: int
     certificate: Path | None = None
     key: Path | None = None
+    # Ends what answers here until the model is loaded. The server that takes over closes it.
+    stand_in: ExitStack = field(default_factory=ExitStack, compare=False, repr=False)
 
     @classmethod
     def open(

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 from collections.abc import Awaitable
 
+from coterie.errors import quoted
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.answer import (
+    CLIENT_LEFT,
+    WATCH,
     WRITE_AT_ONCE,
     Answer,
     Send,
@@ -16,6 +21,8 @@ from coterie.serving.http.answer import (
 from coterie.serving.http.body import ClientLeft, Message, Receive
 from coterie.serving.http.refusal import EarlyRefusal, Refusal
 
+_LOGGER = logging.getLogger("coterie.serving")
+
 
 async def send_or_refuse(
     awaited: Awaitable[Answer],
@@ -25,16 +32,32 @@ async def send_or_refuse(
     send: Send,
 ) -> None:
     """Send an answer once it is there, or why the request is refused."""
+    watch = scope.get(WATCH, _ignore)
+    watch(asyncio.current_task())
+    is_early = False
     try:
         answer = await awaited
     except ClientLeft:
         return
+    except asyncio.CancelledError as cancelled:
+        if CLIENT_LEFT not in cancelled.args:
+            raise
+        return
     except Refusal as refusal:
-        answer = refusal_answer(refusal)
+        answer, is_early = refusal_answer(refusal), isinstance(refusal, EarlyRefusal)
         figures.num_by_status[refusal.status] += 1
-        if isinstance(refusal, EarlyRefusal):
-            await send_early_answer(answer, receive, send)
-            return
+    except Exception as error:
+        _LOGGER.exception("a request could not be answered")
+        answer = refusal_answer(Refusal(500, f"The server failed to answer: {quoted(error)}"))
+        figures.num_by_status[500] += 1
+    finally:
+        watch(None)
     write_at_once = scope.get(WRITE_AT_ONCE)
-    if write_at_once is None or not write_at_once(scope, answer):
+    if is_early:
+        await send_early_answer(answer, receive, send)
+    elif write_at_once is None or not write_at_once(scope, answer):
         await send_answer(answer, send)
+
+
+def _ignore(task: object) -> None:
+    """Other servers, such as Ray Serve, cancel an abandoned request themselves."""

@@ -170,7 +170,9 @@ class OpenInference:
         for wanted in plan.outputs:
             array = outputs[wanted.name]
             if wanted.num_classes:
-                array = highest_classes(array, wanted.num_classes, self._class_names)
+                axis = self._outputs[wanted.name].batch_axis
+                rows = array[np.newaxis] if axis is None else np.moveaxis(array, axis, 0)
+                array = highest_classes(rows, wanted.num_classes, self._class_names)
             tensor: dict[str, Any] = {
                 "name": wanted.name,
                 "datatype": datatype_of(array),
@@ -279,6 +281,12 @@ class OpenInference:
                     f"found {quoted_value(each['name'])}",
                 )
             parameters = each.get("parameters", {})
+            if "classification" in parameters and self._outputs[each["name"]].datatype == "BYTES":
+                raise Refusal(
+                    400,
+                    f"outputs[{index}].parameters.classification: {each['name']} holds texts, "
+                    "which cannot be ranked. Remove the parameter.",
+                )
             wanted.append(
                 _Output(
                     each["name"],
@@ -316,7 +324,8 @@ def highest_classes(scores: Array, num: int, class_names: Sequence[str]) -> Arra
     array([['10:2:c', '5:1:b']], dtype=object)
     """
     rows = scores.reshape(len(scores), -1)
-    indices = np.argsort(-rows, axis=1, kind="stable")[:, :num]
+    reversed_rows = -rows if rows.dtype.kind == "f" else ~rows  # a minus would wrap unsigned values
+    indices = np.argsort(reversed_rows, axis=1, kind="stable")[:, :num]
     texts = np.empty(indices.shape, object)
     for (row, place), index in np.ndenumerate(indices.astype(object)):
         name = f":{class_names[index]}" if index < len(class_names) else ""

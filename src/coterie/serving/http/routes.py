@@ -20,10 +20,10 @@ RequestHeaders = Mapping[bytes, bytes]
 Handler = Callable[[RequestHeaders, Receive], Awaitable[Answer]]
 Routes = dict[str, dict[str, Handler]]  # by path, then by method
 
+LIVE_PATHS = ("/v2/health/live", "/livez", "/healthz")
+READY_PATHS = ("/v2/health/ready", "/readyz")
 # Probes have no token, and the page asks for it.
-OPEN_PATHS = frozenset(
-    {"/", "/v2/health/live", "/v2/health/ready", "/livez", "/readyz", "/healthz"}
-)
+OPEN_PATHS = frozenset({"/", *LIVE_PATHS, *READY_PATHS})
 
 
 def reading(answer: Callable[[], Answer]) -> dict[str, Handler]:
@@ -35,7 +35,22 @@ def reading(answer: Callable[[], Answer]) -> dict[str, Handler]:
     return {"GET": handle, "HEAD": handle}
 
 
-def model_routes(model: ServedModel, infer: Handler, predict: Handler, max_batch: int) -> Routes:
+def health_answer(key: str, is_healthy: bool, **more: str) -> Answer:
+    """The answer to a health check.
+
+    >>> health_answer("ready", False)[::3]
+    (b'{"ready":false}', 503)
+    """
+    return json_answer({**more, key: is_healthy}, 200 if is_healthy else 503)
+
+
+def model_routes(
+    model: ServedModel,
+    infer: Handler,
+    predict: Handler,
+    max_batch: int,
+    is_live: Callable[[], bool] = lambda: True,
+) -> Routes:
     """The paths of a model in both protocols, each also with its version."""
 
     def described(value: Mapping[str, Any]) -> dict[str, Handler]:
@@ -48,7 +63,7 @@ def model_routes(model: ServedModel, infer: Handler, predict: Handler, max_batch
         routes |= {
             f"{v2}/infer": {"POST": infer},
             f"{v2}": described(descriptions.describe_model(model)),
-            f"{v2}/ready": described({"name": model.name, "ready": True}),
+            f"{v2}/ready": reading(lambda: health_answer("ready", is_live(), name=model.name)),
             f"{v2}/config": described(descriptions.describe_configuration(model, max_batch)),
             f"{v1}:predict": {"POST": predict},
             f"{v1}": described(descriptions.describe_status(model)),
@@ -62,11 +77,12 @@ def server_routes(
     max_body_bytes: int,
     readiness: Callable[[], Answer],
     metrics: Callable[[], Answer],
+    is_live: Callable[[], bool] = lambda: True,
 ) -> Routes:
     """The paths that any server has."""
     index = [{"name": model.name, "version": model.version, "state": "READY"}]
     listed = reading(lambda: Answer(orjson.dumps(index)))
-    alive = reading(lambda: json_answer({"live": True}))
+    alive = reading(lambda: health_answer("live", is_live()))
     server = json_answer(descriptions.describe_server())
     page, api = page_answer(), json_answer(describe_api(model, max_body_bytes))
     return {
@@ -75,8 +91,8 @@ def server_routes(
         "/metrics": reading(metrics),
         "/v2": reading(lambda: server),
         "/v2/repository/index": {"POST": listed["GET"]},
-        **dict.fromkeys(("/v2/health/live", "/livez", "/healthz"), alive),
-        **dict.fromkeys(("/v2/health/ready", "/readyz"), reading(readiness)),
+        **dict.fromkeys(LIVE_PATHS, alive),
+        **dict.fromkeys(READY_PATHS, reading(readiness)),
     }
 
 

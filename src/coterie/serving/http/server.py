@@ -102,6 +102,7 @@ class Server(uvicorn.Server):
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
+        self._endpoint.stand_in.close()  # it blocks, so no 503 of its own follows a 200 of ours
         sock, serve_client = self._endpoint.sock, self._serve_client
         self.servers = [_Listener(s, sock, serve_client) for s in self.servers]  # type: ignore[misc]
         self._silence_check = asyncio.create_task(self._close_silent())

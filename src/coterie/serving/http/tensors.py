@@ -104,7 +104,7 @@ def json_from_array(array: Array) -> Any:
     ['yes', {'b64': '/w=='}]
     """
     if datatype_of(array) != "BYTES":
-        return np.ascontiguousarray(array)
+        return np.ascontiguousarray(array) if array.ndim else array[()]
     return (
         _array_of_elements([_text_or_base64(v) for v in array.flat]).reshape(array.shape).tolist()
     )

@@ -6,10 +6,12 @@ A request has `instances`, one value a row, or `inputs`, one batch a tensor; the
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
 import orjson
 
 from coterie.config.validation import quoted_value
@@ -19,6 +21,7 @@ from coterie.serving.http.refusal import Refusal
 from coterie.serving.http.tensors import Array, array_from_json, json_from_array
 from coterie.serving.input_forms import forms_named, input_forms, read_first
 from coterie.serving.model import Arrays, ServedModel, TensorSpec
+from coterie.serving.rows import rows_first
 
 DEFAULT_SIGNATURE = "serving_default"
 
@@ -29,6 +32,12 @@ class PredictRequest:
 
     inputs: dict[str, Array]
     is_by_row: bool
+
+    @property
+    def num_rows(self) -> int:
+        """The number of its samples."""
+        first = next(iter(self.inputs.values()))
+        return len(first) if first.ndim else 1
 
 
 def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
@@ -54,18 +63,62 @@ def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
     return PredictRequest(read_first(forms, lambda form: read(values, form), Refusal), is_by_row)
 
 
-def write_predictions(outputs: Arrays, model: ServedModel, is_by_row: bool) -> bytes:
+def write_predictions(
+    outputs: Arrays, model: ServedModel, is_by_row: bool, num_rows: int | None = None
+) -> bytes:
     """The answer, in the form of the request; a single output has no name."""
-    columns = {spec.name: json_from_array(outputs[spec.name]) for spec in model.outputs}
-    if len(columns) == 1:
-        (values,) = columns.values()
+    arrays = {spec.name: outputs[spec.name] for spec in model.outputs}
+    if is_by_row and num_rows is not None:
+        arrays = _by_row(arrays, model.outputs, num_rows)
+    text = _write(arrays, is_by_row, json_from_array)
+    # orjson writes NaN and infinities as null.
+    return _write(arrays, is_by_row, _json_with_tokens) if b"null" in text else text
+
+
+def _by_row(arrays: Arrays, specs: Sequence[TensorSpec], num_rows: int) -> dict[str, Array]:
+    """The outputs with their batch axes first; raises Refusal if some have none."""
+    if len(specs) == 1 and specs[0].batch_axis in (0, None):
+        return dict(arrays)
+    by_row = {}
+    for spec in specs:
+        if (rows := rows_first(arrays[spec.name], spec.batch_axis, num_rows)) is None:
+            raise Refusal(
+                400,
+                f"The output {spec.name!r} does not have a row for each instance. Send the batch "
+                'as "inputs" instead of "instances", or send one instance at a time.',
+            )
+        by_row[spec.name] = rows
+    return by_row
+
+
+def _write(arrays: Arrays, is_by_row: bool, as_json: Callable[[Array], Any]) -> bytes:
+    values: Any
+    if len(arrays) == 1:
+        (values,) = map(as_json, arrays.values())
     elif is_by_row:
-        names = list(columns)
-        values = [dict(zip(names, row, strict=True)) for row in zip(*columns.values(), strict=True)]
+        values = [
+            {name: as_json(array[row, ...]) for name, array in arrays.items()}
+            for row in range(len(next(iter(arrays.values()))))
+        ]
     else:
-        values = columns
+        values = {name: as_json(array) for name, array in arrays.items()}
     answer = {"predictions" if is_by_row else "outputs": values}
     return orjson.dumps(answer, option=orjson.OPT_SERIALIZE_NUMPY)
+
+
+def _json_with_tokens(array: Array) -> Any:
+    """As `json_from_array`, with the tokens that TensorFlow Serving has for non-finite values.
+
+    >>> orjson.dumps(_json_with_tokens(np.array([[0.1, np.nan], [np.inf, -np.inf]], np.float32)))
+    b'[[0.1,NaN],[Infinity,-Infinity]]'
+    """
+    if array.dtype.kind != "f":
+        return json_from_array(array)
+    first, *rest = orjson.dumps(json_from_array(array), option=orjson.OPT_SERIALIZE_NUMPY).split(
+        b"null"
+    )
+    tokens = [json.dumps(value).encode() for value in array[~np.isfinite(array)].tolist()]
+    return orjson.Fragment(first + b"".join(map(bytes.__add__, tokens, rest)))
 
 
 def _read_rows(rows: Any, specs: Sequence[TensorSpec]) -> dict[str, Array]:

@@ -17,17 +17,14 @@ from coterie.serving.http.access import Access
 from coterie.serving.http.answer import (
     Answer,
     Send,
-    json_answer,
 )
 from coterie.serving.http.body import BodyReader, Message, Receive
 from coterie.serving.http.exchange import send_or_refuse
 from coterie.serving.http.metrics import render_page, request_metrics
-from coterie.serving.http.routes import OPEN_PATHS
+from coterie.serving.http.routes import LIVE_PATHS, OPEN_PATHS, READY_PATHS, health_answer
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Request, answer_from_frames
 
-LIVE_PATHS = ("/v2/health/live", "/livez", "/healthz")
-READY_PATHS = ("/v2/health/ready", "/readyz")
 # What replicas need not know: the front has checked it.
 DROPPED_HEADERS = frozenset({b"host", b"authorization", b"content-length", b"connection"})
 
@@ -64,10 +61,9 @@ class FrontApp:
         path, headers = scope["path"], dict(scope["headers"])
         assert self.pool is not None, "a server begins before it answers"
         if path in LIVE_PATHS:
-            return json_answer({"live": True})
+            return health_answer("live", bool(self.pool.routing.loads) or not self.pool.hung)
         if path in READY_PATHS:
-            is_ready = self.is_ready and bool(self.pool.routing.loads)
-            return json_answer({"ready": is_ready}, 200 if is_ready else 503)
+            return health_answer("ready", self.is_ready and bool(self.pool.routing.loads))
         if path not in OPEN_PATHS:
             self._access.check(headers)
         if path == "/metrics":

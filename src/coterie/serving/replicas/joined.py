@@ -18,7 +18,7 @@ from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.model import ServedModel
 from coterie.serving.open import open_model
 from coterie.serving.replicas.model_files import LOAD, ModelFiles
-from coterie.serving.replicas.replica import answer
+from coterie.serving.replicas.replica import answer, ending_on_hang
 from coterie.serving.source import Source
 from coterie.serving.stages.outline import build_untrained
 from coterie.serving.stages.stage import StageWorker
@@ -34,6 +34,7 @@ class JoinedReplica:
 
     open_model: Callable[[ModelFiles], ServedModel]
     limits: Limits
+    on_hang: Callable[[bool], object] = lambda is_hung: None
     _app: ServingApp | None = field(default=None, init=False)
 
     async def answer(self, frames: Sequence[Any]) -> Sequence[Any]:
@@ -44,6 +45,7 @@ class JoinedReplica:
         model = await asyncio.to_thread(self.open_model, ModelFiles.from_frames(frames))
         if self._app is None:
             self._app = ServingApp(model, self.limits)
+            self._app.on_hang = self.on_hang
         else:
             self._app.replace_model(model)
         return [model.version.encode()]
@@ -63,7 +65,14 @@ def run_joined_replica(
         worker = StageWorker(partial(build_untrained, source, ""))
     else:
         worker = JoinedReplica(partial(open_sent, job, offer["model"]), Limits(**offer["limits"]))
-    asyncio.run(CallAnswerer(offer["address"], key, name, [ABOUT], forwarder).run(worker.answer))
+
+    async def run() -> None:
+        async with ending_on_hang() as on_hang:
+            if isinstance(worker, JoinedReplica):
+                worker.on_hang = on_hang
+            await CallAnswerer(offer["address"], key, name, [ABOUT], forwarder).run(worker.answer)
+
+    asyncio.run(run())
     return "the server has ended"
 
 

@@ -26,19 +26,30 @@ class ReplicaPool:
     ) -> None:
         self.routing = Routing()
         self.num_retries = 0
+        self.hung: set[str] = set()  # replicas that get no requests until their model returns
         self._call, self.max_wait_s = call, max_wait_s
         self._has_any = asyncio.Event()
 
     def join(self, name: str) -> None:
         """A replica can answer from now on."""
+        self.hung.discard(name)
         self.routing.join(name)
         self._has_any.set()
 
     def leave(self, name: str) -> None:
         """A replica is gone; its calls fail by themselves."""
+        self.hung.discard(name)
         self.routing.leave(name)
         if not self.routing.loads:
             self._has_any.clear()
+
+    def set_hung(self, name: str, is_hung: bool) -> None:
+        """The model of a replica hangs, or has returned after all."""
+        if is_hung and name in self.routing.loads:
+            self.leave(name)
+            self.hung.add(name)
+        elif not is_hung and name in self.hung:
+            self.join(name)
 
     def figures(self) -> dict[str, dict[str, Any]]:
         """What each replica has to do, and how fast it has answered."""

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from functools import partial
 
 import orjson
 from uvicorn.loops.auto import auto_loop_factory
 
+from coterie.errors import CoterieError
 from coterie.machine.parent_process import die_with_parent
 from coterie.serving.http.answer import JSON, Answer
 from coterie.serving.http.app import ServingApp
@@ -17,6 +20,8 @@ from coterie.serving.http.body import Message
 from coterie.serving.replicas.wire import Frames, Request, answer_frames
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.data.calls import CallAnswerer
+
+LAST_ANSWERS_S = 0.5  # in which a replica whose model hangs sends its refusals
 
 
 def run_replica(
@@ -26,10 +31,25 @@ def run_replica(
     about = orjson.dumps({"model": app.model.name, "version": app.model.version})
 
     async def run() -> None:
-        await CallAnswerer(address, key, name, [about], forwarder).run(partial(answer, app))
+        async with ending_on_hang() as app.on_hang:
+            await CallAnswerer(address, key, name, [about], forwarder).run(partial(answer, app))
 
     with asyncio.Runner(loop_factory=auto_loop_factory()) as runner:  # the quickest there is
         runner.run(run())
+
+
+@asynccontextmanager
+async def ending_on_hang() -> AsyncIterator[Callable[[bool], None]]:
+    """A callback for `on_hang` that ends the context, since only a new process cures a hang."""
+
+    def on_hang(is_hung: bool) -> None:
+        deadline.reschedule(asyncio.get_running_loop().time() + LAST_ANSWERS_S if is_hung else None)
+
+    try:
+        async with asyncio.timeout(None) as deadline:
+            yield on_hang
+    except TimeoutError:
+        raise CoterieError("This replica has ended because its model hangs.") from None
 
 
 def run_child_replica(app: ServingApp, name: str) -> None:

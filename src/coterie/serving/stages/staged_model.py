@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-import numpy as np
 from numpy.typing import NDArray
 
-from coterie.serving.model import Arrays, TensorSpec
+from coterie.serving.model import Arrays, Batching, TensorSpec
+from coterie.serving.rows import batch_axes, fit_outputs, join_outputs
 from coterie.serving.stages.tensors import pack_tensors, unpack_tensors
 from coterie.serving.torch_model import TorchModel, as_array
 
@@ -46,16 +46,26 @@ class StagedModel:
         """The names of the classes that the first output scores."""
         return self.outline.class_names
 
+    @property
+    def logits(self) -> frozenset[str]:
+        """The outputs whose softmax is the probabilities of classes."""
+        return self.outline.logits
+
+    @property
+    def batching(self) -> Batching:
+        """Whether requests can share a batch, and whether a batch can be divided."""
+        return self.outline.batching
+
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """The outputs for a batch; while a stage has one part of it, another has the next."""
         data = self.outline.preprocessing.prepare(inputs)
-        parts = data.tensor_split(min(len(self.stages), len(data)))
+        parts = data.tensor_split(1 if self.batching.obstacle else min(len(self.stages), len(data)))
         asked = asyncio.run_coroutine_threadsafe(self._answer_all(parts), self.loop)
-        answers = [unpack_tensors(frames) for frames in asked.result()]
-        return {
-            name: np.concatenate([as_array(answer[name]) for answer in answers])
-            for name in answers[0]
-        }
+        answers = []
+        for part, frames in zip(parts, asked.result(), strict=True):
+            outputs = {name: as_array(each) for name, each in unpack_tensors(frames).items()}
+            answers.append(fit_outputs(outputs, self.outputs, len(part)))
+        return join_outputs(answers, batch_axes(self))
 
     async def _answer_all(self, parts: Sequence[Any]) -> list[Sequence[Any]]:
         return await asyncio.gather(*(self._answer(pack_tensors({"0": part})) for part in parts))

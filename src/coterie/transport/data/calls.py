@@ -10,6 +10,7 @@ import itertools
 import logging
 import struct
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import zmq
@@ -29,6 +30,7 @@ CHUNK_BYTES, JOINED_BYTES = 1 << 18, 1 << 16
 RECONNECT_MS = 100
 SERVER_TIMEOUT_S = 60.0  # without a connection, after which who answers gives up
 # In place of a call's number: who answers has connected, perhaps again; the server has ended.
+# From the caller, READY followed by a number cancels that call.
 READY, GOODBYE = b"", b"\0"
 PING_MS, PING_TIMEOUT_MS = 2_000, 8_000  # of the connection; a busy process still answers
 PROBE_S, PROBE_GAP_S = 0.5, 0.01  # after a connection has closed: ZeroMQ does not say whose
@@ -102,6 +104,10 @@ class CallServer:
             if not await self._send(name, [number, *split_frames(frames)]):
                 raise CallLost(name, was_sent=False)
             return await answer
+        except asyncio.CancelledError:
+            if self._open.get(name) is calls:
+                await self._send(name, [READY, number])
+            raise
         finally:
             calls.pop(number, None)
             answer.cancel()  # nobody waits any more
@@ -181,7 +187,7 @@ class CallAnswerer:
         dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
         self._handshakes = HandshakeMonitor(dealer)
         dealer.connect(f"tcp://{forwarder or self._endpoint}")
-        self._answers: set[asyncio.Task[None]] = set()
+        self._answers: dict[bytes, asyncio.Task[None]] = {}  # by the number of the call
 
     async def run(self, answer: Answer) -> None:
         """Answer until the server ends; JoinError if it refuses the key, or is gone for long."""
@@ -191,7 +197,7 @@ class CallAnswerer:
             for task in done:
                 task.result()
         finally:
-            await _cancel([*loops, *self._answers])
+            await _cancel([*loops, *self._answers.values()])
             self._dealer.disable_monitor()
             self._context.destroy(linger=LINGER_MS)
 
@@ -223,8 +229,13 @@ class CallAnswerer:
             if number.bytes != READY:
                 buffers = join_frames([frame.buffer for frame in frames])
                 task = asyncio.create_task(self._answer(answer, number.bytes, buffers))
-                self._answers.add(task)
-                task.add_done_callback(self._answers.discard)
+                self._answers[number.bytes] = task
+                task.add_done_callback(partial(self._forget, number.bytes))
+            elif frames and (abandoned := self._answers.get(frames[0].bytes)):
+                abandoned.cancel()
+
+    def _forget(self, number: bytes, task: asyncio.Task[None]) -> None:
+        self._answers.pop(number, None)
 
     async def _answer(self, answer: Answer, number: bytes, frames: Buffers) -> None:
         try:

@@ -1,0 +1,117 @@
+"""Cuts the outputs of a batch into rows, along the batch axis that each output has."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.errors import JobError
+from coterie.serving.model import Arrays, ServedModel, TensorSpec, batching_of
+
+Outputs = dict[str, NDArray[Any]]
+
+_LOGGER = logging.getLogger("coterie.serving")
+
+
+def batch_axes(model: ServedModel) -> dict[str, int | None]:
+    """The batch axis of each output, or None for an output that has none."""
+    return {spec.name: spec.batch_axis for spec in getattr(model, "outputs", ())}
+
+
+def fit_outputs(outputs: Outputs, specs: Sequence[TensorSpec], num_rows: int) -> Outputs:
+    """The outputs, with the axes that `squeeze()` has removed; JobError if they have other names.
+
+    >>> fit_outputs({"y": np.array(0.5)}, [TensorSpec("y", "FP64", (-1,))], 1)
+    {'y': array([0.5])}
+    """
+    if outputs.keys() != {spec.name for spec in specs}:
+        raise JobError(
+            f"The model returned the outputs {', '.join(outputs):.200} instead of "
+            f"{', '.join(spec.name for spec in specs):.200}. If it returns a list with an entry "
+            "for each sample, send one sample at a time."
+        )
+    for spec in specs:
+        array = outputs[spec.name]
+        if array.ndim >= len(spec.shape) or spec.batch_axis is None:
+            continue
+        shape = [num_rows if axis == spec.batch_axis else n for axis, n in enumerate(spec.shape)]
+        if shape.count(-1) <= 1:
+            outputs[spec.name] = array.reshape(shape)
+        elif num_rows == 1 and array.ndim == len(shape) - 1:
+            outputs[spec.name] = np.expand_dims(array, spec.batch_axis)
+    return outputs
+
+
+def join_outputs(parts: Sequence[Arrays], axes: Mapping[str, int | None]) -> Outputs:
+    """The outputs of a batch that was predicted in parts."""
+    if len(parts) == 1:
+        return dict(parts[0])
+    return {
+        name: np.concatenate([part[name] for part in parts], axes.get(name) or 0)
+        for name in parts[0]
+    }
+
+
+def split_outputs(
+    outputs: Arrays, axes: Mapping[str, int | None], sizes: Sequence[int]
+) -> list[Outputs]:
+    """The outputs for each run of rows; ValueError if an output does not have these rows.
+
+    >>> state = np.arange(6).reshape(2, 3)
+    >>> [part["state"].tolist() for part in split_outputs({"state": state}, {"state": 1}, [1, 2])]
+    [[[0], [3]], [[1, 2], [4, 5]]]
+    """
+    parts: list[Outputs] = [{} for _ in sizes]
+    for name, array in outputs.items():
+        axis = axes.get(name, 0)
+        if axis is None or array.shape[axis : axis + 1] != (sum(sizes),):
+            raise ValueError(f"the output {name!r} does not have a row for each sample")
+        start, before = 0, (slice(None),) * axis
+        for part, size in zip(parts, sizes, strict=True):
+            stop = start + size
+            part[name] = array[(*before, slice(start, stop))] if axis else array[start:stop]
+            start = stop
+    return parts
+
+
+def rows_first(array: NDArray[Any], axis: int | None, num_rows: int) -> NDArray[Any] | None:
+    """An output with one entry for each sample, or None if it cannot be divided among them.
+
+    >>> rows_first(np.zeros((2, 5, 4)), 1, 5).shape, rows_first(np.zeros(2), None, 1).shape
+    ((5, 2, 4), (1, 2))
+    """
+    if axis is not None and array.shape[axis : axis + 1] == (num_rows,):
+        return np.moveaxis(array, axis, 0) if axis else array
+    return array[np.newaxis] if num_rows == 1 else None
+
+
+def predict_in_batches(
+    model: ServedModel, inputs: Arrays, max_rows: int
+) -> Iterator[tuple[int, Outputs]]:
+    """The first row of each batch, and its outputs with one entry for each sample.
+
+    No result depends on where a batch ends. A model that couples its rows gets all of them at once,
+    and any other model that cannot share batches gets one row at a time.
+    """
+    num_samples = len(next(iter(inputs.values())))
+    batching, axes = batching_of(model), batch_axes(model)
+    if batching.obstacle and num_samples > 1:
+        max_rows = num_samples if batching.is_coupled else 1
+        how = "All samples run as one batch" if batching.is_coupled else "Each sample runs alone"
+        _LOGGER.warning("%s, because %s.", how, batching.obstacle)
+    for start in range(0, num_samples, max_rows):
+        num_rows = min(max_rows, num_samples - start)
+        outputs = model.predict({n: a[start : start + max_rows] for n, a in inputs.items()})
+        for name, array in outputs.items():
+            rows = rows_first(array, axes.get(name, 0), num_rows)
+            if rows is None and axes.get(name, 0) is not None:
+                raise JobError(
+                    f"The output {name!r} has the shape {list(array.shape)} for {num_rows} "
+                    "samples, so it cannot be divided among them. Predict one sample at a time."
+                )
+            outputs[name] = np.stack([array] * num_rows) if rows is None else rows
+        yield start, outputs
