@@ -43,6 +43,7 @@ def test_nothing_is_lost_in_any_order(job: str, num_messages_between: int, order
     h.run_to_end()
     assert h.checkpoints[-1].step == h.run.progress.ledger.num_steps > 30
     assert h.checkpoints[-1].meta["round"] == max(h.committed_rounds.values())
+    assert h.checkpoints[-1].meta["round"] == h.events_of("committed")[-1]["last_round"]
 
 
 def test_the_others_go_on_after_the_checkpoint_and_train_each_sample_once() -> None:

@@ -7,10 +7,10 @@ saves first even if they could go on alone.
 from __future__ import annotations
 
 from coterie.coordinator.rounds.evaluate_and_save import request_checkpoint
+from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint
 from coterie.coordinator.rounds.schedule import drain_rounds
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
-from coterie.errors import TrainingError
 
 
 def save_for_leaving_agents(run: Run) -> Steps:
@@ -34,5 +34,4 @@ def save_for_leaving_agents(run: Run) -> Steps:
     for name in run.membership.leaving_names:
         run.dismiss(name)
     if not run.membership.members:
-        run.is_model_lost = True  # another coordinator starts from the checkpoint, and waits
-        raise TrainingError("All agents have left after SIGTERM")
+        fall_back_to_checkpoint(run, "All agents have left after SIGTERM")

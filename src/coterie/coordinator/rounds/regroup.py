@@ -6,6 +6,7 @@ import math
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 from itertools import combinations
+from typing import NoReturn
 
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
 from coterie.coordinator.decisions.replanning import decide_plan
@@ -15,7 +16,7 @@ from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_roun
 from coterie.coordinator.rounds.standby import continue_from_copy
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import SYNC_COST_PRIOR
-from coterie.coordinator.state.run_report import log_ledger
+from coterie.coordinator.state.run_report import log_final, log_ledger
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import has_large_state
 from coterie.coordinator.waits import Steps, Wait
@@ -37,9 +38,8 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
     present = [name for name in members if name in membership.members]
     present.sort(key=run.is_guest)  # the first one prints, scores and saves for all
     if not present:
-        run.is_model_lost = True
         reason = "expected a member with the trained model, found that all have failed or left"
-        raise TrainingError(run.final_failure or reason)
+        fall_back_to_checkpoint(run, run.final_failure or reason)
     # Within a round, members that take local steps keep optimizers of their own.
     must_sync = run.planning.needs_equal_optimizers(run.layout) and not (
         membership.has_equal_optimizers or at_once or only_probes
@@ -66,6 +66,14 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
     membership.has_equal_optimizers |= must_sync and not membership.is_aborted
     if not membership.is_aborted:
         fetch_frozen_nearby(run)
+
+
+def fall_back_to_checkpoint(run: Run, reason: str) -> NoReturn:
+    """End this coordinator because no agent holds the model; another one resumes the run."""
+    run.progress.ledger.commit_up_to(run.results.last_saved_round)
+    log_final(run)  # the next coordinator logs only the rounds after the checkpoint
+    run.is_model_lost = True
+    raise TrainingError(reason)
 
 
 def _holders(membership: GroupMembership) -> list[str]:
