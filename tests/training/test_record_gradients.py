@@ -134,7 +134,7 @@ def test_class_weights_scale_each_gradient_once(monkeypatch, options, in_loop):
     task = task_of(model, **options)
     expected = by_hand(task, model) * WEIGHTS[torch.arange(7) % 2, None]
     torch.testing.assert_close(computed(task, model)[0], expected)
-    assert not batch_dependence_warning(task, model)
+    assert not batch_dependence_warning(task, model, 4)
 
 
 @pytest.mark.parametrize("loss", [F.mse_loss, F.l1_loss])
@@ -145,10 +145,18 @@ def test_the_weights_of_a_regression_loss_are_kept(loss):
     torch.testing.assert_close(computed(task, model)[0], expected)
 
 
-def test_weights_that_cancel_are_reported():
-    torch.manual_seed(0)
+def test_weights_that_cancel_are_reported_even_for_one_rare_record():
     model = nn.Linear(3, 2)
-    assert "`task.weight`" in batch_dependence_warning(task_of(model, weighted_by_hand), model)
+    for parameter in model.parameters():
+        nn.init.zeros_(parameter)  # all records have the same loss
+    records = [(torch.ones(3), torch.tensor(int(index == 37))) for index in range(50)]
+    task = Supervised("t", model, records, records, weighted_by_hand)
+    assert "`task.weight`" in batch_dependence_warning(task, model, 16)
+
+
+def test_a_random_model_is_not_reported():
+    model = Through(nn.Linear(3, 2), lambda layer, rows: layer(rows + torch.randn_like(rows)))
+    assert not batch_dependence_warning(task_of(model), model, 4)
 
 
 def test_dropout_masks_differ_between_records_and_do_not_follow_a_seed():

@@ -45,7 +45,8 @@ class ExternalClient:
         self._task = federated_task(job)
         self._trainer = LocalTrainer(job, self._task)
         self._settings = self._trainer.settings
-        if job.privacy and (text := batch_dependence_warning(self._task, self._trainer.model)):
+        model = self._trainer.model
+        if job.privacy and (text := batch_dependence_warning(self._task, model, job.batch)):
             warnings.warn(text, stacklevel=2)
         self._ledger_folder = path.resolve().with_name(f"{job.name}-ledger")
         self.first_arrays = [values.numpy() for values in self._trainer.weights().values()]

@@ -80,7 +80,8 @@ class OwnerAgent:
         """What the user should know before the first round. It is found on the owner's data."""
         if self.job.privacy is None or not self.job.privacy.protects_records:
             return []
-        return [*filter(None, [batch_dependence_warning(self.task, self.trainer.model)])]
+        text = batch_dependence_warning(self.task, self.trainer.model, self.job.batch)
+        return [text] if text else []
 
     def follow(self, state: FederationState) -> None:
         """Fit the owner's own personal parameters, so that the run's model is a whole one."""

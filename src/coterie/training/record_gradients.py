@@ -68,14 +68,27 @@ class RecordGradients:
                     gradients_BN = self._in_loop(model, group, guard)
                 yield gradients_BN.detach().float().cpu()
 
-    def summed_loss(self, model: nn.Module, indices: Sequence[int]) -> Tensor:
-        """The loss of a batch times what it is a mean of, so that its weights do not cancel."""
-        batch = self._task.fetch(indices)
-        return self._summed_loss(model, batch, self._weight(model, batch))
+    def of_batch(self, model: nn.Module, indices: Sequence[int]) -> Tensor:
+        """The gradient of these records as one batch, at the scale of a sum. It is not private."""
+        with StateGuard(model, *self._functions):
+            batch = self._task.fetch(indices)
+            return self._backward(model, batch, self._weight(model, batch)).float().cpu()
+
+    def _backward(self, model: nn.Module, batch: Batch, weight: float) -> Tensor:
+        parameters = trained_parameters(model)
+        for parameter in parameters:
+            parameter.grad = None
+        if (loss := self._summed_loss(model, batch, weight)).requires_grad:
+            torch.autograd.backward(loss)
+        parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
+        for parameter in parameters:
+            parameter.grad = None
+        return torch.cat([part.to_dense().flatten() for part in parts])
 
     def _summed_loss(
         self, model: nn.Module, batch: Batch, weight: float | Tensor, is_vectorized: bool = False
     ) -> Tensor:
+        """The loss times what it is a mean of, so that its weights do not cancel."""
         with _RecordMode(not _states_weights(self._task), is_vectorized):
             loss = self._task.loss(model, batch)
         keras_weight = mean_weight(loss, None)
@@ -93,19 +106,12 @@ class RecordGradients:
             yield record
 
     def _in_loop(self, model: nn.Module, records: Sequence[_Record], guard: StateGuard) -> Tensor:
-        parameters, keras_states = trained_parameters(model), KerasParts(model).generator_states
-        rows = []
+        keras_states, rows = KerasParts(model).generator_states, []
         for record in records:
-            for parameter in parameters:
-                parameter.grad = None
             with guard:
                 for state in keras_states:  # restored states would repeat the same dropout mask
                     state.detach().copy_(torch.tensor([secrets.randbits(31), 0]))
-                loss = self._summed_loss(model, Batch(record.data, 1), record.weight)
-                if loss.requires_grad:
-                    torch.autograd.backward(loss)
-            parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in parameters]
-            rows.append(torch.cat([part.to_dense().flatten() for part in parts]))
+                rows.append(self._backward(model, Batch(record.data, 1), record.weight))
         return torch.stack(rows)
 
     def _vectorized(self, model: nn.Module, records: Sequence[_Record]) -> Tensor | None:

@@ -5,6 +5,7 @@ Legend of shape suffixes: B records, N trained values.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,9 +22,15 @@ from coterie.sync.privacy.randomness import poisson_sample
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.samples import eval_mode
 from coterie.training.record_gradients import RecordGradients, trained_parameters
-from coterie.training.state_guard import StateGuard, task_functions
 
-_NUM_COMPARED = 32  # records
+_NUM_COMPARED, _MAX_COMPARED_BATCH = 256, 32  # records
+_TOLERANCE = 0.05  # well above the rounding of bfloat16
+_BATCH_DEPENDENCE = (
+    "Record-level privacy evaluates each record alone, but in this task a record's gradient "
+    "depends on the rest of its batch. Terms that compare records will have no effect. If the "
+    "loss divides by class weights, they will cancel: divide by the number of records instead, or "
+    "set `task.weight` to a function that returns the divisor."
+)
 
 
 class RecordPrivacy:
@@ -71,28 +78,24 @@ class RecordPrivacy:
             parameter.grad = part.view_as(parameter).to(parameter)
 
 
-def batch_dependence_warning(task: IndexedTask, model: nn.Module) -> str:
-    """A warning if the loss of a batch is not the sum of its records' losses; otherwise empty.
+def batch_dependence_warning(task: IndexedTask, model: nn.Module, batch: int) -> str:
+    """A warning if a batch's gradient is not the sum of its records' gradients; otherwise empty.
 
     The guarantee does not depend on this check. It tells the user that another loss is minimised.
     """
-    indices = np.unique(np.linspace(0, task.num_train - 1, _NUM_COMPARED).astype(int)).tolist()
-    gradients, guard = RecordGradients(task), StateGuard(model, *task_functions(task))
-
-    def loss_of(indices: list[int]) -> float:
-        with guard, eval_mode(model):
-            return float(gradients.summed_loss(model, indices).nan_to_num())
-
-    together, apart = loss_of(indices), sum(loss_of([index]) for index in indices)
-    if abs(together - apart) <= 1e-3 * max(abs(together), abs(apart)):
-        return ""
-    return (
-        "Record-level privacy computes the loss of each record alone, but this task depends on the "
-        f"rest of the batch: {len(indices)} records have a loss of {together:.4g} together, and of "
-        f"{apart:.4g} one by one. Terms that compare records have no effect. If the loss divides "
-        "by class weights, they cancel: divide by the number of records instead, or set "
-        "`task.weight` to a function that returns the divisor."
-    )
+    indices = range(0, task.num_train, math.ceil(task.num_train / _NUM_COMPARED))
+    gradients, size = RecordGradients(task), max(2, min(batch, _MAX_COMPARED_BATCH))
+    # cuDNN cannot differentiate a recurrent layer in evaluation mode.
+    with eval_mode(model), torch.enable_grad(), torch.backends.cudnn.flags(enabled=False):
+        for start in range(0, len(indices), size):
+            part = indices[start : start + size]
+            together_N = gradients.of_batch(model, part)
+            apart_N = sum(chunk.sum(0) for chunk in gradients.compute(model, part))
+            if (difference := (together_N - apart_N).norm()) > _TOLERANCE * together_N.norm():
+                # A model may also be random in evaluation mode, like a variational autoencoder.
+                is_random = (together_N - gradients.of_batch(model, part)).norm() > difference / 100
+                return "" if is_random else _BATCH_DEPENDENCE
+    return ""
 
 
 def check_private_model(model: nn.Module) -> None:
