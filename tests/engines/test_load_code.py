@@ -30,6 +30,14 @@ def test_three_lines_load_the_weights(task: dict[str, Any], first: str, model: s
     assert lines[2].endswith('load_file("runs/x/best.safetensors"))')
 
 
+def test_secrets_in_the_arguments_of_a_model_are_not_printed() -> None:
+    arguments = {"token": "s3cret", "url": "https://store.example/a?sig=s3cret", "pad_token": "_"}
+    task = {**TASK, "model": {"call": "m:net", "with": arguments}}
+    fields = {"name": "x", "task": task, "optimizer": "m:o", "batch": 8, "until": {"steps": 1}}
+    lines = load_code(parse_job(fields), Path("best.safetensors"))
+    assert lines[1] == "model = m.net(token=..., url=..., pad_token='_')"
+
+
 def test_each_separate_task_has_its_own_model() -> None:
     tasks = {"one": TASK, "other": {**TASK, "model": "m:net"}}
     fields = {"name": "x", "task": {"kind": "separate", "tasks": tasks}, "optimizer": "m:o"}

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from coterie.monitor.trackers.base import Row, TrackedRun
+from coterie.monitor.trackers.mlflow import MLflow
 from tests.support.tracked_runs import logged_losses, train
 
 pytestmark = pytest.mark.processes
@@ -44,6 +46,24 @@ def test_mlflow():
     assert run.info.status == "FINISHED"
     stored = Path(client.download_artifacts(run.info.run_id, "model/model.safetensors"))
     assert stored.read_bytes() == (folder / "checkpoints/step-10/model.safetensors").read_bytes()
+
+
+def test_mlflow_keeps_metrics_with_similar_names_apart_after_a_resume(tmp_path):
+    mlflow = pytest.importorskip("mlflow")
+    first = MLflow(TrackedRun(tmp_path, {"limit>": 1, "limit<": 2}, ""))
+    first.log([Row(1, 0.0, {"error>1": 1.0})])
+    resumed = MLflow(TrackedRun(tmp_path, {}, first.run_id))
+    resumed.log([Row(2, 1.0, {"error<1": 2.0, "error>1": 3.0})])
+    client = mlflow.MlflowClient()
+    stored = client.get_run(first.run_id).data
+    curves = {
+        stored.tags[f"original.{name}"]: [
+            point.value for point in client.get_metric_history(first.run_id, name)
+        ]
+        for name in stored.metrics
+    }
+    assert curves == {"error>1": [1.0, 3.0], "error<1": [2.0]}
+    assert stored.params == {"limit_greater-than_": "1", "limit_less-than_": "2"}
 
 
 def test_trackio():

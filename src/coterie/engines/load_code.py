@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.fields import CallableRef
+from coterie.config.hidden_secrets import hide_secrets, is_secret_key
 from coterie.config.job import Job
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateSpec
@@ -82,5 +83,12 @@ def _call_text(ref: CallableRef) -> tuple[Sequence[str], str]:
         return (), "...  # your model"
     if any(map(keyword.iskeyword, [*parts, *ref.kwargs])):
         return (), "...  # your model"
-    arguments = ", ".join(f"{key}={value!r}" for key, value in ref.kwargs.items())
+    arguments = ", ".join(_argument_text(key, value) for key, value in ref.kwargs.items())
     return (module,), f"{module}.{name}({arguments})"
+
+
+def _argument_text(key: str, value: object) -> str:
+    """An argument as code; these lines are printed and logged, so secrets are left to the user."""
+    text = repr(value)
+    is_secret = (is_secret_key(key) and isinstance(value, str)) or hide_secrets(text) != text
+    return f"{key}={'...' if is_secret else text}"

@@ -10,6 +10,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from coterie.config.hidden_secrets import HIDDEN, hide_secrets, is_secret_key
 from coterie.config.job import parse_job
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError
@@ -19,9 +20,6 @@ from coterie.runs.find_run import EVENTS_FILE
 
 Settings = dict[str, str | float]
 
-HIDDEN = "***"
-SECRET_KEY = re.compile(r"(token|password|secret|(api|access|secret|private)[-_]?key)$", re.I)
-URL_LOGIN = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 OPTION = re.compile(r"--?([A-Za-z][\w.-]*)(?:=(.*))?", re.DOTALL)
 NOT_COMPARED = frozenset({"name", "root", "listen", "track"})  # they do not change what is learned
 
@@ -38,7 +36,7 @@ def read_settings(folder: Path) -> Settings:
 
 
 def flatten_job(job: Mapping[str, Any]) -> Settings:
-    """The values of a job and its script's options, without what is named like a secret.
+    """The values of a job and its script's options, with secrets hidden.
 
     >>> flatten_job({"until": {"epochs": 3}, "script": {"args": ["--lr", "0.1", "--token=abc"]}})
     {'until.epochs': 3, 'script.args.lr': '0.1', 'script.args.token': '***'}
@@ -53,17 +51,18 @@ def flatten_job(job: Mapping[str, Any]) -> Settings:
 def _flatten(key: str, value: object) -> Settings:
     if value is None or value == []:
         return {}
-    if SECRET_KEY.search(key):
+    if is_secret_key(key):
         return {key: HIDDEN}
     if isinstance(value, list) and any(isinstance(part, Mapping) for part in value):
         value = dict(enumerate(value))
     if isinstance(value, Mapping):
-        parts = (_flatten(f"{key}.{name}".lstrip("."), part) for name, part in value.items())
+        names = (f"{key}.{hide_secrets(str(name))}".lstrip(".") for name in value)
+        parts = map(_flatten, names, value.values())
         return {name: each for part in parts for name, each in part.items()}
     if isinstance(value, int | float):
         return {key: value}
     text = value if isinstance(value, str) else json.dumps(value, default=str, ensure_ascii=False)
-    return {key: URL_LOGIN.sub(HIDDEN, text)}
+    return {key: hide_secrets(text)}
 
 
 def _options(args: Sequence[str]) -> dict[str, str | bool]:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+import unicodedata
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain, count
 from pathlib import Path, PurePosixPath
 from typing import Any
 
@@ -12,6 +15,8 @@ from coterie.monitor.trackers.base import Outcome, Row, TrackedRun
 
 STATUS = {"finished": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
 MAX_NAME_CHARS, MAX_VALUE_CHARS = 240, 6000
+INVALID_CHARACTER = re.compile(r"[^\w./ -]")
+ORIGINAL_TAG = "original."  # + a changed name of a metric: its name in the run
 
 
 class MLflow:
@@ -25,8 +30,14 @@ class MLflow:
         stored = self._find(run.known_id) or self._create(run)
         self.run_id: str = stored.info.run_id
         self._client.update_run(self.run_id, "RUNNING")
-        now = {valid_name(key): str(value)[:MAX_VALUE_CHARS] for key, value in run.settings.items()}
+        keys = distinct_names(run.settings, {})
+        now = {keys[key]: str(value)[:MAX_VALUE_CHARS] for key, value in run.settings.items()}
         first, tags = stored.data.params, stored.data.tags
+        self._metric_names: dict[str, str] = {
+            name: key.removeprefix(ORIGINAL_TAG)
+            for key, name in tags.items()
+            if key.startswith(ORIGINAL_TAG)
+        }
         self._client.log_batch(
             self.run_id,
             params=[Param(key, value) for key, value in now.items() if key not in first],
@@ -58,14 +69,17 @@ class MLflow:
 
     def log(self, rows: Sequence[Row]) -> None:
         """Add values to curves."""
-        from mlflow.entities import Metric
+        from mlflow.entities import Metric, RunTag
 
+        new = distinct_names((name for row in rows for name in row.values), self._metric_names)
+        self._metric_names |= new
+        tags = [RunTag(ORIGINAL_TAG + valid, name) for name, valid in new.items() if valid != name]
         metrics = [
-            Metric(valid_name(name), value, round(row.time_s * 1000), row.step)
+            Metric(self._metric_names[name], value, round(row.time_s * 1000), row.step)
             for row in rows
             for name, value in row.values.items()
         ]
-        self._client.log_batch(self.run_id, metrics, synchronous=True)
+        self._client.log_batch(self.run_id, metrics, tags=tags, synchronous=True)
 
     def finish(self, outcome: Outcome, weights: Mapping[str, Path]) -> None:
         """Keep the weights as artifacts under `model`, and end the run."""
@@ -81,5 +95,30 @@ def valid_name(name: str) -> str:
     >>> valid_name("eval/recall@10"), valid_name("eval/../a")
     ('eval/recall_10', 'eval/_/a')
     """
-    parts = re.sub(r"[^\w./ -]", "_", name[:MAX_NAME_CHARS]).split("/")
+    parts = INVALID_CHARACTER.sub("_", name[:MAX_NAME_CHARS]).split("/")
     return "/".join(part if part.strip(".") else "_" for part in parts)
+
+
+def distinct_names(names: Iterable[str], known: Mapping[str, str]) -> dict[str, str]:
+    """Give each name that is not `known` yet a valid name that no other one has.
+
+    Where `valid_name` would merge names, their special characters are spelled out.
+
+    >>> list(distinct_names(["error>1", "error<1", "hits@1"], {}).values())
+    ['error_greater-than_1', 'error_less-than_1', 'hits_1']
+    """
+    plain = {name: valid_name(name) for name in names if name not in known}
+    taken, counts, found = set(known.values()), Counter(plain.values()), {}
+    for name in sorted(plain, key=lambda name: plain[name] != name):  # valid ones keep their names
+        base = plain[name]
+        if counts[base] > 1 or base in taken:
+            base = valid_name(INVALID_CHARACTER.sub(_spelled_out, name))
+        numbered = (f"{base[: MAX_NAME_CHARS - 8]}-{number}" for number in count(2))
+        found[name] = next(each for each in chain([base], numbered) if each not in taken)
+        taken.add(found[name])
+    return found
+
+
+def _spelled_out(character: re.Match[str]) -> str:
+    words = unicodedata.name(character[0], "").lower().removesuffix(" sign")
+    return f"_{words.replace(' ', '-')}_"
