@@ -287,7 +287,7 @@ def test_throughput_is_timed_by_the_first_member(harness):
     h.send("a", report(1, 1, ("a", "b")))
     h.now_s += 1.0
     h.send("b", report(1, 5, ("a", "b")))
-    assert h.run.measurements.throughput.recent_samples_per_s() == 0.0
+    assert h.run.measurements.throughput.recent_samples_per_s() is None
     h.now_s += 1.0
     h.send("a", report(2, 5, ("a", "b")))
     assert h.run.measurements.throughput.recent_samples_per_s() == 4 * 32 / 2.0
@@ -311,17 +311,18 @@ def test_a_report_without_steps_changes_no_step_time(harness):
     h = harness(2).run_until_training()
     h.send("a", report(1, 1, ("a", "b"), num_samples=0, num_steps=0, compute_s=0.0))
     assert h.run.measurements.member_timings == {}
-    assert h.run.progress.loss is None
+    assert h.run.progress.recent_loss.report() is None
 
 
 def test_a_recovery_pause_is_the_gap_less_a_typical_round(harness):
-    h = harness(3, until=ENDLESS).run_until_training()
+    h = harness(3, until=ENDLESS, score_every=100).run_until_training()
     h.run_until(lambda: h.run.progress.ledger.committed > 60)
     typical_s = h.run.measurements.throughput.median_round_s()
     h.kill("c")
     h.run_until(lambda: h.run.membership.group_acks.keys() == {"a", "b"})
     number = h.run.progress.ledger.committed + 1
-    h.send("a", report(number, number, ("a", "b"), group_version=2, regroup_gap_s=1.5))
+    times_s = {"compute_s": 0.001, "exchange_s": 0.001, "regroup_gap_s": 1.5}
+    h.send("a", report(number, number, ("a", "b"), group_version=2, **times_s))
     assert h.run.progress.recovery_pauses == [{"a": pytest.approx(1.5 - typical_s)}]
 
 

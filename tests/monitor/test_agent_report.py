@@ -23,6 +23,18 @@ def test_all_steps_until_the_last_scores_count() -> None:
     ]
 
 
+def test_steps_and_seconds_cover_a_resumed_run_without_its_break() -> None:
+    events = [
+        {"kind": "run", "time_s": 10.0},
+        {"kind": "committed", "time_s": 14.0, "last_round": 1, "leases": {"a": [[0, 100]]}},
+        {"kind": "committed", "time_s": 15.0, "last_round": 2, "leases": {"a": [[100, 200]]}},
+        {"kind": "run", "time_s": 900.0, "resumed_round": 1},
+        {"kind": "committed", "time_s": 901.0, "last_round": 2, "leases": {"a": [[100, 200]]}},
+        {"kind": "scores", "time_s": 902.0, "metrics": {"return": 1.0}},
+    ]
+    assert report_learning(events) == {"return": 1.0, "environment_steps": 200, "seconds": 7.0}
+
+
 def test_a_goal_that_was_missed_is_told_as_such() -> None:
     [line] = describe_learning(report_learning(EVENTS[:3]))
     assert line.startswith("Return 80, of 100, after 400 steps")

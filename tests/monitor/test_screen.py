@@ -138,8 +138,32 @@ def test_epochs_are_counted_without_a_number_of_samples() -> None:
     assert goals(state)[1] == ("epochs 3 of 4", 0.75)
 
 
+@pytest.mark.parametrize(("fields", "epochs"), [({"epochs": 2.5}, "2.5"), ({}, "2")])
+def test_the_epochs_of_a_resumed_run_include_the_earlier_ones(fields: Event, epochs: str) -> None:
+    run = {**RUN, "until": {"epochs": 4}, "num_train": 100, "resumed_from": "step 20"}
+    progress = {"kind": "progress", "samples": 50, "data_epoch": 2, **fields}
+    assert goals(state_of(run, progress))[0][0] == f"epochs {epochs} of 4"
+
+
+def test_the_score_of_one_task_does_not_replace_the_mean_of_all() -> None:
+    mean = {"kind": "progress", "metrics": {"accuracy": 0.7}}
+    one = {"kind": "learned", "pupil": "greek", "metrics": {"accuracy": 0.9}}
+    assert state_of(mean, one).metrics == {"accuracy": 0.7}
+
+
+def test_the_time_left_is_an_upper_bound_where_a_metric_may_end_the_run() -> None:
+    run, progress = {**RUN, "until": {"steps": 9, "f1": 0.9}}, {"kind": "progress", "eta_s": 3}
+    assert speed(state_of(run, progress)) == ["at most 3.0 s left"]
+
+
+def test_a_url_in_an_error_is_shown_without_its_token() -> None:
+    error = {"kind": "error", "text": "404 for 'https://store.example/a?sig=s3cret'."}
+    (line,) = state_of(error).recent_lines
+    assert line.text == "404 for 'https://store.example/a?sig=***'."
+
+
 def test_speed_says_only_what_is_known() -> None:
-    assert speed(state_of({"kind": "progress", "per_s": 5.0, "equal_per_s": 0})) == ["5 samples/s"]
+    assert speed(state_of({"kind": "progress", "per_s": 5.0, "equal_per_s": 9})) == ["5 samples/s"]
 
 
 def test_a_reason_that_repeats_the_prediction_is_left_out() -> None:

@@ -1,12 +1,26 @@
-"""Deleting a run leaves what others have put into its folder."""
+"""Runs are listed with their scores, and deleting one keeps the files of others."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+from safetensors.numpy import save_file
+
+from coterie.config.best_metric import best_metric_of
+from coterie.runs.best_weights import BestScore, best_file
 from coterie.runs.checkpoint import save
 from coterie.runs.event_log import EventLog
 from coterie.runs.overview import delete_run, overview_of
+
+
+def test_each_separate_task_has_its_own_best_score(tmp_path: Path) -> None:
+    EventLog(tmp_path / "events.jsonl").close()
+    for task, value in (("greek", 0.9), ("old-latin", 0.5)):
+        score = BestScore.of({"accuracy": value}, best_metric_of(None, ["accuracy"]), 1, 1)
+        save_file({}, tmp_path / best_file(task), score.to_metadata())
+    overview = overview_of(tmp_path)
+    assert overview.scores == {"greek/accuracy": 0.9, "old-latin/accuracy": 0.5}
+    assert overview.are_best
 
 
 def test_a_run_is_deleted_without_the_files_of_others(tmp_path: Path) -> None:

@@ -37,6 +37,7 @@ def list_runs(
         lines = [
             f"{each.folder.name:<24}  {each.state:<11}  {each.num_bytes / 1e6:>9,.1f} MB  "
             f"{time.strftime('%Y-%m-%d %H:%M', time.localtime(each.changed_s))}  "
+            + ("best " if each.are_best else "")
             + ", ".join(f"{name} {format_number(value)}" for name, value in each.scores.items())
             for each in found
         ]

@@ -278,7 +278,10 @@ def offer_next_epoch(run: Run) -> Steps:
         has_started = progress.num_script_epochs > data_epoch
         return run.is_interrupted or has_started or bool(run.reached_limit() or newcomers(run))
 
+    began_s = run.now_s
     yield Wait(can_continue, "scripts to start another epoch", lambda: progress.awaited_scripts)
+    if not run.membership.is_aborted:
+        run.note_evaluation(run.now_s - began_s)
 
 
 def train_asynchronously(run: Run) -> Steps:

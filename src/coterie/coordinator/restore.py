@@ -66,7 +66,7 @@ def _apply_event(run: Run, event: Event) -> None:
             results.last_saved_round = event.get("round", 0)
             results.last_save_pause_s = event.get("pause_s", 0.0)
         case "progress":
-            run.elapsed_before_s, progress.loss = event["elapsed_s"], event["loss"]
+            run.elapsed_before_s = event["elapsed_s"]
             membership.at_work_s = dict(event.get("at_work_s", {}))
         case "agreed":
             progress.shared_values[event["key"]] = event["value"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -14,6 +15,7 @@ RETURN = "return"
 def report_learning(events: Iterable[Event]) -> dict[str, float]:
     """Steps of the environment and seconds until the wanted return, or until now.
 
+    After a resume, both cover the whole run without the steps that were discarded.
     Also steps per CPU second, and the memory of the largest agent. Empty for runs without returns.
 
     >>> report_learning([
@@ -25,21 +27,28 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
     """
     report: dict[str, float] = {}
     usage: list[Event] = []
-    wanted, num_steps, epoch_size, began_s = None, 0, 0, 0.0
+    steps_by_round: Counter[float] = Counter()
+    wanted, num_steps, epoch_size, seconds, last_s = None, 0, 0, 0.0, None
     for event in events:
+        if (time_s := number_of(event, "time_s")) is not None:
+            is_after_break = last_s is None or event["kind"] == "run"
+            seconds, last_s = seconds + (0.0 if is_after_break else time_s - last_s), time_s
+        if (resumed_round := number_of(event, "resumed_round")) is not None:
+            for number in [each for each in steps_by_round if each > resumed_round]:
+                num_steps -= steps_by_round.pop(number)
         match event["kind"]:
             case "run":
-                wanted, began_s = number_of(mapping_of(event, "until"), RETURN), event["time_s"]
+                wanted = number_of(mapping_of(event, "until"), RETURN)
             case "committed":
                 spans = [span for lease in event["leases"].values() for span in lease]
-                num_steps += count_positions(spans)
+                num_steps += (num_new := count_positions(spans))
+                steps_by_round[event.get("last_round", 0)] += num_new
                 epoch_size = max([epoch_size, *(stop for _, stop in spans)])
             case "scores":
                 found = number_of(mapping_of(event, "metrics"), RETURN)
                 if found is not None:
                     # The last steps of an epoch may be logged after its scores.
                     total = max(num_steps, int(number_of(event, "epochs") or 0) * epoch_size)
-                    seconds = event["time_s"] - began_s
                     report = {RETURN: found, "environment_steps": total, "seconds": seconds}
             case "work" | "memory":
                 usage.append(event)

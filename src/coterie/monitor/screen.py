@@ -36,6 +36,8 @@ from coterie.runs.event_text import (
 FREQUENT_KINDS = ("progress", "best", "serving")  # shown line by line at intervals only
 MAX_DEVICE_ROWS = 12  # the other devices are counted
 WIDE_COLUMNS = 100  # from this width on, share bars and a third reason are shown
+BUDGET_KEYS = frozenset({"epochs", "steps", "rounds", "minutes"})  # other limits are metrics
+BASELINE_TEXTS = {"solo": "timing each agent alone", "equal": "timing equal shares"}
 
 
 def goals(state: ScreenState) -> list[tuple[str, float]]:
@@ -46,10 +48,8 @@ def goals(state: ScreenState) -> list[tuple[str, float]]:
     [('steps 50 of 200', 0.25)]
     """
     run, progress = state.latest_event("run"), state.latest_event("progress")
-    samples, num_train = number_of(progress, "samples"), number_of(run, "num_train")
-    data_epoch = number_of(progress, "data_epoch") or 0.0
     reached = {
-        "epochs": samples / num_train if samples and num_train else data_epoch,
+        "epochs": _epochs_done(run, progress),
         "steps": number_of(progress, "steps") or 0.0,
         "rounds": number_of(progress, "round") or 0.0,
         "minutes": (number_of(progress, "elapsed_s") or 0.0) / 60,
@@ -66,13 +66,23 @@ def goals(state: ScreenState) -> list[tuple[str, float]]:
     ]
 
 
+def _epochs_done(run: Event, progress: Event) -> float:
+    if (epochs := number_of(progress, "epochs")) is not None:
+        return epochs
+    # Older logs count samples, from zero again after a resume.
+    samples, num_train = number_of(progress, "samples"), number_of(run, "num_train")
+    if samples and num_train and "resumed_from" not in run:
+        return samples / num_train
+    return number_of(progress, "data_epoch") or 0.0
+
+
 def loss_and_metrics(state: ScreenState) -> list[str]:
     """The loss, and the metrics that have no progress bar."""
     targets = numbers_of(state.latest_event("run"), "until")
     now = state.latest_event("progress")
     loss, data_epoch = number_of(now, "loss"), number_of(now, "data_epoch")
     texts = [] if data_epoch is None or targets else [f"pass {data_epoch + 1:g}"]
-    texts += [] if loss is None else [f"loss {format_number(loss)}"]
+    texts += [] if loss is None else [f"train loss {format_number(loss)}"]
     others = {k: v for k, v in state.metrics.items() if targets.get(k, 0.0) <= 0}
     return texts + [f"{name} {format_number(value)}" for name, value in others.items()]
 
@@ -80,20 +90,25 @@ def loss_and_metrics(state: ScreenState) -> list[str]:
 def speed(state: ScreenState) -> list[str]:
     """The speed, also compared with all devices' speeds added up and with equal shares.
 
-    >>> progress = {"kind": "progress", "per_s": 900, "ideal_per_s": 1000, "equal_per_s": 500}
+    >>> progress = {"kind": "progress", "per_s": 900, "ideal_per_s": 1000, "vs_equal": 1.8}
     >>> speed(ScreenState().after({**progress, "eta_s": 12}))
-    ['900 samples/s', '90 % of ideal', '1.80× equal shares', '12.0 s left']
+    ['900 samples/s', '90 % of ideal', '1.80× equal shares (measured)', '12.0 s left']
     """
     progress = state.latest_event("progress")
-    names = ("per_s", "ideal_per_s", "equal_per_s", "eta_s")
-    per_s, ideal_per_s, equal_per_s, eta_s = (number_of(progress, name) for name in names)
-    texts = [f"{format_number(per_s)} samples/s"]
+    per_s, ideal_per_s, eta_s = (number_of(progress, n) for n in ("per_s", "ideal_per_s", "eta_s"))
+    texts = [] if per_s is None else [f"{format_number(per_s)} samples/s"]
     if per_s and ideal_per_s:
         texts.append(f"{per_s / ideal_per_s * 100:.0f} % of ideal")
-    if per_s and equal_per_s:
-        texts.append(f"{per_s / equal_per_s:.2f}× equal shares")
-    is_over = "stopped" in state.latest_events
-    return texts if is_over or eta_s is None else [*texts, f"{format_duration(eta_s)} left"]
+    if baseline := BASELINE_TEXTS.get(text_of(progress, "arm")):
+        texts.append(baseline)
+    elif measured := number_of(progress, "vs_equal"):
+        texts.append(f"{measured:.2f}× equal shares (measured)")
+    elif predicted := number_of(progress, "predicted_vs_equal"):
+        texts.append(f"{predicted:.2f}× equal shares (predicted)")
+    if eta_s and "stopped" not in state.latest_events:
+        may_end_sooner = numbers_of(state.latest_event("run"), "until").keys() - BUDGET_KEYS
+        texts.append(f"{'at most ' if may_end_sooner else ''}{format_duration(eta_s)} left")
+    return texts
 
 
 def decision_reasons(decision: Event) -> list[str]:
@@ -126,7 +141,7 @@ def plain_lines(state: ScreenState, event: Event) -> list[str]:
     elif kind == "serving":
         rows = [(kind, describe_serving(event))]
     elif kind == "summary":
-        rows = summary_rows(event)
+        rows = summary_rows(event, state.is_resumed)
     elapsed = state.elapsed_text(number_of(event, "time_s") or 0.0)
     return [f"{elapsed:>9}  {label:<10}  {text}" for label, text in rows]
 
@@ -150,7 +165,7 @@ def render_screen(state: ScreenState, width: int) -> RenderableType:
     parts += [progress_table(state, width), Text(), events_table(state)]
     if summary := state.latest_event("summary"):
         rows = Table.grid(padding=(0, 2))
-        for heading, words in summary_rows(summary):
+        for heading, words in summary_rows(summary, state.is_resumed):
             rows.add_row(Text(heading, style="dim"), Text(words))
         parts += [Text(), Panel(rows, box=box.ROUNDED, border_style="dim", title="summary")]
     return Group(*parts)

@@ -14,6 +14,7 @@ from coterie.runs.event_text import (
     mapping_of,
     number_of,
     numbers_of,
+    run_metrics,
     text_of,
 )
 
@@ -84,13 +85,18 @@ class ScreenState:
             started_s=number_of(event, "time_s") if before.started_s is None else before.started_s,
             latest_events={**before.latest_events, kind: event},
             members=_updated_members(before.members, event),
-            metrics={**before.metrics, **numbers_of(event, "metrics")},
+            metrics={**before.metrics, **run_metrics(event)},
             recent_lines=(*before.recent_lines, *new_lines)[-MAX_EVENT_ROWS:],
         )
 
     def latest_event(self, kind: str) -> Event:
         """The last event of a kind; empty if there was none."""
         return self.latest_events.get(kind, {})
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether the run continues from a checkpoint."""
+        return "resumed_from" in self.latest_event("run")
 
     def elapsed_text(self, time_s: float) -> str:
         """A time as seconds since the first event."""

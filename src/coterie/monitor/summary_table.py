@@ -19,7 +19,7 @@ from coterie.runs.event_text import (
 )
 
 
-def summary_rows(summary: Event) -> list[tuple[str, str]]:
+def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, str]]:
     """The summary as pairs of heading and text, without empty ones.
 
     >>> summary_rows({"seconds": 12, "metrics": {"accuracy": 0.971}, "kills_survived": 1})
@@ -29,6 +29,8 @@ def summary_rows(summary: Event) -> list[tuple[str, str]]:
     texts = {
         n: _VALUE_TEXTS[n](v) for n in _VALUE_TEXTS if (v := number_of(summary, n)) is not None
     }
+    if is_resumed and "seconds" in texts and "pupils" not in summary:  # they keep their clock
+        texts["seconds"] += " since the resume"
     failure_keys = ("kills_survived", "rejoined", "samples_lost", "samples_repeated", "pause_s")
     knowledge_keys = ("handed_over", "lessons_taken", "lessons_refused")
     sent_bytes = numbers_of(summary, "published_bytes")
@@ -115,5 +117,5 @@ _VALUE_TEXTS: Mapping[str, Callable[[float], str]] = {
     "rejoined": lambda n: f"{format_number(n)} rejoined",
     "samples_lost": lambda n: f"{format_number(n)} samples lost",
     "samples_repeated": lambda n: f"{format_number(n)} repeated",
-    "pause_s": lambda n: f"{format_duration(n)} paused",
+    "pause_s": lambda n: f"longest pause {format_duration(n)}",
 }

@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from coterie.config.hidden_secrets import hide_secrets
+
 Event = Mapping[str, Any]
 EventCallback = Callable[[dict[str, Any]], None]  # called with each event of a run
 
@@ -36,6 +38,15 @@ def numbers_of(event: Event, name: str) -> dict[str, float]:
     part = mapping_of(event, name)
     found = {printable(key): number_of(part, key) for key in part}
     return {key: value for key, value in found.items() if value is not None}
+
+
+def run_metrics(event: Event) -> dict[str, float]:
+    """The metrics of the whole run in an event, unless they are those of one separate task.
+
+    >>> run_metrics({"kind": "learned", "pupil": "greek", "metrics": {"accuracy": 0.9}})
+    {}
+    """
+    return {} if "pupil" in event else numbers_of(event, "metrics")
 
 
 def text_of(event: Event, name: str) -> str:
@@ -120,6 +131,8 @@ def describe_event(event: Event) -> EventLine | None:
     """
     kind = text_of(event, "kind")
     text = _FORMATTERS[kind](event) if kind in _FORMATTERS else ""
+    if kind in _PROBLEM_KINDS:
+        text = hide_secrets(text)
     label = text_of(event, "state") if kind == "agent" else _LABELS.get(kind, kind)
     return EventLine(number_of(event, "time_s") or 0.0, label or kind, text) if text else None
 
@@ -185,6 +198,8 @@ def _format_checkpoint(event: Event) -> str:
     return f"step {format_number(step)}, {size_mb:,.3g} MB in {seconds}"
 
 
+# These may quote an exception, and so a URL of the job.
+_PROBLEM_KINDS = frozenset({"agent", "board_failed", "error", "offence", "stopped", "warning"})
 # Labels in place of the kinds of the first release, which logs keep.
 _LABELS: Mapping[str, str] = {
     "board_failed": "store",

@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie.errors import CoterieError
 from coterie.runs.best_weights import all_scores
-from coterie.runs.event_text import numbers_of, text_of
+from coterie.runs.event_text import run_metrics, text_of
 from coterie.runs.folders import OWN_FILES
 from coterie.runs.run_lock import find_user
 
@@ -27,7 +27,8 @@ class RunOverview:
     num_bytes: int
     changed_s: float  # Unix time
     state: str
-    scores: Mapping[str, float]  # of the best weights; else the last ones
+    scores: Mapping[str, float]
+    are_best: bool = False  # whether they are the scores of the best weights, or the last ones
 
     def as_dict(self) -> dict[str, Any]:
         """The same as plain values."""
@@ -38,6 +39,7 @@ class RunOverview:
             "changed_s": self.changed_s,
             "state": self.state,
             "scores": dict(self.scores),
+            "are_best": self.are_best,
         }
 
 
@@ -45,12 +47,17 @@ def overview_of(folder: Path) -> RunOverview:
     """What the list says of a run."""
     log = folder / "events.jsonl"
     events = _last_events(log)
-    scores = {score.metric: score.value for score in all_scores(folder).values()}
-    if not scores:
-        known = [metrics for event in events if (metrics := numbers_of(event, "metrics"))]
-        scores = known[-1] if known else {}
-    sizes = (path.lstat().st_size for path in folder.rglob("*"))
-    return RunOverview(folder, sum(sizes), log.stat().st_mtime, _state(folder, events), scores)
+    best = {_score_name(path, s.metric): s.value for path, s in all_scores(folder).items()}
+    scores = best or next(filter(None, map(run_metrics, reversed(events))), {})
+    num_bytes = sum(path.lstat().st_size for path in folder.rglob("*"))
+    state = _state(folder, events)
+    return RunOverview(folder, num_bytes, log.stat().st_mtime, state, scores, are_best=bool(best))
+
+
+def _score_name(best_file: Path, metric: str) -> str:
+    """METRIC, or TASK/METRIC for one of several separate tasks."""
+    task = best_file.stem.partition("-")[2]
+    return f"{task}/{metric}" if task else metric
 
 
 def delete_run(folder: Path) -> list[Path]:

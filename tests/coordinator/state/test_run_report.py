@@ -40,7 +40,7 @@ def test_a_summary_agrees_with_the_events(finished):
 def test_the_summary_contains_the_comparisons(finished):
     figures, arms = summary(finished.run), finished.run.measurements.throughput.by_arm
     assert figures["vs_equal"] == pytest.approx(
-        arms["ours"].samples_per_s / arms["equal"].samples_per_s
+        arms["ours"].training_samples_per_s / arms["equal"].samples_per_s
     )
     assert figures["vs_equal"] > 1.2
     assert 0.5 < figures["ideal_fraction"] < 1.0
@@ -73,7 +73,9 @@ def test_the_remaining_time_is_reported_once_it_can_be_estimated(harness):
     assert progress_report(h.run)["eta_s"] is None
     h.run_until(lambda: h.run.fraction() >= 0.25)
     figures = progress_report(h.run)
-    assert figures["eta_s"] == pytest.approx(figures["elapsed_s"] * (1 / figures["fraction"] - 1))
+    began_s = h.now_s
+    h.run_until(lambda: h.run.fraction() >= 1.0)
+    assert figures["eta_s"] == pytest.approx(h.now_s - began_s, rel=0.1)
 
 
 def test_the_ideal_speed_is_that_of_connected_members(harness):

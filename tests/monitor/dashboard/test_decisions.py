@@ -22,3 +22,8 @@ def test_the_present_plan_has_the_recent_speed_once_it_has_settled():
     events = [*unequal_run(), event("progress", 25, round=20, per_s=64)]
     early, late = (sections(digest_of(*part))["decisions"][0] for part in (events[:-1], events))
     assert (early["achieved_per_s"], late["achieved_per_s"]) == (None, 64)
+
+
+def test_the_speed_of_a_baseline_is_not_taken_for_that_of_the_plan():
+    events = [*unequal_run(), event("progress", 25, round=20, per_s=32, arm="equal")]
+    assert sections(digest_of(*events))["decisions"][0]["achieved_per_s"] is None

@@ -12,7 +12,8 @@ from coterie.planner.cost.throughput import (
 
 def test_throughput_is_unknown_before_the_first_interval():
     assert Throughput().samples_per_s is None
-    assert ThroughputMeter().recent_samples_per_s() == ThroughputMeter().median_round_s() == 0.0
+    assert ThroughputMeter().recent_samples_per_s() is None
+    assert ThroughputMeter().median_round_s() == 0.0
 
 
 def test_an_interval_that_spans_a_change_of_conditions_is_left_out():
@@ -25,6 +26,7 @@ def test_an_interval_that_spans_a_change_of_conditions_is_left_out():
     meter.record(51.0, 250, 30)
     assert meter.by_arm["ours"] == Throughput(100, 10, 1.0)
     assert meter.by_arm["fewer"] == Throughput(50, 10, 1.0)
+    assert meter.recent_samples_per_s() == 50.0
 
 
 def test_equal_shares_are_measured_separately_and_count_for_no_decision():

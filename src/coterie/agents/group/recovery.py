@@ -98,6 +98,8 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
     if member.name not in membership.members:
         return
     began_s = yield effects.Now()
+    if membership.at_once:  # a member that was between two rounds has paused as well
+        member.aborted_at_s = began_s
     try:
         yield effects.FormGroup(membership)
         if membership.is_asynchronous:

@@ -241,6 +241,8 @@ class Worker(GroupMember):
         hooks = self.learner.hooks
         if block.data_epoch > self.learner.data_epoch and hooks.may_unfreeze:
             yield from finish_sync(self)
+        if block.data_epoch > self.learner.data_epoch:  # a report's loss belongs to one epoch
+            yield from send_report(self)
         self.learner.end_epoch(block.data_epoch, block.epoch_loss, block.epoch_scores)
         hooks.before_epoch()
         if hooks.may_unfreeze:

@@ -271,7 +271,10 @@ class SeparateAgent:
     def _train_step(self, slot: LearnerSlot) -> effects.EffectGenerator[None]:
         """One step of a learner, and what is due after it."""
         began_s = yield effects.Now()
-        slot.loss = yield _user_computation("a step", slot.student.step, self.job.batch)
+        seen_before = slot.student.num_samples_seen
+        loss = yield _user_computation("a step", slot.student.step, self.job.batch)
+        num_samples = max(1, slot.student.num_samples_seen - seen_before)
+        slot.recent_loss.add(loss, num_samples, slot.student.num_steps)
         stepped_s = yield effects.Now()
         messages = yield _user_computation(
             "a knowledge update", partial(self._share_knowledge, slot, stepped_s)

@@ -11,6 +11,7 @@ from coterie.agents.separate.task_learner import TaskStudent
 from coterie.config.best_metric import BestMetric
 from coterie.knowledge.exchange import KnowledgeExchange
 from coterie.runs.best_weights import BestScore, best_file
+from coterie.runs.progress_figures import RecentLoss
 from coterie.training.serialization import tensor_parts
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import DataWarning, WireMessage
@@ -28,7 +29,7 @@ class LearnerSlot:
     priority: float
     weighted_time_s: float = 0.0  # over its priority: the learner with the least is next
     is_done: bool = False  # whether it has taken all steps or epochs of the job
-    loss: float = math.nan
+    recent_loss: RecentLoss = field(default_factory=RecentLoss)
     metrics: Mapping[str, float] = field(default_factory=dict)
     reported_at_s: float = -math.inf
     saved_at_s: float = 0.0
@@ -53,7 +54,7 @@ class LearnerSlot:
 
     def progress_message(self) -> LearnerProgress:
         """Its progress."""
-        student = self.student
+        student, loss = self.student, self.recent_loss.report()
         return LearnerProgress(
             pupil=student.name,
             num_steps=student.num_steps,
@@ -61,7 +62,7 @@ class LearnerSlot:
             data_epoch=student.data_epoch,
             num_epochs=student.num_epochs,
             num_train=student.num_samples,
-            loss=self.loss,
+            loss=math.nan if loss is None else loss,
             metrics=dict(self.metrics),
             published_bytes=dict(student.published_bytes),
             received_bytes=dict(student.received_bytes),

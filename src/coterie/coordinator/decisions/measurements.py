@@ -50,7 +50,7 @@ JUMP_NOISE_FACTOR = 0.3  # of a measurement's usual noise, so that sudden change
 def record_report(run: Run, name: str, report: RoundReport) -> None:
     """Record a member's losses, timings, recovery pause and update norms."""
     if report.num_samples > 0 and math.isfinite(report.loss):
-        run.progress.add_loss(report.loss, report.num_samples)
+        run.progress.add_loss(report.loss, report.num_samples, report.last_round)
         run.measurements.efficiency.add_loss(report.loss, report.num_samples)
     times_s = (report.compute_s, report.exchange_s)
     if report.num_steps > 0 and report.compute_s > 0 and all(map(math.isfinite, times_s)):
@@ -63,8 +63,9 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
     record_norms(run, name, report)
     if report.regroup_gap_s:
         since_s = run.now_s - report.regroup_gap_s
-        round_s = run.measurements.throughput.median_round_s()
-        pause_s = run.progress.add_recovery_pause(name, since_s, run.now_s, round_s)
+        num_rounds = max(1, report.last_round - report.first_round + 1)
+        work_s = sum(times_s) / num_rounds
+        pause_s = run.progress.add_recovery_pause(name, since_s, run.now_s, work_s)
         run.outbox.log_event("pause", member=name, seconds=pause_s)
 
 

@@ -42,6 +42,8 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
         return
     results = run.results
     results.scores = scores
+    if not run.planning.is_asynchronous:
+        run.note_evaluation(scores.seconds)
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
     figures["steps"] = run.progress.ledger.num_steps
     num_epochs = run.progress.ledger.num_whole_epochs_learned

@@ -38,7 +38,8 @@ def run_comparisons(run: Run) -> Steps:
             break
         yield from (measure_solo(run) if arm == "solo" else measure_equal_shares(run))
     run.measurements.member_timings.clear()
-    run.measurements.throughput.begin("ours", run.planning.decisions[-1].number)
+    if not run.membership.is_aborted:  # else the recovery begins the next arm
+        run.measurements.throughput.begin("ours", run.planning.decisions[-1].number)
 
 
 def measure_solo(run: Run) -> Steps:

@@ -181,7 +181,7 @@ def recover_group(run: Run) -> Steps:
     If none is left, an idle agent goes on from its copy of the state.
     """
     membership = run.membership
-    run.progress.recovery_pauses.append({})
+    run.progress.begin_recovery(run.measurements.throughput.median_round_s())
     run.results.partial_checkpoint = None  # members drop requests of an aborted group
     membership.server.is_used |= (
         run.planning.is_asynchronous

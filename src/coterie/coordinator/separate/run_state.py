@@ -20,6 +20,7 @@ from coterie.planner.cost.failure_rate import failures_per_s
 from coterie.planner.placement.colocation import Affinities, affinities_of
 from coterie.planner.placement.learners import AgentProfile, LearnerRequest
 from coterie.runs.best_weights import best_file
+from coterie.runs.progress_figures import RecentSpeed, done_fraction
 from coterie.transport.control.file_chunks import FileAssembler, split_file
 from coterie.transport.control.messages import SERVER, Hello, StateChunk
 from coterie.transport.control.task_messages import AssignLearners, TaskCapabilities
@@ -41,6 +42,7 @@ class SeparateRun(BaseRun):
         self.sent_assignments: dict[str, AssignLearners] = {}  # the last one, by agent
         self.placement: dict[str, str] | None = None  # learners' agents, once training begins
         self.num_handed_over = 0
+        self._speed = RecentSpeed()
         self.affinities: dict[str, dict[str, tuple[float, float]]] = {}  # by learner
         self.first_affinity_s = 0.0  # when the first of these was reported
         self.groups: tuple[tuple[str, ...], ...] = ()
@@ -101,14 +103,19 @@ class SeparateRun(BaseRun):
         """Whether a metric may end the run."""
         return any(name not in BUDGETS for name in self.job.until)
 
+    def done(self) -> dict[str, float]:
+        """The epochs and steps of the learner that has done least, and the run's minutes."""
+        learners = [learner for learner in self.learners.values() if not learner.failure]
+        reports = [learner.last_report for learner in learners]
+        return {
+            "steps": min((learner.num_steps for learner in learners), default=0),
+            "epochs": min((t.num_epochs if t else 0.0 for t in reports), default=0.0),
+            "minutes": self.elapsed_s / 60,
+        }
+
     def fraction(self) -> float:
         """How far the run is, 0..1, by the first of its limits."""
-        reports = [r.last_report for r in self.learners.values() if not r.failure]
-        num_steps = min((t.num_steps if t else 0 for t in reports), default=0)
-        epochs = min((t.num_epochs if t else 0.0 for t in reports), default=0.0)
-        done = {"steps": num_steps, "epochs": epochs, "minutes": self.elapsed_s / 60}
-        fractions = [done[key] / limit for key, limit in self.job.until.items() if key in done]
-        return min(1.0, max(fractions, default=0.0))
+        return done_fraction(self.job.until, self.done()) or 0.0
 
     def reached_limit(self) -> str:
         """Which limit or metric of `until` is reached; empty while none is."""
@@ -147,19 +154,21 @@ class SeparateRun(BaseRun):
         """How far the run is, as an event."""
         reports = [r.last_report for r in self.learners.values() if r.last_report]
         losses = [t.loss for t in reports if t.loss == t.loss]
-        elapsed_s, fraction = self.elapsed_s, self.fraction()
-        num_samples = sum(t.num_samples for t in reports)
+        done, num_samples = self.done(), sum(t.num_samples for t in reports)
+        # A resumed learner's first report contains all of its earlier work.
+        is_timed = all(r.last_report or r.failure for r in self.learners.values())
         return {
             "steps": min(
                 (r.num_steps for r in self.active_learners), default=self.job.until.get("steps")
             ),
             "data_epoch": min((t.data_epoch for t in reports), default=0),
+            "epochs": done["epochs"],
             "loss": sum(losses) / len(losses) if losses else None,
             "samples": num_samples,
-            "per_s": num_samples / elapsed_s if elapsed_s else 0.0,
-            "elapsed_s": elapsed_s,
-            "eta_s": elapsed_s * (1 / fraction - 1) if fraction > 0.02 else None,
-            "fraction": fraction,
+            "per_s": self._speed.update(self.now_s, num_samples) if is_timed else None,
+            "elapsed_s": self.elapsed_s,
+            "eta_s": self.time_left.update(self.now_s, done) if is_timed else None,
+            "fraction": done_fraction(self.job.until, done),
             "metrics": self.metrics,
             "pupils": {r.name: r.to_row() for r in self.learners.values()},
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -13,9 +14,12 @@ from coterie.coordinator.state.checkpoints import (
 )
 from coterie.coordinator.state.outbox import Outbox
 from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.runs.progress_figures import RecentLoss
 from coterie.runs.weights_file import WeightsFile
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import RoundReport, Scores
+
+MAX_KEPT_BREAKS = 8  # only those between two rounds can overlap a recovery
 
 
 class TrainingProgress:
@@ -26,11 +30,12 @@ class TrainingProgress:
         self.issued_strategy = strategy  # of the newest block
         self.reported_rounds: dict[str, int] = {}  # the newest one, by member
         self.last_cohort: tuple[str, ...] = ()  # the members of the newest reported round
-        self.loss: float | None = None  # a moving average
+        self.recent_loss = RecentLoss()
         self.loss_sum, self.num_loss_samples = 0.0, 0  # of the epoch in progress
         self.epoch_loss: float | None = None  # the mean of the last complete epoch
         self.num_ended_epochs = 0  # those whose loss was taken
-        self.non_training_times: list[tuple[float, float]] = []  # from, to
+        self.non_training_times: deque[tuple[float, float]] = deque(maxlen=MAX_KEPT_BREAKS)
+        self.interrupted_round_s = 0.0  # the usual time of the round that a recovery interrupted
         self.recovery_pauses: list[dict[str, float]] = []  # of each loss, by surviving member
         # Users' training loops.
         self.num_script_epochs = 0  # that were started
@@ -47,17 +52,24 @@ class TrainingProgress:
             for number in sorted(n for n in self.ledger.issued if n in reported):
                 self.ledger.commit(number, report.cohort)
 
-    def add_loss(self, loss: float, num_samples: int) -> None:
-        """Add the mean loss of some samples."""
+    def add_loss(self, loss: float, num_samples: int, last_round: int) -> None:
+        """Add the mean loss of some samples, which were trained up to a round."""
         self.loss_sum += loss * num_samples
         self.num_loss_samples += num_samples
-        self.loss = loss if self.loss is None else 0.9 * self.loss + 0.1 * loss
+        self.recent_loss.add(loss, num_samples, last_round)
 
-    def add_recovery_pause(self, name: str, since_s: float, now_s: float, round_s: float) -> float:
-        """How long a member paused for the last recovery, between its last round and the next.
+    def begin_recovery(self, usual_round_s: float) -> None:
+        """Start to collect the pauses of a recovery, which may have interrupted a round."""
+        self.recovery_pauses.append({})
+        self.interrupted_round_s = 0.0 if self.ledger.is_idle else usual_round_s
 
-        One round and other work are part of that time, and no pause.
+    def add_recovery_pause(self, name: str, since_s: float, now_s: float, work_s: float) -> float:
+        """Record and return how long a member paused between its last round and the next one.
+
+        Evaluations, baselines and the next round itself do not count as a pause. `work_s` is the
+        member's own time for that round, which lacks its wait in an aborted synchronisation.
         """
+        round_s = max(work_s, self.interrupted_round_s)
         others = ((max(begin, since_s), end) for begin, end in self.non_training_times)
         other_s = sum(end - begin for begin, end in others if end > begin)
         pause_s = max(0.0, now_s - since_s - other_s - round_s)

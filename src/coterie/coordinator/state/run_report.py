@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import asdict, fields
 from typing import Any
 
 from coterie.coordinator.state.planning import PlanningState
 from coterie.coordinator.state.run_state import Run
+from coterie.runs.progress_figures import done_fraction
 from coterie.sync.parser import with_current_names
 from coterie.world import Decision, Device, EfficiencyEstimate, Layer, Link, Option, World
 
-MIN_ETA_FRACTION = 0.02  # of the run, before the remaining time is estimated
-
 
 def progress_report(run: Run) -> dict[str, Any]:
-    """How far and how fast the run is."""
-    fraction, elapsed_s, throughput = run.fraction(), run.elapsed_s, run.measurements.throughput
+    """The fields of the next `progress` event."""
+    done, throughput = run.done(), run.measurements.throughput
     in_group = set(run.membership.group.members)
     members = [name for name in run.membership.members if name in in_group]
     equal_per_s = throughput.by_arm["equal"].samples_per_s or run.planning.equal_shares_per_s
@@ -25,24 +24,49 @@ def progress_report(run: Run) -> dict[str, Any]:
         "round": run.progress.ledger.committed,
         "steps": run.progress.ledger.num_steps,
         "data_epoch": run.progress.ledger.num_epochs,
-        "loss": run.progress.loss,
-        "per_s": throughput.recent_samples_per_s(),
+        "epochs": done["epochs"],
+        "loss": run.progress.recent_loss.report(),
+        "per_s": 0.0 if run.planning.waiting_reason else throughput.recent_samples_per_s(),
         "arm": throughput.arm,
-        "ideal_per_s": sum(map(run.measurements.solo_per_s, members)),
+        "ideal_per_s": _ideal_per_s(run, members),
         "equal_per_s": equal_per_s,
-        "elapsed_s": elapsed_s,
+        "vs_equal": _measured_vs_equal(run),
+        "predicted_vs_equal": _predicted_vs_equal(run.planning),
+        "elapsed_s": run.elapsed_s,
         "at_work_s": dict(run.membership.at_work_s),
-        "eta_s": elapsed_s * (1 / fraction - 1) if fraction > MIN_ETA_FRACTION else None,
-        "fraction": fraction,
+        "eta_s": run.time_left.update(run.now_s, done),
+        "fraction": done_fraction(run.job.until, done),
         "metrics": run.results.scores.metrics if run.results.scores else {},
     }
 
 
+def _ideal_per_s(run: Run, names: Iterable[str]) -> float | None:
+    """The sum of agents' speeds alone; None for a script, whose own loop is never timed alone."""
+    return None if run.job.script else sum(map(run.measurements.solo_per_s, names))
+
+
+def _measured_vs_equal(run: Run) -> float | None:
+    """The speed with the planned shares, divided by that of the baseline with equal shares.
+
+    The baseline runs no evaluations, so their time is left out.
+    """
+    by_arm = run.measurements.throughput.by_arm
+    ours, equal = by_arm["ours"].training_samples_per_s, by_arm["equal"].training_samples_per_s
+    return ours / equal if ours and equal else None
+
+
+def _predicted_vs_equal(planning: PlanningState) -> float | None:
+    """The same ratio from two predictions, so that the error that they share cancels."""
+    plan, equal_per_s = planning.plan, planning.equal_shares_per_s
+    if plan is None or not equal_per_s or len(plan.shares) < 2:
+        return None
+    return plan.throughput_per_s / equal_per_s
+
+
 def summary(run: Run) -> dict[str, Any]:
     """The results of the run."""
-    by_arm, solo_flows = run.measurements.throughput.by_arm, run.measurements.solo_throughput
-    ours, equal = by_arm["ours"].samples_per_s, by_arm["equal"].samples_per_s
-    solo = sum(flow.samples_per_s or 0.0 for flow in solo_flows.values())
+    ours = run.measurements.throughput.by_arm["ours"].samples_per_s
+    solo = _ideal_per_s(run, run.measurements.solo_throughput)
     metrics = run.results.scores.metrics if run.results.scores else {}
     decision = _all_agents_decision(run.planning, run.num_agents)
     pauses = [seconds for pause in run.progress.recovery_pauses for seconds in pause.values()]
@@ -52,14 +76,14 @@ def summary(run: Run) -> dict[str, Any]:
         "agents": run.num_agents,
         "shares": dict(decision.chosen.shares) if decision else {},
         "ideal_fraction": ours / solo if ours and solo else None,
-        "vs_equal": ours / equal if ours and equal else None,
+        "vs_equal": _measured_vs_equal(run),
         "kills_survived": run.membership.num_lost,
         "suspected": run.membership.num_suspected,
         "rejoined": run.membership.num_rejoined,
         "pause_s": max(pauses, default=None),
         "strategy": decision.chosen.strategy if decision else None,
         "reasons": list(decision.reasons) if decision else [],
-        "seconds": run.now_s - run.started_s,
+        "seconds": run.now_s - run.started_s + run.elapsed_before_s,
         "steps": run.progress.ledger.num_steps,
         "epochs": run.progress.ledger.num_epochs,
     }
@@ -146,7 +170,8 @@ def log_final(run: Run) -> None:
     num_steps = ledger.num_steps - sum(each.num_steps for each in ledger.provisional.values())
     for data_epoch in finished:
         loss = run.progress.take_epoch_loss(data_epoch)
-        run.outbox.log_event("epoch", data_epoch=data_epoch, loss=loss, steps=num_steps)
+        num_later = sum(done.num_steps for _, done in final if done.data_epoch > data_epoch)
+        run.outbox.log_event("epoch", data_epoch=data_epoch, loss=loss, steps=num_steps - num_later)
 
 
 def log_ledger(run: Run) -> None:

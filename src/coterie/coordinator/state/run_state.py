@@ -24,6 +24,7 @@ from coterie.planner.deterministic import (
     check_script_strategy,
 )
 from coterie.planner.partition.pipelines import cuts_of
+from coterie.runs.progress_figures import done_fraction
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
 from coterie.types import Layout
@@ -122,16 +123,23 @@ class Run(BaseRun):
         """Seconds since the first plan."""
         return self.now_s - self.training_began_s if self.has_begun else 0.0
 
-    def fraction(self) -> float:
-        """How far the run is, 0..1, by the first of its limits; metrics predict nothing."""
+    def done(self) -> dict[str, float]:
+        """The epochs, steps and minutes that are done, as `until` counts them."""
         ledger = self.progress.ledger
-        done = {
+        return {
             "epochs": ledger.num_epochs_learned,
             "steps": float(ledger.num_steps),
             "minutes": self.elapsed_s / 60,
         }
-        limits = [done[key] / limit for key, limit in self.job.until.items() if key in done]
-        return min(1.0, max(limits, default=0.0))
+
+    def fraction(self) -> float:
+        """How far the run is, 0..1, by the first of its limits; metrics predict nothing."""
+        return done_fraction(self.job.until, self.done()) or 0.0
+
+    def note_evaluation(self, seconds: float) -> None:
+        """Record that training has just waited for an evaluation."""
+        self.progress.non_training_times.append((self.now_s - seconds, self.now_s))
+        self.measurements.throughput.note_evaluation(seconds)
 
     def reached_limit(self) -> str:
         """Which limit or metric of `until` is reached; empty while none is."""

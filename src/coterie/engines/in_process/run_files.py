@@ -83,7 +83,8 @@ class SeparateTasksRun:
         }
         summary = self._log_event("summary", **coordinator.run.summary(), **path_fields)
         reason = failure or self.stop_reason or coordinator.run.reached_limit()
-        self._log_event("stopped", reason=reason, ok=not failure, resumable=bool(saved))
+        is_ok = not (failure or self.stop_reason)
+        self._log_event("stopped", reason=reason, ok=is_ok, resumable=bool(saved))
         self._log.close()
         save_graph(self._run_folder)
         if failure and coordinator.run.failure_traceback:

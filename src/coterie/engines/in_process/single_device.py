@@ -39,6 +39,7 @@ from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_text import EventCallback
 from coterie.runs.file_data import copy_parts
+from coterie.runs.progress_figures import RecentLoss, RecentSpeed, TimeLeft, done_fraction
 from coterie.runs.requests import take_request
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.tasks.data_signature import describe_data
@@ -64,7 +65,6 @@ class SingleDeviceRun:
     run_folder: Path
     show: EventCallback
     is_interrupted: bool = False
-    loss: float | None = None
     metrics: dict[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -80,6 +80,8 @@ class SingleDeviceRun:
         self._last_checkpoint, self._write_error = self.run_folder, ""
         self._memory = MemoryEvents(self._log_event)
         self._num_samples = 0
+        self._recent_loss, self._speed = RecentLoss(), RecentSpeed()
+        self._time_left = TimeLeft(self.job.until)
         self._steps_of_others = 0  # of a resumed run's other members
         self._resume_fields: dict[str, Any] = {}
         self.save_cost_s = 0.0
@@ -118,6 +120,8 @@ class SingleDeviceRun:
     def train(self) -> dict[str, Any]:
         """Train until a limit of the job is reached; the summary. TrainingError if it fails."""
         self._start_clocks()
+        self._speed.update(self.began_s, self._num_samples)
+        self._time_left.update(self.began_s, self._limit_values())
         self._callbacks.begin_training(
             getattr(self.learner.model, "keras", None),
             self.learner.optimizer,
@@ -158,9 +162,10 @@ class SingleDeviceRun:
         batches = self._stream.batches(data_epoch, Lease(spans, self.job.batch))
         for index, batch in enumerate(batches):
             self._callbacks.begin_batch(index)
-            self.loss = learner.step(batch)
+            loss = learner.step(batch)
+            self._recent_loss.add(loss, len(batch), self.num_steps)
             num_done += len(batch)
-            loss_sum += self.loss * len(batch)
+            loss_sum += loss * len(batch)
             self._callbacks.end_batch(index, loss_sum / num_done)
             self._num_samples += len(batch)
             self.unlearned_spans[data_epoch] = split_spans(spans, num_done)[1]
@@ -325,21 +330,18 @@ class SingleDeviceRun:
         self._log_event("decision", number=1, cause="one agent", chosen=chosen, reasons=[reason])
 
     def _progress_fields(self, now_s: float) -> dict[str, Any]:
-        elapsed_s = now_s - self.began_s
-        current, until = self._limit_values(), self.job.until
-        fraction = min(
-            1.0, max((current[k] / v for k, v in until.items() if k in current), default=0.0)
-        )
+        done = self._limit_values()
         return {
             "round": self.num_steps,
             "steps": self.num_steps,
             "data_epoch": self.num_epochs,
-            "loss": self.loss,
+            "epochs": done["epochs"],
+            "loss": self._recent_loss.report(),
             "samples": self._num_samples,
-            "per_s": self._num_samples / elapsed_s if elapsed_s else 0.0,
-            "elapsed_s": elapsed_s,
-            "eta_s": elapsed_s * (1 / fraction - 1) if fraction > 0.02 else None,
-            "fraction": fraction,
+            "per_s": self._speed.update(now_s, self._num_samples),
+            "elapsed_s": now_s - self.began_s,
+            "eta_s": self._time_left.update(now_s, done),
+            "fraction": done_fraction(self.job.until, done),
             "metrics": self.metrics,
         }
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+from coterie.config.hidden_secrets import hide_secrets
 from coterie.monitor.curves import Position, scalars
 from coterie.monitor.dashboard.agents import ABSENT_STATES, AgentRecord
 from coterie.monitor.dashboard.decisions import DecisionRecord
@@ -82,6 +83,12 @@ class Digest:
             self._add_note(kind, event)
             self.transfers.add(event)
 
+    @property
+    def plan_per_s(self) -> float | None:
+        """The recent speed, unless it is that of a baseline or of a strategy on trial."""
+        progress = self.latest.get("progress", {})
+        return None if progress.get("arm") in ("equal", "trial") else number_of(progress, "per_s")
+
     def count(self, name: str, amount: float | None = 1) -> None:
         """Add to one of the totals."""
         self.totals[name] = self.totals.get(name, 0) + (amount or 0)
@@ -138,7 +145,7 @@ class Digest:
         name, elapsed_s = text_of(event, "member"), self.position.elapsed_s
         match kind:
             case "agent":
-                state, reason = text_of(event, "state"), text_of(event, "reason")
+                state, reason = text_of(event, "state"), hide_secrets(text_of(event, "reason"))
                 self._agent(name).change_state(state, reason, elapsed_s)
             case "measured":
                 self._agent(name).available_bytes = number_of(event, "memory_bytes")
@@ -158,7 +165,7 @@ class Digest:
 
     def _add_decision(self, event: Event) -> None:
         achieved_per_s = self.decisions[-1].achieved_per_s if self.decisions else None
-        before_per_s = achieved_per_s or number_of(self.latest.get("progress", {}), "per_s")
+        before_per_s = achieved_per_s or self.plan_per_s
         record = DecisionRecord.of(event, self.position, before_per_s)
         _append(self.decisions, record, MAX_DECISIONS)
         self.count("decisions")

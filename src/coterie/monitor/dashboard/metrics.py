@@ -18,7 +18,7 @@ METRICS = {  # each after `coterie_`; those that end in _total are counters
     "run_steps": "Optimizer steps; they go back with a run that resumes from a checkpoint.",
     "run_epochs": "Finished passes over the data.",
     "run_progress_ratio": "The part of the run that is done.",
-    "run_loss": "The latest training loss.",
+    "run_loss": "The mean training loss of the latest steps.",
     "run_score": "The latest value of each metric on the test data.",
     "run_samples_per_second": "Recent speed of all agents together.",
     "run_decisions_total": "Plans that were made.",

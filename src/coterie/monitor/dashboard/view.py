@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from coterie.config.hidden_secrets import hide_secrets
 from coterie.monitor.dashboard.agents import AgentRecord, agent_rows
 from coterie.monitor.dashboard.digest import Digest
 from coterie.monitor.dashboard.series import Series
@@ -60,7 +61,7 @@ def summary(digest: Digest) -> dict[str, Any]:
         "metrics": numbers_of(progress, "metrics")
         | {name[5:]: each.last for name, each in digest.curves.items() if name[:5] == "eval/"},
         "saved_step": number_of(digest.latest.get("checkpoint", {}), "step"),
-        "end_reason": text_of(digest.latest.get("stopped", {}), "reason"),
+        "end_reason": hide_secrets(text_of(digest.latest.get("stopped", {}), "reason")),
         "can_save": not (run.get("url") or run.get("simulated")),
         "waiting": "" if waiting.get("over") else text_of(waiting, "text"),
         "totals": digest.totals,
@@ -117,8 +118,7 @@ def _decisions(digest: Digest) -> list[dict[str, Any]]:
     decisions = list(digest.decisions)
     for last in decisions[-1:]:  # an outcome is logged only when its plan ends
         if last.achieved_per_s is None and last.has_settled(digest.position):
-            per_s = number_of(digest.latest.get("progress", {}), "per_s")
-            decisions[-1] = replace(last, achieved_per_s=per_s)
+            decisions[-1] = replace(last, achieved_per_s=digest.plan_per_s)
     first = int(digest.totals.get("decisions", 0)) - len(digest.decisions) + 1
     return [
         {

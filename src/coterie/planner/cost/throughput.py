@@ -19,6 +19,7 @@ class Throughput:
     num_samples: int = 0
     num_rounds: int = 0
     seconds: float = 0.0
+    evaluation_s: float = 0.0  # the part of `seconds` in which training waited for evaluations
 
     def add(self, num_samples: int, num_rounds: int, seconds: float) -> None:
         """Add an interval."""
@@ -30,6 +31,12 @@ class Throughput:
     def samples_per_s(self) -> float | None:
         """Samples a second; None before anything was timed."""
         return self.num_samples / self.seconds if self.seconds else None
+
+    @property
+    def training_samples_per_s(self) -> float | None:
+        """Samples a second without the time of evaluations; None before anything was timed."""
+        training_s = self.seconds - self.evaluation_s
+        return self.num_samples / training_s if training_s > 0 else None
 
 
 @dataclass
@@ -115,13 +122,20 @@ class ThroughputMeter:
     arm: str = ""
     decision: int = 0
     _last: tuple[float, int, int] | None = None
+    _pending_evaluation_s: float = 0.0  # since the last record
     _recent: deque[tuple[int, int, float]] = field(
         default_factory=lambda: deque(maxlen=NUM_RECENT_REPORTS)
     )
 
     def begin(self, arm: str, decision: int) -> None:
         """The conditions change: count what follows for this arm and this decision."""
+        if arm != self.arm:
+            self._recent.clear()
         self.arm, self.decision, self._last = arm, decision, None
+
+    def note_evaluation(self, seconds: float) -> None:
+        """Record that training waited for an evaluation in the current interval."""
+        self._pending_evaluation_s += seconds
 
     def record(self, now_s: float, num_samples: int, num_rounds: int) -> None:
         """Record the samples and rounds that are committed since the run began."""
@@ -130,14 +144,15 @@ class ThroughputMeter:
             interval = (num_samples - last_samples, num_rounds - last_rounds, now_s - last_s)
             self._recent.append(interval)
             self.by_arm[self.arm].add(*interval)
+            self.by_arm[self.arm].evaluation_s += self._pending_evaluation_s
             if self.arm != "equal":
                 self.by_decision[self.decision].add(*interval)
-        self._last = (now_s, num_samples, num_rounds)
+        self._last, self._pending_evaluation_s = (now_s, num_samples, num_rounds), 0.0
 
-    def recent_samples_per_s(self) -> float:
-        """The current throughput in samples a second."""
+    def recent_samples_per_s(self) -> float | None:
+        """The current throughput in samples a second; None until this arm was timed."""
         seconds = sum(s for _, _, s in self._recent)
-        return sum(n for n, _, _ in self._recent) / seconds if seconds else 0.0
+        return sum(n for n, _, _ in self._recent) / seconds if seconds else None
 
     def median_round_s(self) -> float:
         """The median seconds of recent rounds."""

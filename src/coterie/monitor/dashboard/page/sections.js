@@ -5,6 +5,7 @@ import { byName, bytes, counted, duration, finePercent, gain, number, percent, s
 
 const MANY_AGENTS = 12;
 const STRAGGLER_PERCENT = 25;
+const BUDGET_KEYS = ["epochs", "steps", "rounds", "minutes"];
 const ACTIVITY_COLOURS = {
   start: "--idle", training: "--c0", evaluation: "--c3", checkpoints: "--c5", recovery: "--bad",
   computing: "--c0", synchronising: "--c1", waiting: "--waiting",
@@ -23,13 +24,14 @@ function learningTiles(run) {
   const metric = Object.keys(metrics).find((name) => !name.endsWith("test_loss"));
   const hasSaved = saved_step != null && !run.knowledge.pupils.length; // theirs counts the steps of all tasks
   const done = run.status.state === "done" ? 1 : fraction;
-  const left = isRunning(run) ? eta_s > 0 && `${duration(Math.ceil(eta_s))} left` : run.status.state === "done" && end_reason;
+  const mayEndSooner = Object.keys(until).some((key) => !BUDGET_KEYS.includes(key));
+  const left = isRunning(run) ? eta_s > 0 && `${mayEndSooner ? "at most " : ""}${duration(Math.ceil(eta_s))} left` : run.status.state === "done" && end_reason;
   return [
     tile("Progress", [percent(done), bar(done ?? 0)], [`step ${number(step)}`, hasSaved && `, saved at ${number(saved_step)}`]),
     tile("Training time", duration(elapsed_s), left),
     metric && tile(sentence(metric.replaceAll("_", " ")), number(metrics[metric]),
       until[metric] == null ? "in the latest test" : `goal ${number(until[metric])}`),
-    tile("Loss", number(loss), epochs > 0 && `after ${counted(epochs, "pass", "passes")}`),
+    tile("Training loss", number(loss), ["of the latest steps", epochs > 0 && `, after ${counted(epochs, "epoch")}`]),
     tile("Speed", number(per_s), "samples per second"),
     agentsTile(run.agents.filter((agent) => agent.state !== "ended")),
   ];

@@ -1,0 +1,111 @@
+"""Computes the loss, speed and time left that every kind of run logs in its `progress` events."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+SPEED_WINDOW_S = 10.0
+# The time left is estimated after this much of the remaining work, or after this long.
+MIN_OBSERVED_FRACTION, MIN_OBSERVED_S = 0.02, 10.0
+
+
+@dataclass
+class RecentLoss:
+    """The mean loss of the samples that were trained since it was last reported.
+
+    >>> loss = RecentLoss()
+    >>> loss.add(4.0, num_samples=1, step=1)
+    >>> loss.add(0.0, num_samples=3, step=2)
+    >>> loss.report(), loss.report()
+    (1.0, 1.0)
+    >>> loss.add(0.5, num_samples=4, step=3)
+    >>> loss.report()
+    0.5
+    """
+
+    _loss_sum: float = 0.0
+    _num_samples: int = 0
+    _last_step: int = -1
+    _is_reported: bool = False
+
+    def add(self, loss: float, num_samples: int, step: int) -> None:
+        """Add the mean loss of some samples, which were trained up to a step or round."""
+        # An agent that is late with its part of a reported step completes that step's mean.
+        if self._is_reported and step != self._last_step:
+            self._loss_sum, self._num_samples, self._is_reported = 0.0, 0, False
+        self._loss_sum += loss * num_samples
+        self._num_samples += num_samples
+        self._last_step = step
+
+    def report(self) -> float | None:
+        """Return the mean, or None before the first step. The next step starts a new mean."""
+        self._is_reported = True
+        return self._loss_sum / self._num_samples if self._num_samples else None
+
+
+@dataclass
+class RecentSpeed:
+    """Measures samples per second over the last `SPEED_WINDOW_S`, or over the last longer step.
+
+    >>> speed = RecentSpeed()
+    >>> [speed.update(at_s, num) for at_s, num in [(0, 500), (10, 1500), (20, 1700)]]
+    [None, 100.0, 20.0]
+    """
+
+    _counts: deque[tuple[float, int]] = field(default_factory=deque)  # time, samples
+
+    def update(self, now_s: float, num_samples: int) -> float | None:
+        """Record the total number of samples, and return the speed if it is known."""
+        counts = self._counts
+        if counts and num_samples < counts[-1][1]:  # training went back to a saved state
+            counts.clear()
+        if not counts or num_samples > counts[-1][1]:
+            counts.append((now_s, num_samples))
+        last_s = counts[-1][0]
+        while len(counts) > 2 and counts[1][0] <= last_s - SPEED_WINDOW_S:
+            counts.popleft()
+        first_s, first_samples = counts[0]
+        return (num_samples - first_samples) / (last_s - first_s) if last_s > first_s else None
+
+
+@dataclass
+class TimeLeft:
+    """Estimates the time until the first limit of a job, from the speed since the first update.
+
+    Work that was done before the first update, as in a resumed run, does not count as speed.
+
+    >>> left = TimeLeft({"steps": 400})
+    >>> left.update(0.0, {"steps": 200}), left.update(5.0, {"steps": 250})
+    (None, 15.0)
+    """
+
+    until: Mapping[str, float]
+    _start: tuple[float, Mapping[str, float]] | None = None
+
+    def update(self, now_s: float, done: Mapping[str, float]) -> float | None:
+        """Record the steps, epochs and minutes that are done; return the seconds left if known."""
+        start_s, at_start = self._start = self._start or (now_s, dict(done))
+        spent_s, estimates_s = now_s - start_s, []
+        for key in self.until.keys() & done.keys():
+            left, gained = self.until[key] - done[key], done[key] - at_start[key]
+            is_observed = gained > MIN_OBSERVED_FRACTION * left or spent_s >= MIN_OBSERVED_S
+            if left <= 0:
+                return 0.0
+            if key == "minutes":
+                estimates_s.append(60.0 * left)
+            elif gained > 0 and spent_s > 0 and is_observed:
+                estimates_s.append(spent_s * left / gained)
+        return min(estimates_s, default=None)
+
+
+def done_fraction(until: Mapping[str, float], done: Mapping[str, float]) -> float | None:
+    """Return how much of its nearest limit a run has reached; None if its end is not known.
+
+    >>> done = {"steps": 50.0, "epochs": 1.0}
+    >>> done_fraction({"steps": 100, "epochs": 4}, done), done_fraction({"accuracy": 0.9}, done)
+    (0.5, None)
+    """
+    fractions = (min(1.0, done[key] / limit) for key, limit in until.items() if key in done)
+    return max(fractions, default=None)
