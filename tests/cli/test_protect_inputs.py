@@ -21,9 +21,19 @@ import json, torch
 def net():
     return torch.nn.Linear(2, 2)
 
+def rows():
+    return torch.utils.data.TensorDataset(torch.eye(2), torch.arange(2))
+
 def scale(row):
     with open("scale.json") as file:
         return row * json.load(file)
+"""
+JOB = """
+name: a
+task: {model: "protected:net", train: "protected:rows", test: "protected:rows"}
+optimizer: torch.optim:SGD
+batch: 2
+until: {steps: 1}
 """
 MODEL = "net.safetensors --model protected:net"
 
@@ -37,7 +47,10 @@ def project(tmp_path, monkeypatch):
     Path("rows.csv").write_text("1,2\n")
     Path("images").mkdir()
     Path("images/a.png").write_bytes(b"pixels")
-    Path("job.yaml").write_text("name: a")
+    Path("job").mkdir()
+    Path("job/job.yaml").write_text(JOB)
+    Path("job/config.yaml").write_text(JOB)
+    Path("job/protected.py").write_text(MODULE)
     save_file(torch.nn.Linear(2, 2).state_dict(), "net.safetensors")
     shutil.copytree(STORED_RUN, "runs/old")
     os.link("rows.csv", "hard.csv")
@@ -67,6 +80,10 @@ def contents():
         f"predict {MODEL} rows.csv --use content=numbers --use transform=protected:scale "
         "--out scale.json",
         "predict old rows.csv --out runs/old/events.jsonl",
+        f"export {MODEL} --to safetensors",
+        f"export {MODEL} --to torch-export --out weights.csv",
+        "deploy slurm job/job.yaml --out job --force --memory 1Gi",
+        "deploy kubernetes job/config.yaml --out job --force --memory 1Gi",
         "plot old --out job.csv",
         "graph old --out runs/old/events.jsonl",
     ],

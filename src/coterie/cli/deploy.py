@@ -103,6 +103,7 @@ def slurm(
 ) -> None:
     """Write a batch script that trains a job on several nodes, for `sbatch`."""
     with command_output(as_json) as write_output:
+        from coterie.cli.protect_inputs import check_outputs
         from coterie.deploy.output_folder import write_folder
         from coterie.deploy.slurm import SCRIPT_FILE, Allocation, Places, slurm_files
 
@@ -111,6 +112,8 @@ def slurm(
         allocation = Allocation(options.nodes, options.gpus, options.minutes, options.sbatch or ())
         places = Places(sys.executable, out.resolve(), options.runs.resolve())
         files = slurm_files(job, needs, allocation, places)
+        if options.force:  # otherwise only generated files are replaced
+            check_outputs([out / name for name in files], [path])
         write_folder(out, lambda keys: files, (), options.force)
         run = places.runs / job.name
         state = (

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from coterie import __version__
 from coterie.cli.deploy_kubernetes_options import KubernetesOptions
+from coterie.cli.protect_inputs import check_outputs
 from coterie.config.job import Job
 from coterie.config.overrides import with_overrides
 from coterie.config.task_specs import SeparateSpec
@@ -59,7 +60,14 @@ def write_deployment(
     name = to_name(options.name or name) + "-serve" * isinstance(work, Serving)
     image = options.image or f"localhost/{name if contexts else 'coterie'}:{__version__}"
     settings = _settings(replace(options, name=name, image=image), sources, needs)
-    return write_folder(out, partial(generate, settings, work, contexts), guests, options.force)
+
+    def make_files(keys: Files) -> Files:
+        files = generate(settings, work, contexts, keys)
+        if options.force:  # otherwise only generated files are replaced
+            check_outputs([out / name for name in files], [Path(source)])
+        return files
+
+    return write_folder(out, make_files, guests, options.force)
 
 
 def _settings(

@@ -12,6 +12,7 @@ import typer
 from coterie.cli.model_options import ModelOptions, Source
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
+from coterie.cli.protect_inputs import check_outputs, recording_reads
 
 
 class ExportFormat(StrEnum):
@@ -41,9 +42,13 @@ def export(
             write_output(*_export_folder(source, options, out, runs))
             return
         from coterie.serving.export import SUFFIXES, export_model
+        from coterie.serving.source import Source as ModelSource
 
-        model = options.open_model(source, runs)
+        with recording_reads() as read:
+            model = options.open_model(source, runs)
         path = out or Path(f"{model.name}{SUFFIXES[to]}")
+        inputs = [ModelSource.find(source, runs).path, *read]
+        check_outputs([path, path.with_suffix(".json")], inputs)
         found = export_model(model, to, path)
         write_output(
             {
@@ -69,8 +74,11 @@ def _export_folder(
     from coterie.serving.source import Source as ModelSource
 
     found = ModelSource.find(source, runs)
-    trained = load_trained(found, options.step, device="cpu", model=options.model or None)
+    with recording_reads() as read:
+        trained = load_trained(found, options.step, device="cpu", model=options.model or None)
     folder = out or Path(f"{found.name}-huggingface")
+    replaced = [folder, *folder.glob("*config.json"), *folder.glob("*.safetensors")]
+    check_outputs(replaced, [found.path, *read])
     opener = export_folder(trained, folder, options.use_keys.get("tokenizer"))
     return {"path": str(folder), "opens_with": opener}, [f"Wrote {folder}. It opens with {opener}"]
 

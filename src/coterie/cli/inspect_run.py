@@ -90,7 +90,7 @@ def graph(
 
             require_package("matplotlib", f"--out {out}")
         folder = find_run(run, runs)
-        with recording_reads(out) as read:
+        with recording_reads() as read:
             view = _interference_view(folder) or _transfer_view(folder)
         check_outputs([out] if out else [], [folder, *read])
         lines = [*view.lines, *([f"Wrote {view.save(out)}."] if out else [])]

@@ -69,7 +69,7 @@ def _predict(
         f for p in files for f in (list_images(p, recursive=False)[0] if p.is_dir() else [p])
     ]
     check_outputs(outputs, [*samples, ModelSource.find(source, runs).path])
-    with recording_reads(out) as read:
+    with recording_reads() as read:
         model = options.open_model(source, runs)
         if files:
             answers = answer_files(model, *read_files(files, model), files[0])

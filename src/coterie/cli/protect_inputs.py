@@ -28,7 +28,8 @@ def check_outputs(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:
 
     A folder stands for the files in it, and the folder of a run for the run's own files.
     """
-    existing = [output for output in outputs if _exists(output)]
+    # `new/../input.csv` names the input as soon as the command has created the folder `new`.
+    existing = [output for output in outputs if os.path.exists(os.path.realpath(output))]
     for path in (file for given in inputs for file in _files_of(given)) if existing else ():
         for output in existing:
             if os.path.exists(path) and path.samefile(os.path.realpath(output)):
@@ -38,24 +39,18 @@ def check_outputs(outputs: Iterable[Path], inputs: Iterable[Path]) -> None:
 
 
 @contextmanager
-def recording_reads(*outputs: Path | None) -> Iterator[list[Path]]:
-    """Collect the files that Python opens for reading, if one of the outputs already exists.
+def recording_reads() -> Iterator[list[Path]]:
+    """Collect the files that Python opens for reading.
 
     Only the user's code knows from which files it loads its data.
     """
     paths: list[Path] = []
-    if any(output is not None and _exists(output) for output in outputs):
-        _install_hook()
+    _install_hook()
     _recordings.append(paths)
     try:
         yield paths
     finally:
         _recordings.pop()
-
-
-def _exists(output: Path) -> bool:
-    # `new/../input.csv` names the input as soon as the command has created the folder `new`.
-    return os.path.exists(os.path.realpath(output))
 
 
 @functools.cache
