@@ -119,19 +119,21 @@ def test_a_squeezed_output_has_its_batch_axis_also_for_one_sample():
 @pytest.mark.parametrize(
     ("function", "expected", "sizes"),
     [
-        (lambda x: x.sum(1), [[2], [12]], [2]),
-        (lambda x: x.mean(1), [[2], [4]], [1, 1]),
-        (lambda x: x, [[[2]], [[3, 4, 5]]], [1, 1]),
+        (lambda x: x.sum(1), [[[2]], [[12]]], [2]),
+        (lambda x: x.mean(1), [[[2]], [[4]]], [1, 1]),
+        (lambda x: x, [[[[2]]], [[[3], [4], [5]]]], [1, 1]),
     ],
 )
 def test_texts_share_a_batch_only_if_padding_does_not_show(function, expected, sizes):
     def lengths(text):
-        return torch.tensor([float(len(word)) for word in text.split()])
+        return torch.tensor([[float(len(word))] for word in text.split()])
 
     padding = transform_samples(lengths, "text", collate=lambda rows: pad_sequence(rows, True))
-    model = opened(function, (-1,), preprocessing=padding)
+    model = opened(function, (-1, 1), preprocessing=padding)
     assert ask_together(model, [["hi"], ["one four three"]]) == expected
     assert model.module.sizes == sizes
+    large = answer_of(ServingApp(model, Limits(1)), "POST", PREDICT, {"inputs": ["a", "b c"]})
+    assert large.status == (400 if model.outputs[0].shape == (-1, -1, 1) else 200)
 
 
 def test_tokens_that_are_trimmed_to_the_longest_row_run_alone():

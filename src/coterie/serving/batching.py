@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.errors import CoterieError
+from coterie.errors import CoterieError, JobError
 from coterie.serving.figures import ServingFigures
 from coterie.serving.model import Arrays, ServedModel, batching_of, has_steady_cost
 from coterie.serving.rows import Outputs, batch_axes, join_outputs, split_outputs
@@ -243,9 +243,9 @@ class Batcher:
                 self._answer([request])
 
     def _predict_request(self, request: _Request, inputs: Outputs) -> Outputs:
-        """The outputs for all rows. Independent rows are predicted a batch at a time."""
+        """The outputs for all rows, predicted a batch at a time where that is possible."""
         model = request.model
-        if request.num_rows <= self._max_rows or request.batch_key is None:
+        if request.num_rows <= self._max_rows or not _is_divided(model, self._max_rows):
             return self._call(model, inputs)
         parts = []
         for start in range(0, request.num_rows, self._max_rows):
@@ -316,6 +316,22 @@ def _joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
     contiguous: list[Any] = [*map(np.ascontiguousarray, arrays)]  # buffers, unknown to their stubs
     data = bytearray().join(contiguous)
     return np.frombuffer(data, first.dtype).reshape(-1, *first.shape[1:])
+
+
+def _is_divided(model: ServedModel, max_rows: int) -> bool:
+    """Whether a request of more than a batch is divided; JobError if it cannot run at all."""
+    batching = batching_of(model)
+    if not batching.obstacle:
+        return True
+    if batching.is_coupled or all(spec.datatype != "BYTES" for spec in model.inputs):
+        return False
+    # The size of a body does not limit the memory that its texts or images take once prepared.
+    if all(spec.batch_axis is not None and spec.shape.count(-1) == 1 for spec in model.outputs):
+        return True
+    raise JobError(
+        f"This model takes at most {max_rows} samples in a request, because {batching.obstacle}. "
+        "Send fewer, or start the server with a larger --max-batch."
+    )
 
 
 def _batch_key(model: ServedModel, inputs: Arrays) -> tuple[int, Hashable]:
