@@ -14,6 +14,7 @@ from safetensors.torch import load_file, save_file
 from coterie.errors import JobError
 from coterie.serving.export import export_model
 from coterie.serving.export_folder import export_folder
+from coterie.serving.input_files import read_files
 from coterie.serving.load import load_trained
 from coterie.serving.longest_input import longest_input
 from coterie.serving.open import open_model
@@ -147,5 +148,8 @@ def test_an_image_model_reads_files_and_pixel_values(tmp_path):
     file, pixels, wanted = save_vit(tmp_path)
     model = open_model(tmp_path, device="cpu")
     assert model.signature.inputs[0].shape == (3, 12, 12)
-    for inputs in ({"input": objects(file)}, {"pixel_values": pixels}):
+    (tmp_path / "red.png").write_bytes(file)
+    np.save(tmp_path / "red.npy", pixels)
+    for name in ("red.png", "red.npy"):
+        inputs, _ = read_files([tmp_path / name], model)
         assert np.allclose(model.predict(inputs)["output"], wanted, atol=1e-5)

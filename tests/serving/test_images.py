@@ -12,7 +12,6 @@ from PIL import Image
 from coterie.errors import JobError
 from coterie.serving.images import ImageTransform, decode_image
 from coterie.serving.open import open_model
-from coterie.serving.preprocessing import read_image
 
 LEVELS = np.array([[0, 60, 120], [180, 240, 255]], np.uint8)
 GREY = Image.fromarray(LEVELS)
@@ -66,9 +65,12 @@ def test_sixteen_bits_are_scaled_kept_or_refused():
         ImageTransform(np.array, ["I;16"])(GREY)
 
 
-def test_files_of_guests_are_upright_and_have_no_palette():
-    assert np.array_equal(read_image(FILES["rotated"]), LEVELS)
-    assert np.array_equal(read_image(FILES["palette"]), GREY.convert("RGB"))
+def test_a_transform_whose_result_has_no_shape_gets_the_images_own_mode():
+    modes = [
+        ImageTransform(lambda image: image.mode, shape=(3,))(decode_image(FILES[name]))
+        for name in ("grey", "palette")
+    ]
+    assert modes == ["L", "RGB"]
 
 
 def test_a_run_converts_images_as_its_dataset_does(train, project):

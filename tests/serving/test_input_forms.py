@@ -7,10 +7,12 @@ from types import SimpleNamespace
 
 import pytest
 
+from coterie.errors import JobError
 from coterie.serving.http.open_inference import OpenInference
 from coterie.serving.http.refusal import Refusal
 from coterie.serving.http.tf_serving import read_predict
 from coterie.serving.huggingface_inputs import NAMED_PAIRS, PAIRS, TEXTS
+from coterie.serving.input_files import read_files
 
 MODEL = SimpleNamespace(
     name="ranker",
@@ -57,3 +59,25 @@ def test_open_inference_requests(wanted, shape):
     ]
     _, arrays = OpenInference(MODEL).read(json.dumps({"inputs": inputs}).encode(), None)
     assert as_lists(arrays) == wanted
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "wanted"),
+    [
+        ("a.json", '["a", "b"]', SINGLE),
+        ("a.json", '[["a", "b"]]', PAIRED),
+        ("a.jsonl", '["a", "b"]\n', PAIRED),
+        ("a.jsonl", '{"text": "a", "text_pair": "b"}\n', NAMED),
+        ("a.csv", "text_pair,text\nb,a\n", NAMED),
+        ("a.csv", "id,text\n1,a\n2,b\n", SINGLE),
+    ],
+)
+def test_files(tmp_path, name, content, wanted):
+    (tmp_path / name).write_text(content)
+    assert as_lists(read_files([tmp_path / name], MODEL)[0]) == wanted
+
+
+def test_a_file_with_an_incomplete_pair_is_not_read_as_single_texts(tmp_path):
+    (tmp_path / "a.jsonl").write_text('{"text": "a"}\n{"text": "a", "text_pair": "b"}\n')
+    with pytest.raises(JobError, match="text_pair"):
+        read_files([tmp_path / "a.jsonl"], MODEL)

@@ -26,8 +26,8 @@ from coterie.runs.event_text import join_some
 from coterie.serving.csv_table import CsvTable, find_columns, parse_csv
 from coterie.serving.fit_array import convert_numbers
 from coterie.serving.image_folders import list_images
+from coterie.serving.images import convert_image, decode_image
 from coterie.serving.input_files import reading, warn
-from coterie.serving.preprocessing import read_image
 
 
 def read_table(
@@ -163,7 +163,7 @@ class ImageFiles:
 
     def __getitem__(self, index: int) -> Any:
         try:
-            sample = self.transform(read_image(self.paths[index].read_bytes()))
+            sample = self.transform(decode_image(self.paths[index].read_bytes()))
         except (JobError, OSError) as error:
             raise JobError(f"{self.paths[index]}: {quoted(error)}") from None
         return (sample,) if self.targets is None else (sample, self.targets[index])
@@ -178,9 +178,7 @@ def find_images(folder: Path) -> list[Path]:
 
 def pixels(image: Any, shape: Sequence[int]) -> Tensor:
     """An image in values of 0..1, as (channels, height, width), with one channel or three."""
-    from PIL import ImageOps
-
-    image = ImageOps.exif_transpose(image).convert("L" if shape[0] == 1 else "RGB")
+    image = convert_image(image, "L" if shape[0] == 1 else "RGB")
     if min(shape) > 0:
         image = image.resize((shape[2], shape[1]))
     return torch.from_numpy(np.atleast_3d(np.array(image, np.float32)) / 255).permute(2, 0, 1)

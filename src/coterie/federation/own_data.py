@@ -23,6 +23,7 @@ from coterie.federation.splits import GuestData, hold_out
 from coterie.federation.terms import Terms
 from coterie.runs.event_text import join_some
 from coterie.serving.choose_preprocessing import make_transform
+from coterie.serving.images import DEEP_MODES, ImageTransform
 from coterie.tasks.base import NamedTask
 from coterie.tasks.data_signature import DATATYPES, describe_data
 from coterie.tasks.references import instantiate
@@ -102,6 +103,10 @@ class OwnData:
             )
             numbers = {n: class_number(n, signature.classes, place) for n in dict.fromkeys(names)}
             targets = self._as_targets(torch.tensor([numbers[name] for name in names]), folder)
+        if transform is not None:
+            use = getattr(self.job.task, "use", None)
+            modes = (use.image_mode,) if use and use.image_mode else DEEP_MODES
+            transform = ImageTransform(transform, modes, shape)
         return ImageFiles(paths, targets, transform or functools.partial(pixels, shape=shape))
 
     def _named_transform(self) -> Transform | None:

@@ -42,9 +42,9 @@ def decode_image(raw: RawImage) -> Any:
     return image
 
 
-def in_plain_mode(image: Any) -> Any:
+def _in_plain_mode(image: Any) -> Any:
     """The image with pixels that are grey levels or RGB, not palette indices or inks."""
-    if image.mode in (*COMMON_MODES, *DEEP_MODES):
+    if image.mode in COMMON_MODES:
         return image
     return convert_image(image, "L" if image.mode in ("1", "LA") else "RGB")
 
@@ -104,18 +104,22 @@ class ImageTransform:
                 "known whether the transform expects that. Set the mode that it expects, as "
                 f"--use image_mode=RGB or --use 'image_mode={image.mode}'."
             )
-        return self._in_fitting_mode(in_plain_mode(image))
+        return self._in_fitting_mode(_in_plain_mode(image))
 
     def _in_fitting_mode(self, image: Any) -> Any:
-        """The first result that has the model's input shape, or else the result for RGB."""
-        for mode in dict.fromkeys((image.mode, *COMMON_MODES)) if self.shape else ():
+        """The first result that has the model's input shape, or else the first result."""
+        samples, errors = [], []
+        for mode in dict.fromkeys((image.mode, *COMMON_MODES)):
             try:
-                sample = self.transform(convert_image(image, mode))
-            except Exception:  # If no mode works, the call below raises the error.
+                samples.append(self.transform(convert_image(image, mode)))
+            except Exception as error:  # of the user's transform
+                errors.append(error)
                 continue
-            if _has_shape(sample, self.shape):
-                return sample
-        return self.transform(convert_image(image, "RGB"))
+            if _has_shape(samples[-1], self.shape):
+                return samples[-1]
+        if not samples:
+            raise errors[0]
+        return samples[0]
 
 
 def _has_shape(sample: Any, wanted: Sequence[int]) -> bool:

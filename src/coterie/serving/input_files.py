@@ -7,7 +7,7 @@ import sys
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from coterie.runs.event_text import printable
 from coterie.serving.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note_lines, parse_csv
 from coterie.serving.fit_array import fit_array
 from coterie.serving.image_folders import IMAGES, list_images
+from coterie.serving.input_forms import read_in_any_form
 from coterie.serving.json_samples import parse_json
 from coterie.serving.model import ServedModel, TensorSpec
 
@@ -167,7 +168,9 @@ def read_files(paths: Sequence[Path], model: ServedModel) -> tuple[Samples, list
     """Return the samples of all files in order, and the file of each unless one file was named."""
     reader = FileReader.for_model(model)
     files = [file for path in paths for file in _expand_folder(path)]
-    parts = [reader.read(file) for file in files]
+    parts = read_in_any_form(
+        model, files, lambda form: [*map(replace(reader, specs=form).read, files)]
+    )
     for file, part in zip(files, parts, strict=True):
         for name, values in part.items():
             if values.shape[1:] != (first := parts[0][name].shape[1:]):

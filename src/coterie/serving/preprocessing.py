@@ -17,7 +17,7 @@ from torch.utils.data import default_collate
 
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
-from coterie.serving.images import RawImage, decode_image, in_plain_mode
+from coterie.serving.images import decode_image
 from coterie.serving.model import Arrays, TensorSpec
 from coterie.tasks.data_signature import INPUT
 
@@ -115,8 +115,3 @@ def as_text(raw: str | bytes) -> str:
         return bytes(raw).decode()
     except UnicodeDecodeError as error:
         raise JobError(f"expected text in UTF-8, found {error}; encode it so") from None
-
-
-def read_image(raw: RawImage) -> Any:
-    """An upright PIL image with grey or RGB pixels, from a file's bytes, base64 text or pixels."""
-    return in_plain_mode(decode_image(raw))
