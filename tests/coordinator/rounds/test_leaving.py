@@ -73,3 +73,14 @@ def test_an_agent_without_work_is_dismissed_at_once() -> None:
     h.send("c", messages.LeaveRequest())
     assert dismissed(h) == {"c"}
     assert not h.messages_of(messages.SendState)
+
+
+def test_a_single_trainer_gets_more_work_after_the_idle_agent_has_left() -> None:
+    h = CoordinatorHarness(2, until={"epochs": 500.0})
+    h.sample_s, h.num_train = {"b": 10.0}, 64_000
+    h.connect().run_until(lambda: h.memberships[-1:] == [("a",)] and h.messages_of(messages.Block))
+    (block,) = h.messages_of(messages.Block)
+    h.send("b", messages.LeaveRequest())
+    # A worker reports the round that the block names, and later rounds only on request.
+    h.run_until(lambda: h.reported_rounds["a"] == block.tells)
+    assert len(h.messages_of(messages.Block)) == 2

@@ -121,12 +121,12 @@ def _lease(
     )
 
 
-def is_next_block_due(run: Run, first_round: int) -> bool:
-    """Whether the block that began at `first_round` is almost done.
+def is_next_block_due(run: Run, awaited_round: int) -> bool:
+    """Whether the round is done after which the next block is issued.
 
     Every member of the newest round must have reported it: the slowest one reports last.
     """
-    reported, awaited_round = run.progress.reported_rounds, _awaited_round(run, first_round)
+    reported = run.progress.reported_rounds
     if run.progress.ledger.committed < awaited_round:
         return False
     return not missing_reports(run, min(awaited_round, max(reported.values(), default=0)))
@@ -167,10 +167,10 @@ def _lookahead_s(run: Run) -> float:
 
 def wait_for_block(run: Run, first_round: int) -> Wait:
     """Wait until the next block is due."""
+    # The lookahead may change meanwhile, but members report only the round that the block names.
+    awaited_round = _awaited_round(run, first_round)
     return _wait_for_rounds(
-        run,
-        lambda: run.is_interrupted or is_next_block_due(run, first_round),
-        _awaited_round(run, first_round),
+        run, lambda: run.is_interrupted or is_next_block_due(run, awaited_round), awaited_round
     )
 
 
