@@ -11,6 +11,7 @@ import pytest
 
 from coterie.errors import JobError
 from coterie.serving.http.access import Access
+from coterie.serving.http.answer import CLIENT_LEFT, WATCH
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.body import BodyReader
 from coterie.serving.replicas.front import FrontApp
@@ -165,6 +166,24 @@ def test_the_front_is_not_live_while_all_of_its_replicas_hang():
         for name, is_hung in (("a", True), ("b", True), ("a", False)):
             front.pool.set_hung(name, is_hung)
             found.append((await ask(front, "GET", "/livez")).status)
+            assert (await ask(front, "POST", INFER, REQUEST)).status == found[-1]
         return found, [*front.pool.routing.loads]
 
     assert with_front(Replicas("a", "b"), play) == ([200, 503, 200], ["a"])
+
+
+def test_a_request_whose_client_leaves_is_dropped_without_an_error():
+    async def play(front):
+        async def watched(scope, receive, send):
+            await front({**scope, WATCH: lambda task: None}, receive, sent.append)
+
+        sent, figures = [], replicas.app.figures
+        asking = asyncio.create_task(ask(watched, "POST", INFER, REQUEST))
+        while not figures.num_waiting_rows:
+            await asyncio.sleep(0)
+        asking.cancel(CLIENT_LEFT)
+        await asyncio.gather(asking, return_exceptions=True)
+        return sent, front.figures.num_by_status.total(), front.pool.routing.loads["a"].num_open
+
+    replicas = Replicas("a")
+    assert with_front(replicas, play) == ([], 0, 0)

@@ -40,7 +40,8 @@ async def send_or_refuse(
     except ClientLeft:
         return
     except asyncio.CancelledError as cancelled:
-        if CLIENT_LEFT not in cancelled.args:
+        # The application of a pipeline runs within the front's task, and leaves this to it.
+        if WATCH not in scope or CLIENT_LEFT not in cancelled.args:
             raise
         return
     except Refusal as refusal:

@@ -7,6 +7,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
+from coterie.serving.batching import Stalled
 from coterie.serving.http.refusal import Refusal
 from coterie.serving.replicas.routing import Routing
 from coterie.serving.replicas.wire import Frames
@@ -89,6 +90,8 @@ class ReplicaPool:
     async def _choose(self, lost: Collection[str]) -> str:
         if (name := self.routing.choose(lost)) is not None:
             return name
+        if self.hung:
+            raise Refusal(503, str(Stalled()), [(b"retry-after", b"1")])
         try:
             async with asyncio.timeout(self.max_wait_s):
                 while (name := self.routing.choose(lost)) is None:
