@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 from pydantic import field_validator, model_validator
 
 from coterie.config.fields import CallableRef, JobSection, with_short_form
+from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
 from coterie.errors import JobError
 
@@ -21,6 +22,7 @@ ALGORITHMS = {  # the short names, in place of module:class
     "mappo": "coterie.tasks.multi_agent:MAPPO",
     "self-play": "coterie.tasks.multi_agent:SelfPlay",
 }
+SPACE_VERSION: Final = 2  # of the rules by which observations and actions are scaled
 ADAM = "coterie.tasks.reinforcement:Adam"
 _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # of the job's other keys, by algorithm
     ALGORITHMS["ppo"]: {
@@ -101,6 +103,11 @@ class ReinforcementSpec(JobSection):
     model: CallableRef | None = None
     """() -> torch.nn.Module from observations to features, one row each; by default chosen by the
     shape of observations."""
+    space_version: Literal[1, 2] | None = None
+    """The rules by which observations and actions are scaled; by default the newest, or those of
+    the run that is resumed."""
+    use: UseSpec | None = None
+    """How `predict`, `export` and `serve` use the trained policy."""
 
     @field_validator("environment", mode="before")
     @classmethod
@@ -113,6 +120,10 @@ class ReinforcementSpec(JobSection):
         """The environment as the job names it."""
         found = self.environment
         return found if isinstance(found, str) else found.call
+
+    def as_stored(self) -> ReinforcementSpec:
+        """The spec of an existing run. Runs that name no `space_version` were trained with 1."""
+        return self.model_copy(update={"space_version": self.space_version or 1})
 
     @property
     def scores(self) -> tuple[str, ...]:

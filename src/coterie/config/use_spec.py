@@ -35,6 +35,8 @@ class UseSpec(JobSection):
     """Names of the classes, in the order of predictions; by default those of the data."""
     shape: list[int] | None = None
     """The shape of one input of the model, -1 for any size; by default as the data say."""
+    raw: bool = False
+    """Whether a policy returns the outputs of its network instead of the environment's actions."""
 
     @model_validator(mode="after")
     def _check_single_way(self) -> UseSpec:

@@ -40,7 +40,7 @@ class TrainedAgent:
                 f"expected a run of kind reinforcement, found {getattr(spec, 'kind', 'a script')}; "
                 f"its scores are in {folder / 'events.jsonl'}"
             )
-        task = from_spec(name or job.name, spec, job.root)
+        task = from_spec(name or job.name, spec.as_stored(), job.root)
         assert isinstance(task, ReinforcementTask)
         weights = folder / best_file(name)
         if weights.is_file():

@@ -25,6 +25,7 @@ from coterie.engines.run_folder import (
     find_resume_point,
     open_run_folder,
 )
+from coterie.engines.space_versions import pin_space_versions, with_space_versions
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.machine.resources import visible_gpus
 from coterie.machine.torch_import import import_torch
@@ -57,6 +58,8 @@ def launch(
     check_named_code(job)
     check_installed(job)
     resume_point = find_resume_point(job, resume)
+    job = pin_space_versions(job, resume_point.checkpoint_folder if resume_point else None)
+    setups = setups and with_space_versions(setups, job)
     with (
         open_run_folder(job, runs, resume) as run_folder,
         closing(TrackerProcesses(run_folder, job.track)) as trackers,

@@ -10,6 +10,7 @@ from typing import Any
 from coterie.config.fields import CallableRef
 from coterie.config.hidden_secrets import hide_secrets, is_secret_key
 from coterie.config.job import Job
+from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateSpec
 from coterie.runs.best_weights import all_scores, best_file, event_fields
@@ -31,7 +32,7 @@ def weights_summary(job: Job, run_folder: Path, checkpoint_folder: Path | None) 
 
 
 def load_code(job: Job, weights: Path) -> list[str]:
-    """Three lines that load a file of weights, to be run in the folder of the job's code.
+    """Lines that load a file of weights, to be run in the folder of the job's code.
 
     >>> task = {"model": {"call": "m:net", "with": {"width": 8}}, "train": "m:a", "test": "m:b"}
     >>> job = Job(name="x", task=task, optimizer="torch.optim:SGD", batch=8, until={"steps": 9})
@@ -42,7 +43,10 @@ def load_code(job: Job, weights: Path) -> list[str]:
     """
     if Path(job.root).resolve() != Path.cwd():
         weights = weights.resolve()
-    module, call = _model_call(job, weights)
+    task, spec = _task_of(job, weights)
+    if isinstance(spec, ReinforcementSpec):
+        return _policy_code(spec, weights, task)
+    module, call = _model_call(job, spec)
     return [
         f"import {', '.join([*module, 'safetensors.torch'])}",
         f"model = {call}",
@@ -50,30 +54,44 @@ def load_code(job: Job, weights: Path) -> list[str]:
     ]
 
 
-def _model_call(job: Job, weights: Path) -> tuple[Sequence[str], str]:
+def _task_of(job: Job, weights: Path) -> tuple[str, AnySpec | None]:
+    """The task that weights belong to; its name is empty unless tasks are separate."""
+    if not isinstance(job.task, SeparateSpec):
+        return "", job.task
+    tasks = job.task.tasks
+    task = {best_file(task): task for task in tasks}.get(weights.name, weights.parent.name)
+    task = task if task in tasks else next(iter(tasks))
+    return task, tasks[task]
+
+
+def _policy_code(spec: ReinforcementSpec, weights: Path, task: str) -> list[str]:
+    """A policy needs `coterie.load`, because its weights say nothing of the action space."""
+    is_best = weights.name == best_file(task)
+    run = weights.parents[0 if is_best else 3 if task else 2] / task
+    arguments = [f'"{run.as_posix()}"', *([] if is_best else ['"latest"'])]
+    references = (spec.environment, spec.algorithm, spec.model)
+    if any(
+        isinstance(r, CallableRef) and r.call.startswith(f"{THIS_PROCESS}:") for r in references
+    ):
+        return [
+            "import coterie",
+            "task = ...  # the task that you trained",
+            f"model = coterie.load({', '.join(arguments)}, model=task)",
+        ]
+    return ["import coterie", f"model = coterie.load({', '.join(arguments)})"]
+
+
+def _model_call(job: Job, spec: AnySpec | None) -> tuple[Sequence[str], str]:
     """The module to import, and the call that makes the model; dots where only the user knows."""
     if job.script is not None:
         return (), f"...  # as {job.script.path} makes it"
-    spec: AnySpec | None = job.task
-    if isinstance(spec, SeparateSpec):
-        names = {best_file(task): task for task in spec.tasks}
-        task = names.get(weights.name, weights.parent.name)
-        spec = spec.tasks.get(task, next(iter(spec.tasks.values())))
-    if isinstance(spec, ReinforcementSpec):
-        return _agent_call(spec)
-    if spec is None or isinstance(spec, MultiSpec) or spec.kind not in PLAIN_KINDS:
+    if (
+        spec is None
+        or isinstance(spec, MultiSpec | SeparateSpec | ReinforcementSpec)
+        or spec.kind not in PLAIN_KINDS
+    ):
         return (), "...  # as the job makes it"
     return _call_text(spec.model)
-
-
-def _agent_call(spec: ReinforcementSpec) -> tuple[Sequence[str], str]:
-    """The call that makes the networks of an agent."""
-    if spec.model is not None or not isinstance(spec.environment, str):
-        return (), "...  # as the job makes it"
-    algorithm = spec.algorithm
-    kwargs = {"environment": spec.environment, **algorithm.kwargs}
-    modules, call = _call_text(CallableRef(call=algorithm.call, kwargs=kwargs))
-    return modules, f"{call}.build()" if modules else call
 
 
 def _call_text(ref: CallableRef) -> tuple[Sequence[str], str]:

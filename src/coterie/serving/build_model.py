@@ -9,7 +9,6 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
-from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import (
     AnySpec,
     ClustersSpec,
@@ -21,7 +20,7 @@ from coterie.config.task_specs import (
 from coterie.errors import CheckpointError, JobError
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import Signature
-from coterie.tasks.kinds import from_spec, model_source
+from coterie.tasks.kinds import model_source
 from coterie.tasks.lightning.task import set_up_module
 from coterie.tasks.network import MultiTaskNet
 from coterie.tasks.references import instantiate
@@ -66,8 +65,7 @@ def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signat
                     if name.startswith("encoder.")
                 }
                 return load_weights(built("model", model_source(spec.model, root)), encoder)
-            case ReinforcementSpec():
-                return load_weights(from_spec("policy", spec, root).build(), weights)
+        assert spec.model is not None  # only policies lack one, and `load_trained` builds those
         module = built("model", model_source(spec.model, root))
         if isinstance(spec, LightningSpec) and find_difference(module.state_dict(), weights):
             set_up_module(module)  # some make their layers only then

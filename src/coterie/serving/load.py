@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +13,9 @@ from torch import nn
 
 from coterie.config.fields import CallableRef
 from coterie.config.named_code import THIS_PROCESS
+from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import AnySpec
+from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import best_device, fork_random_state
@@ -23,13 +25,15 @@ from coterie.runs.signature import Signature
 from coterie.runs.stored_weights import BEST, StoredWeights
 from coterie.serving.build_model import Weights, build_from_job, load_weights, read_weights
 from coterie.serving.huggingface import load_folder
+from coterie.serving.policy import add_actions, remove_actions, serve_actions
 from coterie.serving.source import Source
-from coterie.tasks.kinds import model_source
+from coterie.tasks.kinds import model_source, reinforcement_task
+from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.samples import built
 
 MAX_TRIES = 3  # a run that goes on may delete a checkpoint that is being read
 
-ModelSource = nn.Module | Callable[[], nn.Module] | str
+ModelSource = nn.Module | Callable[[], nn.Module] | str | ReinforcementTask
 
 
 @dataclass(frozen=True)
@@ -41,6 +45,7 @@ class TrainedModel:
     source: Source
     signature: Signature
     metrics: Mapping[str, float] = field(default_factory=dict)  # of its scores, where known
+    policy_task: ReinforcementTask | None = None  # that trained it, if it is a policy
 
 
 def load(
@@ -50,6 +55,7 @@ def load(
     device: str | None = None,
     model: ModelSource | None = None,
     runs: str | Path = DEFAULT_RUNS_FOLDER,
+    raw: bool = False,
 ) -> nn.Module:
     """The trained model of a run as a plain torch module, in evaluation mode.
 
@@ -58,11 +64,19 @@ def load(
     latest, and says so. `device` is by default the GPU if there is one. A script's run does not say
     how its model is made: `model` does, a function, a class, a module to fill or `module:callable`.
 
+    A policy with continuous actions returns them as the environment takes them, and a discrete one
+    returns logits. Both gain the method `action(observations, action_mask=None)`. With `raw`, you
+    get the network alone. If the job cannot name the environment, as in a notebook, pass the task
+    that was trained as `model`.
+
     >>> load("runs/none")
     Traceback (most recent call last):
     coterie.errors.JobError: expected the folder of a run, ... found 'runs/none'; ...
     """
-    return load_trained(Source.find(run, runs), step, device=device, model=model).module
+    trained = load_trained(Source.find(run, runs), step, device=device, model=model)
+    if trained.policy_task is not None and not raw:
+        add_actions(trained.module, trained.policy_task)
+    return trained.module
 
 
 def load_trained(
@@ -78,8 +92,13 @@ def load_trained(
         return TrainedModel(module, source.newest_version(), source, Signature())
     stored, weights = read_stored(source, step)
     signature = source.signature() or Signature()
-    if model is not None:
+    task = _policy_task(source, model)
+    if task is not None and (model is None or isinstance(model, ReinforcementTask)):
+        with fork_random_state():
+            module = load_weights(task.build(), weights)
+    elif model is not None:
         module = load_weights(built_by_user(model, source), weights)
+        remove_actions(module)  # an earlier `load` may have filled the same module
     elif source.spec is None or _is_anonymous(source.spec):
         raise JobError(
             f"expected a model for the weights in {source.path}, found no name of one; name the "
@@ -88,7 +107,45 @@ def load_trained(
     else:
         module = build_from_job(source.spec, source.root, weights, signature)
     module = _move(module, device)
-    return TrainedModel(module, stored.version, source, signature, stored.metrics)
+    return TrainedModel(module, stored.version, source, signature, stored.metrics, task)
+
+
+def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask | None:
+    """The task of a reinforcement learning run, if its job names all that is needed to build it."""
+    spec = source.spec.as_stored() if isinstance(source.spec, ReinforcementSpec) else None
+    if isinstance(model, ReinforcementTask):
+        version = spec.space_version if spec is not None else None
+        return replace(model, space_version=version or model.space_version)
+    if spec is None or (model is None and _is_anonymous(spec)):
+        return None
+    if model is not None:  # the user's module replaces the network, and only the spaces are read
+        spec = spec.model_copy(update={"model": None})
+    try:
+        with fork_random_state():
+            task = reinforcement_task("policy", spec, source.root)
+            _ = task.spaces  # makes the environment
+    except JobError as error:
+        if model is None:
+            raise
+        _say_once(
+            "The policy returns the raw outputs of its network, because its task could not be "
+            f"built ({error}). To get actions, pass the task itself as `model`."
+        )
+        return None
+    return task
+
+
+def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
+    """A policy with the inputs and outputs that it is served with; any other model as it is."""
+    if trained.policy_task is None or use.raw:
+        return trained
+    signature = serve_actions(trained.module, trained.policy_task)
+    if len(signature.inputs) > 1 and (use.transform or use.tokenizer or use.shape):
+        raise JobError(
+            "This policy takes an `action_mask` as a second input, so `use` cannot set a "
+            "transform, tokenizer or shape. Remove that key, or add `--use raw=true` for logits."
+        )
+    return replace(trained, signature=signature)
 
 
 def read_stored(source: Source, step: str | int) -> tuple[StoredWeights, Weights]:

@@ -18,7 +18,7 @@ from coterie.serving import huggingface
 from coterie.serving.choose_batching import generator_batching, model_batching
 from coterie.serving.choose_preprocessing import choose_preprocessing
 from coterie.serving.guess_input import guess_signature
-from coterie.serving.load import ModelSource, TrainedModel, load_trained
+from coterie.serving.load import ModelSource, TrainedModel, load_trained, with_served_actions
 from coterie.serving.made_up_inputs import find_outputs
 from coterie.serving.model import TensorSpec
 from coterie.serving.sentence_embeddings import with_pooling
@@ -58,6 +58,7 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
     if found.is_huggingface and use_spec.pooling:
         module = with_pooling(module, found.path)
         trained = replace(trained, module=module)
+    trained = with_served_actions(trained, use_spec)
     if found.is_huggingface and huggingface.can_generate(module):
         tokenizer = huggingface.load_tokenizer(use_spec.tokenizer or str(found.path), found.root)
         generator = huggingface.TextGenerator(found.name, trained.version, module, tokenizer)

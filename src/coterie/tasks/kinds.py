@@ -99,7 +99,7 @@ def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
         case MultiSpec():
             return _build_multitask(name, spec, root)
         case ReinforcementSpec():
-            return _build_reinforcement(name, spec, root)
+            return reinforcement_task(name, spec, root)
         case SeparateSpec():
             raise JobError(f"{name}: expected one task, found several with models of their own")
 
@@ -186,7 +186,8 @@ def _build_prototypes(
     )
 
 
-def _build_reinforcement(name: str, spec: ReinforcementSpec, root: str) -> ReinforcementTask:
+def reinforcement_task(name: str, spec: ReinforcementSpec, root: str) -> ReinforcementTask:
+    """The task of a job that learns by acting, without the trial steps that `from_spec` takes."""
     environment, model = spec.environment, spec.model
     task: object = instantiate(
         spec.algorithm,
@@ -195,7 +196,8 @@ def _build_reinforcement(name: str, spec: ReinforcementSpec, root: str) -> Reinf
         None if model is None else model_source(model, root),
     )
     if isinstance(task, ReinforcementTask):
-        return dataclasses.replace(task, name=name)
+        version = min(task.space_version, spec.space_version or task.space_version)
+        return dataclasses.replace(task, name=name, space_version=version)
     raise JobError(
         f"expected algorithm to be ppo, dqn, sac or a subclass of Algorithm, found "
         f"{type(task).__name__}; name a class of coterie.tasks.reinforcement, or one of yours"

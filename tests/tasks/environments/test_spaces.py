@@ -47,3 +47,20 @@ def test_other_actions_are_refused(space: Any) -> None:
         JobError, match=r"expected (actions that are|at most 4,096 combinations of) choices"
     ):
         ActionMap.of(space)
+
+
+HUGE = np.finfo(np.float32).max
+
+
+@pytest.mark.parametrize(
+    ("low", "high", "expected"),
+    [
+        ([10, -np.inf], [30, np.inf], [25.0, 0.5]),
+        ([10, -np.inf], [np.inf, -10], [10.5, -10.0]),
+        ([-HUGE, 0], [HUGE, 1e10], [0.5, 0.5]),
+        ([2**30, 3], [2**31, 3], [1.75 * 2**30, 3.0]),
+    ],
+)
+def test_each_number_is_scaled_by_its_own_bounds(low: Any, high: Any, expected: Any) -> None:
+    space = spaces.Box(np.float32(low), np.float32(high))
+    assert ActionMap.of(space)(np.float32([0.5, 0.5])).tolist() == expected

@@ -6,11 +6,13 @@ Legend: V environments, K those that are addressed.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
+
+from coterie.tasks.environments.layouts import Bounds, Choices, Part
 
 Indices = NDArray[np.intp]
 
@@ -27,7 +29,12 @@ class Spaces:
     num_actions: int = 0  # to choose from; 0 if actions are continuous
     action_size: int = 0  # the numbers of a continuous action
     is_bounded: bool = True  # whether each of these has bounds
-    observation_dtype: type[np.generic] = np.float32  # or uint8, for images
+    observation_dtype: type[np.generic] = np.float32  # or uint8, for images and grids
+    # The rest is known only of Gymnasium's spaces.
+    parts: tuple[Part, ...] = field(default=(), compare=False, repr=False)
+    actions: Choices | Bounds | None = field(default=None, compare=False, repr=False)
+    # Where the flattened observation holds an action mask.
+    mask_columns: slice | None = field(default=None, compare=False, repr=False)
 
     @property
     def is_discrete(self) -> bool:
@@ -71,3 +78,9 @@ class Environments(Protocol):
 
     def close(self) -> None:
         """Free what the environments hold."""
+
+
+def masks_of(environments: Environments, which: Indices) -> NDArray[np.bool_] | None:
+    """The actions that these environments allow now, (K, choices); None if they give no masks."""
+    masks = getattr(environments, "action_masks", None)
+    return masks(which) if masks else None

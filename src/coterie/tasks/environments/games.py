@@ -5,7 +5,8 @@ the player sees, a 1 for each choice that is forbidden, then zeros. Its action i
 players in a row, each as wide as the widest; a choice is one number. So games are restarted, stored
 and recorded as other environments are.
 
-Legend: K games that are addressed, P players, D numbers that a player sees, W columns of the table.
+Legend: K games that are addressed, P players, D numbers that a player sees, W columns of the table,
+A choices, X numbers of an action.
 """
 
 from __future__ import annotations
@@ -75,3 +76,16 @@ def kind_of(player: str) -> str:
     ('predator', 'Striker?team=1', 'player')
     """
     return re.sub(r"(\?agent_id=)?[-_ \d]*$", "", player) or "player"
+
+
+def random_actions(
+    players: Players, tables_KPW: NDArray[Any], random: np.random.Generator
+) -> NDArray[Any]:
+    """Any action that is allowed, (K, P, X)."""
+    size = joint_spaces(players).action_size // len(players)
+    actions_KPX = random.uniform(-1, 1, (*tables_KPW.shape[:2], size))
+    for row, spaces in enumerate(players.values()):
+        if spaces.is_discrete:
+            forbidden_KA = tables_KPW[:, row, forbidden_columns(spaces)]
+            actions_KPX[:, row, 0] = (random.random(forbidden_KA.shape) - forbidden_KA).argmax(1)
+    return actions_KPX

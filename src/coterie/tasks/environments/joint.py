@@ -13,8 +13,8 @@ import gymnasium
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
-from coterie.tasks.environments.base import Spaces
 from coterie.tasks.environments.games import (
     ACTING,
     FIRST_SEEN,
@@ -24,28 +24,23 @@ from coterie.tasks.environments.games import (
     kind_of,
     seen_columns,
 )
+from coterie.tasks.environments.layouts import Bounds
 from coterie.tasks.environments.old_gym import as_gymnasium_space
 from coterie.tasks.environments.pettingzoo_calls import Report, Reports, calls_of, without_mask
-from coterie.tasks.environments.spaces import ActionMap, ObservationMap
+from coterie.tasks.environments.spaces import ActionMap, ObservationMap, spaces_of
 
 
 class Seat:
     """The row of one player."""
 
-    def __init__(self, game: Any, player: Any) -> None:
+    def __init__(self, game: Any, player: Any, space_version: int = SPACE_VERSION) -> None:
         self.player = player
         space = without_mask(as_gymnasium_space(game.observation_space(player)))
         self._seen = ObservationMap.of(
-            gymnasium.spaces.Dict(space) if isinstance(space, dict) else space
+            gymnasium.spaces.Dict(space) if isinstance(space, dict) else space, space_version
         )
-        self._actions = actions = _action_map(as_gymnasium_space(game.action_space(player)))
-        self.spaces = Spaces(
-            self._seen.shape,
-            actions.num_choices,
-            actions.size,
-            actions.is_bounded,
-            self._seen.dtype,
-        )
+        self._actions = _action_map(as_gymnasium_space(game.action_space(player)), space_version)
+        self.spaces = spaces_of(self._seen, self._actions)
 
     def action(self, numbers_X: NDArray[Any]) -> Any:
         """The action as the game takes it."""
@@ -67,9 +62,9 @@ class Seat:
 class JointEnvironment(gymnasium.Env[Any, Any]):
     """All players of a game as one; the reward is the mean of theirs."""
 
-    def __init__(self, game: Any) -> None:
+    def __init__(self, game: Any, space_version: int = SPACE_VERSION) -> None:
         self._game, self._calls = game, calls_of(game)
-        self._seats = [Seat(game, player) for player in self._calls.players()]
+        self._seats = [Seat(game, player, space_version) for player in self._calls.players()]
         if not self._seats:
             raise JobError("expected a game with players, found no possible_agents; name them")
         self.players = {str(seat.player): seat.spaces for seat in self._seats}
@@ -125,9 +120,15 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
         self._game.close()
 
 
-def _action_map(space: Any) -> ActionMap:
+def _action_map(space: Any, space_version: int) -> ActionMap:
     if not (isinstance(space, gymnasium.spaces.Box) and np.issubdtype(space.dtype, np.integer)):
-        return ActionMap.of(space)
+        return ActionMap.of(space, space_version)
     # ML-Agents 1.1 declares continuous actions so, and would cut all between −1 and 1 to 0.
-    floats = ActionMap.of(gymnasium.spaces.Box(np.float32(space.low), np.float32(space.high)))
-    return replace(floats, convert=lambda numbers: floats(numbers).round().astype(space.dtype))
+    floats = ActionMap.of(
+        gymnasium.spaces.Box(np.float32(space.low), np.float32(space.high)), space_version
+    )
+    assert isinstance(floats.layout, Bounds)
+    bounds = replace(floats.layout, low_X=space.low.ravel(), high_X=space.high.ravel())
+    return replace(
+        floats, convert=lambda numbers: floats(numbers).round().astype(space.dtype), layout=bounds
+    )

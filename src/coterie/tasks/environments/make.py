@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie.config.installed import require_package
+from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.tasks.environments.base import Environments
 from coterie.tasks.environments.cartpole import CartPole
@@ -33,6 +34,23 @@ ARRAY_NATIVE: dict[str, Callable[[int, int], Environments]] = {
 
 
 @dataclass(frozen=True)
+class Versioned:
+    """A source whose spaces are read by the rules of an earlier `space_version`."""
+
+    source: EnvironmentSource
+    space_version: int
+
+    def __call__(self, **options: Any) -> Any:
+        """One environment, with Gymnasium's interface."""
+        return make_single(self.source, **options)
+
+
+def space_version_of(source: EnvironmentSource) -> int:
+    """The version of the rules by which the spaces of a source are read."""
+    return source.space_version if isinstance(source, Versioned) else SPACE_VERSION
+
+
+@dataclass(frozen=True)
 class Game:
     """The source of a game of several players, as that of an environment: see `games`."""
 
@@ -42,7 +60,7 @@ class Game:
         """One game, with Gymnasium's interface."""
         from coterie.tasks.environments.joint import JointEnvironment
 
-        return JointEnvironment(make_single(self.source, **options))
+        return JointEnvironment(make_single(self.source, **options), space_version_of(self.source))
 
     def players(self) -> Players:
         """What each player perceives and may do; JobError if this is no game."""
@@ -62,7 +80,8 @@ def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environ
     """
     with _explaining_errors(source):
         if (native := _array_native(source)) is None:
-            return SingleEnvironments(functools.partial(make_single, source), num, seed)
+            make = functools.partial(make_single, source)
+            return SingleEnvironments(make, num, seed, space_version_of(source))
         environments = native(num, seed)
     is_game, name = hasattr(environments, "players"), describe(source)
     if is_game and not isinstance(source, Game):
@@ -85,7 +104,7 @@ def is_array_native(source: EnvironmentSource) -> bool:
 
 
 def _array_native(source: EnvironmentSource) -> Callable[..., Environments] | None:
-    if isinstance(source, Game):
+    if isinstance(source, Game | Versioned):
         return _array_native(source.source)
     if isinstance(source, str):
         return ARRAY_NATIVE.get(source)
@@ -110,6 +129,8 @@ def _explaining_errors(source: EnvironmentSource) -> Iterator[None]:
 
 def make_single(source: EnvironmentSource, **options: Any) -> Any:
     """One environment with Gymnasium's interface; a function gets the options that it takes."""
+    if isinstance(source, Versioned):
+        return source(**options)
     if source in OWN if isinstance(source, str) else is_array_native(source):
         raise JobError(
             f"expected an environment that draws images, found {describe(source)}, which is "
@@ -134,7 +155,7 @@ def describe(source: EnvironmentSource) -> str:
     """
     if isinstance(source, str):
         return source
-    if isinstance(source, Game):
+    if isinstance(source, Game | Versioned):
         return describe(source.source)
     function = source.func if isinstance(source, functools.partial) else source
     return str(getattr(function, "__name__", type(function).__name__))

@@ -9,8 +9,9 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from coterie.errors import JobError
+from coterie.tasks.environments.spaces import MASK
 
-MASK, OBSERVATION = "action_mask", "observation"
+OBSERVATION = "observation"
 
 
 class Report(NamedTuple):

@@ -1,6 +1,6 @@
 """Several environments that step one by one: those of Gymnasium, and one's own with its interface.
 
-Legend: V environments, K those that are addressed.
+Legend: V environments, K those that are addressed, A choices.
 """
 
 from __future__ import annotations
@@ -16,17 +16,29 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import CheckpointError, JobError, TrainingError, quoted
-from coterie.tasks.environments.base import Indices, Outcome, Spaces
+from coterie.tasks.environments.base import Indices, Outcome
 from coterie.tasks.environments.deadline import Deadline
 from coterie.tasks.environments.episode_log import EpisodeLog
+from coterie.tasks.environments.layouts import Choices
 from coterie.tasks.environments.old_gym import with_gymnasium_calls
-from coterie.tasks.environments.spaces import ActionMap, ObservationMap
+from coterie.tasks.environments.spaces import (
+    MASK,
+    ActionMap,
+    ObservationMap,
+    find_mask_columns,
+    spaces_of,
+)
 
 MAX_FAILURES = 5  # of one environment without a step between them
 MAX_PROBLEMS = 20  # that are reported: each error may have a text of its own
 STEP_TIMEOUT_S = 60.0  # unless the environment has a `timeout_s`
 START_TIMEOUT_S = 600.0
+
+
+class _UnfitMask(JobError):
+    """An action mask has the wrong size, which no restart can repair."""
 
 
 class SingleEnvironments:
@@ -35,7 +47,9 @@ class SingleEnvironments:
     One that raises an error, or does not answer in time, loses this step and is built anew.
     """
 
-    def __init__(self, make: Callable[[], Any], num: int, seed: int) -> None:
+    def __init__(
+        self, make: Callable[[], Any], num: int, seed: int, space_version: int = SPACE_VERSION
+    ) -> None:
         self.num = num
         self.problems: Sequence[str] = ()
         self._make, self._seeds = make, np.random.default_rng(seed)
@@ -46,15 +60,11 @@ class SingleEnvironments:
         first = self._environments[0]
         inner_timeout_s = getattr(getattr(first, "unwrapped", None), "timeout_s", STEP_TIMEOUT_S)
         self._timeout_s = float(getattr(first, "timeout_s", inner_timeout_s))
-        self._observations = ObservationMap.of(first.observation_space)
-        self._actions = ActionMap.of(first.action_space)
-        self.spaces = Spaces(
-            observation_shape=self._observations.shape,
-            num_actions=self._actions.num_choices,
-            action_size=self._actions.size,
-            is_bounded=self._actions.is_bounded,
-            observation_dtype=self._observations.dtype,
-        )
+        self._observations = ObservationMap.of(first.observation_space, space_version)
+        self._actions = ActionMap.of(first.action_space, space_version)
+        mask_columns = find_mask_columns(first.observation_space, self._actions)
+        self.spaces = spaces_of(self._observations, self._actions, mask_columns)
+        self._masks_VA: NDArray[np.bool_] | None = None  # until an environment gives one
         self._is_seeded = [False] * num  # once each: a seed at every reset would repeat episodes
         self._num_failures = [0] * num
         blank = np.zeros(self._observations.shape, self._observations.dtype)
@@ -85,15 +95,37 @@ class SingleEnvironments:
     def _begin(self, index: int, log: EpisodeLog) -> None:
         seed = {} if log.seed is None else {"seed": log.seed}
         with Deadline(self._timeout_s):
-            observation, _ = self._environments[index].reset(**seed)
-        self._observe(index, observation)
+            observation, info = self._environments[index].reset(**seed)
+        self._observe(index, observation, info)
         self._is_seeded[index], self._logs[index] = True, log
 
-    def _observe(self, index: int, observation: Any, reward: float = 0.0) -> None:
+    def _observe(self, index: int, observation: Any, info: Any, reward: float = 0.0) -> None:
         array = self._observations(observation)
         if not (math.isfinite(reward) and np.isfinite(array).all()):
             raise ValueError("its observation or reward is not finite")
         self._last_observations[index] = array
+        if (columns := self.spaces.mask_columns) is not None:
+            self._set_mask(index, array[columns])
+        else:
+            self._set_mask(index, info.get(MASK) if isinstance(info, Mapping) else None)
+
+    def _set_mask(self, index: int, mask: Any) -> None:
+        choices = self.spaces.actions
+        if (mask is None and self._masks_VA is None) or not isinstance(choices, Choices):
+            return
+        if self._masks_VA is None:
+            self._masks_VA = np.ones((self.num, self.spaces.num_actions), dtype=bool)
+        try:
+            self._masks_VA[index] = True if mask is None else choices.allowed(mask)
+        except ValueError as error:
+            raise _UnfitMask(
+                f"The environment's `{MASK}` does not fit its action space: {error}. Return a 1 "
+                "for each allowed action and a 0 for each forbidden one."
+            ) from error
+
+    def action_masks(self, which: Indices) -> NDArray[np.bool_] | None:
+        """The actions that these environments allow now, (K, A); None if they give no masks."""
+        return None if self._masks_VA is None else self._masks_VA[which]
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
         """Act in these environments, once in each."""
@@ -107,7 +139,7 @@ class SingleEnvironments:
                     deadline.renew()
                     given = self._environments[index].step(self._actions(action))
                     observation, rewards_K[at], terminated_K[at], truncated_K[at], info = given
-                    self._observe(index, observation, rewards_K[at])
+                    self._observe(index, observation, info, rewards_K[at])
                 except Exception as error:  # of the user's code
                     self._discard(index, "step", error)
                     rewards_K[at], terminated_K[at], truncated_K[at] = 0.0, False, True
@@ -127,6 +159,8 @@ class SingleEnvironments:
 
     def _discard(self, index: int, call: str, error: Exception) -> None:
         """Close a failed environment, for `reset` to replace; TrainingError if it always fails."""
+        if isinstance(error, _UnfitMask):
+            raise error
         self._num_failures[index] += 1
         if self._num_failures[index] >= MAX_FAILURES:
             raise TrainingError(
@@ -166,7 +200,8 @@ class SingleEnvironments:
         self._begin(index, log)
         for action in np.array(log.actions, dtype=np.float32):
             with Deadline(self._timeout_s):
-                self._observe(index, environment.step(self._actions(action))[0])
+                observation, *_, info = environment.step(self._actions(action))
+            self._observe(index, observation, info)
 
     def close(self) -> None:
         """Close all environments."""

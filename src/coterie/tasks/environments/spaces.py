@@ -3,29 +3,37 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
+from coterie.tasks.environments.base import Spaces
+from coterie.tasks.environments.layouts import Bounds, Choices, Part
 from coterie.tasks.environments.old_gym import as_gymnasium_space
 
 MAX_COMBINATIONS = 4096  # of several choices: a network has an output for each
+MASK = "action_mask"
 
 
 @dataclass(frozen=True)
 class ObservationMap:
-    """Makes an array of each observation: images keep their shape, all else becomes float32."""
+    """Makes an array of each observation: a Box keeps its shape, and other spaces are flattened.
+
+    Bytes in three or more dimensions stay bytes, and all else becomes float32.
+    """
 
     shape: tuple[int, ...]
     dtype: type[np.generic]
     convert: Callable[[Any], Any]
+    parts: tuple[Part, ...] = ()
 
     @classmethod
-    def of(cls, space: Any) -> ObservationMap:
+    def of(cls, space: Any, space_version: int = SPACE_VERSION) -> ObservationMap:
         """For a space; numbers of a choice become vectors with a single 1.
 
         >>> from gymnasium.spaces import Discrete
@@ -37,7 +45,9 @@ class ObservationMap:
         space = as_gymnasium_space(space)
         if isinstance(space, spaces.Box):
             is_image = space.dtype == np.uint8 and len(space.shape) >= 3
-            return cls(tuple(space.shape), np.uint8 if is_image else np.float32, lambda x: x)
+            shape = tuple(space.shape) or (1,) * (space_version > 1)
+            parts = _parts_of(space, space_version)
+            return cls(shape, np.uint8 if is_image else np.float32, lambda x: x, parts)
         try:
             flat = spaces.flatten_space(space)
         except NotImplementedError:
@@ -45,9 +55,10 @@ class ObservationMap:
         if not isinstance(flat, spaces.Box):
             raise JobError(
                 f"expected observations of a fixed size, found {space}; wrap the environment so "
-                "that it returns arrays"
+                "that it returns arrays, for example in gymnasium.wrappers.FilterObservation"
             )
-        return cls(tuple(flat.shape), np.float32, lambda x: spaces.flatten(space, x))
+        parts = _parts_of(space, space_version)
+        return cls(tuple(flat.shape), np.float32, lambda x: spaces.flatten(space, x), parts)
 
     def __call__(self, observation: Any) -> NDArray[Any]:
         """The array of an observation."""
@@ -63,9 +74,10 @@ class ActionMap:
     size: int
     is_bounded: bool
     convert: Callable[[NDArray[Any]], Any]
+    layout: Choices | Bounds
 
     @classmethod
-    def of(cls, space: Any) -> ActionMap:
+    def of(cls, space: Any, space_version: int = SPACE_VERSION) -> ActionMap:
         """For a space of choices, or of arrays of numbers.
 
         >>> from gymnasium.spaces import Box, Discrete
@@ -83,21 +95,15 @@ class ActionMap:
             return cls._of_combinations(space)
         if isinstance(space, spaces.Discrete):
             start = int(space.start)
-            return cls(int(space.n), 0, True, lambda choice: start + int(choice))
+            choices = Choices(start + np.arange(space.n), (int(space.n),))
+            return cls(int(space.n), 0, True, lambda choice: start + int(choice), choices)
         if not isinstance(space, spaces.Box) or not np.issubdtype(space.dtype, np.floating):
             raise JobError(
                 f"expected actions that are choices (Discrete, MultiDiscrete) or numbers (Box), "
                 f"found {space}; wrap the environment so that it takes one of these"
             )
-        low, high, shape, dtype = space.low.ravel(), space.high.ravel(), space.shape, space.dtype
-        is_bounded = bool(np.isfinite(low).all() and np.isfinite(high).all())
-
-        def scale(numbers: NDArray[Any]) -> Any:
-            if is_bounded:
-                numbers = low + (numbers + 1.0) / 2 * (high - low)
-            return np.minimum(np.maximum(numbers, low), high).astype(dtype).reshape(shape)
-
-        return cls(0, int(low.size), is_bounded, scale)
+        bounds = Bounds.of(space.low, space.high, space_version)
+        return cls(0, int(space.low.size), bounds.is_bounded, bounds.action, bounds)
 
     @classmethod
     def _of_combinations(cls, space: Any) -> ActionMap:
@@ -109,8 +115,69 @@ class ActionMap:
                 f"{space}; wrap the environment so that it takes fewer, or numbers"
             )
         table = np.indices(sizes, space.dtype).reshape(len(sizes), num).T.reshape(num, *space.shape)
-        return cls(num, 0, True, lambda choice: space.start + table[int(choice)])
+        choices = Choices(space.start + table, tuple(sizes))
+        return cls(num, 0, True, lambda choice: choices.actions_A[int(choice)].copy(), choices)
 
     def __call__(self, action: NDArray[Any]) -> Any:
         """The action as the environment takes it."""
         return self.convert(action)
+
+
+def spaces_of(
+    observations: ObservationMap, actions: ActionMap, mask_columns: slice | None = None
+) -> Spaces:
+    """What a policy has to know of both maps."""
+    return Spaces(
+        observations.shape,
+        actions.num_choices,
+        actions.size,
+        actions.is_bounded,
+        observations.dtype,
+        observations.parts,
+        actions.layout,
+        mask_columns,
+    )
+
+
+def find_mask_columns(space: Any, actions: ActionMap) -> slice | None:
+    """Where a flattened Dict observation holds its action mask; JobError if that does not fit."""
+    from gymnasium import spaces
+
+    space, choices = as_gymnasium_space(space), actions.layout
+    if not (isinstance(space, spaces.Dict) and MASK in space.spaces):
+        return None
+    if not isinstance(choices, Choices):
+        return None
+    names = list(space.spaces)
+    start = sum(spaces.flatdim(space[name]) for name in names[: names.index(MASK)])
+    size = spaces.flatdim(space[MASK])
+    step = 2 if isinstance(space[MASK], spaces.MultiDiscrete) else 1  # each entry is one-hot
+    if size != step * choices.mask_size:
+        raise JobError(
+            f"The observation's `{MASK}` is {space[MASK]}, which does not fit the action space. "
+            f"Declare it as MultiBinary({choices.mask_size}), with a 1 for each allowed action."
+        )
+    return slice(start + step - 1, start + size, step)
+
+
+def _parts_of(space: Any, space_version: int) -> tuple[Part, ...]:
+    """The arrays of an observation, in the order in which Gymnasium flattens them."""
+    from gymnasium import spaces
+
+    parts, start = [], 0
+    for leaf in _leaves(space) if space_version > 1 else ():
+        is_box, size = isinstance(leaf, spaces.Box), spaces.flatdim(leaf)
+        max_byte = int(leaf.high.max()) if is_box and size and leaf.dtype == np.uint8 else None
+        parts.append(Part(start, tuple(leaf.shape) if is_box else (size,), max_byte))
+        start += size
+    return tuple(parts)
+
+
+def _leaves(space: Any) -> Iterator[Any]:
+    from gymnasium import spaces
+
+    if not isinstance(space, spaces.Dict | spaces.Tuple):
+        yield space
+        return
+    for part in space.spaces.values() if isinstance(space, spaces.Dict) else space.spaces:
+        yield from _leaves(part)

@@ -20,10 +20,11 @@ from torch import Tensor, nn
 from coterie.errors import JobError
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.base import Indices
-from coterie.tasks.environments.games import Players, kind_of
+from coterie.tasks.environments.games import Players, kind_of, random_actions
 from coterie.tasks.environments.make import Game
+from coterie.tasks.environments.probe import resolve_bytes_of_players
 from coterie.tasks.multi_agent.collector import GameCollector
-from coterie.tasks.multi_agent.matches import Choose, Matches, play_matches, random_actions
+from coterie.tasks.multi_agent.matches import Choose, Matches, play_matches
 from coterie.tasks.multi_agent.opponents import PastOpponents, alternating_seats
 from coterie.tasks.multi_agent.policies import GamePolicies, TeamPolicy
 from coterie.tasks.multi_agent.teams import Sharing, grouped, policy_teams, two_sides
@@ -57,7 +58,8 @@ class IPPO(PPO):
     @functools.cached_property
     def players(self) -> Players:
         """What each player perceives and may do; JobError if there is no such game."""
-        return Game(self.environment).players()
+        game = Game(self.environment_source)
+        return resolve_bytes_of_players(game.players(), game)
 
     @functools.cached_property
     def spaces(self) -> Spaces:
@@ -78,14 +80,14 @@ class IPPO(PPO):
             TeamPolicy(spaces[rows[0]], self.model, is_normalised, self.width, rows, central_size)
             for rows in policy_teams(self.players, self.policies)
         ]
-        return GamePolicies(self.players, teams)
+        return GamePolicies(self.players, teams, self.space_version)
 
     def collector(self, model: nn.Module) -> GameCollector:  # type: ignore[override]
         """A new one, with games of its own."""
         policies = cast("GamePolicies", model)
         return GameCollector(
             policies,
-            OngoingEpisodes(Game(self.environment), self.num_environments),
+            OngoingEpisodes(Game(self.environment_source), self.num_environments),
             Horizon(self.discount, self.trace),
             lambda experience: minibatches(experience, self.passes, self.minibatches),
             self._opponents(policies),
@@ -108,12 +110,12 @@ class IPPO(PPO):
     def record(self, model: nn.Module, seed: int, path: Path) -> int:
         """Write a game of the policies as an animated image; the number of its images."""
         with eval_mode(model):
-            return record_episode(self.policy(model), Game(self.environment), seed, path)
+            return record_episode(self.policy(model), Game(self.environment_source), seed, path)
 
     def _play(
         self, model: nn.Module, choose: Choose, num_episodes: int, seed: int
     ) -> tuple[NDArray[np.float64], list[int]]:
-        game, max_games = Game(self.environment), self.num_environments
+        game, max_games = Game(self.environment_source), self.num_environments
         with eval_mode(model), suitable_threads(model):
             returns_EP, lengths_E = play_matches(choose, game, num_episodes, seed, max_games)
         return returns_EP, lengths_E.tolist()

@@ -1,7 +1,7 @@
 """Plays whole games to test policies.
 
 Legend: E episodes, K those that are under way, P players, W columns of a table, X numbers of an
-action, A choices.
+action.
 """
 
 from __future__ import annotations
@@ -81,16 +81,3 @@ def _play_once(
         goes_on_K = ~(outcome.terminated | outcome.truncated)
         which, tables_KPW = which[goes_on_K], after_KPW[goes_on_K]
     return returns_EP, lengths_E
-
-
-def random_actions(
-    players: games.Players, tables_KPW: NDArray[Any], random: np.random.Generator
-) -> NDArray[Any]:
-    """Any action that is allowed, (K, P, X)."""
-    size = games.joint_spaces(players).action_size // len(players)
-    actions_KPX = random.uniform(-1, 1, (*tables_KPW.shape[:2], size))
-    for row, spaces in enumerate(players.values()):
-        if spaces.is_discrete:
-            forbidden_KA = tables_KPW[:, row, games.forbidden_columns(spaces)]
-            actions_KPX[:, row, 0] = (random.random(forbidden_KA.shape) - forbidden_KA).argmax(1)
-    return actions_KPX

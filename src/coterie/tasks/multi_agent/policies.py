@@ -16,15 +16,15 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.tasks.environments import Spaces, games
 from coterie.tasks.environments.games import Players
+from coterie.tasks.environments.layouts import MIN_IMAGE_SIDE
 from coterie.tasks.multi_agent.teams import Team
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
+from coterie.tasks.reinforcement.masks import FORBIDDEN_LOGIT
 from coterie.tasks.reinforcement.networks import ModelSource, head, make_body
 from coterie.tasks.samples import device_of, eval_mode
-
-MIN_IMAGE_SIDE = 36  # for the default convolutions
-FORBIDDEN_LOGIT = -1e9  # finite, so that the entropy is
 
 
 class _OwnPart(nn.Module):
@@ -92,8 +92,11 @@ class TeamPolicy(ActorCritic):
 class GamePolicies(nn.Module):
     """The policies of all players; each acts on its own observation alone."""
 
-    def __init__(self, players: Players, teams: Sequence[TeamPolicy]) -> None:
+    def __init__(
+        self, players: Players, teams: Sequence[TeamPolicy], space_version: int = SPACE_VERSION
+    ) -> None:
         super().__init__()
+        self._space_version = space_version
         self.players, self.joint = players, games.joint_spaces(players)
         self.teams = cast("Sequence[TeamPolicy]", nn.ModuleList(teams))
 
@@ -113,7 +116,10 @@ class GamePolicies(nn.Module):
         from coterie.tasks.environments.pettingzoo_calls import calls_of
 
         table_PW, calls = np.zeros(self.joint.observation_shape, dtype=np.float32), calls_of(game)
-        seats = {list(self.players).index(str(name)): Seat(game, name) for name in observations}
+        seats = {
+            list(self.players).index(str(name)): Seat(game, name, self._space_version)
+            for name in observations
+        }
         for row, seat in seats.items():
             seat.write(table_PW[row], calls.turn(observations[seat.player]))
         with eval_mode(self):

@@ -12,6 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from coterie.tasks.environments import Spaces
+from coterie.tasks.reinforcement.masks import best_allowed, masked
 from coterie.tasks.reinforcement.networks import (
     ModelSource,
     Scaled,
@@ -69,22 +70,24 @@ class ActorCritic(nn.Module):
         values_B: Tensor = self.value(scaled_B)
         return values_B[:, 0]
 
-    def greedy(self, observations_B: Tensor) -> Tensor:
+    def greedy(self, observations_B: Tensor, action_mask: Tensor | None = None) -> Tensor:
         """The actions that the policy prefers."""
-        outputs_BA: Tensor = self(observations_B)
-        return outputs_BA.argmax(1) if self.is_discrete else outputs_BA
+        outputs_BA: Tensor = type(self).forward(self, observations_B)  # not that of `coterie.load`
+        return best_allowed(outputs_BA, action_mask) if self.is_discrete else outputs_BA
 
-    def draw(self, scaled_B: Tensor) -> Tensor:
+    def draw(self, scaled_B: Tensor, masks_BA: Tensor | None = None) -> Tensor:
         """Actions drawn from the policy for scaled observations."""
-        outputs_BA: Tensor = self.policy(scaled_B)
+        outputs_BA = masked(self.policy(scaled_B), masks_BA)
         if self.is_discrete:  # the Gumbel-max trick: faster than torch.multinomial
             return (outputs_BA - torch.empty_like(outputs_BA).exponential_().log_()).argmax(1)
         drawn_BA: Tensor = outputs_BA + self.log_deviation.exp() * torch.randn_like(outputs_BA)
         return drawn_BA
 
-    def log_probabilities(self, scaled_B: Tensor, actions: Tensor) -> tuple[Tensor, Tensor]:
+    def log_probabilities(
+        self, scaled_B: Tensor, actions: Tensor, masks_BA: Tensor | None = None
+    ) -> tuple[Tensor, Tensor]:
         """Of these actions, and the mean entropy of the policy."""
-        outputs_BA = self.policy(scaled_B)
+        outputs_BA = masked(self.policy(scaled_B), masks_BA)
         if self.is_discrete:
             logs_BA = F.log_softmax(outputs_BA, dim=1)
             entropy = -(logs_BA.exp() * logs_BA).sum(1).mean()

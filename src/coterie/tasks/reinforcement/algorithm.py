@@ -1,6 +1,6 @@
 """Algorithms of one's own: a model, how it collects steps, and a loss.
 
-Legend: V environments.
+Legend: V environments, A choices.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError
 from coterie.tasks.reinforcement.base import ReinforcementTask
-from coterie.tasks.reinforcement.episodes import Act
+from coterie.tasks.reinforcement.masks import Act, as_tensor, best_allowed, call_policy, join_masks
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.threads import suitable_threads
 from coterie.tasks.samples import device_of
@@ -61,26 +61,39 @@ class Actor:
     memory: dict[str, Any]  # tensors and plain values of the algorithm; checkpoints have them
     _episodes: OngoingEpisodes
     _device: torch.device
+    action_masks: Tensor | None = None  # a row for each step of the last `play`, if there are any
 
     @torch.no_grad()
     def play(self, act: Act, num_steps: int | None = None) -> Steps:
-        """Take some of the steps that are left, or all, with the actions of `act(observations)`."""
+        """Take some of the steps that are left, or all, with the actions of `act(observations)`.
+
+        If the environment gives action masks and `act` has a parameter `action_mask`, it gets them.
+        """
         num = self.num_left if num_steps is None else min(num_steps, self.num_left)
         if num < 1:
             raise JobError(f"expected a step to play, found {num}; play while actor.num_left")
         self.num_left -= num
         episodes = self._episodes
         episodes.begin()
-        parts = [self._step(act, min(episodes.num, left)) for left in range(num, 0, -episodes.num)]
+        counts = [min(episodes.num, left) for left in range(num, 0, -episodes.num)]
+        masks, parts = [], []
+        for count in counts:
+            masks.append(episodes.masks(count))
+            parts.append(self._step(act, count, masks[-1]))
         *columns, has_ended, is_valid = map(np.concatenate, zip(*parts, strict=True))
+        self.action_masks = as_tensor(join_masks(masks, counts), self._device)
+        if self.action_masks is not None:
+            self.action_masks = self.action_masks[torch.from_numpy(is_valid)]
         rows = np.where(is_valid, is_valid.cumsum() - 1, -1)
         successors = np.pad(rows, (0, episodes.num), constant_values=-1)[episodes.num :]
         columns.append(np.where(has_ended, -1, successors))
         return Steps(*(torch.from_numpy(each[is_valid]).to(self._device) for each in columns))
 
-    def _step(self, act: Act, num: int) -> tuple[Any, ...]:
+    def _step(self, act: Act, num: int, masks_VA: Any) -> tuple[Any, ...]:
         before_V = self._episodes.observations_V[:num].copy()
-        actions_V = act(torch.from_numpy(before_V).to(self._device)).cpu().numpy()
+        actions_V = (
+            call_policy(act, torch.from_numpy(before_V).to(self._device), masks_VA).cpu().numpy()
+        )
         if actions_V.shape[:1] != (num,):
             raise JobError(
                 f"expected an action for each of {num} observations, found the shape "
@@ -108,7 +121,9 @@ class Algorithm(ReinforcementTask):
         """How the model acts in tests: by its highest output, or with its outputs as numbers."""
         device = device_of(model)
         if self.spaces.is_discrete:
-            return lambda observations: model(observations.to(device)).argmax(1)
+            return lambda observations, action_mask=None: best_allowed(
+                model(observations.to(device)), action_mask
+            )
         return lambda observations: model(observations.to(device))
 
     def collector(self, model: nn.Module) -> AlgorithmCollector:
@@ -121,7 +136,7 @@ class AlgorithmCollector:
 
     def __init__(self, algorithm: Algorithm, model: nn.Module) -> None:
         self._algorithm, self._model = algorithm, model
-        self._episodes = OngoingEpisodes(algorithm.environment, algorithm.num_environments)
+        self._episodes = OngoingEpisodes(algorithm.environment_source, algorithm.num_environments)
         self._memory: dict[str, Any] = {}
         self.remarks = self._episodes.remarks
 

@@ -14,18 +14,27 @@ from typing import Any, ClassVar, Protocol, cast
 
 from torch import Tensor, nn
 
+from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
 from coterie.tasks.collecting import Collector
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
-from coterie.tasks.environments.make import describe
+from coterie.tasks.environments.make import Versioned, describe
+from coterie.tasks.environments.probe import resolve_bytes
 from coterie.tasks.reinforcement.episodes import Act, Episodes, play_episodes
+from coterie.tasks.reinforcement.masks import call_policy
+from coterie.tasks.reinforcement.patched_forward import original_forward
 from coterie.tasks.reinforcement.recording import record_episode
 from coterie.tasks.reinforcement.threads import suitable_threads
 from coterie.tasks.samples import device_of, eval_mode
 from coterie.types import Batch
 
 NUM_CONFIRMING = 50  # episodes, at least, before a run ends by its return
-COMMON = ("environment", "model", "name")  # fields that are no settings of the algorithm
+COMMON = (
+    "environment",
+    "model",
+    "name",
+    "space_version",
+)  # fields that are no settings of the algorithm
 
 
 class Agent(Protocol):
@@ -53,6 +62,7 @@ class ReinforcementTask(abc.ABC):
     test_episodes: int = 20
     discount: float = 0.99  # of a reward for each step that it lies ahead
     width: int = 64  # of hidden layers
+    space_version: int = SPACE_VERSION  # the rules by which observations and actions are scaled
 
     def __post_init__(self) -> None:
         if not isinstance(self.environment, str) and not callable(self.environment):
@@ -62,6 +72,7 @@ class ReinforcementTask(abc.ABC):
             )
         self._check_counts("num_environments", "steps_per_epoch", "test_episodes", "width")
         self._check_fractions("discount")
+        self._check(["space_version"], lambda value: value in (1, 2), "1 or 2 as {}")
         name = self.name or re.sub(r"[^\w-]", "-", describe(self.environment))
         object.__setattr__(self, "name", name)
 
@@ -94,14 +105,22 @@ class ReinforcementTask(abc.ABC):
             "environment": self.environment,
             "model": self.model,
             "algorithm": functools.partial(type(self), **settings),
+            "space_version": None if self.space_version == SPACE_VERSION else self.space_version,
         }
+
+    @property
+    def environment_source(self) -> EnvironmentSource:
+        """The environment, together with the rules by which its spaces are read."""
+        if self.space_version == SPACE_VERSION:
+            return self.environment
+        return Versioned(self.environment, self.space_version)
 
     @functools.cached_property
     def spaces(self) -> Spaces:
         """What an agent perceives and may do; JobError if there is no such environment."""
-        environments = make_environments(self.environment, 1, seed=0)
+        environments = make_environments(self.environment_source, 1, seed=0)
         environments.close()
-        return environments.spaces
+        return resolve_bytes(environments.spaces, self.environment_source)
 
     @property
     def input_shape(self) -> tuple[int, ...]:
@@ -140,10 +159,10 @@ class ReinforcementTask(abc.ABC):
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
         """Whole episodes of the actions that the model prefers."""
-        with eval_mode(model), suitable_threads(model):
+        with eval_mode(model), original_forward(model), suitable_threads(model):
             return play_episodes(
                 self.policy(model),
-                self.environment,
+                self.environment_source,
                 num_episodes,
                 seed,
                 max_environments=self.num_environments,
@@ -151,8 +170,8 @@ class ReinforcementTask(abc.ABC):
 
     def record(self, model: nn.Module, seed: int, path: Path) -> int:
         """Write one such episode as a GIF; the number of its images."""
-        with eval_mode(model):
-            return record_episode(self.policy(model), self.environment, seed, path)
+        with eval_mode(model), original_forward(model):
+            return record_episode(self.policy(model), self.environment_source, seed, path)
 
     def policy(self, model: nn.Module) -> Act:
         """How the model acts in a test."""
@@ -162,7 +181,9 @@ class ReinforcementTask(abc.ABC):
 def greedy_policy(model: nn.Module) -> Act:
     """The actions that a model prefers, for observations on any device."""
     device, greedy = device_of(model), cast("Agent", model).greedy
-    return lambda observations: greedy(observations.to(device))
+    return lambda observations, action_mask=None: call_policy(
+        greedy, observations.to(device), action_mask
+    )
 
 
 def _seed_of(model: nn.Module) -> int:

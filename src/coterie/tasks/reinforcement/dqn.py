@@ -17,6 +17,7 @@ from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.make import describe
 from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.reinforcement.clipping import GradientClipping
+from coterie.tasks.reinforcement.masks import best_allowed
 from coterie.tasks.reinforcement.networks import ModelSource, Scaled, feature_size, head, make_body
 from coterie.tasks.reinforcement.replay import Transitions
 from coterie.tasks.reinforcement.replay_collector import Exploration
@@ -64,17 +65,22 @@ class QNetwork(nn.Module):
         values_BA: Tensor = self.values(observations_B)
         return values_BA
 
-    def greedy(self, observations_B: Tensor) -> Tensor:
+    def greedy(self, observations_B: Tensor, action_mask: Tensor | None = None) -> Tensor:
         """The choices of the highest value."""
-        return self(observations_B).argmax(1)  # type: ignore[no-any-return]
+        return best_allowed(self.values(observations_B), action_mask)
 
-    def explore(self, observations_V: Tensor, randomness: float) -> Tensor:
-        """The same, but some at random."""
+    def explore(
+        self, observations_V: Tensor, randomness: float, masks_VA: Tensor | None = None
+    ) -> Tensor:
+        """Choose actions ε-greedily."""
         values_VA = self(observations_V)
         num, num_actions = values_VA.shape
-        random_V = torch.randint(num_actions, (num,), device=values_VA.device)
+        if masks_VA is None:
+            random_V = torch.randint(num_actions, (num,), device=values_VA.device)
+        else:
+            random_V = best_allowed(torch.rand_like(values_VA), masks_VA)
         is_random_V = torch.rand(num, device=values_VA.device) < randomness
-        return torch.where(is_random_V, random_V, values_VA.argmax(1))
+        return torch.where(is_random_V, random_V, best_allowed(values_VA, masks_VA))
 
     def follow(self, rate: float) -> None:
         """Move the target towards the values."""
@@ -125,7 +131,8 @@ class DQN(ReplayTask):
         with torch.no_grad():
             next_NA = network.target.network(data.next_observations_N)
             chooser_NA = network(data.next_observations_N) if self.double else next_NA
-            next_N = next_NA.gather(1, chooser_NA.argmax(1, keepdim=True))[:, 0]
+            chosen_N = best_allowed(chooser_NA, data.next_masks_NA)
+            next_N = next_NA.gather(1, chosen_N[:, None])[:, 0]
             wanted_N = data.rewards_N + self.discount * data.goes_on_N * next_N
         values_N = network(data.observations_N).gather(1, data.actions_N[:, None])[:, 0]
         data.errors_N.copy_((values_N - wanted_N).detach())

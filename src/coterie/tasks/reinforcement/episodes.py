@@ -1,12 +1,11 @@
 """Plays whole episodes to test a policy.
 
-Legend: V environments, K those that still play.
+Legend: V environments, K those that still play, A choices.
 """
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Protocol, runtime_checkable
 
@@ -16,13 +15,14 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from coterie.tasks.environments import Environments, EnvironmentSource, make_environments
+from coterie.tasks.environments.base import masks_of
 from coterie.tasks.environments.make import is_array_native
+from coterie.tasks.reinforcement.masks import Act as Act
+from coterie.tasks.reinforcement.masks import call_policy
 
 MAX_EPISODE_STEPS = 20_000  # for environments that have no limit of their own
 MAX_ENVIRONMENTS = 10  # that are made for a test, if they step one by one
 MAX_REPEATS = 3  # of an episode whose environment fails; then it counts as far as it came
-
-Act = Callable[[Tensor], Tensor]
 
 
 @runtime_checkable
@@ -101,7 +101,8 @@ def _play_quotas(
     repeats_V = np.zeros_like(lengths_V)
     while len(which):
         with torch.no_grad():
-            actions_K = act(torch.from_numpy(observations_K)).cpu().numpy()
+            masks_KA = masks_of(environments, which)
+            actions_K = call_policy(act, torch.from_numpy(observations_K), masks_KA).cpu().numpy()
         outcome = environments.step(which, actions_K)
         returns_V[which] += outcome.rewards
         lengths_V[which] += 1

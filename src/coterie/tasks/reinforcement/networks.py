@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
@@ -15,20 +15,21 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
 from coterie.tasks.environments import Spaces
+from coterie.tasks.environments.layouts import MAX_CODE, MAX_PIXEL, Part
 from coterie.tasks.reinforcement.cells import OverFrames, is_recurrent
 from coterie.tasks.samples import built, eval_mode
 
 ModelSource = nn.Module | Callable[[], nn.Module]
 
 HIDDEN_GAIN = math.sqrt(2)
-MIN_IMAGE_SIDE = 36  # of which the convolutions leave one pixel
 NUM_EXAMPLES = 2  # observations, to find the size of features
 
 
 class Scaled(nn.Module):
-    """Brings observations to a common scale: bytes to 0..1, numbers by their mean and deviation.
+    """Brings observations to a common scale: pixels to 0..1, numbers by their mean and deviation.
 
     The statistics are buffers, so members average them, and whoever loads the weights has them.
+    The divisor of bytes is a buffer as well, unless they are large images from 0 to 255.
 
     >>> scaled = Scaled(Spaces((1,)), is_normalised=True)
     >>> scaled.update(torch.tensor([[1.0], [3.0]]))
@@ -39,10 +40,16 @@ class Scaled(nn.Module):
     mean: Tensor
     variance: Tensor
     count: Tensor
+    divisor: Tensor
 
     def __init__(self, spaces: Spaces, is_normalised: bool) -> None:
         super().__init__()
-        self.is_normalised = is_normalised and spaces.observation_dtype is not np.uint8
+        self.reads_bytes = spaces.observation_dtype is np.uint8
+        self.is_normalised = is_normalised and not self.reads_bytes
+        self._has_divisor = _has_own_divisor(spaces)
+        if self._has_divisor:
+            self.register_buffer("divisor", _divisor_of(spaces.parts))
+            self.register_load_state_dict_pre_hook(_keep_stored_scale)  # type: ignore[no-untyped-call]
         if self.is_normalised:
             self.register_buffer("mean", torch.zeros(spaces.observation_shape))
             self.register_buffer("variance", torch.ones(spaces.observation_shape))
@@ -50,12 +57,20 @@ class Scaled(nn.Module):
 
     def forward(self, observations: Tensor) -> Tensor:
         """The scaled observations; what is scaled already has to bypass this."""
-        if observations.dtype == torch.uint8:
-            return observations.float() / 255
-        if not self.is_normalised:
+        if self.reads_bytes and observations.is_floating_point():
             return observations
+        numbers = observations if observations.is_floating_point() else observations.float()
+        if not self._has_divisor:
+            return numbers / MAX_PIXEL if self.reads_bytes else self._normalised(numbers)
+        if not self.is_normalised:
+            return numbers / self.divisor
+        return torch.where(self.divisor == 1, self._normalised(numbers), numbers / self.divisor)
+
+    def _normalised(self, numbers: Tensor) -> Tensor:
+        if not self.is_normalised:
+            return numbers
         deviation = (self.variance + 1e-8).sqrt()
-        return ((observations - self.mean) / deviation).clamp(-10.0, 10.0)
+        return ((numbers - self.mean) / deviation).clamp(-10.0, 10.0)
 
     def update(self, observations_B: Tensor) -> None:
         """Add a batch to the statistics (Chan et al. 1979)."""
@@ -70,12 +85,52 @@ class Scaled(nn.Module):
         self.count.copy_(total)
 
 
+def _has_own_divisor(spaces: Spaces) -> bool:
+    """Whether bytes may be scaled otherwise than by `space_version` 1."""
+    if spaces.observation_dtype is np.uint8:
+        return any(not part.is_image or part.divisor != MAX_PIXEL for part in spaces.parts)
+    return any(part.max_byte is not None and part.max_byte >= MAX_CODE for part in spaces.parts)
+
+
+def _divisor_of(parts: Sequence[Part]) -> Tensor:
+    if len(parts) == 1:
+        return torch.tensor(float(parts[0].divisor))
+    return torch.cat([torch.full((math.prod(p.shape),), float(p.divisor)) for p in parts])
+
+
+def _keep_stored_scale(module: Scaled, state: dict[str, Tensor], prefix: str, *_: object) -> None:
+    """Weights without a divisor were trained with that of `space_version` 1."""
+    divisor = torch.full_like(module.divisor, MAX_PIXEL if module.reads_bytes else 1)
+    state.setdefault(f"{prefix}divisor", divisor)
+
+
 class ChannelsFirst(nn.Module):
     """Images with the channels in front, as convolutions read them."""
 
     def forward(self, images: Tensor) -> Tensor:
-        """Move the channels of (B, height, width, channels) to the front."""
-        return images.movedim(-1, 1)
+        """Move the channels of (..., height, width, channels) before the height."""
+        return images.movedim(-1, -3)
+
+
+class ImagesAndNumbers(nn.Module):
+    """The features of each image in a flattened observation, followed by its other numbers."""
+
+    def __init__(self, parts: Sequence[Part]) -> None:
+        super().__init__()
+        images = [part for part in parts if part.is_image]
+        self.images = nn.ModuleList(
+            nn.Sequential(nn.Unflatten(1, part.shape), _image_body(part.shape)) for part in images
+        )
+        self._image_columns = [part.columns for part in images]
+        self._other_columns = [part.columns for part in parts if not part.is_image]
+
+    def forward(self, observations_B: Tensor) -> Tensor:
+        """One row of features for each observation."""
+        features = [
+            body(observations_B[:, columns])
+            for body, columns in zip(self.images, self._image_columns, strict=True)
+        ]
+        return torch.cat([*features, *(observations_B[:, c] for c in self._other_columns)], dim=1)
 
 
 def _is_image(spaces: Spaces) -> bool:
@@ -84,31 +139,49 @@ def _is_image(spaces: Spaces) -> bool:
     >>> _is_image(Spaces((84, 84, 3))), _is_image(Spaces((7, 7, 3)))
     (True, False)
     """
-    sides = sorted(spaces.observation_shape)
-    return len(sides) == 3 and sides[1] >= MIN_IMAGE_SIDE
-
-
-def default_body(spaces: Spaces, width: int, activation: type[nn.Module]) -> nn.Module:
-    """Two hidden layers for numbers; for images the convolutions of Mnih et al. (2015).
-
-    >>> default_body(Spaces((4,), num_actions=2), 64, nn.Tanh)(torch.zeros(3, 4)).shape
-    torch.Size([3, 64])
-    """
     shape = spaces.observation_shape
-    if not _is_image(spaces):
-        sizes = (math.prod(shape), width, width)
-        layers = [(nn.Linear(a, b), activation()) for a, b in itertools.pairwise(sizes)]
-        return nn.Sequential(nn.Flatten(), *(part for layer in layers for part in layer))
-    is_channels_last = shape[-1] < shape[0]
-    channels = shape[-1] if is_channels_last else shape[0]
+    if spaces.parts:
+        return spaces.parts[0].shape == shape and spaces.parts[0].is_image
+    return len(shape) == 3 and Part(0, shape).is_image
+
+
+def _contains_images(spaces: Spaces) -> bool:
+    """Whether a Dict or Tuple holds images."""
+    return not _is_image(spaces) and any(part.is_image for part in spaces.parts)
+
+
+def _image_body(shape: tuple[int, ...]) -> nn.Module:
+    """The convolutions of Mnih et al. (2015); stacked frames count as further channels."""
+    layers: list[nn.Module] = []
+    if len(shape) == 2:
+        layers.append(nn.Unflatten(1, (1, shape[0])))
+    elif shape[-1] < shape[-3]:
+        layers.append(ChannelsFirst())
+    if len(shape) == 4:
+        layers.append(nn.Flatten(1, 2))
+    channels = nn.Sequential(*layers)(torch.zeros(1, *shape)).shape[1]
     convolutions = nn.Sequential(
-        *([ChannelsFirst()] if is_channels_last else []),
+        *layers,
         *(nn.Conv2d(channels, 32, kernel_size=8, stride=4), nn.ReLU()),
         *(nn.Conv2d(32, 64, kernel_size=4, stride=2), nn.ReLU()),
         *(nn.Conv2d(64, 64, kernel_size=3), nn.ReLU(), nn.Flatten()),
     )
-    num_features = feature_size(convolutions, spaces)
+    num_features = feature_size(convolutions, Spaces(shape))
     return nn.Sequential(convolutions, nn.Linear(num_features, 512), nn.ReLU())
+
+
+def default_body(spaces: Spaces, width: int, activation: type[nn.Module]) -> nn.Module:
+    """Convolutions for images, and two hidden layers for numbers, unless `width` is 0.
+
+    >>> default_body(Spaces((4,), num_actions=2), 64, nn.Tanh)(torch.zeros(3, 4)).shape
+    torch.Size([3, 64])
+    """
+    if _is_image(spaces):
+        return _image_body(spaces.observation_shape)
+    first = ImagesAndNumbers(spaces.parts) if _contains_images(spaces) else nn.Flatten()
+    sizes = (feature_size(first, spaces), width, width) if width else ()
+    layers = [(nn.Linear(a, b), activation()) for a, b in itertools.pairwise(sizes)]
+    return nn.Sequential(first, *(part for layer in layers for part in layer))
 
 
 def make_body(
@@ -126,7 +199,7 @@ def make_body(
 
 def make_features(model: ModelSource | None, spaces: Spaces) -> nn.Module:
     """One's own first layers, convolutions for images, or numbers as they are."""
-    if model is None and not _is_image(spaces):
+    if model is None and not (_is_image(spaces) or _contains_images(spaces)):
         return nn.Flatten()
     return make_body(model, spaces, 0, nn.ReLU)
 

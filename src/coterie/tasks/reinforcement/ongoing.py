@@ -1,6 +1,6 @@
 """The episodes that a learner is playing, from one collection to the next.
 
-Legend: V environments.
+Legend: V environments, K those that act, A choices.
 """
 
 from __future__ import annotations
@@ -13,7 +13,19 @@ import torch
 from numpy.typing import NDArray
 
 from coterie.errors import CheckpointError
-from coterie.tasks.environments import Environments, EnvironmentSource, Outcome, make_environments
+from coterie.tasks.environments import (
+    Environments,
+    EnvironmentSource,
+    Outcome,
+    Spaces,
+    make_environments,
+)
+from coterie.tasks.environments.base import masks_of
+
+MASK_IGNORED = (
+    "The algorithm took actions that the environment's action_mask forbids. Give the function "
+    "that you pass to actor.play a parameter `action_mask`, and choose only allowed actions."
+)
 
 
 class OngoingEpisodes:
@@ -29,6 +41,8 @@ class OngoingEpisodes:
         self.num = num
         self.observations_V: NDArray[Any] = np.empty(0)
         self.is_first_V = np.ones(num, dtype=bool)  # whether these begin their episodes
+        # What the observations of the last outcome allow, also where an episode has ended.
+        self.next_masks_KA: NDArray[np.bool_] | None = None
         self._source = source
         self._environments: Environments | None = None
         self._stored: Mapping[str, Any] = {}
@@ -60,11 +74,27 @@ class OngoingEpisodes:
         self.is_first_V[:] = stored.get("is_first", False)
         return True
 
+    @property
+    def spaces(self) -> Spaces:
+        """Those of the environments, once they have begun."""
+        assert self._environments is not None
+        return self._environments.spaces
+
+    def masks(self, num: int) -> NDArray[np.bool_] | None:
+        """The actions that the first environments allow now; None if they give no masks."""
+        assert self._environments is not None
+        return masks_of(self._environments, np.arange(num))
+
     def step(self, actions_K: NDArray[Any]) -> Outcome:
         """Act in the first environments, one action in each."""
         assert self._environments is not None
         which = np.arange(len(actions_K))
+        masks_KA = masks_of(self._environments, which)
+        is_allowed = masks_KA is None or masks_KA[which, actions_K.ravel().astype(np.intp)].all()
+        if not is_allowed and MASK_IGNORED not in self._problems:
+            self._problems.append(MASK_IGNORED)
         outcome = self._environments.step(which, actions_K)
+        self.next_masks_KA = masks_of(self._environments, which)
         self.observations_V[which] = outcome.observations
         self.is_first_V[which] = has_ended_K = outcome.terminated | outcome.truncated
         if has_ended_K.any():
@@ -73,7 +103,7 @@ class OngoingEpisodes:
         return outcome
 
     def remarks(self) -> Sequence[str]:
-        """Why environments were started again."""
+        """Why environments were started again, and whether their masks were ignored."""
         found = self._environments.problems if self._environments is not None else ()
         return [*self._problems, *found]
 

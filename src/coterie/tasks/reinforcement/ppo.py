@@ -72,7 +72,7 @@ class PPO(ReinforcementTask):
 
     def collector(self, model: nn.Module) -> SegmentCollector:
         """A new one, with environments of its own."""
-        episodes = OngoingEpisodes(self.environment, self.num_environments)
+        episodes = OngoingEpisodes(self.environment_source, self.num_environments)
         horizon = Horizon(self.discount, self.trace)
         if isinstance(model, RecurrentActorCritic):
             return SequenceCollector(
@@ -101,7 +101,9 @@ class PPO(ReinforcementTask):
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """The clipped objective, with that of the estimates and the bonus."""
         policy, data = cast("ActorCritic", model), Experience(*batch.data)
-        logs_N, entropy = policy.log_probabilities(data.observations_N, data.actions_N)
+        logs_N, entropy = policy.log_probabilities(
+            data.observations_N, data.actions_N, data.masks_NA
+        )
         ratios_N = (logs_N - data.log_probabilities_N).exp()
         clipped_N = ratios_N.clamp(1 - self.clip, 1 + self.clip)
         gains_N = torch.minimum(ratios_N * data.advantages_N, clipped_N * data.advantages_N)

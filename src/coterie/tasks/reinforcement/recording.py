@@ -13,9 +13,9 @@ import torch
 from coterie.config.installed import require_package
 from coterie.errors import CoterieError, JobError, quoted
 from coterie.tasks.environments import EnvironmentSource
-from coterie.tasks.environments.make import describe, make_single
+from coterie.tasks.environments.make import describe, make_single, space_version_of
 from coterie.tasks.environments.single import SingleEnvironments
-from coterie.tasks.reinforcement.episodes import Act
+from coterie.tasks.reinforcement.masks import Act, call_policy
 
 FRAME_MS = 40  # viewers slow down images that change faster
 MAX_FRAMES = 1_000
@@ -47,12 +47,13 @@ def _frames(act: Act, source: EnvironmentSource, seed: int) -> list[Any]:
     make = functools.partial(make_single, source, render_mode="rgb_array")
     which = np.arange(1)
     try:
-        environments = SingleEnvironments(make, 1, seed)
+        environments = SingleEnvironments(make, 1, seed, space_version_of(source))
         observations, has_ended = environments.reset(which), False
         frames = [environments.image(0)]
         while not has_ended and len(frames) < MAX_FRAMES:
             with torch.no_grad():
-                actions = act(torch.from_numpy(observations)).cpu().numpy()
+                masks = environments.action_masks(which)
+                actions = call_policy(act, torch.from_numpy(observations), masks).cpu().numpy()
             observations, _, terminated, truncated, _, lost = environments.step(which, actions)
             if lost:
                 raise JobError(f"expected a whole episode, found that {environments.problems[0]}")

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from coterie.tasks.environments import Spaces
 from coterie.tasks.reinforcement.actor_critic import POLICY_GAIN, ActorCritic
 from coterie.tasks.reinforcement.cells import Cell
+from coterie.tasks.reinforcement.masks import best_allowed
 from coterie.tasks.reinforcement.networks import ModelSource, head
 from coterie.tasks.samples import built, device_of
 
@@ -100,14 +101,14 @@ class RecurrentPolicy:
         self._model, self._device = model, device_of(model)
         self._states_KS: Tensor | None = None
 
-    def __call__(self, observations_K: Tensor) -> Tensor:
+    def __call__(self, observations_K: Tensor, action_mask: Tensor | None = None) -> Tensor:
         """An action for the next observation of each episode."""
         network, scaled_K = self._model.policy, self._model.scaled(observations_K.to(self._device))
         if self._states_KS is None:
             self._states_KS = scaled_K.new_zeros(len(scaled_K), network.cell.state_size)
         features_K, self._states_KS = network.cell(scaled_K, self._states_KS)
         outputs: Tensor = network.head(features_K)
-        return outputs.argmax(1) if self._model.is_discrete else outputs
+        return best_allowed(outputs, action_mask) if self._model.is_discrete else outputs
 
     def end_episodes(self, has_ended_K: NDArray[np.bool_], is_left_K: NDArray[np.bool_]) -> None:
         """Forget episodes that have ended; only the environments that are left play on."""

@@ -1,6 +1,6 @@
 """Keeps past steps, to learn from them several times.
 
-Legend: N samples, V environments.
+Legend: N samples, V environments, A choices.
 """
 
 from __future__ import annotations
@@ -27,6 +27,20 @@ class Transitions(NamedTuple):
     goes_on_N: Tensor  # 0.0 where nothing can follow, else the discount of further steps
     weights_N: Tensor  # of each sample in the loss
     errors_N: Tensor  # the loss writes here how wrong the estimates were
+    next_masks_NA: Tensor | None = None  # the actions that the next observations allow
+
+    def to(self, device: torch.device) -> Transitions:
+        """The transitions on a device."""
+        return Transitions._make(None if each is None else each.to(device) for each in self)
+
+
+def as_transitions(columns: Sequence[Tensor], weights_N: Tensor) -> Transitions:
+    """Transitions from the columns of a replay."""
+    observations, actions, rewards, next_observations, goes_on, *masks = columns
+    errors_N = torch.zeros(len(weights_N))
+    return Transitions(
+        observations, actions, rewards, next_observations, goes_on, weights_N, errors_N, *masks
+    )
 
 
 class Replay:
@@ -59,12 +73,17 @@ class Replay:
     def __len__(self) -> int:
         return min(self._num_added, self._size)
 
-    def add(self, *columns_V: NDArray[Any]) -> None:
+    def add(self, *columns_V: NDArray[Any], next_masks_VA: NDArray[Any] | None = None) -> None:
         """Add steps: observations, actions, rewards, next observations, and whether all is over."""
         *values, is_over_V = columns_V
         given = [*values, 1.0 - is_over_V.astype(np.float32)]
         if not self._columns:
             self._columns = [np.zeros((self._size, *v.shape[1:]), v.dtype) for v in given]
+        has_masks = len(self._columns) > len(given)
+        if next_masks_VA is not None and not has_masks:
+            self._columns.append(np.ones((self._size, next_masks_VA.shape[1]), dtype=bool))
+        if next_masks_VA is not None or has_masks:
+            given.append(np.array(True) if next_masks_VA is None else next_masks_VA)
         positions = (self._num_added + np.arange(len(is_over_V))) % self._size
         for column, values_V in zip(self._columns, given, strict=True):
             column[positions] = values_V
@@ -86,7 +105,10 @@ class Replay:
             self._newest.pop(environment, None)
 
     def newest(self, num: int) -> list[NDArray[Any]]:
-        """The columns of the last steps; the fifth one is 0 where nothing can follow, else 1."""
+        """The columns of the last steps; the fifth one is 0 where nothing can follow, else 1.
+
+        A sixth one holds the next action masks, if the environment gives any.
+        """
         positions = np.arange(self._num_added - min(num, len(self)), self._num_added) % self._size
         return [column[positions] for column in self._columns]
 
@@ -104,12 +126,11 @@ class Replay:
             positions = torch.randint(num_known, (num,)).numpy()
             weights_N = np.ones(num, dtype=np.float32)
         chosen = [torch.from_numpy(column) for column in self._look_ahead(positions)]
-        chosen += [torch.from_numpy(weights_N), torch.zeros(num)]
-        return positions, Transitions(*chosen)
+        return positions, as_transitions(chosen, torch.from_numpy(weights_N))
 
     def _look_ahead(self, first_N: NDArray[np.intp]) -> tuple[NDArray[Any], ...]:
         """These steps and the following ones as one, with the discounted sum of their rewards."""
-        observations, actions, rewards, next_observations, goes_on = self._columns
+        observations, actions, rewards, next_observations, goes_on, *masks = self._columns
         last_N, sums_N, factors_N = first_N, rewards[first_N], np.ones(len(first_N), np.float32)
         for _ in range(self._lookahead - 1):
             gaps_N = self._gaps[last_N]
@@ -117,7 +138,13 @@ class Replay:
             factors_N[has_next_N] *= self._discount
             sums_N += has_next_N * factors_N * rewards[last_N]
         ends = next_observations[last_N], factors_N * goes_on[last_N]
-        return observations[first_N], actions[first_N], sums_N, *ends
+        return (
+            observations[first_N],
+            actions[first_N],
+            sums_N,
+            *ends,
+            *(each[last_N] for each in masks),
+        )
 
     def set_errors(self, positions: NDArray[np.intp], errors_N: Tensor) -> None:
         """Draw these steps the more often, the more wrong the estimates were."""

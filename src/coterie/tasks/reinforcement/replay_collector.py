@@ -1,6 +1,6 @@
 """Plays on with the present policy, and learns from steps of earlier ones as well.
 
-Legend: V environments, N samples.
+Legend: V environments, N samples, A choices.
 """
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from coterie.tasks.reinforcement.masks import as_tensor
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
-from coterie.tasks.reinforcement.replay import Replay, Transitions
+from coterie.tasks.reinforcement.replay import Replay
 from coterie.tasks.reinforcement.threads import suitable_threads
 from coterie.tasks.samples import device_of
 from coterie.types import Batch
@@ -25,7 +26,9 @@ NUM_EXAMPLES = 16  # steps, to try a model
 class Explorer(Protocol):
     """A model that tries other actions than those that it prefers."""
 
-    def explore(self, observations_V: Tensor, randomness: float) -> Tensor:
+    def explore(
+        self, observations_V: Tensor, randomness: float, masks_VA: Tensor | None = None
+    ) -> Tensor:
         """Actions, of which this part is random."""
 
     def follow(self, rate: float) -> None:
@@ -103,20 +106,23 @@ class ReplayCollector:
         randomness = self._exploration.at(self._num_steps)
         with torch.no_grad():
             given = torch.from_numpy(before_V).to(device_of(self._model))
-            actions_V = self._explorer.explore(given, randomness).cpu().numpy()
+            masks_VA = as_tensor(episodes.masks(num_acting), given.device)
+            actions_V = self._explorer.explore(given, randomness, masks_VA).cpu().numpy()
         outcome = episodes.step(actions_V)
         is_known_V = np.ones(num_acting, dtype=bool)
         is_known_V[list(outcome.lost)] = False
         columns = (before_V, actions_V, outcome.rewards, outcome.observations, outcome.terminated)
         if is_known_V.any():
-            self.replay.add(*(column[is_known_V] for column in columns))
+            next_VA = episodes.next_masks_KA
+            next_VA = None if next_VA is None else next_VA[is_known_V]
+            self.replay.add(*(column[is_known_V] for column in columns), next_masks_VA=next_VA)
             self.replay.link(np.flatnonzero(is_known_V).tolist())
         self._num_steps += num_acting
 
     def _draw(self) -> Iterator[Batch]:
         num, device = self._updates.num_samples, device_of(self._model)
         positions, drawn = self.replay.draw(num)
-        data = Transitions(*(values_N.to(device) for values_N in drawn))
+        data = drawn.to(device)
         yield Batch(data, num)
         self.replay.set_errors(positions, data.errors_N)
         self._explorer.follow(self._updates.target_rate)

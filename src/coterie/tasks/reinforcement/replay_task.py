@@ -46,7 +46,7 @@ class ReplayTask(ReinforcementTask, abc.ABC):
         return ReplayCollector(
             model,
             cast("Explorer", model),
-            OngoingEpisodes(self.environment, self.num_environments),
+            OngoingEpisodes(self.environment_source, self.num_environments),
             Replay(self.replay_size, self.priority, self.lookahead, self.discount),
             self.schedule(),
             Updates(self.updates_per_step, self.replay_batch, self.target_rate),

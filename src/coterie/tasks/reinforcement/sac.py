@@ -118,11 +118,12 @@ class SoftActorCritic(nn.Module):
         return means_BA.tanh()
 
     def greedy(self, observations_B: Tensor) -> Tensor:
-        """The same."""
-        actions_BA: Tensor = self(observations_B)
-        return actions_BA
+        """The actions without noise in −1..1, also if `coterie.load` has scaled the outputs."""
+        return type(self).forward(self, observations_B)
 
-    def explore(self, observations_V: Tensor, randomness: float) -> Tensor:
+    def explore(
+        self, observations_V: Tensor, randomness: float, masks_VA: Tensor | None = None
+    ) -> Tensor:
         """Actions of the policy with its noise, and some that know nothing of it."""
         actions_VA, _ = self.policy.draw(observations_V)
         is_random_V1 = torch.rand(len(actions_VA), 1, device=actions_VA.device) < randomness
@@ -157,8 +158,8 @@ class SAC(ReplayTask):
             )
         if not self.spaces.is_bounded:
             raise JobError(
-                f"expected bounded actions for sac, found none in {describe(self.environment)}; "
-                "give its action_space bounds, or use ppo"
+                "expected bounded actions for sac, found infinite or huge bounds in "
+                f"{describe(self.environment)}; give its action_space real bounds, or use ppo"
             )
         return SoftActorCritic(self.spaces, self.model, self.width)
 

@@ -1,6 +1,6 @@
 """Plays segments with the present policy, and passes over each several times.
 
-Legend: T steps, V environments, N samples, K episodes that were cut off.
+Legend: T steps, V environments, N samples, A choices, K episodes that were cut off.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
+from coterie.tasks.reinforcement.masks import as_tensor, join_masks
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.segments import (
     Experience,
@@ -35,7 +36,12 @@ def minibatches(experience: Experience, num_passes: int, num_minibatches: int) -
     num_parts = min(num_minibatches, max(1, num // MIN_MINIBATCH))
     for _ in range(num_passes if num > 1 else 0):
         order_N = torch.randperm(num, device=device)
-        parts = (each.index_select(0, order_N).tensor_split(num_parts) for each in experience)
+        parts = (
+            [None] * num_parts
+            if each is None
+            else each.index_select(0, order_N).tensor_split(num_parts)
+            for each in experience
+        )
         for chosen in map(Experience._make, zip(*parts, strict=True)):
             yield Batch(chosen.with_normal_advantages(), len(chosen.advantages_N))
 
@@ -75,7 +81,7 @@ class SegmentCollector:
         if segment.is_valid_TV.all():
             return experience
         is_valid_N = _tensor(segment.is_valid_TV.reshape(-1), experience.actions_N)
-        return Experience(*(values_N[is_valid_N] for values_N in experience))
+        return experience.map(lambda values_N: values_N[is_valid_N])
 
     @torch.no_grad()
     def _play_segment(self, num_samples: int) -> tuple[Experience, Segment]:
@@ -86,7 +92,8 @@ class SegmentCollector:
         scaled_N = torch.cat([*segment.observations, next_V])
         actions_N = torch.cat(segment.actions)
         values_TV = model.values(scaled_N).reshape(num_steps + 1, num).cpu().numpy()
-        logs_N, _ = model.log_probabilities(scaled_N[:-num], actions_N)
+        masks_NA = as_tensor(join_masks(segment.masks, [num] * num_steps), scaled_N.device)
+        logs_N, _ = model.log_probabilities(scaled_N[:-num], actions_N, masks_NA)
         self._scale_rewards(segment)
         self._add_what_was_cut(segment)
         if model.scaled.is_normalised:  # last, since the policy has acted by the old scale
@@ -98,6 +105,7 @@ class SegmentCollector:
             logs_N,
             _tensor(advantages_TV.reshape(-1), logs_N),
             _tensor((advantages_TV + values_TV[:-1]).reshape(-1), logs_N),
+            masks_NA,
         )
         return experience, segment
 

@@ -1,6 +1,6 @@
 """Segments of episodes that a policy has just played, with the advantage of each action.
 
-Legend: T steps, V environments, N samples.
+Legend: T steps, V environments, N samples, A choices.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from torch import Tensor
 
 from coterie.tasks.environments import Outcome
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
+from coterie.tasks.reinforcement.masks import as_tensor
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.samples import device_of
 
@@ -28,6 +29,11 @@ class Experience(NamedTuple):
     log_probabilities_N: Tensor  # of these actions, when they were taken
     advantages_N: Tensor
     returns_N: Tensor  # that the estimates should have been
+    masks_NA: Tensor | None = None  # the actions that were allowed
+
+    def map(self, function: Callable[[Tensor], Tensor]) -> Experience:
+        """The result of a function for each of its tensors."""
+        return Experience._make(None if each is None else function(each) for each in self)
 
     def with_normal_advantages(self) -> Experience:
         """The same with advantages of mean 0 and deviation 1, whatever the scale of rewards.
@@ -63,6 +69,7 @@ class Segment:
         self.raw_observations: list[NDArray[Any]] = []  # one (V, ...) a step
         self.observations: list[Tensor] = []  # the same as the networks read them
         self.actions: list[Tensor] = []
+        self.masks: list[NDArray[np.bool_] | None] = []
         self.cut_episodes: list[CutEpisode] = []
 
     def add(self, step: int, outcome: Outcome) -> None:
@@ -106,11 +113,13 @@ def play(
         raw_V = episodes.observations_V.copy()
         num_acting = min(num, num_samples - step * num)
         inputs_V = inputs_of(model.scaled(torch.from_numpy(raw_V).to(device)), num_acting)
-        actions_V = model.draw(inputs_V)
+        masks_VA = episodes.masks(num)
+        actions_V = model.draw(inputs_V, as_tensor(masks_VA, device))
         outcome = episodes.step(actions_V[:num_acting].cpu().numpy())
         segment.raw_observations.append(raw_V)
         segment.observations.append(inputs_V)
         segment.actions.append(actions_V)
+        segment.masks.append(masks_VA)
         segment.add(step, outcome)
     return segment
 

@@ -54,7 +54,7 @@ class SequenceCollector(SegmentCollector):
         is_first_TV[0] = False  # the states of these inputs are right as they are
         is_first_BL = self._sequences(is_first_TV.flatten())
         is_valid_BL = self._sequences(torch.from_numpy(segment.is_valid_TV).flatten())
-        inputs_BL, *columns = map(self._sequences, experience)
+        inputs_BL, *columns = (self._sequences(each) for each in experience if each is not None)
         num_parts = max(1, min(self._num_minibatches, num_samples // MIN_MINIBATCH))
         for _ in range(self._num_passes):
             for part in torch.randperm(len(inputs_BL)).tensor_split(num_parts):

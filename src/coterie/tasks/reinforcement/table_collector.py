@@ -16,6 +16,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from coterie.tasks.reinforcement.masks import best_allowed
 from coterie.tasks.reinforcement.walks import GivenWalk, GridWalk, Step, Walk
 from coterie.types import Batch
 
@@ -25,17 +26,18 @@ NUM_EXAMPLES = 16  # steps, to try a model
 class Table(nn.Module):
     """The return that each choice promises in each state."""
 
-    def __init__(self, num_states: int, num_choices: int) -> None:
+    def __init__(self, num_states: int, num_choices: int, first_column: int = 0) -> None:
         super().__init__()
+        self._state_columns = slice(first_column, first_column + num_states)
         self.values = nn.Parameter(torch.zeros(num_states, num_choices))
 
     def forward(self, observations_BS: Tensor) -> Tensor:
         """The values of all choices, for observations with a 1 at the state."""
-        return self.values[observations_BS.argmax(1)]
+        return self.values[observations_BS[:, self._state_columns].argmax(1)]
 
-    def greedy(self, observations_BS: Tensor) -> Tensor:
+    def greedy(self, observations_BS: Tensor, action_mask: Tensor | None = None) -> Tensor:
         """The choices of the highest value."""
-        return self.forward(observations_BS).argmax(1)
+        return best_allowed(type(self).forward(self, observations_BS), action_mask)
 
 
 @dataclass(frozen=True)
@@ -65,13 +67,15 @@ class TableLearner:
         walk, exploration, num = self._walk, self._rule.exploration, self.visits_SA.shape[1]
         for explores, picks, draw in zip(*torch.rand(3, num_steps).tolist(), strict=True):
             state = walk.position()
-            choice = int(picks * num)
+            allowed = walk.allowed.get(state)
+            choice = int(picks * (len(allowed) if allowed else num))
             if explores >= exploration:
                 values_A = values_E[state * num : (state + 1) * num].tolist()
+                values_A = [values_A[each] for each in allowed] if allowed else values_A
                 choice = values_A.index(best := max(values_A))
                 for _ in range(int(picks * values_A.count(best))):  # any of equal ones
                     choice = values_A.index(best, choice + 1)
-            if step := walk.move(state, choice, draw):
+            if step := walk.move(state, allowed[choice] if allowed else choice, draw):
                 self.recent.append(step)
                 yield step
 
@@ -92,9 +96,11 @@ class TableLearner:
         rule, num, visits_E, errors = self._rule, visits_SA.shape[1], visits_SA.ravel().data, []
         for state, choice, reward, reached, is_over in steps:
             next_A, at = values_E[reached * num : (reached + 1) * num], state * num + choice
+            if allowed := self._walk.allowed.get(reached):
+                next_A = [next_A[each] for each in allowed]
             promised = max(next_A)
             if rule.is_on_policy:
-                promised += rule.exploration * (sum(next_A) / num - promised)
+                promised += rule.exploration * (sum(next_A) / len(next_A) - promised)
             error = (reward if is_over else reward + rule.discount * promised) - values_E[at]
             values_E[at] += rule.rate * error
             visits_E[at] += 1
@@ -129,12 +135,14 @@ class TableCollector(TableLearner):
 
     def state(self) -> dict[str, Any]:
         """The visits, and the episodes under way."""
-        return {**self._walk.state(), "visits": torch.from_numpy(self.visits_SA.copy())}
+        visits_SA = torch.from_numpy(self.visits_SA.copy())
+        return {**self._walk.state(), "visits": visits_SA, "allowed": dict(self._walk.allowed)}
 
     def restore(self, state: Mapping[str, Any]) -> None:
         """Go on from what `state` returned."""
         self._walk.restore(state)
         self.visits_SA = state["visits"].numpy().copy()
+        self._walk.allowed = dict(state.get("allowed", {}))
 
     def restart(self) -> None:
         """Go on with new episodes."""

@@ -16,7 +16,7 @@ from coterie.tasks.environments.make import describe
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.episodes import Episodes, play_episodes
 from coterie.tasks.reinforcement.table_collector import Table, TableCollector, TableRule
-from coterie.tasks.reinforcement.walks import GridWalk, Walk, as_grids
+from coterie.tasks.reinforcement.walks import GridWalk, Walk, as_grids, state_columns
 from coterie.types import Batch
 
 
@@ -53,12 +53,13 @@ class QLearning(ReinforcementTask):
                 "expected Discrete observations and actions for a table, found others in "
                 f"{describe(self.environment)}; use ppo"
             )
-        return Table(spaces.observation_shape[0], spaces.num_actions)
+        columns = state_columns(spaces)
+        return Table(columns.stop - columns.start, spaces.num_actions, columns.start)
 
     def collector(self, model: nn.Module) -> TableCollector:
         """A new one, with one environment of its own."""
         grids = as_grids(self.environment, 1, seed=0)
-        walk = GridWalk(grids) if grids else Walk(self.environment)
+        walk = GridWalk(grids) if grids else Walk(self.environment_source)
         rule = TableRule(self.rate, self.discount, self.exploration, self.is_on_policy)
         return TableCollector(cast("Table", model), walk, rule)
 
@@ -69,7 +70,7 @@ class QLearning(ReinforcementTask):
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
         """Whole episodes of the best choices."""
-        source, max_steps = self.environment, self.max_test_steps
+        source, max_steps = self.environment_source, self.max_test_steps
         if grids := as_grids(source, num_episodes, seed):
             choices_S = cast("Table", model).values.argmax(1).cpu().numpy()
             returns, lengths = grids.follow(choices_S, max_steps)

@@ -85,17 +85,22 @@ def learn_table(
     """The return that each choice in each state promises, learned by trying.
 
     The learner of `coterie.QLearning` and `coterie.SARSA`, without a run. `environment` has
-    Gymnasium's interface, with `Discrete` spaces.
+    Gymnasium's interface, with `Discrete` spaces. Rows and columns count from the `start` of these
+    spaces. A choice that an `action_mask` in `info` forbids has the value −inf.
     """
     if rule not in ("q-learning", "sarsa"):
         raise JobError(f"expected the rule q-learning or sarsa, found {rule!r}")
     table, how = _empty_table(environment), TableRule(rate, discount, exploration, rule == "sarsa")
-    learner = TableLearner(table, GivenWalk(environment, seed), how)
+    walk = GivenWalk(environment, seed)
+    learner = TableLearner(table, walk, how)
     with fork_random_state():
         torch.default_generator.manual_seed(seed)
         for num_left in range(num_steps, 0, -STEPS_AT_ONCE):
             learner.act(min(num_left, STEPS_AT_ONCE))
-    return table.values.detach().numpy()
+    values_SA = table.values.detach().numpy()
+    for state, allowed in walk.allowed.items():
+        values_SA[state, np.setdiff1d(np.arange(values_SA.shape[1]), allowed)] = -np.inf
+    return values_SA
 
 
 def _empty_table(environment: Any) -> Table:

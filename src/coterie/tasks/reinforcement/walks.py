@@ -8,14 +8,27 @@ from typing import Any
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 
 from coterie.errors import JobError
-from coterie.tasks.environments import EnvironmentSource, make_environments
+from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
+from coterie.tasks.environments.layouts import Choices
 from coterie.tasks.environments.make import is_array_native
 from coterie.tasks.environments.native import Grids
+from coterie.tasks.environments.spaces import MASK
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 
 Step = tuple[int, int, float, int, bool]  # state, choice, reward, next state, whether all is over
+
+Allowed = dict[int, list[int]]  # by state, the choices that its last action mask has allowed
+
+
+def state_columns(spaces: Spaces) -> slice:
+    """Where the one-hot state is in an observation, which may also hold an action mask."""
+    size, mask = spaces.observation_shape[0], spaces.mask_columns
+    if mask is None:
+        return slice(0, size)
+    return slice(mask.stop, size) if mask.stop < size else slice(0, mask.start - mask.step + 1)
 
 
 class Walk:
@@ -24,21 +37,30 @@ class Walk:
     def __init__(self, source: EnvironmentSource) -> None:
         self._episodes = episodes = OngoingEpisodes(source, 1)
         self.remarks, self.state, self.restore = episodes.remarks, episodes.state, episodes.restore
+        self.allowed: Allowed = {}
 
     def position(self) -> int:
         """The present state; JobError if observations name none."""
         self._episodes.begin()
-        seen_S = self._episodes.observations_V[0]
+        seen_S = self._episodes.observations_V[0, state_columns(self._episodes.spaces)]
         state = int(seen_S.argmax())
         if seen_S[state] != 1 or np.count_nonzero(seen_S) != 1:
             raise JobError("expected Discrete observations for a table, found others; use dqn")
+        self._note_mask(state, self._episodes.masks(1))
         return state
 
     def move(self, state: int, choice: int, _draw: float) -> Step | None:
         """Take a step from the present state; None if the environment has failed."""
         outcome = self._episodes.step(np.array([choice]))
-        reached = (int(outcome.observations.argmax()), outcome.terminated.item())
-        return None if outcome.lost else (state, choice, outcome.rewards.item(), *reached)
+        if outcome.lost:
+            return None
+        reached = int(outcome.observations[0, state_columns(self._episodes.spaces)].argmax())
+        self._note_mask(reached, self._episodes.next_masks_KA)
+        return state, choice, outcome.rewards.item(), reached, outcome.terminated.item()
+
+    def _note_mask(self, state: int, masks: NDArray[np.bool_] | None) -> None:
+        if masks is not None:
+            self.allowed[state] = np.flatnonzero(masks[0]).tolist()
 
 
 class GridWalk:
@@ -48,6 +70,7 @@ class GridWalk:
         self._moves = moves = grids.moves
         self._chances = moves.chances_SAO.tolist()
         self._position, self._num_steps = -1, 0  # −1 between episodes
+        self.allowed: Allowed = {}
 
     def position(self) -> int:
         """The present state."""
@@ -82,17 +105,30 @@ class GivenWalk:
 
     def __init__(self, environment: Any, seed: int) -> None:
         self._environment = environment
-        self._position, _ = environment.reset(seed=seed)
+        self.allowed: Allowed = {}
+        self._first_state = int(getattr(environment.observation_space, "start", 0))
+        actions = environment.action_space
+        self._choices = Choices(getattr(actions, "start", 0) + np.arange(actions.n), (actions.n,))
+        self._position = self._observe(*environment.reset(seed=seed))
+
+    def _observe(self, observation: Any, info: Mapping[str, Any]) -> int:
+        state = int(observation) - self._first_state
+        if info and (mask := info.get(MASK)) is not None:
+            self.allowed[state] = np.flatnonzero(self._choices.allowed(mask)).tolist()
+        return state
 
     def position(self) -> int:
         """The present state."""
-        return int(self._position)
+        return self._position
 
     def move(self, state: int, choice: int, _draw: float) -> Step:
         """Take a step from the present state."""
-        reached, reward, terminated, truncated, _ = self._environment.step(choice)
-        self._position = self._environment.reset()[0] if terminated or truncated else reached
-        return state, choice, float(reward), int(reached), bool(terminated)
+        action = self._choices.actions_A.item(choice)
+        observation, reward, terminated, truncated, info = self._environment.step(action)
+        self._position = reached = self._observe(observation, info)
+        if terminated or truncated:
+            self._position = self._observe(*self._environment.reset())
+        return state, choice, float(reward), reached, bool(terminated)
 
 
 def as_grids(source: EnvironmentSource, num: int, seed: int) -> Grids | None:

@@ -20,7 +20,8 @@ from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.experience_sharing import PRIORITY
 from coterie.tasks.reinforcement import DQN, Adam
 from coterie.tasks.reinforcement.episodes import Episodes, play_episodes
-from coterie.tasks.reinforcement.replay import Transitions
+from coterie.tasks.reinforcement.masks import call_policy, masked
+from coterie.tasks.reinforcement.replay import as_transitions
 from coterie.tasks.reinforcement.replay_collector import ReplayCollector
 from coterie.tasks.reinforcement.replay_task import ReplayTask
 from coterie.tasks.samples import device_of, eval_mode
@@ -33,7 +34,7 @@ IMITATION_RATE = 3e-3
 IMITATION_BATCH = 128
 VALUE_TEMPERATURE = 0.05  # values of choices lie far closer together than logits do
 NUM_TRIAL_UPDATES = 8  # on received transitions, so that a test can show their effect
-COLUMNS = ("observations", "actions", "rewards", "next_observations", "goes_on")
+COLUMNS = ("observations", "actions", "rewards", "next_observations", "goes_on", "next_masks")
 
 
 class NetworkStudent(ActingStudent):
@@ -42,32 +43,40 @@ class NetworkStudent(ActingStudent):
     def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
         super().__init__(setup, settings)
         self._seen_K = torch.zeros(0)  # in its last test
+        self._masks_KA: Tensor | None = None
 
     def _play(self, num_episodes: int, seed: int) -> Episodes:
         task, policy = self._task, self._task.policy(self.model)
         seen: list[Tensor] = []
+        masks: list[Tensor] = []
         random, num_calls = torch.Generator().manual_seed(seed), 0
         size = 1 + MAX_DEMONSTRATIONS // min(num_episodes, task.num_environments)
 
-        def act(observations_B: Tensor) -> Tensor:  # keeps a uniform sample of the steps
+        def act(observations_B: Tensor, action_mask: Tensor | None = None) -> Tensor:
+            """Act, and keep a uniform sample of the steps."""
             nonlocal num_calls
             num_calls += 1
             is_full = len(seen) >= size
             at = int(torch.randint(num_calls, (), generator=random)) if is_full else len(seen)
             if at < size:
                 seen[at : at + 1] = [observations_B.clone()]
-            return policy(observations_B)
+                anything_BA = torch.ones(
+                    len(observations_B), task.spaces.num_actions, dtype=torch.bool
+                )
+                masks[at : at + 1] = [anything_BA if action_mask is None else action_mask]
+            return call_policy(policy, observations_B, action_mask)
 
         with eval_mode(self.model):
             episodes = play_episodes(
                 act,
-                task.environment,
+                task.environment_source,
                 num_episodes,
                 seed,
                 max_environments=task.num_environments,
             )
         seen_K = torch.cat(seen)
-        self._seen_K = seen_K[torch.randperm(len(seen_K), generator=random)[:MAX_DEMONSTRATIONS]]
+        kept_K = torch.randperm(len(seen_K), generator=random)[:MAX_DEMONSTRATIONS]
+        self._seen_K, self._masks_KA = seen_K[kept_K], torch.cat(masks)[kept_K]
         return episodes
 
     def demonstrations(self) -> Mapping[str, Tensor]:
@@ -77,7 +86,7 @@ class NetworkStudent(ActingStudent):
             outputs_KA = self._outputs(self._seen_K)
         spaces = self._task.spaces
         if spaces.is_discrete:
-            outputs_KA = outputs_KA.softmax(1)
+            outputs_KA = masked(outputs_KA.cpu(), self._masks_KA).softmax(1)
         elif spaces.is_bounded:
             outputs_KA = outputs_KA.clamp(-1, 1)
         return {"observations": self._seen_K, "actions": outputs_KA.cpu()}
@@ -115,8 +124,10 @@ class OffPolicyStudent(NetworkStudent):
         self._transitions: dict[str, Tensor] = {}
 
     def step(self) -> float:
-        for *columns, goes_on_T in self._received:
-            self._replay.add(*(column.numpy() for column in columns), goes_on_T.numpy() == 0)
+        for received in self._received:
+            columns = [column.numpy() for column in received]
+            next_masks_TA = columns[5] if len(columns) > 5 else None
+            self._replay.add(*columns[:4], columns[4] == 0, next_masks_VA=next_masks_TA)
             self._own_since = self.num_samples_seen
         self._received, self._transitions = (), {}
         return super().step()
@@ -129,7 +140,7 @@ class OffPolicyStudent(NetworkStudent):
             batch = self._batch(columns)
             with eval_mode(self.model), self._learner.random_state:
                 self._task.loss(self.model, batch)
-            self._transitions = dict(zip(COLUMNS, columns, strict=True))
+            self._transitions = dict(zip(COLUMNS, columns, strict=False))
             self._transitions[PRIORITY] = batch.data.errors_N.abs().cpu()
         return self._transitions
 
@@ -138,7 +149,7 @@ class OffPolicyStudent(NetworkStudent):
         actions_T, num_choices = transitions["actions"], self._task.spaces.num_actions
         if num_choices and ((actions_T < 0) | (actions_T >= num_choices)).any():
             raise KnowledgeUpdateError(f"expected choices below {num_choices}, found others")
-        columns = [transitions[name] for name in COLUMNS]
+        columns = [transitions[name] for name in COLUMNS if name in transitions]
         kept = self.snapshot()
         try:
             with self._learner.random_state:
@@ -152,13 +163,13 @@ class OffPolicyStudent(NetworkStudent):
     def _update(self, received: list[Tensor]) -> None:
         num = cast("ReplayTask", self._task).replay_batch
         drawn_B, (_, own) = torch.randint(len(received[0]), (num,)), self._replay.draw(num)
-        mixed = [torch.cat([a[drawn_B], b]) for a, b in zip(received, own, strict=False)]
+        own_columns = [each for each in (*own[:5], own.next_masks_NA) if each is not None]
+        mixed = [torch.cat([a[drawn_B], b]) for a, b in zip(received, own_columns, strict=False)]
         self._learner.update(self._batch(mixed))
 
     def _batch(self, columns: list[Tensor]) -> Batch:
         num, device = len(columns[0]), device_of(self.model)
-        parts = (*columns, torch.ones(num), torch.zeros(num))
-        return Batch(Transitions(*(part.to(device) for part in parts)), num)
+        return Batch(as_transitions(columns, torch.ones(num)).to(device), num)
 
     def snapshot(self) -> object:
         return self.weights(), copy.deepcopy(self._learner.optimizer.state_dict()), self._received

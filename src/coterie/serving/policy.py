@@ -1,0 +1,236 @@
+"""Makes a trained policy return the actions that its environment takes.
+
+Legend: B observations, P players, W columns of a game's table, A choices,
+X numbers of an action, M entries of an action mask.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, cast
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from coterie.errors import JobError
+from coterie.runs.signature import InputTensor, Signature
+from coterie.serving.torch_model import name_outputs
+from coterie.tasks.data_signature import describe_data
+from coterie.tasks.environments import Spaces, games
+from coterie.tasks.environments.layouts import Bounds, Choices
+from coterie.tasks.environments.make import Game, is_array_native
+from coterie.tasks.environments.probe import sample_steps
+from coterie.tasks.environments.spaces import MASK
+from coterie.tasks.multi_agent import IPPO
+from coterie.tasks.multi_agent.policies import GamePolicies, TeamPolicy
+from coterie.tasks.reinforcement import DQN, PPO, SAC, Algorithm
+from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.reinforcement.masks import best_allowed, call_policy
+from coterie.tasks.reinforcement.patched_forward import original_forward, patch, unpatch
+from coterie.tasks.reinforcement.table_task import QLearning
+
+OUTPUT, ACTION = "output", "action"
+# These act by the highest output, or with the outputs as numbers.
+PLAIN_POLICIES = (PPO.policy, DQN.policy, SAC.policy, QLearning.policy, Algorithm.policy)
+
+
+class ActionDecoder:
+    """Computes with tensors what `ActionMap` does, so that it can be exported.
+
+    >>> bounds = Bounds.of(np.float32([10]), np.float32([30]), space_version=2)
+    >>> ActionDecoder(Spaces((1,), action_size=1, actions=bounds))(torch.tensor([[0.5], [9.0]]))
+    tensor([[25.],
+            [30.]])
+    """
+
+    def __init__(self, spaces: Spaces) -> None:
+        self._layout = layout = spaces.actions
+        if isinstance(layout, Choices):
+            self._actions_A = torch.from_numpy(layout.actions_A.astype(np.int64))
+        elif isinstance(layout, Bounds):
+            dtype = torch.float64 if layout.low_X.dtype == np.float64 else torch.float32
+            arrays = layout.offset_X, layout.scale_X, layout.low_X, layout.high_X
+            self._bounds_4X = torch.tensor(np.array(arrays), dtype=dtype)
+            self._is_whole = np.issubdtype(layout.low_X.dtype, np.integer)
+
+    def __call__(self, chosen_B: Tensor) -> Tensor:
+        """The environment's actions for the numbers of choices, or for continuous outputs."""
+        if self._layout is None:  # array-native environments take these as they are
+            return chosen_B
+        if isinstance(self._layout, Choices):
+            return self._actions_A.to(chosen_B.device)[chosen_B.long().flatten()]
+        bounds_4X = self._bounds_4X.float() if chosen_B.is_mps else self._bounds_4X
+        offset_X, scale_X, low_X, high_X = bounds_4X.to(chosen_B.device).unbind()
+        scaled_BX = offset_X + scale_X * chosen_B.reshape(-1, len(offset_X))
+        actions_BX = torch.minimum(torch.maximum(scaled_BX, low_X), high_X)
+        actions_BX = actions_BX.round() if self._is_whole else actions_BX
+        return actions_BX.reshape(-1, *self._layout.shape)
+
+
+class SinglePolicy:
+    """The outputs and actions of a single agent's network."""
+
+    def __init__(self, task: ReinforcementTask) -> None:
+        self._spaces = spaces = task.spaces
+        self._decode = ActionDecoder(spaces)
+        # Only an algorithm with a `policy` of its own knows what its outputs mean.
+        self._own_task = None if type(task).policy in PLAIN_POLICIES else task
+        self._sizes = (
+            spaces.actions.sizes if isinstance(spaces.actions, Choices) else (spaces.num_actions,)
+        )
+        self.mask_shape: tuple[int, ...] = (sum(self._sizes),)
+        self.outputs_are_actions = not spaces.is_discrete and self._own_task is None
+        self.scales_outputs = self.outputs_are_actions
+
+    def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
+        """The outputs of the network, and the actions."""
+        masks_BA = self._allowed(observations, mask) if self._spaces.is_discrete else None
+        if self._own_task is not None:
+            with original_forward(module):
+                chosen_B = call_policy(self._own_task.policy(module), observations, masks_BA)
+                return {**_own_outputs(module, observations), ACTION: self._decode(chosen_B)}
+        outputs_BA = type(module).forward(module, observations)
+        if self._spaces.is_discrete:
+            return {OUTPUT: outputs_BA, ACTION: self._decode(best_allowed(outputs_BA, masks_BA))}
+        actions_B = self._decode(outputs_BA)
+        return {OUTPUT: actions_B, ACTION: actions_B}
+
+    def _allowed(self, observations: Tensor, mask: Any) -> Tensor | None:
+        """The choices that a mask allows, as `Choices.allowed` finds them."""
+        if mask is None and (columns := self._spaces.mask_columns) is not None:
+            mask = (observations[:, -1] if observations.dim() > 2 else observations)[:, columns]
+        if mask is None:
+            return None
+        masks_BM = _checked_mask(mask, observations, self.mask_shape)
+        allowed_BA = torch.ones_like(masks_BM[:, :1])
+        for part in torch.split(masks_BM, list(self._sizes), dim=1):
+            allowed = part | ~part.any(1, keepdim=True)
+            allowed_BA = (allowed_BA[:, :, None] & allowed[:, None]).flatten(1)
+        return allowed_BA
+
+
+class GamePolicy:
+    """The outputs and actions of all players, each padded with zeros to the widest one."""
+
+    def __init__(self, task: IPPO) -> None:
+        self._players = players = list(task.players.values())
+        self._decoders = [ActionDecoder(spaces) for spaces in players]
+        self.mask_shape: tuple[int, ...] = (len(players), max(p.num_actions for p in players))
+        self.outputs_are_actions = not any(spaces.is_discrete for spaces in players)
+        self.scales_outputs = not all(spaces.is_discrete for spaces in players)
+
+    def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
+        """The numbers of discrete choices beside continuous actions, and all actions."""
+        policies = cast("GamePolicies", module)
+        chosen_BPX = policies.choose(self._tables(policies, observations, mask), TeamPolicy.prefer)
+        outputs, actions = [], []
+        for row, spaces in enumerate(self._players):
+            chosen_BX = chosen_BPX[:, row, : spaces.action_size or 1]
+            action_B = self._decoders[row](chosen_BX)
+            actions.append(action_B.reshape(-1, math.prod(action_B.shape[1:])))
+            outputs.append(chosen_BX if spaces.is_discrete else actions[-1])
+        are_discrete = all(spaces.is_discrete for spaces in self._players)
+        return {
+            OUTPUT: _stacked(outputs, chosen_BPX.dtype),
+            ACTION: _stacked(actions, torch.int64 if are_discrete else chosen_BPX.dtype),
+        }
+
+    def _tables(self, policies: GamePolicies, observations: Tensor, mask: Any) -> Tensor:
+        width = policies.joint.observation_shape[1]
+        after = width - games.FIRST_SEEN - observations.shape[2]
+        tables_BPW = F.pad(observations, (games.FIRST_SEEN, after))
+        if mask is None:
+            return tables_BPW
+        forbidden_BPA = (~_checked_mask(mask, observations, self.mask_shape)).to(tables_BPW.dtype)
+        rows = []
+        for row, spaces in enumerate(self._players):
+            columns = games.forbidden_columns(spaces)
+            forbidden_BA = forbidden_BPA[:, row, : spaces.num_actions]
+            rows.append(F.pad(forbidden_BA, (columns.start, width - columns.stop)))
+        return tables_BPW + torch.stack(rows, dim=1)
+
+
+Policy = SinglePolicy | GamePolicy
+
+
+def add_actions(module: nn.Module, task: ReinforcementTask) -> None:
+    """Scale a module's continuous outputs, and give it the method `action`."""
+    policy = _policy_of(task)
+    if policy.scales_outputs:
+        patch(module, "forward", _output, policy)
+    if not hasattr(module, ACTION):
+        patch(module, ACTION, _action, policy)
+
+
+def remove_actions(module: nn.Module) -> None:
+    """Undo `add_actions` and `serve_actions`."""
+    for name in ("forward", ACTION):
+        unpatch(module, name)
+
+
+def serve_actions(module: nn.Module, task: ReinforcementTask) -> Signature:
+    """Let a module return what `predict`, `export` and `serve` give; returns its signature."""
+    policy, signature = _policy_of(task), describe_data(task)
+    patch(module, "forward", _output if policy.outputs_are_actions else _served, policy)
+    if not _needs_mask_input(task):
+        return signature
+    mask = InputTensor(name=MASK, datatype="INT8", shape=policy.mask_shape)
+    return signature.model_copy(update={"inputs": (*signature.inputs, mask)})
+
+
+def _policy_of(task: ReinforcementTask) -> Policy:
+    return GamePolicy(task) if isinstance(task, IPPO) else SinglePolicy(task)
+
+
+def _needs_mask_input(task: ReinforcementTask) -> bool:
+    """Whether the environment gives action masks that the policy's input does not contain."""
+    source = task.environment_source
+    if is_array_native(source):
+        return False
+    if not isinstance(task, IPPO):
+        spaces = task.spaces
+        return spaces.is_discrete and spaces.mask_columns is None and sample_steps(source).has_masks
+    largest_PW = sample_steps(Game(source), task.players).largest
+    rows = zip(largest_PW, task.players.values(), strict=True)
+    return any(largest_W[games.forbidden_columns(spaces)].any() for largest_W, spaces in rows)
+
+
+def _output(module: nn.Module, policy: Policy, input: Tensor) -> Tensor:
+    return policy(module, input, None)[OUTPUT]
+
+
+def _served(
+    module: nn.Module, policy: Policy, input: Tensor, action_mask: Tensor | None = None
+) -> dict[str, Tensor]:
+    return policy(module, input, action_mask)
+
+
+@torch.no_grad()
+def _action(
+    module: nn.Module, policy: Policy, observations: Tensor, action_mask: Any = None
+) -> Tensor:
+    return policy(module, observations, action_mask)[ACTION]
+
+
+def _own_outputs(module: nn.Module, observations: Tensor) -> dict[str, Tensor]:
+    try:
+        return name_outputs(module(observations))
+    except (NotImplementedError, JobError):  # it has no `forward`, or returns a distribution
+        return {}
+
+
+def _checked_mask(mask: Any, observations: Tensor, shape: tuple[int, ...]) -> Tensor:
+    given = torch.as_tensor(mask, device=observations.device)
+    if given.shape[1:] != shape:
+        raise JobError(
+            f"`{MASK}` has the shape {tuple(given.shape)}. Pass one mask of the shape {shape} for "
+            "each observation."
+        )
+    return given != 0
+
+
+def _stacked(rows: list[Tensor], dtype: torch.dtype) -> Tensor:
+    width = max(each.shape[1] for each in rows)
+    return torch.stack([F.pad(each.to(dtype), (0, width - each.shape[1])) for each in rows], dim=1)

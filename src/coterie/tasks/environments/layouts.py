@@ -1,0 +1,134 @@
+"""How observations and actions of Gymnasium's spaces are laid out in a policy's arrays.
+
+Legend: A choices, X numbers of an action, M entries of an action mask.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+MIN_IMAGE_SIDE = 36  # of which the convolutions leave one pixel
+MAX_CHANNELS = 4
+MAX_PIXEL = 255
+MAX_CODE = 31  # bytes up to this value are codes or counts, and are not scaled
+HUGE_BOUND = 1e8  # such a bound stands for infinity
+
+
+@dataclass(frozen=True)
+class Part:
+    """One array of an observation: all of it, or an entry of a Dict or Tuple."""
+
+    start: int  # in the flattened observation
+    shape: tuple[int, ...]
+    max_byte: int | None = None  # the largest value, if the array consists of bytes
+
+    @property
+    def columns(self) -> slice:
+        """Where it is in the flattened observation."""
+        return slice(self.start, self.start + math.prod(self.shape))
+
+    @property
+    def is_image(self) -> bool:
+        """Whether it is an image or a stack of frames that is large enough for convolutions.
+
+        >>> Part(0, (84, 84), 255).is_image, Part(0, (84, 84)).is_image
+        (True, False)
+        """
+        shape = self.shape
+        if len(shape) == 2:
+            return self.max_byte is not None and min(shape) >= MIN_IMAGE_SIDE
+        if len(shape) == 4:
+            channels, *sides = sorted(shape[1:])
+            return channels <= MAX_CHANNELS and min(sides) >= MIN_IMAGE_SIDE
+        return len(shape) == 3 and sorted(shape)[1] >= MIN_IMAGE_SIDE
+
+    @property
+    def is_ambiguous(self) -> bool:
+        """Whether only its values can tell pixels from codes: MiniGrid declares 0 to 255, too."""
+        return self.max_byte == MAX_PIXEL and not self.is_image
+
+    @property
+    def divisor(self) -> int:
+        """By which its values are divided before a network reads them.
+
+        >>> [Part(0, (7, 7), max_byte).divisor for max_byte in (None, 10, 255)]
+        [1, 1, 255]
+        """
+        return self.max_byte if self.max_byte and self.max_byte > MAX_CODE else 1
+
+
+@dataclass(frozen=True, eq=False)
+class Choices:
+    """Discrete actions; several choices at once are one choice among their combinations."""
+
+    actions_A: NDArray[Any]  # the environment's action for each choice
+    sizes: tuple[int, ...]  # of each dimension
+
+    @property
+    def mask_size(self) -> int:
+        """The entries of an action mask: those of all dimensions, one after the other."""
+        return sum(self.sizes)
+
+    def allowed(self, mask: Any) -> NDArray[np.bool_]:
+        """The choices that an action mask allows. A dimension of zeros forbids nothing.
+
+        >>> Choices(np.zeros((6, 2)), (2, 3)).allowed(([0, 1], [1, 0, 1])).nonzero()[0].tolist()
+        [3, 5]
+        """
+        dimensions = mask if isinstance(mask, tuple) else [mask]
+        mask_M = np.concatenate([np.ravel(each) for each in dimensions]) != 0
+        if len(mask_M) != self.mask_size:
+            raise ValueError(f"it has {len(mask_M)} entries instead of {self.mask_size}")
+        allowed_A, start = np.ones(1, dtype=bool), 0
+        for size in self.sizes:
+            part = mask_M[start : start + size]
+            allowed_A = np.logical_and.outer(allowed_A, part | ~part.any()).ravel()
+            start += size
+        return allowed_A
+
+
+@dataclass(frozen=True, eq=False)
+class Bounds:
+    """Continuous actions: `offset + scale * output`, clipped to the bounds."""
+
+    low_X: NDArray[Any]
+    high_X: NDArray[Any]
+    offset_X: NDArray[np.float64]
+    scale_X: NDArray[np.float64]
+    shape: tuple[int, ...]
+    is_bounded: bool  # whether −1..1 covers the range of every number
+
+    @classmethod
+    def of(cls, low: NDArray[Any], high: NDArray[Any], space_version: int) -> Bounds:
+        """Scale each number that has two bounds; the others start at the value nearest to zero.
+
+        >>> bounds = Bounds.of(np.array([10, 5, -1e30]), np.array([30, np.inf, 1e30]), 2)
+        >>> bounds.action(np.array([0.5, 0.5, 0.5])).tolist()
+        [25.0, 5.5, 0.5]
+        """
+        low_X, high_X = low.ravel().astype(np.float64), high.ravel().astype(np.float64)
+        if space_version == 1:
+            start_X = np.zeros_like(low_X)
+            is_scaled_X = np.full(len(low_X), np.isfinite([low_X, high_X]).all())
+        else:
+            start_X = np.clip(0.0, low_X, high_X)
+            reach_X = np.maximum(high_X - start_X, start_X - low_X)
+            is_scaled_X = reach_X < HUGE_BOUND * np.maximum(1.0, np.abs(start_X))
+        first_X, last_X = (np.where(is_scaled_X, each / 2, 0.0) for each in (low_X, high_X))
+        offset_X = np.where(is_scaled_X, first_X + last_X, start_X)
+        scale_X = np.where(is_scaled_X, last_X - first_X, 1.0)
+        return cls(low.ravel(), high.ravel(), offset_X, scale_X, low.shape, bool(is_scaled_X.all()))
+
+    def action(self, outputs_X: NDArray[Any]) -> NDArray[Any]:
+        """The environment's action for a policy's outputs."""
+        if self.is_bounded:  # stored episodes are played again, which needs the same rounding
+            scaled_X = self.low_X + (outputs_X + 1.0) / 2 * (self.high_X - self.low_X)
+        else:
+            scaled_X = self.offset_X + self.scale_X * outputs_X
+        clipped_X: NDArray[Any] = np.minimum(np.maximum(scaled_X, self.low_X), self.high_X)
+        return clipped_X.astype(self.low_X.dtype).reshape(self.shape)

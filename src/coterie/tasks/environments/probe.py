@@ -1,0 +1,85 @@
+"""Plays a few random steps to find out what an environment's spaces do not declare.
+
+Legend: T steps, P players, W columns of a game's table.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.tasks.environments import games
+from coterie.tasks.environments.base import Spaces, masks_of
+from coterie.tasks.environments.layouts import MAX_CODE
+from coterie.tasks.environments.make import EnvironmentSource, Game, make_environments
+
+NUM_STEPS = 64
+
+
+class Sample(NamedTuple):
+    """What some steps have shown."""
+
+    largest: NDArray[Any]  # of each number of an observation
+    has_masks: bool
+
+
+def sample_steps(source: EnvironmentSource, players: games.Players | None = None) -> Sample:
+    """Take random steps with a fixed seed, so that all agents find the same."""
+    random, which = np.random.default_rng(0), np.arange(1)
+    with closing(make_environments(source, 1, seed=0)) as environments:
+        seen = environments.reset(which)
+        largest, has_masks = seen[0], False
+        for _ in range(NUM_STEPS):
+            masks = masks_of(environments, which)
+            has_masks |= masks is not None
+            if players is None:
+                actions = _random_action(environments.spaces, masks, random)
+            else:
+                actions = games.random_actions(players, seen, random).reshape(1, -1)
+            outcome = environments.step(which, actions)
+            has_ended = outcome.terminated[0] or outcome.truncated[0]
+            seen = environments.reset(which) if has_ended else outcome.observations
+            largest = np.maximum(largest, np.maximum(outcome.observations[0], seen[0]))
+    return Sample(largest, has_masks)
+
+
+def _random_action(
+    spaces: Spaces, masks: NDArray[np.bool_] | None, random: np.random.Generator
+) -> NDArray[Any]:
+    if not spaces.is_discrete:
+        return random.uniform(-1, 1, (1, spaces.action_size))
+    return random.choice(spaces.num_actions if masks is None else np.flatnonzero(masks[0]), 1)
+
+
+def resolve_bytes(spaces: Spaces, source: EnvironmentSource) -> Spaces:
+    """The spaces with the observed range of small byte arrays that hold codes, not pixels."""
+    if not any(part.is_ambiguous for part in spaces.parts):
+        return spaces
+    return _with_codes(spaces, sample_steps(source).largest.ravel())
+
+
+def resolve_bytes_of_players(players: games.Players, game: Game) -> games.Players:
+    """The spaces of all players with that range; players who see alike are treated alike."""
+    if not any(part.is_ambiguous for spaces in players.values() for part in spaces.parts):
+        return players
+    largest_PW = sample_steps(game, players).largest
+    resolved = {}
+    for name, spaces in players.items():
+        rows = [row for row, other in enumerate(players.values()) if other == spaces]
+        resolved[name] = _with_codes(spaces, largest_PW[rows, games.seen_columns(spaces)].max(0))
+    return resolved
+
+
+def _with_codes(spaces: Spaces, largest: NDArray[Any]) -> Spaces:
+    # An array that has stayed empty may be a dark image.
+    parts = (
+        replace(part, max_byte=MAX_CODE)
+        if part.is_ambiguous and 0 < largest[part.columns].max() <= MAX_CODE
+        else part
+        for part in spaces.parts
+    )
+    return replace(spaces, parts=tuple(parts))

@@ -1,0 +1,71 @@
+"""Applies action masks, in which True marks an action that is allowed.
+
+Legend: B observations, A choices.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+FORBIDDEN_LOGIT = -1e9  # finite, so that the entropy is
+
+Act = Callable[..., Tensor]  # observations, and `action_mask` if it has that parameter → actions
+
+
+def masked(logits_BA: Tensor, masks_BA: Tensor | None) -> Tensor:
+    """Logits that give forbidden actions no probability."""
+    return logits_BA if masks_BA is None else logits_BA.masked_fill(~masks_BA, FORBIDDEN_LOGIT)
+
+
+def best_allowed(values_BA: Tensor, masks_BA: Tensor | None) -> Tensor:
+    """The allowed actions with the highest values.
+
+    >>> best_allowed(torch.tensor([[1.0, 2.0, 3.0]]), torch.tensor([[True, True, False]]))
+    tensor([1])
+    """
+    if masks_BA is not None:
+        values_BA = values_BA.masked_fill(~masks_BA.to(values_BA.device), -torch.inf)
+    return values_BA.argmax(1)
+
+
+def as_tensor(masks_BA: NDArray[np.bool_] | None, device: torch.device) -> Tensor | None:
+    """Masks on a device, if there are any."""
+    return None if masks_BA is None else torch.from_numpy(masks_BA).to(device)
+
+
+def join_masks(
+    masks: Sequence[NDArray[np.bool_] | None], counts: Sequence[int]
+) -> NDArray[np.bool_] | None:
+    """The masks of several steps in one array; a step without masks has allowed everything."""
+    num_choices = next((each.shape[1] for each in masks if each is not None), 0)
+    if not num_choices:
+        return None
+    return np.concatenate(
+        [
+            np.ones((count, num_choices), dtype=bool) if each is None else each
+            for each, count in zip(masks, counts, strict=True)
+        ]
+    )
+
+
+def takes_mask(act: Act) -> bool:
+    """Whether a policy has the parameter `action_mask`."""
+    function = act.forward if isinstance(act, torch.nn.Module) else act
+    try:
+        return "action_mask" in inspect.signature(function).parameters
+    except ValueError:  # compiled code shows no signature
+        return False
+
+
+def call_policy(act: Act, observations_B: Tensor, masks_BA: Any) -> Tensor:
+    """The actions of a policy, which gets the masks if there are any and it takes them."""
+    if masks_BA is None or not takes_mask(act):
+        return act(observations_B)
+    return act(observations_B, action_mask=torch.as_tensor(masks_BA, device=observations_B.device))
