@@ -92,6 +92,8 @@ def test_incomplete_rows_without_a_header_are_neither_dropped_nor_merged(text, e
         ('a,b\n1,"x\n2,y\n3,5"\n', ["a"], "Quotes join lines 2 to 4 into one row."),
         ("id,a,b\n1,2,3\n2,3\n", ["a"], "number of cells is not 3: line 3."),
         ("5,6\na,b\n1,2\n", ["a"], "above the header: line 1."),
+        ("good\nText\nbad\n", ["text"], "above the header: line 1."),
+        ("a,b\nx,y\na,b\n", ["a"], "repeated, and is read as a sample: line 3."),
         ("0,1,2\n3,4,5\n", [], "Line 1 is read as a header"),
         ("May\n1,2\n3,4\n", [], "as a title: line 1."),
     ],

@@ -43,6 +43,12 @@ def test_datatypes():
             fit_array(values, whole)
 
 
+def test_an_image_with_a_channel_axis_is_not_split_into_rows():
+    images = TensorSpec("input", "BYTES", (-1,), "image")
+    for shape, expected in [((8, 6, 1), (8, 6)), ((3, 6, 3), (3, 6, 3)), ((1, 8, 6, 1), (8, 6))]:
+        assert [each.shape for each in fit_array(np.zeros(shape, np.uint8), images)] == [expected]
+
+
 def test_texts_and_pixels():
     texts = TensorSpec("input", "BYTES", (-1,), "text")
     assert fit_array(["one", "two"], texts).tolist() == ["one", "two"]

@@ -6,6 +6,7 @@ import csv
 import io
 import json
 import re
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,13 +14,14 @@ from typer.testing import CliRunner
 
 from coterie.cli import app
 from coterie.errors import JobError
-from coterie.serving.input_files import FileReader
+from coterie.serving.input_files import FileReader, read_files
 from coterie.serving.model import TensorSpec
 
 ROWS = np.arange(12, dtype=np.float32).reshape(3, 1, 2, 2) / 4
 NUMBERS = FileReader([TensorSpec("input", "FP32", (-1, 2))])
 NAMED = FileReader(NUMBERS.specs, ["Größe", "b"])
 TEXTS = FileReader([TensorSpec("input", "BYTES", (-1,), "text")])
+PAIRS = FileReader([TensorSpec("input", "BYTES", (-1, 2), "text")], ["a", "b"])
 
 
 def run(*words):
@@ -91,6 +93,7 @@ def read(reader, path, text, encoding="utf-8"):
         ("a.txt", "b\tGröße\r\n2\t1\r\n4\t3\r\n", "utf-16"),
         ("a.json", '{"b": [2, 4], "Größe": [1, 3]}', "utf-8"),
         ("a.json", '{"b": 2, "Größe": 1}\n{"B": "4", "größe": 3}\n', "utf-8-sig"),
+        ("a.json", '{"b": {"1": 4, "0": 2}, "Größe": {"0": 1, "1": 3}}', "utf-8"),
         ("a.jsonl", '[{"b": 2, "Größe": 1}, {"b": 4, "Größe": 3}]', "utf-8"),
     ],
 )
@@ -106,11 +109,13 @@ def test_columns_are_found_by_name(tmp_path, name, text, encoding):
         (NUMBERS, "a.jsonl", "1\n2\n", "Put one sample in each row"),
         (NUMBERS, "a.csv", "x\n1\n2\n", "Put one sample in each row"),
         (NUMBERS, "a.jsonl", "[1, 2]\r\n[3, 4]\r\n[5,\r\n", "Line 3 is not valid JSON"),
+        (NAMED, "a.csv", "1\n2\n", "no header"),
         (NAMED, "a.jsonl", '\n{"Größe": 1, "b": null}', "null in line 2, field b"),
         (NAMED, "a.json", '[{"Größe": 1, "b": 2}, {"Größe": 1}]', "no field b in record 2"),
         (NAMED, "a.json", '[{"Größe": 1, "b": 2, "b": 3}]', "'b' occurs twice"),
         (TEXTS, "a.json", '[["a", "b"], ["c", "d"]]', "one text per sample"),
         (TEXTS, "a.json", '[{"text": "a"}, {"text": 7}]', "found 7 in record 2, field text"),
+        (PAIRS, "a.txt", "x\ny\n", "2 texts per sample, but each sample has 1"),
         (TEXTS, "a.txt", "a text\0with a NUL\n", "NUL byte in line 1"),
         (FileReader(TEXTS.specs, "ab"), "a.csv", "a,b\nx,y\n", "one text per sample"),
         (FileReader(TEXTS.specs, "ab"), "a.jsonl", '{"a": "x", "b": "y"}', "one text per sample"),
@@ -119,6 +124,35 @@ def test_columns_are_found_by_name(tmp_path, name, text, encoding):
 def test_errors_name_the_file_the_record_and_the_field(tmp_path, reader, name, text, error):
     with pytest.raises(JobError, match=f"{name}: .*{error}"):
         read(reader, tmp_path / name, text)
+
+
+def test_columns_that_are_matched_by_position_are_reported(tmp_path, capsys):
+    assert read(NAMED, tmp_path / "a.csv", "1,2\n") == [[1, 2]]
+    assert "the columns are read as Größe, b." in capsys.readouterr().err
+    assert read(NUMBERS, tmp_path / "a.csv", "b,a\n1,2\n") == [[1, 2]]
+    assert "in the order of the file" in capsys.readouterr().err
+
+
+def test_further_pages_of_an_image_are_reported(tmp_path, capsys):
+    from PIL import Image
+
+    page = Image.new("L", (2, 2))
+    page.save(tmp_path / "a.tif", save_all=True, append_images=[page])
+    FileReader([TensorSpec("input", "BYTES", (-1,), "image")]).read(tmp_path / "a.tif")
+    assert "only the first is read" in capsys.readouterr().err
+
+
+def test_both_texts_of_a_pair_are_read(tmp_path):
+    assert read(PAIRS, tmp_path / "a.csv", "b,a\nx,y\n") == [["y", "x"]]
+    assert read(PAIRS, tmp_path / "a.jsonl", '{"b": "x", "a": "y"}') == [["y", "x"]]
+    named = tuple(TensorSpec(name, "BYTES", (-1,), "text") for name in ("text", "text_pair"))
+    model = SimpleNamespace(inputs=TEXTS.specs, preprocessing=SimpleNamespace(other_inputs=[named]))
+    (tmp_path / "a.csv").write_text("text_pair,text\nx,y\n")
+    inputs, _ = read_files([tmp_path / "a.csv"], model)
+    assert {name: each.tolist() for name, each in inputs.items()} == {
+        "text": ["y"],
+        "text_pair": ["x"],
+    }
 
 
 def test_an_array_with_nan_is_refused(tmp_path):

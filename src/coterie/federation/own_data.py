@@ -79,14 +79,17 @@ class OwnData:
             )
         columns = [own_names.get(name, name) for name in signature.columns]
         own_label = own_names.get(label, label) if self.terms.target else None
-        inputs, *labels = read_table(path, columns, own_label, signature.classes).tensors
-        if (transform := self._transform()) is not None:
-            inputs = transform_rows(inputs, transform)
         (spec,) = signature.inputs
+        dtype = {name: dtype for dtype, name in DATATYPES.items()}.get(spec.datatype)
+        transform = self._transform()
+        raw_dtype = dtype if dtype is not None and transform is None else torch.float32
+        table = read_table(path, columns, own_label, signature.classes, dtype=raw_dtype)
+        inputs, *labels = table.tensors
+        if transform is not None:
+            inputs = transform_rows(inputs, transform)
         if inputs[0].numel() == math.prod(spec.shape):
             inputs = inputs.reshape(-1, *spec.shape)
-        dtypes = {name: dtype for dtype, name in DATATYPES.items()}
-        inputs = inputs.to(dtypes.get(spec.datatype, inputs.dtype))
+        inputs = inputs.to(dtype or inputs.dtype)
         return TensorDataset(inputs, *(self._as_targets(each, path) for each in labels))
 
     def _read_images(self, folder: Path) -> MapStyle:

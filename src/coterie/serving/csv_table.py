@@ -172,6 +172,8 @@ def parse_csv(
         raise JobError("The table has no rows below its header. Add the samples.")
     notes += [*_empty_rows(body, width), *_joined_rows(source, kept), *totals]
     notes += _uneven_rows(samples, names)
+    repeats = [line for line, cells in samples if header and width > 1 and cells == header.cells]
+    notes += note_lines("The header is repeated, and is read as a sample", repeats)
     rows = tuple(_fit_width(line, cells, width) for line, cells in samples)
     lines = tuple(line for line, _ in samples)
     separator = source.separator if width > 1 else ","
@@ -211,7 +213,12 @@ def _find_start(
                 filled[first].line,
                 note_lines("Skipped as a title", _lines(filled[:first])),
             )
-    above = [record for record in filled[:place] if any(map(is_number, record.cells))]
+    width = _filled_width(rows[place])
+    above = [
+        record
+        for record in filled[:place]
+        if _filled_width(record.cells) >= width or any(map(is_number, record.cells))
+    ]
     notes += note_lines("Skipped above the header", _lines(above))
     return filled[place], filled[place].last_line + 1, notes
 

@@ -27,7 +27,7 @@ def fit_array(values: Any, spec: TensorSpec, num_samples: int | None = None) -> 
     if (values.size if isinstance(values, np.ndarray) else values) in (0, [], ()):
         raise JobError("The file has no samples. Check its content.")
     if spec.datatype == "BYTES":
-        return _fit_objects(values, spec)
+        return _fit_objects(values, spec, num_samples)
     try:
         found = np.asarray(values)
     except ValueError:  # lists of unequal length
@@ -79,18 +79,25 @@ def as_objects(values: Iterable[Any]) -> NDArray[Any]:
     return found
 
 
-def _fit_objects(values: Any, spec: TensorSpec) -> NDArray[Any]:
+def _fit_objects(values: Any, spec: TensorSpec, num_samples: int | None) -> NDArray[Any]:
     is_pixels = isinstance(values, np.ndarray) and values.dtype == np.uint8
     if spec.content == "image" and is_pixels:
-        is_single = values.ndim == 2 or (values.ndim == 3 and values.shape[0] not in (1, 3, 4))
-        is_batch = values.ndim == 4 or (values.ndim == 3 and values.shape[2] not in (3, 4))
-        return as_objects(values if is_batch else [values] if is_single else values)
+        has_channels = values.ndim == 3 and values.shape[2] in (1, 3, 4)
+        images = [values] if values.ndim == 2 or has_channels else values
+        return as_objects(each[..., 0] if each.shape[2:] == (1,) else each for each in images)
     found = np.atleast_1d(np.asarray(values, object))
     if not all(isinstance(item, str | bytes) for item in found.flat):
         wanted = "pixels from 0 to 255 (uint8)" if spec.content == "image" else "texts"
         raise JobError(f"Expected {wanted} for {spec.name}, found other values. Convert them.")
-    if found.ndim > 1 and _fits(found.shape[1:], spec.shape[1:]):
-        return found
+    if len(spec.shape) > 1:
+        if _fits(found.shape[1:], spec.shape[1:]):
+            return found
+        if num_samples is None and _fits(found.shape, spec.shape[1:]):
+            return found[None]
+        raise JobError(
+            f"The model reads {math.prod(spec.shape[1:])} texts per sample, but each sample has "
+            f"{found.size // len(found)}. Put each text of a sample in its own column."
+        )
     if found.size != len(found):
         raise JobError(
             f"The model reads one text per sample, but each sample has {found[0].size}. Join them "

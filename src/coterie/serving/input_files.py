@@ -7,17 +7,18 @@ import sys
 import zipfile
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.config.installed import require_package
 from coterie.config.text_encoding import parse_legacy_text, parse_text
 from coterie.errors import JobError, quoted
 from coterie.runs.buffered_log import WARNING_PREFIX
-from coterie.runs.event_text import printable
+from coterie.runs.event_text import join_some, printable
 from coterie.serving.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note_lines, parse_csv
 from coterie.serving.fit_array import fit_array
 from coterie.serving.image_folders import IMAGES, list_images
@@ -27,11 +28,6 @@ from coterie.serving.model import ServedModel, TensorSpec
 
 Samples = dict[str, NDArray[Any]]
 
-_NO_COLUMN_NAMES = (
-    "The model does not name its columns, so all columns are used in the order of the file. To "
-    "choose them by name, add --use 'columns=[NAME, ...]'."
-)
-
 
 @dataclass(frozen=True)
 class FileReader:
@@ -39,11 +35,6 @@ class FileReader:
 
     specs: Sequence[TensorSpec]
     columns: Sequence[str] = ()  # of tables, in the model's order
-
-    @classmethod
-    def for_model(cls, model: ServedModel) -> FileReader:
-        """Return the reader for a model's inputs."""
-        return cls(model.inputs, getattr(model, "columns", ()))
 
     def read(self, path: Path) -> Samples:
         """Return the samples of a file by name of input; raise JobError if they do not fit."""
@@ -100,10 +91,10 @@ class FileReader:
 
         def parse(text: str) -> tuple[CsvTable, NDArray[np.float64]]:
             table = parse_csv(text, self.columns)
-            table = table.select(self.columns) if self.columns and table.names else table
-            warn(path, table.notes)
-            if len(table.names) > 1 and not self.columns:
-                warn(path, [_NO_COLUMN_NAMES])
+            # Without a header, `select` fails unless each position stands for one named column.
+            if self.columns and (table.names or len(table.rows[0]) != len(self.columns)):
+                table = table.select(self.columns)
+            warn(path, [*table.notes, *self._note_column_order(table)])
             return table, table.numbers()
 
         table, numbers = parse_legacy_text(path.read_bytes(), parse)
@@ -114,6 +105,18 @@ class FileReader:
         if len(samples[self.specs[0].name]) < len(numbers):  # as numpy.savetxt writes one sample
             warn(path, [f"The {len(numbers)} rows together have the shape of one sample."])
         return samples
+
+    def _note_column_order(self, table: CsvTable) -> list[str]:
+        """Return a warning if only the model or only the table names its columns."""
+        if len(table.rows[0]) == 1 or bool(self.columns) == bool(table.names):
+            return []
+        if self.columns:
+            names = join_some(self.columns, ", ")
+            return [f"There is no header, so the columns are read as {names}."]
+        return [
+            "The model does not name its columns, so all columns are used in the order of the "
+            "file. To choose them by name, add --use 'columns=[NAME, ...]'."
+        ]
 
     def _read_text_table(self, path: Path) -> Samples:
         names = [spec.name for spec in self.specs]
@@ -155,6 +158,8 @@ class FileReader:
                 "The model does not read images. Name a transform that prepares them, with "
                 "--use content=image --use transform=my_task:prepare or in the job's task.use."
             )
+        if path.suffix.lower() in (".gif", ".tif", ".tiff") and _has_frames(path):
+            warn(path, ["The file holds several images, and only the first is read."])
         return self._fit([[path.read_bytes()]])
 
     def _refuse_for_images(self, found: str) -> None:
@@ -166,10 +171,10 @@ class FileReader:
 
 def read_files(paths: Sequence[Path], model: ServedModel) -> tuple[Samples, list[str]]:
     """Return the samples of all files in order, and the file of each unless one file was named."""
-    reader = FileReader.for_model(model)
+    columns = getattr(model, "columns", ())
     files = [file for path in paths for file in _expand_folder(path)]
     parts = read_in_any_form(
-        model, files, lambda form: [*map(replace(reader, specs=form).read, files)]
+        model, files, lambda form: [FileReader(form, columns).read(file) for file in files]
     )
     for file, part in zip(files, parts, strict=True):
         for name, values in part.items():
@@ -213,6 +218,17 @@ def _load_arrays(path: Path) -> Mapping[str, NDArray[Any]]:
             "The file is damaged, holds Python objects, or is not a NumPy file. Save arrays of "
             "numbers or texts with numpy.save."
         ) from error
+
+
+def _has_frames(path: Path) -> bool:
+    require_package("PIL", "an image")
+    from PIL import Image
+
+    try:
+        with Image.open(path) as image:
+            return bool(getattr(image, "is_animated", False))
+    except (OSError, ValueError, Image.DecompressionBombError):  # decoding reports the cause
+        return False
 
 
 def _expand_folder(path: Path) -> list[Path]:

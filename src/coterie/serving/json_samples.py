@@ -166,6 +166,8 @@ def _by_field(
     """Read an object that is a single record, or that has a list of all samples in each field."""
     names = _field_names(content, specs, columns)
     fields = _fields(content, names, "the top-level object")
+    if all(isinstance(values, dict) and values.keys() == fields[0].keys() for values in fields):
+        fields = [[values[row] for row in fields[0]] for values in fields]  # as pandas writes them
     if not all(isinstance(values, list) for values in fields):
         return _by_record([content], _record_names(1), specs, columns), 1
     if names is not columns and len(specs) > 1:  # each may be a single sample without a batch axis
