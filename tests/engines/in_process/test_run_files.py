@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from coterie.engines.in_process.run_files import SeparateTasksRun
+from coterie.runs.overview import overview_of
 from coterie.runs.requests import send_request
 from tests.engines.in_process.test_separate_tasks import job, knowledge, samples, setup
 
@@ -71,3 +72,9 @@ def test_a_request_in_the_folder_stops_the_run(tmp_path: Path) -> None:
     send_request(tmp_path, "stop")
     run.run_to_end()
     assert (events[-1]["reason"], events[-1]["resumable"]) == ("interrupted", True)
+
+
+def test_an_interrupted_run_is_not_listed_as_done(tmp_path: Path) -> None:
+    run, _ = interrupted(tmp_path, 1)
+    run.run_to_end()
+    assert overview_of(tmp_path).state == "interrupted"

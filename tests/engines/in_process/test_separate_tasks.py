@@ -531,3 +531,4 @@ def test_a_metric_ends_the_run_which_can_be_resumed() -> None:
         resume=ResumeState(point.files, point.meta),
     )
     assert min(second.steps.values()) >= min(point.meta["steps"].values()) > 0
+    assert second.school.run.summary()["handed_over"] == 0

@@ -50,6 +50,7 @@ class LearnerPlacement:
         run = self._run
         if run.is_ending or not (run.has_begun or self._can_begin()):
             return
+        is_start = not (run.has_begun or self._is_restarted)  # resumed learners do not move
         if not run.has_begun:
             self._begin_training()
         assignment = assign_learners(
@@ -62,7 +63,7 @@ class LearnerPlacement:
             if learner.agent and learner.agent != agent:
                 learner.moving_to = agent
             elif not learner.agent:
-                self._place(learner, agent)
+                self._place(learner, agent, is_start)
         self._log(cause)
 
     def finish_move(self, learner: LearnerState) -> None:
@@ -86,9 +87,9 @@ class LearnerPlacement:
             run.groups, run.is_grouped = sharing.groups_of(run.spec.students), True
             run.outbox.log_event("groups", groups=run.groups, by="the job")
 
-    def _place(self, learner: LearnerState, agent: str) -> None:
+    def _place(self, learner: LearnerState, agent: str, is_start: bool = False) -> None:
         run = self._run
-        if learner.last_report is not None or learner.num_saved_steps > 0:
+        if not is_start and (learner.last_report is not None or learner.num_saved_steps > 0):
             run.num_handed_over += 1
             run.outbox.log_event(
                 "rehomed",
