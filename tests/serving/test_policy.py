@@ -170,3 +170,6 @@ def test_players_obey_their_masks(project):
     }
     served = model.predict(inputs)
     assert (served["output"].tolist(), served["action"].tolist()) == ([[[0], [1]]], [[[1], [2]]])
+    export_model(model, "torch-export", project / "nim.pt2")
+    program = torch.export.load(project / "nim.pt2").module()
+    assert program(*map(torch.from_numpy, inputs.values()))[1].tolist() == [[[1], [2]]]

@@ -139,7 +139,7 @@ def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
     """A policy with the inputs and outputs that it is served with; any other model as it is."""
     if trained.policy_task is None or use.raw:
         return trained
-    signature = serve_actions(trained.module, trained.policy_task)
+    signature = serve_actions(trained.module, trained.policy_task, trained.signature)
     if len(signature.inputs) > 1 and (use.transform or use.tokenizer or use.shape):
         raise JobError(
             "This policy takes an `action_mask` as a second input, so `use` cannot set a "

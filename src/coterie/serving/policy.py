@@ -170,9 +170,9 @@ def remove_actions(module: nn.Module) -> None:
         unpatch(module, name)
 
 
-def serve_actions(module: nn.Module, task: ReinforcementTask) -> Signature:
+def serve_actions(module: nn.Module, task: ReinforcementTask, stored: Signature) -> Signature:
     """Let a module return what `predict`, `export` and `serve` give; returns its signature."""
-    policy, signature = _policy_of(task), describe_data(task)
+    policy, signature = _policy_of(task), stored if stored.inputs else describe_data(task)
     patch(module, "forward", _output if policy.outputs_are_actions else _served, policy)
     if not _needs_mask_input(task):
         return signature

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 from gymnasium.spaces import Dict, Discrete, MultiBinary, MultiDiscrete
+from gymnasium.wrappers import FrameStackObservation
 from torch import nn
 
 import coterie
@@ -146,6 +147,21 @@ def test_a_mask_may_be_declared_as_multi_discrete():
     environments = make_environments(lambda: world, 1, seed=0)
     environments.reset(np.arange(1))
     assert environments.action_masks(np.arange(1)).tolist() == [[False, True, True]]
+
+
+def test_of_stacked_masks_the_newest_counts():
+    def stacked():
+        return FrameStackObservation(Doors("observation"), 2)
+
+    environments, which = make_environments(stacked, 1, seed=0), np.arange(1)
+    environments.reset(which)
+    environments.step(which, np.array([0]))
+    assert environments.action_masks(which).tolist() == [[True, False, False]]
+
+
+def test_older_runs_open_despite_masks_of_another_size():
+    task = coterie.PPO(partial(_masked, [1, 0], "start"), space_version=1)
+    assert len(task.play(task.build(), 2, seed=0).returns) == 2
 
 
 def test_masks_of_another_size_are_refused():

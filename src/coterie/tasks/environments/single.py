@@ -52,6 +52,7 @@ class SingleEnvironments:
     ) -> None:
         self.num = num
         self.problems: Sequence[str] = ()
+        self._space_version = space_version
         self._make, self._seeds = make, np.random.default_rng(seed)
         self._environments: list[Any] = []
         # Also when these are dropped, or the program ends: simulators are processes of their own.
@@ -62,7 +63,7 @@ class SingleEnvironments:
         self._timeout_s = float(getattr(first, "timeout_s", inner_timeout_s))
         self._observations = ObservationMap.of(first.observation_space, space_version)
         self._actions = ActionMap.of(first.action_space, space_version)
-        mask_columns = find_mask_columns(first.observation_space, self._actions)
+        mask_columns = find_mask_columns(first.observation_space, self._actions, space_version)
         self.spaces = spaces_of(self._observations, self._actions, mask_columns)
         self._masks_VA: NDArray[np.bool_] | None = None  # until an environment gives one
         self._is_seeded = [False] * num  # once each: a seed at every reset would repeat episodes
@@ -113,15 +114,18 @@ class SingleEnvironments:
         choices = self.spaces.actions
         if (mask is None and self._masks_VA is None) or not isinstance(choices, Choices):
             return
-        if self._masks_VA is None:
-            self._masks_VA = np.ones((self.num, self.spaces.num_actions), dtype=bool)
         try:
-            self._masks_VA[index] = True if mask is None else choices.allowed(mask)
+            allowed_A = True if mask is None else choices.allowed(mask)
         except ValueError as error:
+            if self._space_version == 1:  # such runs were trained, and have to open
+                return
             raise _UnfitMask(
                 f"The environment's `{MASK}` does not fit its action space: {error}. Return a 1 "
                 "for each allowed action and a 0 for each forbidden one."
             ) from error
+        if self._masks_VA is None:
+            self._masks_VA = np.ones((self.num, self.spaces.num_actions), dtype=bool)
+        self._masks_VA[index] = allowed_A
 
     def action_masks(self, which: Indices) -> NDArray[np.bool_] | None:
         """The actions that these environments allow now, (K, A); None if they give no masks."""

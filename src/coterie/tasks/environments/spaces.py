@@ -139,7 +139,7 @@ def spaces_of(
     )
 
 
-def find_mask_columns(space: Any, actions: ActionMap) -> slice | None:
+def find_mask_columns(space: Any, actions: ActionMap, space_version: int) -> slice | None:
     """Where a flattened Dict observation holds its action mask; JobError if that does not fit."""
     from gymnasium import spaces
 
@@ -152,7 +152,11 @@ def find_mask_columns(space: Any, actions: ActionMap) -> slice | None:
     start = sum(spaces.flatdim(space[name]) for name in names[: names.index(MASK)])
     size = spaces.flatdim(space[MASK])
     step = 2 if isinstance(space[MASK], spaces.MultiDiscrete) else 1  # each entry is one-hot
+    if (space[MASK].shape or ())[1:] == (choices.mask_size,):  # of stacked frames, the newest
+        start, size = start + size - step * choices.mask_size, step * choices.mask_size
     if size != step * choices.mask_size:
+        if space_version == 1:  # such runs were trained, and have to open
+            return None
         raise JobError(
             f"The observation's `{MASK}` is {space[MASK]}, which does not fit the action space. "
             f"Declare it as MultiBinary({choices.mask_size}), with a 1 for each allowed action."

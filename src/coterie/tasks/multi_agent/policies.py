@@ -81,7 +81,7 @@ class TeamPolicy(ActorCritic):
         """What the actor reads, one row for each table and player."""
         forbidden_NA = tables_BPW[:, self.rows, games.forbidden_columns(self.spaces)].flatten(0, 1)
         scaled_N = self.scaled(self.observations(tables_BPW))
-        return torch.cat([scaled_N.reshape(len(scaled_N), -1), forbidden_NA], dim=1)
+        return torch.cat([scaled_N.reshape(scaled_N.shape[0], -1), forbidden_NA], dim=1)
 
     def prefer(self, inputs_N: Tensor) -> Tensor:
         """The actions without exploration."""
