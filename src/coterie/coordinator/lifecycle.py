@@ -44,6 +44,7 @@ from coterie.coordinator.rounds.schedule import (
     max_epochs,
     wait_for_block,
 )
+from coterie.coordinator.rounds.script_end import stop_scripts
 from coterie.coordinator.rounds.standby import is_copy_due, request_copy
 from coterie.coordinator.rounds.strategy_trials import find_alternative, run_trial
 from coterie.coordinator.state.failure_detector import Liveness
@@ -315,6 +316,7 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
         return False
     yield from take_last_loss(run)
     request_checkpoint(run, is_final=not run.is_interrupted)
+    results.keeps_final_state = run.job.script is not None
     yield Wait(
         lambda: membership.is_aborted or results.is_saved,
         "members to send their state",
@@ -336,13 +338,12 @@ def finish(run: Run) -> Steps:
         run.failure = run.final_failure
         run.outbox.log_event("error", text=run.failure, traceback=run.failure_traceback)
     run.is_ending = True
-    run.send_to_all(run.stop_message())
     if run.job.script is None:
+        run.send_to_all(run.stop_message())
         until_s = run.now_s + GOODBYE_TIMEOUT_S
         yield Wait(lambda: not members or run.now_s > until_s, "agents to leave", lambda: members)
         return
-    for name in suspects:
-        run.outbox.send(name, run.stop_message())
+    stop_scripts(run)
     for name in [name for name, member in members.items() if member.ready is None]:
         del members[name]  # it has just connected, and has nothing to save
 

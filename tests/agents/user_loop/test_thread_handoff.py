@@ -19,7 +19,7 @@ def test_one_of_two_threads_runs_at_a_time() -> None:
         assert request == StepRequest(number, ([number],))
         order.append(("answered", number))
         request = handoff.answer(10 * number)
-    assert request == EndRequest()
+    assert request == EndRequest(is_abrupt=True)
     assert handoff.is_finished
     assert order == [(word, n) for n in range(3) for word in ("asked", "answered")]
 

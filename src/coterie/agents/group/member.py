@@ -8,7 +8,8 @@ from __future__ import annotations
 import hashlib
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -213,6 +214,29 @@ class GroupMember:
         """The parameters that all members agreed on last."""
         return self.learner.vector() if self.global_params_N is None else self.global_params_N
 
+    @contextmanager
+    def global_params_loaded(self) -> Iterator[None]:
+        """Put the global parameters into the model for a while, where the local ones differ.
+
+        They differ after an overlapped or partial synchronisation. Changes that a script makes to
+        the parameters meanwhile are kept.
+        """
+        global_params_N, trained = self.global_params_N, self.learner.trained
+        if global_params_N is None or self._are_local_params_global():
+            yield
+            return
+        local_params_N = trained.values()
+        trained.load(global_params_N)
+        loaded_N = trained.values()  # rounded to the precision of the model
+        yield
+        trained.load(local_params_N.add_(trained.values().sub_(loaded_N)))
+
+    def _are_local_params_global(self) -> bool:
+        pairs = zip(self.learner.trained.value_parts(), self._global_parts(), strict=True)
+        return self.global_params_N is None or all(
+            torch.equal(own.cpu(), other) for own, other in pairs
+        )
+
     def constrained_params(self) -> Tensor | None:
         """The global parameters as they are scored and saved: as the model's constraints allow.
 
@@ -294,9 +318,6 @@ class GroupMember:
     def snapshot(self) -> Snapshot:
         """This member's whole state, as of the last committed round."""
         agreed, local = self._global_parts(), self.learner.trained.value_parts()
-        is_local_agreed = self.global_params_N is None or all(
-            torch.equal(own.cpu(), other) for own, other in zip(local, agreed, strict=True)
-        )
         return Snapshot(
             round=self.committed_round,
             strategy=repr(self.strategy) if self.strategy else "",
@@ -304,7 +325,7 @@ class GroupMember:
             agreed_N=Concatenation(agreed),
             weights=self.learner.weight_views(self.constrained_params()),
             private=self.learner.private_state(),
-            here_N=None if is_local_agreed else Concatenation(local),
+            here_N=None if self._are_local_params_global() else Concatenation(local),
         )
 
     def restore_snapshot(self, snapshot: Snapshot) -> None:

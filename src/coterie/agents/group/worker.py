@@ -94,6 +94,8 @@ class Worker(GroupMember):
             self.learner.random_state.release()
             user_loop = self.learner.setup.user_loop
             if user_loop is not None and not stop.order.at_once:
+                if self.global_params_N is not None:
+                    self.learner.load_vector(self.global_params_N)
                 yield effects.AwaitUserLoop(user_loop.end)
             yield effects.SendMessage(Goodbye(reason=self.raised_reason))
             return str(stop)
@@ -202,9 +204,11 @@ class Worker(GroupMember):
         """Let the user's own loop end its epoch and begin the next one, or end."""
         yield from finish_sync(self)
         yield from send_report(self)
+        yield from pull_latest_params(self)
         self.learner.end_epoch(order.data_epoch, order.epoch_loss)
         request = partial(self.learner.request_epoch, order.data_epoch)
-        has_begun = yield effects.AwaitUserLoop(request)
+        with self.global_params_loaded():
+            has_begun = yield effects.AwaitUserLoop(request)
         self.learner.follow_script()  # it may have unfrozen a part of the model
         self.has_loop_ended = not has_begun
         yield effects.SendMessage(

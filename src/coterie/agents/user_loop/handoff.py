@@ -29,6 +29,7 @@ class EndRequest:
     """No further requests will come; the error, if the worker failed."""
 
     error: BaseException | None = None
+    is_abrupt: bool = False  # the worker has left without handing over the final weights
 
 
 LoopRequest = StepRequest | EpochRequest | EndRequest
@@ -42,7 +43,7 @@ class ThreadHandoff:
     >>> handoff.start_worker(lambda: answers.append(handoff.ask(EpochRequest(0))))
     EpochRequest(data_epoch=0)
     >>> handoff.answer(True), answers
-    (EndRequest(error=None), [True])
+    (EndRequest(error=None, is_abrupt=True), [True])
     """
 
     def __init__(self) -> None:
@@ -68,7 +69,7 @@ class ThreadHandoff:
             except BaseException as raised:  # for the loop, which waits
                 error = raised
             self.is_finished = True
-            self._requests.put(EndRequest(error))
+            self._requests.put(EndRequest(error, is_abrupt=True))
 
         threading.Thread(target=run, daemon=True).start()
         return self._requests.get()

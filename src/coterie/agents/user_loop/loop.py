@@ -110,6 +110,11 @@ class ScriptLoop:
         return isinstance(self._request, EndRequest)
 
     @property
+    def is_stopped(self) -> bool:
+        """Whether the run has ended for this agent while its weights may be outdated."""
+        return isinstance(self._request, EndRequest) and self._request.is_abrupt
+
+    @property
     def is_behind(self) -> bool:
         """Whether other agents have ended, without this loop, the epoch that it began last."""
         match self._request:
@@ -133,6 +138,7 @@ class ScriptLoop:
         """Start the worker if needed; how many epochs the other agents have finished."""
         if self._request is None:
             self._request = start_worker()
+        self._end_script_if_stopped()
         return 0 if isinstance(self._request, EndRequest) else self._request.data_epoch
 
     def likely_next_batch(self, indices: Sequence[int]) -> Sequence[int]:
@@ -169,10 +175,17 @@ class ScriptLoop:
                     self._request = self.handoff.answer(True)
                 case StepRequest(data_epoch, parts) if data_epoch < self.num_epochs:
                     return self._give_batch(parts)
-                case EndRequest(error) if error is not None:
-                    raise error
                 case _:
+                    self._end_script_if_stopped()
                     return None
+
+    def _end_script_if_stopped(self) -> None:
+        """End the script here, so that it neither evaluates nor saves outdated weights."""
+        if isinstance(self._request, EndRequest) and self._request.is_abrupt:
+            if self._request.error is not None:
+                raise self._request.error
+            print("coterie: this agent does not hold the final weights, so its script ends here.")
+            raise SystemExit
 
     @property
     def weight(self) -> float | None:
@@ -227,6 +240,7 @@ class ScriptLoop:
         self.loss = math.nan
         self._num_dropped, self._has_stepped = 0, True
         self._answer_request(loss)
+        self._end_script_if_stopped()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear gradients; a batch whose gradient is cleared before the step is skipped."""

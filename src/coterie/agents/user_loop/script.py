@@ -31,6 +31,7 @@ from coterie.agents.user_loop.prints import ScriptPrints
 from coterie.agents.user_loop.rollouts import SteppedByScript, step_loader
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
 from coterie.agents.user_loop.script_calls import follow_script
+from coterie.agents.user_loop.script_files import ScriptStatus, guard_files
 from coterie.agents.user_loop.wrappers import (
     PreparedObjects,
     SharedLoader,
@@ -93,7 +94,7 @@ class GroupAgent(ScriptAgent):
 
     @property
     def is_first(self) -> bool:
-        if self._loop is not None and self._loop.is_behind:
+        if self.status is not ScriptStatus.CURRENT:
             return False  # other agents have reported this epoch
         members = self._worker.membership.members if self._worker is not None else ()
         return self.name == (members or (DEFAULT_FIRST_AGENT,))[0]
@@ -101,6 +102,17 @@ class GroupAgent(ScriptAgent):
     @property
     def should_stop(self) -> bool:
         return self._loop is not None and self._loop.is_over
+
+    @property
+    def status(self) -> ScriptStatus:
+        """Whether the script's weights are those of the epoch where it stands."""
+        if self._loop is None or self._worker is None:
+            return ScriptStatus.CURRENT
+        if self._loop.is_stopped:
+            return ScriptStatus.STOPPED
+        if self._loop.is_over and self.name not in self._worker.membership.members:
+            return ScriptStatus.IDLE_AT_END
+        return ScriptStatus.BEHIND if self._loop.is_behind else ScriptStatus.CURRENT
 
     def tell(self, loss: Tensor | float) -> None:
         if self._loop is not None:
@@ -280,7 +292,7 @@ def run_script(context: ScriptContext) -> str:
         lambda: agent.things is not None, lambda: agent.is_first, lambda text: agent.say(text)
     )
     try:
-        with _capture_output(output, prints.write):
+        with _capture_output(output, prints.write), guard_files(lambda: agent.status):
             _execute_script(context.job, agent)
         agent.end()
     except AgentFailed:

@@ -1,24 +1,22 @@
-"""Follows what a script does with plain torch: which loss it minimises, and which files it writes.
+"""Follows what a script does with plain torch: which loss it minimises.
 
 The functions are torch's own. In the thread of a script with other agents beside it, they also tell
-the loop the loss of each batch, and write files whole, since several agents may write the same one.
+the loop the loss of each batch.
 """
 
 from __future__ import annotations
 
 import functools
 import math
-import os
 from collections.abc import Callable
 from contextvars import ContextVar
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
 _note_loss: ContextVar[Callable[[Tensor, bool], None]] = ContextVar("note_loss")
-_backward, _save, _scale = Tensor.backward, torch.save, torch.amp.GradScaler.scale
+_backward, _scale = Tensor.backward, torch.amp.GradScaler.scale
 
 
 class SeenLoss:
@@ -54,7 +52,6 @@ def follow_script(note_loss: Callable[[Tensor, bool], None]) -> None:
     """From now on, pass on the losses of this thread, with whether they are scaled."""
     _note_loss.set(note_loss)
     Tensor.backward = _backward_and_note  # type: ignore[method-assign]
-    torch.save = _save_whole
     torch.amp.GradScaler.scale = _noting_scale  # type: ignore[method-assign]
 
 
@@ -73,18 +70,3 @@ def _noting_scale(self: Any, outputs: Any) -> Any:
     if note_loss is not None and isinstance(outputs, Tensor) and outputs.numel() == 1:
         note_loss(outputs.detach(), True)
     return _scale(self, outputs)
-
-
-@functools.wraps(_save)
-def _save_whole(obj: object, f: Any, *args: Any, **options: Any) -> None:
-    """Write a file beside the target, and rename it."""
-    if _note_loss.get(None) is None or not isinstance(f, str | os.PathLike):
-        return _save(obj, f, *args, **options)
-    path = Path(os.path.realpath(f))  # a link stays one
-    partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
-    try:
-        _save(obj, partial, *args, **options)
-        os.replace(partial, path)
-    finally:
-        partial.unlink(missing_ok=True)
-    return None

@@ -98,6 +98,8 @@ class RunResults:
         self.last_save_pause_s = 0.0
         self.standby_copy: CheckpointData | None = None  # from which an idle agent can go on
         self.last_copied_s = self.copy_took_s = 0.0
+        self.keeps_final_state = False  # for the scripts of idle agents
+        self.final_state: CheckpointData | None = None
         self.has_shrunk_since_save = False  # whether the group lost or left out members
         self.best_value: float | None = None  # of the best weights that are stored
         self.awaited_best: AwaitedBest | None = None
@@ -125,6 +127,7 @@ class RunResults:
         partial, self.partial_checkpoint = self.partial_checkpoint, None
         assert partial is not None
         data = partial.to_data()
+        self.final_state = data if self.keeps_final_state else None
         if len(partial.meta["members"]) == 1:
             self.standby_copy, self.copy_took_s = data, now_s - partial.began_s
             self.last_copied_s = partial.began_s

@@ -178,6 +178,18 @@ class Run(BaseRun):
         reason = self.stop_reason or self.reached_limit()
         return messages.Stop(reason=reason, at_once=bool(self.final_failure))
 
+    def has_final_weights(self, name: str) -> bool:
+        """Whether an agent holds the trained weights by itself, once training is over."""
+        membership = self.membership
+        return self.has_begun and name in membership.up_to_date and name in membership.group.members
+
+    def stop_message_for(self, name: str) -> messages.Stop:
+        """Tell one agent that the run is over. A script with outdated weights ends at once."""
+        stop = self.stop_message()
+        if self.job.script is None or name == messages.SERVER or self.has_final_weights(name):
+            return stop
+        return stop.model_copy(update={"at_once": True})
+
     def fail_after_saving(self, reason: str, traceback: str = "") -> None:
         """End the run, with a checkpoint if anything was learned; agents compute no more."""
         self.failure_traceback = traceback
@@ -190,7 +202,9 @@ class Run(BaseRun):
 
     def status_message_for(self, name: str) -> messages.Membership | messages.Stop:
         """What an agent that returns must know: the group without it, or that the run is over."""
-        return self.stop_message() if self.is_ending else self.membership.group_message_for(name)
+        if self.is_ending:
+            return self.stop_message_for(name)
+        return self.membership.group_message_for(name)
 
     def reject_agent(self, name: str, reason: str) -> None:
         """Send away an agent that cannot take part."""
