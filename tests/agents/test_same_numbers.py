@@ -20,7 +20,8 @@ from coterie.agents.user_loop.dry_run import setup_from_script
 from coterie.agents.user_loop.gradient_clipping import take_over_clipping
 from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.prefetch import fetch_batch
-from coterie.agents.user_loop.wrappers import PreparedObjects, SharedLoader
+from coterie.agents.user_loop.shared_loader import SharedLoader
+from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.sync import fragments
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup

@@ -47,6 +47,7 @@ from coterie.machine.resources import granted_cores
 from coterie.machine.torch_device import best_device
 from coterie.runs.event_text import printable
 from coterie.tasks.allowed_calls import EVERY_MODULE, check_calls
+from coterie.tasks.passes import seeded_rng
 from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_from_job
 from coterie.training.learner import ModelLearner
@@ -255,7 +256,9 @@ def _receive_files(client: ControlClient, num_files: int) -> dict[str, bytes]:
 
 def _build_learner(job: Job) -> ModelLearner:
     with repeatable(job.deterministic):  # cuBLAS reads its setting at the first step
-        learner = ModelLearner(setup_from_job(job, best_device()))
+        with seeded_rng(job.seed % 2**64):  # so that all agents split their data alike
+            setup = setup_from_job(job, best_device())
+        learner = ModelLearner(setup)
         # The first step loads modules and kernels, which no measurement should include.
         learner.scratch_copy().step(list(range(min(2, learner.task.num_train))))
     return learner

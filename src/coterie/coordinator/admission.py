@@ -14,6 +14,7 @@ from coterie.errors import JobError
 from coterie.leases import check_batch
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.transport.control import messages
+from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import SERVER
@@ -27,6 +28,16 @@ TASK_MISMATCH = (
 ORDER_MISMATCH = (
     "expected the same order of shuffled samples on every agent, found another on {name}; install "
     "the same numpy there, and have the dataset list its samples in one order everywhere"
+)
+DATA_MISMATCH = (
+    "The training data on {{name}} differs from that of the other agents: {difference}. Agents "
+    "share samples by index, so they must build the same dataset. Give each random generator of "
+    "your own a fixed seed, sort file lists and sets, and copy the same files to every machine. If "
+    "the samples differ on purpose, pass check_data=False to me.prepare."
+)
+CHANGED_DATA_WARNING = (
+    "The training data differs from that of the checkpoint: {difference}. If the script splits its "
+    "data at random, samples that were held out may now be trained. Give that split a fixed seed."
 )
 
 
@@ -133,6 +144,7 @@ def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
         else SampleLedger(num_train=ready.num_train)
     )
     run.results.last_saved_round = run.progress.ledger.committed
+    _adopt_data(run, ready.data)
     num_parameters = run.layout.size
     run.outbox.log_event("task", num_train=ready.num_train, num_parameters=num_parameters)
     run.outbox.log_event(SIGNATURE_EVENT, **ready.signature.model_dump())
@@ -142,9 +154,23 @@ def _find_mismatch(run: Run, ready: messages.TaskReady) -> str:
     """In what an agent's task differs from that of the others; empty if in nothing."""
     if run.layout is not None and not _has_same_task(run, ready):
         return TASK_MISMATCH
+    if difference := _data_difference(ready.data, run.data_fingerprint):
+        return DATA_MISMATCH.format(difference=difference.replace("{", "{{").replace("}", "}}"))
     others = (member.ready for member in run.membership.members.values() if member.ready)
     is_same_order = all(other.order_digest == ready.order_digest for other in others)
     return "" if is_same_order else ORDER_MISMATCH
+
+
+def _data_difference(one: DataFingerprint | None, other: DataFingerprint | None) -> str:
+    return one.difference(other) if one is not None and other is not None else ""
+
+
+def _adopt_data(run: Run, found: DataFingerprint | None) -> None:
+    """Note what a script trains on, and warn if the run was trained on other data so far."""
+    run.data_fingerprint = found
+    stored = run.resume.meta.get("data") if run.resume else None
+    if stored and (difference := _data_difference(found, DataFingerprint.model_validate(stored))):
+        run.outbox.log_event("warning", text=CHANGED_DATA_WARNING.format(difference=difference))
 
 
 def _dismiss_guests(run: Run, mismatch: str) -> None:
@@ -154,7 +180,7 @@ def _dismiss_guests(run: Run, mismatch: str) -> None:
     if not run.membership.group.members and all(map(run.is_guest, ready_names)):
         for name in ready_names:
             run.reject_agent(name, mismatch.format(name=name, differs=""))
-        run.layout = None
+        run.layout = run.data_fingerprint = None
 
 
 def _has_same_task(run: Run, ready: messages.TaskReady) -> bool:
@@ -195,6 +221,7 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
         return
     member.ready, member.device = message.ready, membership.known_devices.get(name)
     member.last_round = message.round
+    run.data_fingerprint = run.data_fingerprint or message.ready.data
     # An agent that was restarted, and has joined no group since, holds no parameters.
     has_group = name in membership.group.members and message.group_version > 0
     member.has_state = membership.is_reconnecting and has_group

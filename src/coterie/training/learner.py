@@ -43,6 +43,7 @@ from coterie.training.sample_order import shuffle_fingerprint
 from coterie.training.serialization import check_weights, copy_to_cpu
 from coterie.training.trained_parameters import TrainedParameters, VoidGradient
 from coterie.training.user_loop import UserLoop
+from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import TaskReady
 from coterie.types import Batch, Layout
 
@@ -60,6 +61,7 @@ class LearnerSetup:
     user_loop: UserLoop | None = None  # computes the gradients in place of the task
     batch: int | None = None  # samples of a step over all agents
     until: Mapping[str, float] = field(default_factory=dict)  # the limits of the job
+    data_fingerprint: DataFingerprint | None = None  # for agents to compare
 
 
 class ModelLearner:
@@ -128,6 +130,7 @@ class ModelLearner:
             batch=self.setup.user_loop.batch_size if self.setup.user_loop else None,
             sources=self.task.source_sizes if isinstance(self.task, MultiSourceTask) else (),
             signature=describe_data(self.task),
+            data=self.setup.data_fingerprint,
         )
 
     @property

@@ -38,6 +38,7 @@ class UserLoop(Protocol):
     optimizer: Optimizer
     batch_size: int  # samples of one step over all agents
     upcoming_batches: UpcomingBatches
+    batch_ratio: float  # of the samples that a step stands for to those that this agent takes
 
     @property
     def weight(self) -> float | None:

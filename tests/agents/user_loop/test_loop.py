@@ -21,12 +21,13 @@ from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.micro_batches import split_batch
 from coterie.agents.user_loop.prefetch import fetch_batch
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler
-from coterie.agents.user_loop.wrappers import (
-    PreparedObjects,
-    SharedLoader,
-)
+from coterie.agents.user_loop.script_calls import follow_script
+from coterie.agents.user_loop.shared_loader import SharedLoader
+from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
+from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.errors import TrainingError
 from coterie.sync import fragments
+from coterie.sync.parser import parse
 from coterie.training.learner import ModelLearner
 from coterie.training.sample_order import SampleOrder
 from coterie.transport.control import messages
@@ -90,6 +91,7 @@ class ScriptGroup:
         optimizer, loader = sgd(model), DataLoader(self.env.samples, 8 // self.accumulate)
         assert loader.batch_size is not None
         loop = ScriptLoop(model, optimizer, loader.batch_size, self.accumulate)
+        loop.summed_losses = SummedLosses(sizes=LoaderSizes(loader.batch_size, self.accumulate, 40))
         mine = Mine(
             model,
             SharedOptimizer(optimizer, loop),
@@ -103,9 +105,10 @@ class ScriptGroup:
         return setup_from_script("t", PreparedObjects(model, optimizer, loader), loop, seed=0)
 
     def run_script(self, name: str) -> None:
+        follow_script(self.loops[name].seen_loss.note, self.loops[name].backward)
         try:
             self.script(self.mine[name])
-        except TrainingError as error:
+        except Exception as error:  # a thread that died would leave its worker waiting
             self.errors[name] = error
         self.loops[name].drain_requests(self.group.sent[name].append)
 
@@ -430,8 +433,10 @@ def test_reading_single_batches_begins_no_epoch(env: Any, num: int) -> None:
 
 def test_a_missing_step_is_an_error(env: Any) -> None:
     def forgetful(mine: Mine) -> None:
-        for batch in mine.loader:
+        for number, batch in enumerate(mine.loader):
             loss_of(mine, batch).backward()
+            if number % 2:
+                mine.optimizer.step()
 
     scripts = ScriptGroup(env, forgetful)
     scripts.offer_epoch(0)
@@ -541,3 +546,143 @@ def test_micro_batches_are_even_and_have_every_sample(indices: list[int], num: i
         assert [i for part in parts for i in part] == indices
     else:
         assert all(part == indices for part in parts)
+
+
+LOCAL_STEPS = {"strategy": "chain(Every(5), Reduce(), Outer(1.0))", "every": 5}
+SUMMED_LOSSES: dict[str, Callable[[nn.Module, Tensor, Tensor], Tensor]] = {
+    "sum": lambda model, x, y: F.cross_entropy(model(x), y, reduction="sum"),
+    "by hand": lambda model, x, y: 0.5 * (model(x) - 1).square().sum(1).sum(),
+    "by the loader's batch size": lambda model, x, y: model(x).square().sum() / 8,
+    "by its own batch size": lambda model, x, y: model(x).square().sum() / len(x),
+    "sum, mean and penalty": lambda model, x, y: (
+        model(x).abs().sum()
+        + F.cross_entropy(model(x), y)
+        + 0.3 * sum(p.square().sum() for p in model.parameters())
+    ),
+}
+
+
+def minimising(name: str) -> Script:
+    def script(mine: Mine) -> None:
+        for inputs, targets in mine.loader:
+            (0.05 * SUMMED_LOSSES[name](mine.model, inputs.double(), targets)).backward()
+            mine.optimizer.step()
+            mine.optimizer.zero_grad()
+
+    return script
+
+
+@pytest.mark.parametrize("name", SUMMED_LOSSES)
+def test_a_summed_loss_gives_the_weights_of_one_machine(env: Any, name: str) -> None:
+    wanted = alone(minimising(name), env.samples)
+    for vector in ScriptGroup(env, minimising(name)).learn():
+        torch.testing.assert_close(vector.double(), wanted, atol=1e-6, rtol=0)
+
+
+def test_a_summed_loss_is_accumulated_as_on_one_machine(env: Any) -> None:
+    wanted = alone(minimising("sum"), env.samples)
+    for vector in ScriptGroup(env, minimising("sum"), accumulate=2).learn():
+        torch.testing.assert_close(vector.double(), wanted, atol=1e-6, rtol=0)
+
+
+def test_local_steps_on_a_summed_loss_are_as_long_as_those_on_a_whole_batch(env: Any) -> None:
+    def scaled_mean(mine: Mine) -> None:
+        for inputs, targets in mine.loader:
+            (0.05 * 8 * F.cross_entropy(mine.model(inputs.double()), targets)).backward()
+            mine.optimizer.step()
+            mine.optimizer.zero_grad()
+
+    found = ScriptGroup(env, minimising("sum")).learn(**LOCAL_STEPS)
+    torch.testing.assert_close(found, ScriptGroup(env, scaled_mean).learn(**LOCAL_STEPS))
+
+
+def read_without_grad(mine: Mine) -> list[Tensor]:
+    with torch.no_grad():
+        return [inputs for inputs, _ in mine.loader]
+
+
+def read_with_grad(mine: Mine) -> list[Tensor]:
+    return [inputs for inputs, _ in mine.loader]
+
+
+def read_gradients(mine: Mine) -> list[Tensor]:
+    seen = []
+    for batch in mine.loader:
+        mine.model.zero_grad()
+        loss_of(mine, batch).backward()
+        seen.append(batch[0])
+    mine.model.zero_grad()
+    return seen
+
+
+@pytest.mark.parametrize("strategy", [{}, LOCAL_STEPS], ids=["all-reduce", "local steps"])
+@pytest.mark.parametrize("read", [read_without_grad, read_with_grad, read_gradients])
+def test_an_iteration_without_steps_sees_all_samples_and_trains_nothing(
+    env: Any, read: Callable[[Mine], list[Tensor]], strategy: dict[str, Any]
+) -> None:
+    readings: list[list[Tensor]] = []
+
+    def two_epochs(mine: Mine, reads: bool = True) -> None:
+        for _ in range(2):
+            if reads:
+                readings.append(read(mine))
+                assert not mine.loader._loop.is_behind
+            plain(mine)
+            mine.scheduler.step()
+
+    def learn(script: Script) -> list[Tensor]:
+        scripts, num_rounds = ScriptGroup(env, script, scheduled=True), 1 if strategy else 5
+        for epoch in range(2):
+            scripts.offer_epoch(epoch)
+            fields = {"spans": ((0, 40),), "data_epoch": epoch, **strategy}
+            scripts.group.send(env.block(1, num_rounds * epoch + 1, 40, **fields))
+        scripts.offer_epoch(2)
+        assert not scripts.errors
+        assert [loop.num_epochs for loop in scripts.loops.values()] == [2, 2]
+        return cast(list[Tensor], scripts.group.vectors())
+
+    wanted = learn(lambda mine: two_epochs(mine, reads=False))
+    torch.testing.assert_close(learn(two_epochs), wanted)
+    assert len(readings) == 4
+    for batches in readings:
+        assert len(batches) == 5
+        assert sorted(torch.cat(batches).tolist()) == sorted(env.samples.tensors[0].tolist())
+
+
+def test_batches_that_a_loop_passes_over_at_its_start_are_not_trained(env: Any) -> None:
+    def fast_forward(mine: Mine) -> None:
+        for number, batch in enumerate(mine.loader):
+            if number >= 2:
+                loss_of(mine, batch).backward()
+                mine.optimizer.step()
+                mine.optimizer.zero_grad()
+
+    wanted = alone(fast_forward, env.samples)
+    for vector in ScriptGroup(env, fast_forward).learn():
+        torch.testing.assert_close(vector.double(), wanted, atol=1e-6, rtol=0)
+
+
+def test_a_loop_that_fetches_its_batches_without_grad_still_trains(env: Any) -> None:
+    def fed(mine: Mine) -> None:
+        for batch in torch.no_grad()(lambda: (yield from mine.loader))():
+            mine.optimizer.zero_grad()
+            loss_of(mine, batch).backward()
+            mine.optimizer.step()
+
+    wanted = alone(plain, env.samples)
+    for vector in ScriptGroup(env, fed).learn():
+        torch.testing.assert_close(vector.double(), wanted, atol=1e-6, rtol=0)
+
+
+def test_scripts_see_the_global_weights_after_an_epoch_of_overlapped_rounds(env: Any) -> None:
+    seen: list[Tensor] = []
+
+    def looking(mine: Mine) -> None:
+        plain(mine)
+        seen.append(nn.utils.parameters_to_vector(mine.model.parameters()).detach())
+
+    scripts = ScriptGroup(env, looking)
+    first, second = scripts.learn(strategy=repr(parse("streaming-diloco(4, 2)")), every=2)
+    assert not torch.equal(first, second)  # they go on from their own
+    assert torch.equal(*seen)
+    torch.testing.assert_close(seen[0], scripts.workers()[0].global_params().double())

@@ -50,7 +50,7 @@ def noted(monkeypatch: pytest.MonkeyPatch) -> Noted:
     """Its workers are no processes, and read as soon as they are asked."""
 
     class Workers:
-        def __init__(self, loader: Any, samples: Any, asked: list[Sequence[int]]) -> None:
+        def __init__(self, loader: Any, samples: Any, asked: list[Sequence[int]], _: Any) -> None:
             self._samples, self._asked = samples, asked
 
         def __iter__(self) -> Any:
@@ -131,3 +131,29 @@ def test_workers_of_each_agent_draw_their_own_numbers(monkeypatch: pytest.Monkey
             drawn[run + agent] = torch.stack(fetcher.fetch([2, 3])).flatten().tolist()
     assert drawn["0a"] == drawn["1a"]
     assert len({*drawn["0a"], *drawn["0b"]}) == 12
+
+
+class Switched(Random):
+    is_on = True
+
+    def __getitem__(self, index: int) -> Any:
+        return self.is_on, torch.rand(()).item()
+
+
+@pytest.mark.parametrize("are_persistent", [False, True])
+def test_workers_see_changes_between_epochs_unless_they_are_persistent(
+    monkeypatch: pytest.MonkeyPatch, are_persistent: bool
+) -> None:
+    monkeypatch.setattr(prefetch, "MIN_SAMPLE_FETCH_S", 0.0)
+    data: Any = Switched()
+    loader = DataLoader(data, num_workers=1, persistent_workers=are_persistent)
+    fetcher = BatchFetcher(loader, data, lambda indices: ())
+    fetcher.fetch([0])
+    drawn = [fetcher.fetch([1])[1].item()]
+    data.is_on = False
+    for _ in range(2):
+        fetcher.begin_epoch()
+        is_on, number = fetcher.fetch([1])
+        assert is_on.item() == are_persistent
+        drawn.append(number.item())
+    assert len(set(drawn)) == 3

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import textwrap
 from collections import deque
 from collections.abc import Mapping
 from pathlib import Path
@@ -117,13 +119,13 @@ def run(
     orders: Orders,
     *args: str,
     files: Mapping[str, bytes] = MappingProxyType({}),
+    name: str = "agent-0",
+    num_agents: int = 1,
 ) -> str:
     path = folder / "train.py"
     path.write_text(text)
-    job = script_job(path, args, {"agents": 1})
-    hello = messages.Hello(
-        name="agent-0", pid=1, cores=1.0, memory_bytes=1, device="cpu", endpoint=""
-    )
+    job = script_job(path, args, {"agents": num_agents})
+    hello = messages.Hello(name=name, pid=1, cores=1.0, memory_bytes=1, device="cpu", endpoint="")
     return run_script(
         ScriptContext(hello, job, files, orders.execute, orders.send, lambda: orders.lost_reason)
     )
@@ -573,3 +575,127 @@ def test_a_different_script_on_another_machine_is_refused(tmp_path: Path) -> Non
     path.unlink()
     with pytest.raises(JobError, match="expected a script at"):
         script.locate(str(tmp_path))
+
+
+def trained_state(folder: Path, text: str) -> list[messages.StateChunk]:
+    """The chunks of the state that an agent has after one epoch of a script."""
+    save = messages.SendState(group_version=1, ticket=2, includes_model=True)
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), save, offer_epoch(1), STOP)
+    run(folder, text, orders, "1", str(folder / "trained.pt"))
+    return [message for message in orders.sent if isinstance(message, messages.StateChunk)]
+
+
+SAVE = "torch.save(model.state_dict(), sys.argv[2])\n"
+LEFT_OUT = messages.Membership(version=1, members=("agent-1",), store_endpoint="")
+RANGE_LOOP = LOOP.replace("me.passes(", "range(")
+
+
+@pytest.mark.parametrize("body", [LOOP, RANGE_LOOP])
+def test_an_idle_agent_saves_the_final_weights_that_it_receives(tmp_path: Path, body: str) -> None:
+    chunks = trained_state(tmp_path, HEAD + body + SAVE)
+    run(tmp_path, HEAD + body + SAVE, Orders(LEFT_OUT, *chunks, STOP), "1", str(tmp_path / "idle"))
+    torch.testing.assert_close(torch.load(tmp_path / "idle"), torch.load(tmp_path / "trained.pt"))
+
+
+@pytest.mark.parametrize("body", [LOOP, RANGE_LOOP])
+@pytest.mark.parametrize("before", [(LEFT_OUT,), (MEMBERSHIP, offer_epoch(0), block(1))])
+def test_a_script_that_is_sent_away_saves_nothing(tmp_path: Path, body: str, before: Any) -> None:
+    guarded = textwrap.indent(body + "open(sys.argv[2] + '.txt', 'w').close()\n", "    ")
+    text = f"{HEAD}try:{guarded}finally:\n    {SAVE}"
+    orders = Orders(*before, messages.Stop(reason="go", at_once=True))
+    assert run(tmp_path, text, orders, "3", str(tmp_path / "model")) == "the script ended"
+    assert [path.name for path in tmp_path.iterdir()] == ["train.py"]
+
+
+def test_an_agent_that_catches_up_keeps_the_files_of_epochs_that_it_missed(tmp_path: Path) -> None:
+    for number in range(3):
+        torch.save("trained", tmp_path / f"{number}.pt")
+    text = HEAD + RANGE_LOOP.replace(
+        "    me.print(", "    torch.save('mine', f'{sys.argv[2]}/{number}.pt')\n    me.print(", 1
+    )
+    orders = Orders(MEMBERSHIP, offer_epoch(2), block(9, 2), offer_epoch(3), STOP)
+    run(tmp_path, text, orders, "3", str(tmp_path))
+    # It has received the weights that epoch 1 ended with.
+    assert [torch.load(tmp_path / f"{n}.pt") for n in range(3)] == ["trained", "mine", "mine"]
+
+
+DRAW = "drawn.append((torch.rand(1).item(), np.random.rand(), random.random()))\n"
+
+
+@pytest.mark.parametrize("call", ["prepare", "rollouts"])
+@pytest.mark.parametrize("seeds_numpy", [False, True])
+def test_agents_draw_the_same_numbers_until_they_prepare(
+    tmp_path: Path, call: str, seeds_numpy: bool
+) -> None:
+    start = "import json, random, numpy as np, torch\ndrawn = []\n"
+    start += "np.random.seed(1)\n" * seeds_numpy + DRAW
+    head = HEAD
+    if call == "rollouts":
+        head = HEAD[: HEAD.index(PREPARE)] + "me.rollouts(model, optimizer, 1, 8)\n"
+    drawn = []
+    for name in ("agent-0", "agent-1"):
+        orders = Orders()
+        run(tmp_path, start + head + DRAW + "me.say(json.dumps(drawn))", orders, name=name)
+        drawn.append(json.loads(orders.sent[0].text))
+    assert drawn[0][0] == drawn[1][0]
+    assert [a == b for a, b in zip(drawn[0][1], drawn[1][1], strict=True)] == [
+        *(False, seeds_numpy, False)
+    ]
+
+
+def run_one_epoch(folder: Path, text: str) -> tuple[str, Orders]:
+    orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), STOP)
+    orders.orders.extend([MEMBERSHIP.model_copy(update={"version": 2, "at_once": True}), STOP])
+    return run(folder, text, orders, "1", num_agents=2), orders
+
+
+HEAD_OPTIMIZER = "head = torch.nn.Linear(2, 2)\nother = torch.optim.Adam(head.parameters())\n"
+
+
+@pytest.mark.parametrize(
+    ("before", "step"),
+    [
+        (HEAD_OPTIMIZER, "other.step(); optimizer.step()"),
+        ("other = torch.optim.Adam(model.parameters())\n", "other.step(); other.zero_grad()"),
+    ],
+    ids=["of other parameters", "of the model"],
+)
+def test_an_optimizer_that_was_not_prepared_is_refused(
+    tmp_path: Path, before: str, step: str
+) -> None:
+    reason, _ = run_one_epoch(tmp_path, HEAD + before + LOOP.replace("optimizer.step()", step))
+    assert "steps an optimizer (Adam) that did not come from me.prepare" in reason
+
+
+WRAPPER = """
+class Wrapper(torch.optim.Optimizer):
+    def step(self):
+        optimizer.step()
+wrapper = Wrapper(model.parameters(), {})
+"""
+
+
+@pytest.mark.parametrize(
+    "step", ["wrapper.step()", "torch.optim.Adam([x.requires_grad_()]).step(); optimizer.step()"]
+)
+def test_wrappers_and_optimizers_of_inputs_are_accepted(tmp_path: Path, step: str) -> None:
+    reason, orders = run_one_epoch(
+        tmp_path, HEAD + WRAPPER + LOOP.replace("optimizer.step()", step)
+    )
+    assert (reason, "pass 0 8" in orders.kinds()) == ("the script ended", True)
+
+
+def test_a_script_that_never_steps_is_refused(tmp_path: Path) -> None:
+    reason, _ = run_one_epoch(tmp_path, HEAD + LOOP.replace("optimizer.step()", "pass"))
+    assert "expected optimizer.step() after 1 of the loader's batches" in reason
+
+
+def test_a_dataset_whose_length_changes_is_refused(tmp_path: Path) -> None:
+    shrink = "pairs.tensors = [t[:4] for t in pairs.tensors]\nnext(iter(loader))\n"
+    reason, _ = run_one_epoch(tmp_path, HEAD + LOOP + shrink)
+    assert "The length of the dataset changed from 8 to 4 after me.prepare" in reason
+
+
+def test_another_collate_function_is_used_from_the_next_epoch_on(tmp_path: Path) -> None:
+    change = "loader.collate_fn = lambda s: (torch.ones(1, 4), torch.zeros(1).long())\n"
+    assert "pass 0 2" in run_one_epoch(tmp_path, HEAD + change + LOOP)[1].kinds()

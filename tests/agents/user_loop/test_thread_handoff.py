@@ -33,7 +33,7 @@ def test_an_answer_that_is_an_error_is_raised_in_the_worker() -> None:
         raised.append("raised")
 
     handoff.start_worker(run_loop)
-    assert handoff.answer(LoopEnded("the loop has ended")) == EndRequest()
+    assert handoff.answer(LoopEnded("the loop has ended")) == EndRequest(is_abrupt=True)
     assert raised == ["raised"]
 
 

@@ -22,10 +22,8 @@ from coterie.agents.user_loop.api import SingleAgent
 from coterie.agents.user_loop.handoff import EpochRequest
 from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.prefetch import fetch_batch
-from coterie.agents.user_loop.wrappers import (
-    PreparedObjects,
-    SharedLoader,
-)
+from coterie.agents.user_loop.shared_loader import SharedLoader
+from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.errors import JobError
 from coterie.tasks.passes import Streamed as Numbered
 from coterie.tasks.passes import Transformed

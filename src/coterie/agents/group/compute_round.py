@@ -53,6 +53,7 @@ def compute_contribution(
     batches = list(member.sample_order.batches(data_epoch, lease))
     if (user_loop := member.learner.setup.user_loop) is not None:
         user_loop.upcoming_batches = lambda: [*batches, *_next_batches(member, data_epoch, leases)]
+        user_loop.batch_ratio = _batch_ratio(member, lease, leases, user_loop.batch_size)
     member.learner.stated_weight = None
     member.batch_in_progress = min(lease.batch, lease.num_samples)
     work, skip_reason = RoundWork(round_number, lease.num_samples, lease.num_steps), ""
@@ -108,6 +109,17 @@ def _start(
         )
     gradient_scales = private_parameters.gradient_scales(member, work.round, leases)
     return take_local_steps(member, work, batches, gradient_scales)
+
+
+def _batch_ratio(
+    member: GroupMember, lease: Lease, leases: Mapping[str, Lease], batch_size: int
+) -> float:
+    """How many samples of a whole batch each sample of this member stands for."""
+    strategy = member.active_strategy
+    has_own_pace = strategy.local_steps is not None and strategy.local_steps.has_dynamic_steps
+    if has_own_pace or strategy.exchange.asynchronous:
+        return batch_size / lease.batch
+    return sum(other.num_samples for other in leases.values()) / max(1, lease.num_samples)
 
 
 def _next_batches(

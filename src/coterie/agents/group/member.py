@@ -222,7 +222,7 @@ class GroupMember:
         the parameters meanwhile are kept.
         """
         global_params_N, trained = self.global_params_N, self.learner.trained
-        if global_params_N is None or self._are_local_params_global():
+        if global_params_N is None or self.has_global_params():
             yield
             return
         local_params_N = trained.values()
@@ -231,7 +231,8 @@ class GroupMember:
         yield
         trained.load(local_params_N.add_(trained.values().sub_(loaded_N)))
 
-    def _are_local_params_global(self) -> bool:
+    def has_global_params(self) -> bool:
+        """Whether the model holds exactly the parameters that all members agreed on last."""
         pairs = zip(self.learner.trained.value_parts(), self._global_parts(), strict=True)
         return self.global_params_N is None or all(
             torch.equal(own.cpu(), other) for own, other in pairs
@@ -325,7 +326,7 @@ class GroupMember:
             agreed_N=Concatenation(agreed),
             weights=self.learner.weight_views(self.constrained_params()),
             private=self.learner.private_state(),
-            here_N=None if self._are_local_params_global() else Concatenation(local),
+            here_N=None if self.has_global_params() else Concatenation(local),
         )
 
     def restore_snapshot(self, snapshot: Snapshot) -> None:

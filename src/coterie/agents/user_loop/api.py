@@ -10,9 +10,10 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
+from dataclasses import replace
 from numbers import Real
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -24,6 +25,7 @@ from coterie.agents.user_loop.gradient_clipping import clip_norm
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
 from coterie.agents.user_loop.rollouts import step_loader
+from coterie.agents.user_loop.summed_loss import Reduction
 from coterie.agents.user_loop.tracked_script import TrackedScript, open_run
 from coterie.agents.user_loop.wrappers import DeviceLoader, PreparedObjects
 from coterie.config.installed import installed_trackers
@@ -107,17 +109,36 @@ class ScriptAgent(ABC):
     def has_begun(self) -> bool:
         """Whether training with other agents has begun."""
 
-    def prepare(self, *things: Any, accumulate: int = 1) -> tuple[Any, ...]:
+    def prepare(
+        self,
+        *things: Any,
+        accumulate: int = 1,
+        reduction: Reduction = "auto",
+        check_data: bool = True,
+    ) -> tuple[Any, ...]:
         """Share a model, optimizers, a DataLoader and perhaps schedulers among the agents.
 
-        Returns what the script uses in their place, in the same order. `accumulate` of the loader's
-        batches make one step. Raises JobError for what agents cannot share.
+        Args:
+            things: The model, its optimizers, the training loader and any schedulers.
+            accumulate: The number of batches that make one optimizer step.
+            reduction: Whether the loss is a "mean" or a "sum" over the batch. By default this is
+                read from the autograd graph, for each term of the loss.
+            check_data: Whether agents compare a few samples to check that they have the same data.
+
+        Returns:
+            The objects that the script uses in place of `things`, in the same order.
+
+        Raises:
+            JobError: If agents cannot share one of the objects.
         """
+        if reduction not in get_args(Reduction):
+            raise JobError(f'Unknown reduction {reduction!r}. Use "auto", "mean" or "sum".')
         if self.things is not None:
             raise JobError("expected one me.prepare in a script, found another; leave one out")
         if not isinstance(accumulate, int) or accumulate < 1:
             raise JobError(f"expected accumulate of 1 or more batches, found {accumulate!r}")
-        self.things = PreparedObjects.of(things)
+        prepared = PreparedObjects.of(things)
+        self.things = replace(prepared, reduction=reduction, checks_data=check_data)
         self.things.model.to(self.device)
         for optimizer in optimizers_of(self.things.optimizer):
             if optimizer.state and self.device != "cpu":  # as Adagrad's from the start

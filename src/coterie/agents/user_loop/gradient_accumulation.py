@@ -6,6 +6,7 @@ So it learns what several agents learn, whether its loop steps on each batch or 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from itertools import chain, pairwise
 from typing import Any
 
@@ -22,6 +23,8 @@ from coterie.agents.user_loop.optimizer_proxy import (
     gradient_versions,
 )
 from coterie.agents.user_loop.schedules import has_schedule_ended
+from coterie.agents.user_loop.script_calls import follow_script
+from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.tasks.loss_weights import script_weight
 from coterie.training.parameter_vector import named_parameters
@@ -38,14 +41,25 @@ class AccumulatingLoader:
         self.clips: list[Clip] = []  # that the script asked for since the last batch
         self._num_seen, self._is_last = 0, True
         self.is_gradient_used = True  # in a step, or cleared
+        self.summed_losses = SummedLosses()
+        self._has_run_backward = False  # in the last iteration
 
     @property
     def is_due(self) -> bool:
         """Whether all batches of a step were read."""
         return self._is_last or self._num_seen >= self._num_per_step
 
+    @contextmanager
+    def backward(self, loss: Tensor) -> Iterator[None]:
+        """Leave the gradients of a loss that is a sum over the batch as they are."""
+        with self.summed_losses.scaled(loss, self._current_size, 1.0) as is_sum:
+            self.weights.is_summed, self._has_run_backward = is_sum, True
+            yield
+
     def __iter__(self) -> Iterator[Any]:
         end = object()
+        self.is_gradient_used |= not self._has_run_backward  # earlier batches were only read
+        self._has_run_backward = False
         try:
             for batch, next_batch in pairwise(chain(self._loader, [end])):
                 if self.is_gradient_used:
@@ -54,7 +68,7 @@ class AccumulatingLoader:
                 self._num_seen += 1
                 self.is_gradient_used, self._is_last = False, next_batch is end
                 self.clips = []
-                self.weights.begin(self._last_size() if self._is_last else self._size)
+                self.weights.begin(self._current_size)
                 if (weight := script_weight(self._model, batch)) is not None:
                     self.weights.state(weight)
                 yield batch
@@ -64,6 +78,10 @@ class AccumulatingLoader:
     @property
     def _size(self) -> int:
         return self._loader.batch_size or 1
+
+    @property
+    def _current_size(self) -> int:
+        return self._last_size() if self._is_last else self._size
 
     def _last_size(self) -> int:
         """The samples of an epoch's last batch; as many as in others where that is unknown."""
@@ -155,6 +173,9 @@ def wrap_for_accumulation(
         lambda: [p.grad for _, p in named if p.grad is not None], num_per_step
     )
     batches = AccumulatingLoader(loader, num_per_step, prepared.uncompiled_model, weights)
+    sizes = LoaderSizes(prepared.loader.batch_size or 1, num_per_step)
+    batches.summed_losses = SummedLosses(prepared.reduction, sizes)
+    follow_script(lambda loss, is_scaled: None, batches.backward)
     own_ids = {id(p) for _, p in named}
 
     def take_over(clip: Clip, parameters: list[Tensor]) -> bool:

@@ -33,6 +33,7 @@ from coterie.agents.user_loop.optimizer_proxy import (
     gradient_versions,
 )
 from coterie.agents.user_loop.script_calls import SeenLoss
+from coterie.agents.user_loop.summed_loss import SummedLosses
 from coterie.errors import NonFiniteError, TrainingError
 from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import LoopEnded, ScriptRaised, StepSkipped, UpcomingBatches
@@ -66,7 +67,7 @@ class ScriptLoop:
         self.loss = math.nan  # of the current batch, if the loop reports it
         self.seen_loss = SeenLoss()  # of the current step, where it does not
         self.has_had_batch = False  # ever
-        self._has_stepped = False  # in this epoch
+        self.has_stepped = False  # in this epoch
         self.upcoming_batches: UpcomingBatches = tuple
         self._is_discarding = False
         self._request: LoopRequest | None = None
@@ -75,6 +76,18 @@ class ScriptLoop:
         self._is_dropped = False  # whether the loop discarded its gradient
         self._num_dropped = 0  # such batches in a row
         self._num_late_epochs = 0  # begun after the run has ended
+        self._init_reading()
+        self.summed_losses = SummedLosses()
+        self.batch_ratio = 1.0
+        self._is_weight_stated = False  # by the script, for the current batch
+        self._loss_factor = 1.0  # turns this agent's summed loss into that of the whole batch
+
+    def _init_reading(self) -> None:
+        self.num_batches = self.num_step_calls = 0
+        self.is_reading = False  # whether the script holds a batch that is not for training
+        self.num_ignored_steps = 0  # on such batches
+        self.has_missed_step = False  # whether it last began to read after a backward pass
+        self._is_epoch_undone = False  # whether the worker has begun an epoch ahead of the script
 
     # -- called by the worker ---------------------------------------------------------------------
 
@@ -121,7 +134,7 @@ class ScriptLoop:
             case EpochRequest(data_epoch):
                 return data_epoch > self.num_epochs
             case StepRequest(data_epoch):  # steps follow only once a loop has begun their epoch
-                return data_epoch >= self.num_epochs
+                return data_epoch >= self.num_epochs + self._is_epoch_undone
         return False
 
     @property
@@ -149,7 +162,7 @@ class ScriptLoop:
     def enter_epoch(self, start_worker: StartWorker) -> None:
         """Begin an epoch, or continue one of which the script has only looked at a batch."""
         match self._request:
-            case StepRequest(data_epoch) if self._num_given and not self._has_stepped:
+            case StepRequest(data_epoch) if self._num_given and not self.has_stepped:
                 self.num_epochs = data_epoch + 1
                 if self._is_untouched():  # the batch is given again
                     self._num_given = 0
@@ -159,9 +172,38 @@ class ScriptLoop:
         if self._num_late_epochs > MAX_LATE_EPOCHS:
             print("coterie: the run has ended, and so does this loop, which ignores me.should_stop")
             raise SystemExit
-        self.is_in_epoch, self._has_stepped = True, False
+        self.is_in_epoch, self.has_stepped, self._is_epoch_undone = True, False, False
         self._parameters = [p for _, p in named_parameters(self.model, self.optimizer)]
         self.start_worker(start_worker)
+
+    @property
+    def has_run_backward(self) -> bool:
+        """Whether the script has run a backward pass in the current step."""
+        return self._is_dropped or bool(self.seen_loss) or not self._is_untouched()
+
+    @property
+    def is_only_reading(self) -> bool:
+        """Whether the script, which asks for more after its first batches, does not train.
+
+        A script that discards a gradient, or whose gradient is not finite, only skips this step.
+        """
+        if self.has_stepped or not self.is_in_step or self._is_dropped:
+            return False
+        if not self.has_run_backward:
+            return True
+        gradients = self._gradients()
+        return bool(gradients) and all(bool(g.isfinite().all()) for g in gradients)
+
+    def undo_epoch(self) -> None:
+        """Take back the start of an epoch; its first batch is given again in the next one."""
+        self.has_missed_step = self.is_in_step and self.has_run_backward
+        self._is_epoch_undone = self.is_in_step
+        self.num_epochs, self._num_given = self.num_epochs - 1, 0
+
+    def raise_if_step_was_missed(self) -> None:
+        """Raise TrainingError if the script computed a gradient on a batch without stepping."""
+        if self.has_missed_step:
+            raise self._missed_step_error()
 
     def next_batch(self) -> Sequence[int] | None:
         """The samples of the next batch, or None at the end of the epoch.
@@ -192,7 +234,7 @@ class ScriptLoop:
         """What the losses of the current step are a mean of, if the script has stated it."""
         return self.weights.stated
 
-    def weigh(self, weight: float) -> None:
+    def weigh(self, weight: float, is_inferred: bool = False) -> None:
         """State what the loss of the current batch is a mean of; TrainingError after its pass."""
         if self._is_discarding or not self._num_given:
             return
@@ -201,7 +243,29 @@ class ScriptLoop:
                 "expected me.weigh before loss.backward(), found it after; move it up"
             )
         self.weights.state(weight)
+        self._is_weight_stated = not is_inferred
         self._versions_when_given = gradient_versions(self._parameters)
+
+    @contextmanager
+    def backward(self, loss: Tensor) -> Iterator[None]:
+        """Let the script's backward pass on a summed loss yield its part of the whole gradient."""
+        request = self._request
+        if not isinstance(request, StepRequest) or not self._num_given or self._is_weight_stated:
+            yield
+            return
+        num_samples = len(request.micro_batches[self._num_given - 1])
+        mean_samples = len({i for part in request.micro_batches for i in part}) / self.accumulate
+        factor = self.batch_ratio * mean_samples / num_samples
+        with self.summed_losses.scaled(loss, num_samples, factor) as is_sum:
+            if is_sum and self.weights.stated is not None:  # tokens were inferred, and do not count
+                self._weigh_by_samples(num_samples)
+            self._loss_factor = self.batch_ratio if is_sum else 1.0
+            yield
+
+    def _weigh_by_samples(self, num_samples: int) -> None:
+        """Take back the weight that was inferred from a batch, before its first backward pass."""
+        if self._is_untouched():
+            self.weigh(num_samples, is_inferred=True)
 
     def take_over_clip(self, clip: Clip, parameters: Sequence[Tensor]) -> bool:
         """Clip the agreed gradient later, unless these are parameters that agents do not share."""
@@ -215,7 +279,8 @@ class ScriptLoop:
     def discarding(self) -> Iterator[None]:
         """Discard what the loop computes on a batch meanwhile."""
         saved_buffers = [buffer.clone() for buffer in self.model.buffers()]
-        self._is_discarding = True
+        self._is_discarding, self._versions_when_given = True, gradient_versions(self._parameters)
+        self.seen_loss.clear()
         try:
             yield
         finally:
@@ -226,6 +291,10 @@ class ScriptLoop:
 
     def step(self) -> None:
         """Submit the gradient once all batches of a step were given, and wait for the step."""
+        self.num_step_calls += 1
+        if self.is_reading and not self._num_given:
+            self.num_ignored_steps += 1
+            return
         if self.is_over or self._is_discarding:
             return
         if not isinstance(self._request, StepRequest) or not self._num_given:
@@ -236,9 +305,9 @@ class ScriptLoop:
         if self._num_given < len(self._request.micro_batches):
             return
         self.weights.finish()
-        loss = self.seen_loss.total() if math.isnan(self.loss) else self.loss
+        loss = self._loss_factor * self.seen_loss.total() if math.isnan(self.loss) else self.loss
         self.loss = math.nan
-        self._num_dropped, self._has_stepped = 0, True
+        self._num_dropped, self.has_stepped = 0, True
         self._answer_request(loss)
         self._end_script_if_stopped()
 
@@ -285,6 +354,7 @@ class ScriptLoop:
 
     def _give_batch(self, parts: tuple[Sequence[int], ...]) -> Sequence[int]:
         at, self.has_had_batch = self._num_given, True
+        self.num_batches, self._is_weight_stated = self.num_batches + 1, False
         if not at:
             self.weights.reset()
             self.seen_loss.clear()
@@ -309,12 +379,13 @@ class ScriptLoop:
             or not gradients
             or not all(bool(g.isfinite().all()) for g in gradients)
         ):
-            self._num_dropped += self._is_dropped or bool(
-                gradients
-            )  # else the script only looked at it
+            self._num_dropped += self.has_run_backward  # else the script only looked at it
             self._answer_request(self._dropped_error())
             return
-        raise TrainingError(
+        raise self._missed_step_error()
+
+    def _missed_step_error(self) -> TrainingError:
+        return TrainingError(
             f"expected optimizer.step() after {self.accumulate} of the loader's batches, found "
             "another one asked for first; step after each, or say how many make a step with "
             "me.prepare(..., accumulate=K)"
@@ -326,7 +397,8 @@ class ScriptLoop:
             return StepSkipped("the loop skipped a batch")
         return NonFiniteError(
             f"expected a step on one of {MAX_DROPPED_BATCHES} batches, found that the loop skipped "
-            "all; lower the learning rate, or look for broken samples"
+            "all; lower the learning rate, or look for broken samples. To compute gradients "
+            "without training, use a DataLoader that was not prepared"
         )
 
     def _is_untouched(self) -> bool:

@@ -46,6 +46,7 @@ class MicroBatchWeights:
     def __init__(self, get_gradients: Callable[[], list[Tensor]], num_per_step: int) -> None:
         self._get_gradients, self._num_per_step = get_gradients, num_per_step
         self._weights: list[float] = []  # of the step's batches by now
+        self.is_summed = False  # whether the losses are sums, which torch adds up correctly
         self.stated: float | None = None  # their sum, if the script has stated one
 
     def reset(self) -> None:
@@ -74,5 +75,5 @@ class MicroBatchWeights:
         self._weights = []  # several optimizers may call this for one step
 
     def _scale(self, factor: float) -> None:
-        if factor != 1.0 and (gradients := self._get_gradients()):
+        if factor != 1.0 and not self.is_summed and (gradients := self._get_gradients()):
             torch._foreach_mul_(gradients, factor)

@@ -109,11 +109,24 @@ class BatchFetcher:
         self._loader, self._samples, self._likely_next_batch = loader, samples, likely_next_batch
         self._has_workers = loader.num_workers > 0 and not isinstance(samples, Streamed)
         self._workers: DataLoader[Any] | None = None  # not started before they save time
+        self._has_slow_samples = False
+        self._seeds: torch.Generator | None = None  # of the workers
         self._requested: list[list[int]] = []  # of each worker
         self._arriving: Iterator[PackedSamples] = iter(())
 
+    def begin_epoch(self) -> None:
+        """End the workers, unless the loader has `persistent_workers`.
+
+        Workers hold a copy of the dataset, so only new ones see what the script has changed in it.
+        """
+        if not self._loader.persistent_workers:
+            self._workers, self._arriving = None, iter(())
+            self._requested.clear()
+
     def fetch(self, indices: Sequence[int]) -> Any:
         """These samples, in their order, as the loader collates them."""
+        if self._workers is None and self._has_slow_samples:
+            self._start_workers()
         if self._workers is None:
             return self._fetch_in_process(indices)
         if [i for part in self._requested for i in part] != list(indices):
@@ -128,8 +141,15 @@ class BatchFetcher:
         is_slow = time.perf_counter() - began_s >= MIN_SAMPLE_FETCH_S * len(indices)
         # A deterministic run must not depend on a clock.
         if self._has_workers and (is_slow or torch.are_deterministic_algorithms_enabled()):
-            self._workers = start_workers(self._loader, self._samples, self._requested)
+            self._has_slow_samples = True
         return batch
+
+    def _start_workers(self) -> None:
+        if self._seeds is None:
+            # Workers draw other numbers than those of other agents, and the global generator none.
+            self._seeds = torch.Generator()
+            self._seeds.set_state(torch.get_rng_state())
+        self._workers = start_workers(self._loader, self._samples, self._requested, self._seeds)
 
     def _request(self, indices: Sequence[int]) -> None:
         """Let the workers start on these samples, in place of earlier ones."""
@@ -140,12 +160,9 @@ class BatchFetcher:
 
 
 def start_workers(
-    loader: DataLoader[Any], samples: Any, requested: list[list[int]]
+    loader: DataLoader[Any], samples: Any, requested: list[list[int]], generator: torch.Generator
 ) -> DataLoader[Any]:
-    """The loader's persistent workers, which fetch what `requested` holds when iterated."""
-    # Workers draw other numbers than those of other agents, and the global generator none.
-    generator = torch.Generator()
-    generator.set_state(torch.get_rng_state())
+    """Make workers like the loader's, which fetch what `requested` holds when iterated."""
     return DataLoader(
         samples,
         batch_sampler=requested,

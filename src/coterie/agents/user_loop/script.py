@@ -8,7 +8,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -23,18 +23,22 @@ from coterie.agents.runtime.executor import run_effects
 from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.agents.user_loop.api import ScriptAgent, T, current_agent
 from coterie.agents.user_loop.best_weights import GroupScores
+from coterie.agents.user_loop.data_fingerprint import take_fingerprint
 from coterie.agents.user_loop.dry_run import setup_from_script
 from coterie.agents.user_loop.gradient_clipping import take_over_clipping
-from coterie.agents.user_loop.handoff import EndRequest, LoopRequest
+from coterie.agents.user_loop.handoff import EndRequest, LoopRequest, StepRequest
 from coterie.agents.user_loop.loop import ScriptLoop
+from coterie.agents.user_loop.other_optimizers import OtherOptimizers
 from coterie.agents.user_loop.prints import ScriptPrints
 from coterie.agents.user_loop.rollouts import SteppedByScript, step_loader
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
 from coterie.agents.user_loop.script_calls import follow_script
 from coterie.agents.user_loop.script_files import ScriptStatus, guard_files
+from coterie.agents.user_loop.script_seeds import ScriptSeeds
+from coterie.agents.user_loop.shared_loader import SharedLoader
+from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
 from coterie.agents.user_loop.wrappers import (
     PreparedObjects,
-    SharedLoader,
     wrap_optimizers,
 )
 from coterie.config.job import Job
@@ -46,7 +50,9 @@ from coterie.machine.torch_device import fork_random_state
 from coterie.tracebacks import describe_error
 from coterie.training.learner import ModelLearner
 from coterie.training.random_state import repeatable
+from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import (
+    DataWarning,
     Goodbye,
     Hello,
     JobRefused,
@@ -62,6 +68,11 @@ MAX_OUTPUT_CHARS = 8000  # of a script that ended, to report
 PATH_ERRORS = (
     *(FileNotFoundError, FileExistsError, PermissionError),
     *(IsADirectoryError, NotADirectoryError),
+)
+UNSHARED_STEPS_WARNING = (
+    "The script left its loop between two synchronisations of local steps, so agents ended with "
+    "different weights, and the checkpoint lacks their last steps. End the loop after an epoch, "
+    "use --set until.steps=N, or choose --strategy all-reduce."
 )
 DEFAULT_FIRST_AGENT = "agent-0"  # prints for all before there is a membership
 
@@ -91,6 +102,23 @@ class GroupAgent(ScriptAgent):
         self._schedules = SharedSchedules()
         self._optimizers: dict[int, Optimizer] = {}  # as the script holds them
         self._scores = GroupScores(context.job.best, context.execute)
+        self._seeds = ScriptSeeds(context.job.seed, self.name)
+        self._fingerprint: DataFingerprint | None = None
+        self._warnings: set[str] = set()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Seed the script, and watch its optimizers and the files that it saves."""
+        agents = self._context.job.agents
+        is_alone = agents.num_requested == 1 and not agents.remote
+        others = OtherOptimizers(lambda: None if is_alone else self._loop, self._warn)
+        with self._seeds.common(), others.watched(), guard_files(lambda: self.status):
+            yield
+
+    def _warn(self, text: str) -> None:
+        if text not in self._warnings:
+            self._warnings.add(text)
+            self._context.send(DataWarning(text=text))
 
     @property
     def is_first(self) -> bool:
@@ -159,6 +187,10 @@ class GroupAgent(ScriptAgent):
         self.things = PreparedObjects(model, SteppedByScript(optimizer), step_loader(num_steps))
         self._loop = loop = ScriptLoop(model, self.things.optimizer, num_steps)
         follow_script(loop.seen_loss.note)
+        self._seeds.separate()
+        return self._iterate_rollouts(loop, num)
+
+    def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
         for number in self.passes(num):
             loop.enter_epoch(self._start_worker)
             while (steps := loop.next_batch()) is not None:
@@ -187,8 +219,20 @@ class GroupAgent(ScriptAgent):
                 "expected a script that calls coterie.join() and me.prepare(...), and reads the "
                 "prepared loader, found one that ended without; add what is missing"
             )
+        if not self._loop.num_step_calls:
+            self._loop.raise_if_step_was_missed()
+        if self._has_unshared_steps():
+            self._warn(UNSHARED_STEPS_WARNING)
         self._scores.wait()
         self._loop.drain_requests(self._context.send)
+
+    def _has_unshared_steps(self) -> bool:
+        """Whether the script has left its loop between two synchronisations of local steps."""
+        assert self._loop is not None
+        assert self._worker is not None
+        has_others = len(self._worker.membership.members) > 1
+        is_in_round = isinstance(self._loop.request, StepRequest) and self._loop.has_stepped
+        return has_others and is_in_round and not self._worker.has_global_params()
 
     def has_begun(self) -> bool:
         """Whether the first epoch was begun."""
@@ -219,10 +263,14 @@ class GroupAgent(ScriptAgent):
             prepared.uncompiled_model, prepared.optimizer, prepared.loader.batch_size, accumulate
         )
         take_over_clipping(loop.take_over_clip)
-        follow_script(loop.seen_loss.note)
+        sizes = LoaderSizes(prepared.loader.batch_size, accumulate, len(prepared.samples))
+        loop.summed_losses = SummedLosses(prepared.reduction, sizes, self._warn)
+        follow_script(loop.seen_loss.note, loop.backward)
+        self._seeds.separate()
+        self._fingerprint = take_fingerprint(prepared.samples) if prepared.checks_data else None
         self._optimizers = wrap_optimizers(prepared, loop)
         loader = SharedLoader(
-            prepared.loader, loop, self._start_worker, self.device, prepared.samples
+            prepared.loader, loop, self._start_worker, self.device, prepared.samples, self._warn
         )
         replacements: dict[int, Any] = {id(prepared.loader): loader, **self._optimizers}
         self._steps_per_epoch = len(loader)
@@ -252,9 +300,8 @@ class GroupAgent(ScriptAgent):
         for scheduler in self.things.schedulers[num_prepared:]:
             self._share_scheduler(scheduler).take_over()
         with fork_random_state():
-            learner = ModelLearner(
-                setup_from_script(context.job.name, self.things, loop, context.job.seed)
-            )
+            setup = setup_from_script(context.job.name, self.things, loop, context.job.seed)
+            learner = ModelLearner(replace(setup, data_fingerprint=self._fingerprint))
         if self.things.schedulers:
             learner.scheduler = cast(LRScheduler, self._schedules)
         self._worker = worker = Worker(
@@ -292,7 +339,7 @@ def run_script(context: ScriptContext) -> str:
         lambda: agent.things is not None, lambda: agent.is_first, lambda text: agent.say(text)
     )
     try:
-        with _capture_output(output, prints.write), guard_files(lambda: agent.status):
+        with _capture_output(output, prints.write), agent.running():
             _execute_script(context.job, agent)
         agent.end()
     except AgentFailed:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
@@ -16,6 +17,8 @@ import torch
 from torch import Tensor
 
 _note_loss: ContextVar[Callable[[Tensor, bool], None]] = ContextVar("note_loss")
+AroundBackward = Callable[[Tensor], AbstractContextManager[object]]
+_around_backward: ContextVar[AroundBackward] = ContextVar("around_backward")
 _backward, _scale = Tensor.backward, torch.amp.GradScaler.scale
 
 
@@ -33,6 +36,9 @@ class SeenLoss:
         self._losses: list[Tensor] = []
         self._is_scaled = False  # whether the next loss was noted already
 
+    def __bool__(self) -> bool:
+        return bool(self._losses)
+
     def note(self, loss: Tensor, is_next_scaled: bool) -> None:
         """Add a loss; `is_next_scaled` if it comes again, multiplied."""
         if not self._is_scaled:
@@ -48,9 +54,12 @@ class SeenLoss:
         self._losses = []
 
 
-def follow_script(note_loss: Callable[[Tensor, bool], None]) -> None:
+def follow_script(
+    note_loss: Callable[[Tensor, bool], None], around_backward: AroundBackward = nullcontext
+) -> None:
     """From now on, pass on the losses of this thread, with whether they are scaled."""
     _note_loss.set(note_loss)
+    _around_backward.set(around_backward)
     Tensor.backward = _backward_and_note  # type: ignore[method-assign]
     torch.amp.GradScaler.scale = _noting_scale  # type: ignore[method-assign]
 
@@ -58,9 +67,11 @@ def follow_script(note_loss: Callable[[Tensor, bool], None]) -> None:
 @functools.wraps(_backward)
 def _backward_and_note(self: Tensor, *args: Any, **options: Any) -> Any:
     note_loss = _note_loss.get(None)
-    if note_loss is not None and self.numel() == 1:
-        note_loss(self.detach(), False)
-    return _backward(self, *args, **options)  # type: ignore[no-untyped-call]
+    if note_loss is None or self.numel() != 1:
+        return _backward(self, *args, **options)  # type: ignore[no-untyped-call]
+    note_loss(self.detach(), False)
+    with _around_backward.get()(self):
+        return _backward(self, *args, **options)  # type: ignore[no-untyped-call]
 
 
 @functools.wraps(_scale)

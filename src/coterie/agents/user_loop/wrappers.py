@@ -1,4 +1,4 @@
-"""What a script holds in place of its loader and optimizers, and the checks of what it prepares.
+"""The objects that a script prepares, their checks, and what the script holds in their place.
 
 These objects look like the originals. The model is the user's own, unwrapped.
 """
@@ -6,8 +6,7 @@ These objects look like the originals. The model is the user's own, unwrapped.
 from __future__ import annotations
 
 import copy
-import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -18,7 +17,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
-from coterie.agents.user_loop.handoff import StartWorker
 from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.multi_optimizer import (
     JointStep,
@@ -26,15 +24,13 @@ from coterie.agents.user_loop.multi_optimizer import (
     SharedOptimizerPart,
     optimizers_of,
 )
-from coterie.agents.user_loop.prefetch import BatchFetcher
 from coterie.agents.user_loop.schedules import find_schedulers
+from coterie.agents.user_loop.summed_loss import Reduction
 from coterie.errors import JobError
-from coterie.tasks.loss_weights import script_weight
 from coterie.tasks.passes import Streamed, as_map_style
 from coterie.tasks.samples import MapStyle, to_device
 
 SUPPORTED_SAMPLERS = (RandomSampler, SequentialSampler)
-NUM_DISCARDED = 2  # samples that do not count: one has no variance to normalize by
 
 
 @dataclass(frozen=True)
@@ -45,6 +41,8 @@ class PreparedObjects:
     optimizer: Optimizer
     loader: DataLoader[Any]
     schedulers: tuple[LRScheduler, ...] = ()
+    reduction: Reduction = "auto"  # of the loss over a batch
+    checks_data: bool = True
 
     @classmethod
     def of(cls, given: tuple[object, ...]) -> PreparedObjects:
@@ -115,54 +113,6 @@ class PreparedObjects:
         return self
 
 
-class SharedLoader:
-    """This agent's batches of a loader: each sample once in an epoch, over all agents.
-
-    An epoch whose samples all went to others has one small batch that does not count, since
-    scripts print its loss, or divide by the number of batches.
-    """
-
-    def __init__(
-        self,
-        loader: DataLoader[Any],
-        loop: ScriptLoop,
-        start_worker: StartWorker,
-        device: str,
-        samples: MapStyle | None = None,
-    ) -> None:
-        self._loader, self._loop, self._start_worker = loader, loop, start_worker
-        self._device = torch.device(device)
-        self._samples: Any = loader.dataset if samples is None else samples
-        self._fetcher = BatchFetcher(loader, self._samples, loop.likely_next_batch)
-
-    def __iter__(self) -> Iterator[Any]:
-        self._loop.enter_epoch(self._start_worker)
-        is_empty = True
-        try:
-            while (indices := self._loop.next_batch()) is not None:
-                is_empty = False
-                data = self._fetch(indices)
-                if (weight := script_weight(self._loop.model, data)) is not None:
-                    self._loop.weigh(weight)
-                yield data
-            if is_empty:
-                with self._loop.discarding():
-                    yield self._fetch(range(min(NUM_DISCARDED, len(self._samples))))
-        finally:
-            self._loop.is_in_epoch = False
-
-    def _fetch(self, indices: Sequence[int]) -> Any:
-        return to_device(self._fetcher.fetch(indices), self._device)
-
-    def __len__(self) -> int:
-        """Batches of an epoch over all agents together, which is its number of steps."""
-        assert self._loader.batch_size is not None
-        return math.ceil(len(self._samples) / self._loader.batch_size)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-
 class DeviceLoader:
     """A loader that moves batches to a device, and tells its dataset the number of each epoch.
 
@@ -183,9 +133,10 @@ class DeviceLoader:
         return device != "cpu" or callable(getattr(loader.dataset, "set_epoch", None))
 
     def __iter__(self) -> Iterator[Any]:
-        if callable(self._set_epoch):
-            self._set_epoch(self._num_epochs)
-        self._num_epochs += 1
+        if torch.is_grad_enabled():  # else the script only reads, which begins no epoch
+            if callable(self._set_epoch):
+                self._set_epoch(self._num_epochs)
+            self._num_epochs += 1
         return (to_device(batch, self._device) for batch in self._loader)
 
     def __len__(self) -> int:
@@ -193,6 +144,13 @@ class DeviceLoader:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._loader, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        """Pass changes, such as another `collate_fn`, on to the loader."""
+        if name.startswith("_"):
+            super().__setattr__(name, value)
+        else:
+            setattr(self._loader, name, value)
 
 
 def wrap_optimizers(prepared: PreparedObjects, loop: ScriptLoop) -> dict[int, Optimizer]:

@@ -236,4 +236,5 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
         "members": list(run.membership.group.members),
         "metrics": run.results.scores.metrics if run.results.scores else {},
         "job": run.job.model_dump(by_alias=True, mode="json"),
+        **({"data": run.data_fingerprint.model_dump(mode="json")} if run.data_fingerprint else {}),
     }

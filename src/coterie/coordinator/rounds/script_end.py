@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.state.run_state import Run
-from coterie.runs.stored_weights import WEIGHTS_FILE
 
 
 def stop_scripts(run: Run) -> None:
@@ -16,8 +15,8 @@ def stop_scripts(run: Run) -> None:
     membership, state = run.membership, run.results.final_state
     for name in [*membership.connected_names, *membership.suspects]:
         if state is not None and _needs_final_state(run, name):
-            own_state = min(file for file in state.files if file != WEIGHTS_FILE)
-            files = {file: state.files[file] for file in (WEIGHTS_FILE, own_state)}
+            spare = sorted(file for file in state.files if file.startswith("state/"))[1:]
+            files = {file: data for file, data in state.files.items() if file not in spare}
             send_files(run, name, state.meta["round"], files)
             run.outbox.send(name, run.stop_message())
         else:

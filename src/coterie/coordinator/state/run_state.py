@@ -27,6 +27,7 @@ from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs.progress_figures import done_fraction
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
+from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.types import Layout
 from coterie.world import World
 
@@ -50,6 +51,7 @@ class Run(BaseRun):
             check_owner_strategy(job, requested)
         self.layout: Layout | None = None  # of the model's parameters
         self.task_sources: tuple[tuple[tuple[str, ...], int], ...] = ()  # see TaskReady
+        self.data_fingerprint: DataFingerprint | None = None  # of a script's training data
         self.membership = GroupMembership(
             uses_server=requested is not None and uses_server(requested),
             has_equal_optimizers=_do_optimizers_start_equal(resume),

@@ -138,7 +138,8 @@ class LocalAgents(AgentSupervisor):
         command += ["--key", str(self.run_folder / OWN_KEY_FILE)]
         command += ["--root", self.job.root, "--threads", str(self._num_threads())]
         with self._log_path(log_name).open("ab") as log:
-            env = {**os.environ, **FAST_DNS_ENV, **extra_env}
+            # With one hash seed, a set of labels or words has the same order on every agent.
+            env = {"PYTHONHASHSEED": "0", **os.environ, **FAST_DNS_ENV, **extra_env}
             return subprocess.Popen(command, env=env, stdin=stdin, stdout=log, stderr=log)
 
     def _log_path(self, name: str) -> Path:

@@ -13,6 +13,7 @@ from pydantic import Field
 from coterie.config.best_metric import WantedWeights
 from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block
 from coterie.runs.signature import Signature
+from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.message_base import (
     Count,
     Endpoint,
@@ -65,6 +66,7 @@ class TaskReady(WireMessage):
     rates_fall: bool = False  # learning rates decay, so later steps cannot undo an overshoot
     schedule_follows: Literal["nothing", "loss", "scores"] = "nothing"  # of each epoch
     signature: Signature = Signature()  # for those who use the model
+    data: DataFingerprint | None = None  # of a script's training data
 
 
 class JobRefused(WireMessage):
