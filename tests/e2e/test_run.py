@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
+from safetensors.torch import load_file
 
 from coterie.runs.audit import audit
 
@@ -87,3 +89,35 @@ def test_the_example_ends_where_its_loop_does(desk: Any) -> None:
     outcomes = [decision["outcome"] for decision in decisions if decision["outcome"]]
     assert outcomes
     assert all(each["predicted_round_s"] > 0 and each["achieved_round_s"] > 0 for each in outcomes)
+
+
+SAVING_SCRIPT = """
+import torch
+from torch.utils.data import DataLoader, TensorDataset, random_split
+
+import coterie
+
+me = coterie.join()
+order = torch.tensor([int(word) for word in {str(number) for number in range(30)}])
+inputs = torch.randn(30, 4)[order]
+train, _ = random_split(TensorDataset(inputs, inputs.sum(1, keepdim=True)), [24, 6])
+model = torch.nn.Linear(4, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+model, optimizer, loader = me.prepare(model, optimizer, DataLoader(train, batch_size=24))
+for epoch in range(10):
+    for x, y in loader:
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(model(x), y).backward()
+        optimizer.step()
+torch.save(model.state_dict(), "model.pt")
+torch.save(model.state_dict(), f"{me.name}.pt")
+"""
+
+
+def test_an_unseeded_script_saves_the_trained_weights_whichever_agents_auto_uses(desk: Any) -> None:
+    (desk.folder / "small.py").write_text(SAVING_SCRIPT)
+    finished = desk.run("run", "--agents", 2, "--runs", desk.runs, "--json", "small.py")
+    assert finished.code == 0, finished.err
+    final = load_file(desk.runs / "small" / "checkpoints" / "step-10" / "model.safetensors")
+    for path in {desk.folder / "model.pt", *desk.folder.glob("agent-*.pt")}:
+        torch.testing.assert_close(dict(torch.load(path)), final)

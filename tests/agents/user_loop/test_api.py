@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 from pathlib import Path
 from typing import Any
@@ -39,7 +40,9 @@ def test_alone_each_thing_comes_back_itself_so_that_it_costs_nothing() -> None:
     assert all(back is thing for back, thing in zip(prepared, given, strict=True))
 
 
-def test_alone_no_step_calls_anything_of_ours() -> None:
+def test_alone_no_step_calls_anything_of_ours(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Scripts of earlier tests may have left their wrapper in this process.
+    monkeypatch.setattr(torch.Tensor, "backward", inspect.unwrap(torch.Tensor.backward))
     me = coterie.join()
     model, optimizer, loader, scheduler = me.prepare(*things())
     ours, called = str(Path(coterie.__file__).parent), set()

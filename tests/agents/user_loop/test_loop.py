@@ -21,7 +21,7 @@ from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.micro_batches import split_batch
 from coterie.agents.user_loop.prefetch import fetch_batch
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler
-from coterie.agents.user_loop.script_calls import follow_script
+from coterie.agents.user_loop.script_calls import follow_script, wrap_backward
 from coterie.agents.user_loop.shared_loader import SharedLoader
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
 from coterie.agents.user_loop.wrappers import PreparedObjects
@@ -105,7 +105,8 @@ class ScriptGroup:
         return setup_from_script("t", PreparedObjects(model, optimizer, loader), loop, seed=0)
 
     def run_script(self, name: str) -> None:
-        follow_script(self.loops[name].seen_loss.note, self.loops[name].backward)
+        follow_script(self.loops[name].seen_loss.note)
+        wrap_backward(self.loops[name].backward)
         try:
             self.script(self.mine[name])
         except Exception as error:  # a thread that died would leave its worker waiting

@@ -23,7 +23,7 @@ from coterie.agents.user_loop.optimizer_proxy import (
     gradient_versions,
 )
 from coterie.agents.user_loop.schedules import has_schedule_ended
-from coterie.agents.user_loop.script_calls import follow_script
+from coterie.agents.user_loop.script_calls import wrap_backward
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.tasks.loss_weights import script_weight
@@ -175,7 +175,7 @@ def wrap_for_accumulation(
     batches = AccumulatingLoader(loader, num_per_step, prepared.uncompiled_model, weights)
     sizes = LoaderSizes(prepared.loader.batch_size or 1, num_per_step)
     batches.summed_losses = SummedLosses(prepared.reduction, sizes)
-    follow_script(lambda loss, is_scaled: None, batches.backward)
+    wrap_backward(batches.backward)
     own_ids = {id(p) for _, p in named}
 
     def take_over(clip: Clip, parameters: list[Tensor]) -> bool:

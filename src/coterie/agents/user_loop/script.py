@@ -32,7 +32,7 @@ from coterie.agents.user_loop.other_optimizers import OtherOptimizers
 from coterie.agents.user_loop.prints import ScriptPrints
 from coterie.agents.user_loop.rollouts import SteppedByScript, step_loader
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
-from coterie.agents.user_loop.script_calls import follow_script
+from coterie.agents.user_loop.script_calls import follow_script, wrap_backward
 from coterie.agents.user_loop.script_files import ScriptStatus, guard_files
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.agents.user_loop.shared_loader import SharedLoader
@@ -265,7 +265,8 @@ class GroupAgent(ScriptAgent):
         take_over_clipping(loop.take_over_clip)
         sizes = LoaderSizes(prepared.loader.batch_size, accumulate, len(prepared.samples))
         loop.summed_losses = SummedLosses(prepared.reduction, sizes, self._warn)
-        follow_script(loop.seen_loss.note, loop.backward)
+        follow_script(loop.seen_loss.note)
+        wrap_backward(loop.backward)
         self._seeds.separate()
         self._fingerprint = take_fingerprint(prepared.samples) if prepared.checks_data else None
         self._optimizers = wrap_optimizers(prepared, loop)

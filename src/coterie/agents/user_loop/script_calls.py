@@ -54,23 +54,26 @@ class SeenLoss:
         self._losses = []
 
 
-def follow_script(
-    note_loss: Callable[[Tensor, bool], None], around_backward: AroundBackward = nullcontext
-) -> None:
+def wrap_backward(around_backward: AroundBackward) -> None:
+    """From now on, run this thread's backward passes on a loss inside a context made for it."""
+    _around_backward.set(around_backward)
+    Tensor.backward = _backward_and_note  # type: ignore[method-assign]
+
+
+def follow_script(note_loss: Callable[[Tensor, bool], None]) -> None:
     """From now on, pass on the losses of this thread, with whether they are scaled."""
     _note_loss.set(note_loss)
-    _around_backward.set(around_backward)
     Tensor.backward = _backward_and_note  # type: ignore[method-assign]
     torch.amp.GradScaler.scale = _noting_scale  # type: ignore[method-assign]
 
 
 @functools.wraps(_backward)
 def _backward_and_note(self: Tensor, *args: Any, **options: Any) -> Any:
-    note_loss = _note_loss.get(None)
-    if note_loss is None or self.numel() != 1:
+    if self.numel() != 1:
         return _backward(self, *args, **options)  # type: ignore[no-untyped-call]
-    note_loss(self.detach(), False)
-    with _around_backward.get()(self):
+    if (note_loss := _note_loss.get(None)) is not None:
+        note_loss(self.detach(), False)
+    with _around_backward.get(nullcontext)(self):
         return _backward(self, *args, **options)  # type: ignore[no-untyped-call]
 
 
