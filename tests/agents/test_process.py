@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any, ClassVar
 
 import pytest
+import torch
 
 from coterie.agents.process import JoinSettings, _build_learner, _check_byte_order, _code_folder
 from coterie.config.job import parse_job
@@ -135,3 +136,14 @@ def test_a_big_endian_machine_is_refused() -> None:
     _check_byte_order("little")
     with pytest.raises(JoinError, match="leave this machine out"):
         _check_byte_order("big")
+
+
+def test_agents_split_the_data_of_a_job_alike_without_a_seed(tmp_path: Path) -> None:
+    made = job(tmp_path)
+    split = "def pairs(p=pairs): return torch.utils.data.random_split(p() + p(), [6, 2])[0]"
+    (tmp_path / f"task_of_{tmp_path.name}.py").write_text(MODULE + split)
+    indices = []
+    for seed in (1, 2):
+        torch.manual_seed(seed)  # as a new process does
+        indices.append(_build_learner(made).task.train.indices)
+    assert indices[0] == indices[1]
