@@ -139,6 +139,7 @@ def test_a_guest_whose_script_ends_too_early_leaves_alone(harness: Any, is_in_ep
     assert h.run.failure == ""
     assert h.times_trained() == {0: {1}, 1: {1}, 2: {1}}
     assert h.run.reached_limit() == "the script of a ended"
+    assert (h.run.membership.num_lost, len(h.events_of("agent", state="left"))) == (0, 1)
 
 
 def test_a_guest_that_ends_with_the_others_is_not_sent_away(harness: Any) -> None:

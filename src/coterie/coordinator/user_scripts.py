@@ -74,6 +74,7 @@ def _handle_epoch_started(run: Run, data_epoch: int) -> None:
 
 def _send_away(run: Run, name: str) -> None:
     """Continue without a guest whose script has ended."""
+    run.progress.finished_guests |= {name} & run.membership.members.keys()
     run.outbox.send(name, messages.Stop(reason="its script ended before the run", at_once=True))
 
 

@@ -42,6 +42,7 @@ class TrainingProgress:
         self.edits_gradients = False  # whether a loop changes computed gradients
         self.awaited_scripts: set[str] = set()  # members whose loops may start another epoch
         self.ended_guests: set[str] = set()  # whose scripts ended while others may go on
+        self.finished_guests: set[str] = set()  # that were told to leave for this reason
         self.shared_values: dict[str, str] = {}  # that scripts agreed on
         self.script_end_reason = ""  # once a loop has ended
 

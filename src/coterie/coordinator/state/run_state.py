@@ -229,6 +229,11 @@ class Run(BaseRun):
             membership.known_devices[name] = member.device
         was_needed = self.remove_member(name)
         membership.suspects.pop(name, None)
+        if name in self.progress.finished_guests:  # this is no failure
+            self.progress.finished_guests.discard(name)
+            membership.missing.discard(name)
+            self.outbox.log_event("agent", member=name, state="left", reason="its script ended")
+            return
         self.outbox.log_event("agent", member=name, state="lost", reason=reason)
         membership.num_lost += was_needed
         membership.failure_counts[name] += was_needed
