@@ -95,3 +95,9 @@ def test_a_run_does_not_resume_with_other_frozen_weights(tmp_path):
     assert federate({"rounds": 2}, 1.0, resume=folder).exit_code == 0
     with pytest.raises(CoterieError, match="was saved: scale"):
         federate({"rounds": 3}, 2.0, resume=folder)
+
+
+def test_a_run_that_reaches_its_time_limit_untrained_fails(federate):
+    result = federate({"minutes": 1e-12})
+    assert result.exit_code == 1
+    assert "nothing was trained" in result.summary["error"]

@@ -148,6 +148,13 @@ class FederatedRun:
         with suppress(_Stopped):
             self._learn()
         reason = "" if self._is_interrupted else self._stop_reason()
+        if reason and not self._state.round and records.left_s <= 0:
+            waited_for = join_some(sorted(rounds.roster.awaited), ", ") or "enough updates"
+            raise TrainingError(
+                "The time limit passed before the first round had ended, so nothing was trained. "
+                f"The run was waiting for {waited_for}. Raise `until.minutes`, or lower "
+                "`federation.deadline_s` to go on without slow guests."
+            )
         records.score(self._state)
         records.save(rounds, link.state(rounds.roster), is_logged=True)
         fields = link.round_fields()
