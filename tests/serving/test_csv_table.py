@@ -94,6 +94,7 @@ def test_incomplete_rows_without_a_header_are_neither_dropped_nor_merged(text, e
         ("5,6\na,b\n1,2\n", ["a"], "above the header: line 1."),
         ("good\nText\nbad\n", ["text"], "above the header: line 1."),
         ("a,b\nx,y\na,b\n", ["a"], "repeated, and is read as a sample: line 3."),
+        (",\n1,2\n", [], "no values: line 1."),
         ("0,1,2\n3,4,5\n", [], "Line 1 is read as a header"),
         ("May\n1,2\n3,4\n", [], "as a title: line 1."),
     ],
@@ -111,6 +112,10 @@ def test_a_point_that_may_separate_thousands_is_reported_between_tabs():
 def test_quotes_inside_an_unquoted_text_are_kept():
     table = parse_csv('text\tstars\n"Great" film\t5\na 5" disk\t3\n', ["text"])
     assert table.rows == (('"Great" film', "5"), ('a 5" disk', "3"))
+
+
+def test_a_single_column_keeps_texts_that_look_like_separators():
+    assert parse_csv("text\n;\n\t|\nx\n", ["text"]).rows == ((";",), ("\t|",), ("x",))
 
 
 def test_columns_whose_names_differ_in_case_stay_apart():

@@ -53,9 +53,9 @@ class CsvText:
         return [cls(lines, separator) for separator in SEPARATORS]
 
     def preview(self) -> list[Cells]:
-        """Return the first rows that have values, without checking their quotes."""
+        """Return the first rows that are not blank lines, without checking their quotes."""
         rows = csv.reader(self.lines, delimiter=self.separator, skipinitialspace=self._is_padded())
-        filled = (tuple(row) for row in rows if "".join(row).strip())
+        filled = (tuple(row) for row in rows if len(row) > 1 or "".join(row).strip())
         return list(islice(filled, NUM_PREVIEW_RECORDS))
 
     def records(self) -> Iterator[Record]:

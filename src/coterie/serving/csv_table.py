@@ -181,15 +181,15 @@ def parse_csv(
     return table if wanted and names else _without_margins(table)
 
 
-def _fitness(rows: Sequence[Cells], wanted: Sequence[str]) -> tuple[bool, float]:
-    """Rate a separator by whether it reveals the wanted names and gives rows of equal width."""
+def _fitness(rows: Sequence[Cells], wanted: Sequence[str]) -> tuple[int, float]:
+    """Rate a separator by how early it reveals the wanted names, then by rows of equal width."""
     if not rows:
-        return False, 0.0
+        return 0, 0.0
     if (named := _find_named_row(rows, wanted)) is not None:
         widths = [len(row) for row in rows[named:]]
-        return True, widths.count(widths[0]) / len(widths) + (widths[0] > 1)
+        return MAX_TITLE_ROWS - named, widths.count(widths[0]) / len(widths) + (widths[0] > 1)
     width, count = Counter(len(row) for row in rows).most_common(1)[0]
-    return False, count / len(rows) if width > 1 else 0.0
+    return 0, count / len(rows) if width > 1 else 0.0
 
 
 def _find_start(
@@ -208,11 +208,8 @@ def _find_start(
             )
         elif not _is_header(rows[place]):
             first = next((n for n in range(place) if not _is_header(rows[n])), place)
-            return (
-                None,
-                filled[first].line,
-                note_lines("Skipped as a title", _lines(filled[:first])),
-            )
+            start_line = filled[first - 1].last_line + 1 if first else 1
+            return None, start_line, note_lines("Skipped as a title", _lines(filled[:first]))
     width = _filled_width(rows[place])
     above = [
         record
