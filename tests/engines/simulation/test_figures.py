@@ -110,3 +110,10 @@ def test_a_kill_between_two_rounds_has_a_pause_without_the_baselines_time(strate
 def test_the_seconds_of_a_run_include_those_before_a_restart_of_its_coordinator():
     result = run({"epochs": 6}, per_sample_s=0.2, faults=[Fault("", 30.0, 0.1, "coordinator")])
     assert result.summary["seconds"] == pytest.approx(result.seconds, rel=0.25)
+
+
+def test_the_absence_of_an_agent_that_returns_is_no_pause_of_the_run():
+    result = run({"epochs": 8}, per_sample_s=0.2, faults=[Fault("b", 12.0, 15.0, "stop")])
+    assert result.summary["rejoined"] == 1
+    assert sorted(event["member"] for event in events_of(result, "pause")) == ["a", "c"]
+    assert result.summary["pause_s"] < 10.0

@@ -104,8 +104,8 @@ def finish_round(
     else:
         report.add_step_time(now_s - began_s)
     if member.aborted_at_s is not None and member.committed_at_s is not None:
-        report.gap_s, member.aborted_at_s = now_s - member.committed_at_s, None
-    member.committed_at_s = now_s
+        report.gap_s = now_s - member.committed_at_s
+    member.committed_at_s, member.aborted_at_s = now_s, None
     report.add_round(work, member.cohort)
     if work.round == member.digest_round:
         report.digest = member.digest()

@@ -90,12 +90,9 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
         collective, member.pending.collective = member.pending.collective, None
         yield effects.AbandonCollective(collective)  # the others have left it
     if membership.discards_work or member.name not in membership.members:
-        member.last_valid_round = member.committed_round  # no earlier order counts
-        member.sent_reports.clear()  # and what they say may be void
-        member.drop_pending()
-        if member.global_params_N is not None:
-            member.learner.load_vector(member.global_params_N)
+        _discard_work(member)
     if member.name not in membership.members:
+        member.committed_at_s = None  # its time outside the group is no pause of the run
         return
     began_s = yield effects.Now()
     if membership.at_once:  # a member that was between two rounds has paused as well
@@ -124,6 +121,14 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
             seconds=seconds,
         )
     )
+
+
+def _discard_work(member: GroupMember) -> None:
+    member.last_valid_round = member.committed_round  # no earlier order counts
+    member.sent_reports.clear()  # and what they say may be void
+    member.drop_pending()
+    if member.global_params_N is not None:
+        member.learner.load_vector(member.global_params_N)
 
 
 def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
