@@ -31,8 +31,9 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
     wanted, num_steps, epoch_size, seconds, last_s = None, 0, 0, 0.0, None
     for event in events:
         if (time_s := number_of(event, "time_s")) is not None:
-            is_after_break = last_s is None or event["kind"] == "run"
-            seconds, last_s = seconds + (0.0 if is_after_break else time_s - last_s), time_s
+            if last_s is not None and event["kind"] != "run":  # not the break before a resume
+                seconds += time_s - last_s
+            last_s = time_s
         if (resumed_round := number_of(event, "resumed_round")) is not None:
             for number in [each for each in steps_by_round if each > resumed_round]:
                 num_steps -= steps_by_round.pop(number)
