@@ -28,12 +28,13 @@ class Table(nn.Module):
 
     def __init__(self, num_states: int, num_choices: int, first_column: int = 0) -> None:
         super().__init__()
-        self._state_columns = slice(first_column, first_column + num_states)
+        self._first_column = first_column  # an action mask may precede the state
         self.values = nn.Parameter(torch.zeros(num_states, num_choices))
 
     def forward(self, observations_BS: Tensor) -> Tensor:
         """The values of all choices, for observations with a 1 at the state."""
-        return self.values[observations_BS[:, self._state_columns].argmax(1)]
+        states_BS = observations_BS.narrow(1, self._first_column, self.values.shape[0])
+        return self.values[states_BS.argmax(1)]
 
     def greedy(self, observations_BS: Tensor, action_mask: Tensor | None = None) -> Tensor:
         """The choices of the highest value."""
