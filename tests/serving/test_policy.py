@@ -145,6 +145,16 @@ def test_a_mask_in_info_is_a_second_input(project):
         coterie.load(folder, device="cpu").action(torch.eye(2), [1, 0, 1])
 
 
+def test_a_recurrent_policy_is_traced_for_one_length(project):
+    folder = train(coterie.PPO(World, memory, **SMALL))
+    with pytest.raises(JobError, match=r"--use shape=\[8,5\]"):
+        export_model(open_model(folder), "torch-export", project / "memory.pt2")
+    export_model(open_model(folder, use={"shape": [2, 5]}), "torch-export", project / "memory.pt2")
+    episodes = torch.eye(5)[:4].reshape(2, 2, 5)
+    _, actions = torch.export.load(project / "memory.pt2").module()(episodes)
+    assert torch.equal(actions, coterie.load(folder, device="cpu").action(episodes))
+
+
 def test_a_mask_in_the_observation_is_read_from_it(project):
     model = open_model(train(coterie.DQN(partial(Doors, place="observation"), **SMALL)))
     observations = np.float32([[1, 0, *mask] for mask in np.eye(3)])

@@ -27,6 +27,7 @@ from coterie.serving.answers import writing
 from coterie.serving.export_check import Checked, Predict, check_export, trace_edges
 from coterie.serving.export_inputs import Case, Cases, axis_of, sizes_to_check
 from coterie.serving.open import OpenedModel
+from coterie.serving.policy import check_traceable
 from coterie.serving.preprocessing import arrange_inputs
 from coterie.serving.sentence_embeddings import SentenceEncoder
 from coterie.serving.torch_model import TorchModel, call_module, name_outputs
@@ -77,6 +78,7 @@ def _write_and_check(module: _NamedModule, model: TorchModel, kind: str, path: P
     cases, traced = Cases.find(module, model.signature)
     if kind == "safetensors":  # Weights do not depend on the size of an input.
         return check_export(_write_weights(module, path), traced, ())
+    check_traceable(model.module, model.signature)
     program = _trace(module, traced)
     sizes = sizes_to_check(model.signature, traced.sizes, trace_edges(program, model.signature))
     predict = _write_onnx(program, model, path) if kind == "onnx" else _write_program(program, path)

@@ -27,6 +27,7 @@ from coterie.serving.build_model import Weights, build_from_job, load_weights, r
 from coterie.serving.huggingface import load_folder
 from coterie.serving.policy import add_actions, remove_actions, serve_actions
 from coterie.serving.source import Source
+from coterie.tasks.data_signature import describe_data
 from coterie.tasks.kinds import model_source, reinforcement_task
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.samples import built
@@ -137,13 +138,18 @@ def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask
 
 def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
     """A policy with the inputs and outputs that it is served with; any other model as it is."""
-    if trained.policy_task is None or use.raw:
+    if (task := trained.policy_task) is None:
         return trained
-    signature = serve_actions(trained.module, trained.policy_task, trained.signature)
-    if len(signature.inputs) > 1 and (use.transform or use.tokenizer or use.shape):
+    signature = trained.signature if trained.signature.inputs else describe_data(task)
+    if use.shape is not None:
+        observations = signature.inputs[0].model_copy(update={"shape": tuple(use.shape)})
+        signature = signature.model_copy(update={"inputs": (observations,)})
+    if not use.raw:
+        signature = serve_actions(trained.module, task, signature)
+    if len(signature.inputs) > 1 and (use.transform or use.tokenizer):
         raise JobError(
-            "This policy takes an `action_mask` as a second input, so `use` cannot set a "
-            "transform, tokenizer or shape. Remove that key, or add `--use raw=true` for logits."
+            "This policy takes an `action_mask` as a second input, so `use` cannot set a transform "
+            "or tokenizer. Remove that key, or add `--use raw=true` for logits."
         )
     return replace(trained, signature=signature)
 

@@ -106,7 +106,7 @@ def _use_spec(spec: AnySpec | None, changes: Mapping[str, Any]) -> UseSpec:
 def _find_signature(trained: TrainedModel, use: UseSpec) -> Signature:
     """What the model reads: as given, as the run has kept it, as its data say, or a guess."""
     source = trained.source
-    if use.shape is not None:
+    if use.shape is not None and trained.policy_task is None:
         return guess_signature(trained.module, use.shape)
     if huggingface.TOKENS in {each.name for each in trained.signature.inputs}:
         return huggingface.with_any_length(trained.signature)

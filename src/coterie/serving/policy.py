@@ -17,7 +17,6 @@ from torch import Tensor, nn
 from coterie.errors import JobError
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.torch_model import name_outputs
-from coterie.tasks.data_signature import describe_data
 from coterie.tasks.environments import Spaces, games
 from coterie.tasks.environments.layouts import Bounds, Choices
 from coterie.tasks.environments.make import Game, is_array_native
@@ -29,6 +28,7 @@ from coterie.tasks.reinforcement import DQN, PPO, SAC, Algorithm
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import best_allowed, call_policy
 from coterie.tasks.reinforcement.patched_forward import original_forward, patch, unpatch
+from coterie.tasks.reinforcement.recurrent import RecurrentActorCritic
 from coterie.tasks.reinforcement.table_task import QLearning
 
 OUTPUT, ACTION = "output", "action"
@@ -170,14 +170,24 @@ def remove_actions(module: nn.Module) -> None:
         unpatch(module, name)
 
 
-def serve_actions(module: nn.Module, task: ReinforcementTask, stored: Signature) -> Signature:
+def serve_actions(module: nn.Module, task: ReinforcementTask, signature: Signature) -> Signature:
     """Let a module return what `predict`, `export` and `serve` give; returns its signature."""
-    policy, signature = _policy_of(task), stored if stored.inputs else describe_data(task)
+    policy = _policy_of(task)
     patch(module, "forward", _output if policy.outputs_are_actions else _served, policy)
     if not _needs_mask_input(task):
         return signature
     mask = InputTensor(name=MASK, datatype="INT8", shape=policy.mask_shape)
     return signature.model_copy(update={"inputs": (*signature.inputs, mask)})
+
+
+def check_traceable(module: nn.Module, signature: Signature) -> None:
+    """Refuse a policy that reads episodes of any length: unrolling a long one takes minutes."""
+    if isinstance(module, RecurrentActorCritic) and -1 in (shape := signature.inputs[0].shape):
+        example = ",".join(str(8 if size == -1 else size) for size in shape)
+        raise JobError(
+            "A traced recurrent policy reads episodes of one length only. Choose that length, as "
+            f"in --use shape=[{example}], or export the weights with --to safetensors."
+        )
 
 
 def _policy_of(task: ReinforcementTask) -> Policy:
