@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import threading
@@ -13,6 +14,7 @@ from coterie.config.engine import AUTO, LOCAL, Engine
 from coterie.config.installed import require_package
 from coterie.engines.ray.cluster_probe import find_cluster, verify_access, with_token_auth
 from coterie.engines.ray.serve_replica import RunHost, ServeArguments
+from coterie.serving.http.app import RUNS_ALONE
 from coterie.serving.http.endpoint import Endpoint
 from coterie.serving.serving_log import REPORT_S, merge_reports
 from coterie.serving.source import Source
@@ -37,6 +39,8 @@ def serve_on_ray(session: ServeSession, source: Source) -> None:
         is_ended = threading.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: is_ended.set())
+        if obstacle := ask_host("obstacle"):
+            logging.getLogger("coterie.serving").warning(RUNS_ALONE, arguments.name, obstacle)
         session.report(arguments.name, version)
         while not is_ended.wait(REPORT_S):
             if reports := ask_host("take_reports"):

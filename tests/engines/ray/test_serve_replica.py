@@ -6,11 +6,14 @@ import sys
 
 import pytest
 
+from coterie.engines.ray import serve_replica
 from coterie.engines.ray.serve_replica import RunHost, ServeArguments, open_replica
 from coterie.errors import JobError
 from coterie.serving.http.access import Access
+from coterie.serving.model import Batching
+from coterie.serving.replacing import NewerModels
 from coterie.serving.source import Source
-from tests.support.asgi import answer_of
+from tests.support.asgi import SumModel, answer_of
 from tests.support.served_run import PATH, REQUEST, make_run
 
 
@@ -38,3 +41,14 @@ def test_clients_need_the_token_of_a_file_that_is_there(run):
         assert answer_of(app, "POST", PATH, REQUEST).status == 401
         token = {b"authorization": b"Bearer open-sesame"}
         assert answer_of(app, "POST", PATH, REQUEST, token).status == 200
+
+
+def test_the_command_learns_why_requests_run_alone(tmp_path, monkeypatch):
+    model = SumModel()
+    model.batching = Batching("its rows are coupled")
+    monkeypatch.setattr(serve_replica, "_models", lambda *_: NewerModels(str, lambda: model))
+    host = RunHost(Source(tmp_path, "sums"), "best", False)
+    with open_replica(
+        ServeArguments(source=""), Access(), lambda name, *given: getattr(host, name)(*given)
+    ):
+        assert host.obstacle() == "its rows are coupled"

@@ -16,6 +16,7 @@ from coterie.config.user_code import check_shippable, read_sources, write_source
 from coterie.errors import JobError
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import Limits, ServingApp
+from coterie.serving.model import batching_of
 from coterie.serving.replacing import NewerModels
 from coterie.serving.replicas.model_files import ModelFiles
 from coterie.serving.serving_log import reporting
@@ -61,6 +62,7 @@ class RunHost:
     step: str
     ships_code: bool
     _reports: dict[str, list[dict[str, Any]]] = field(default_factory=dict)
+    _obstacle: str = ""
 
     def describe(self) -> tuple[dict[str, Any], dict[str, str]] | None:
         """The job, and its code if that is shipped; None where nodes open the source themselves."""
@@ -82,6 +84,14 @@ class RunHost:
         """Keep what a replica has done."""
         self._reports.setdefault(replica, []).append(fields)
 
+    def report_obstacle(self, obstacle: str) -> None:
+        """Keep the reason why a replica runs each request alone."""
+        self._obstacle = obstacle
+
+    def obstacle(self) -> str:
+        """That reason, for the command to print: users do not see the logs of replicas."""
+        return self._obstacle
+
     def take_reports(self) -> dict[str, list[dict[str, Any]]]:
         """What each has reported since the last call."""
         taken, self._reports = self._reports, {}
@@ -99,6 +109,7 @@ def open_replica(
         app = ServingApp(newer.open_newest(), limits, access)
         stack.enter_context(newer.replacing(app.model, app.replace_model))
         if ask_host is not None:
+            ask_host("report_obstacle", batching_of(app.model).obstacle)
             stack.enter_context(reporting(partial(ask_host, "report", name), app.figures))
         yield app
 

@@ -42,6 +42,8 @@ from coterie.serving.rows import Outputs
 
 _LOGGER = logging.getLogger("coterie.serving")
 
+RUNS_ALONE = "Each request to %s runs alone, because %s."
+
 
 @dataclass(frozen=True)
 class Limits:
@@ -72,7 +74,7 @@ class ServingApp:
         """Answer new requests with another model; those that came before keep theirs."""
         obstacle = batching_of(model).obstacle
         if obstacle and obstacle != self._obstacle:
-            _LOGGER.warning("Each request to %s runs alone, because %s.", model.name, obstacle)
+            _LOGGER.warning(RUNS_ALONE, model.name, obstacle)
         self._obstacle = obstacle
         self.model, self.figures.version = model, model.version
         self._routes = self._all_routes(model)
