@@ -83,7 +83,9 @@ def test_the_command_writes_a_folder_and_refuses_other_models(tmp_path: Path) ->
     words = ["export", "--to", "huggingface", "--out", str(tmp_path / "out"), "--json"]
     reply = json.loads(CliRunner().invoke(app, [*words, str(tmp_path / "bert")]).stdout)
     assert reply["opens_with"].startswith("BertForSequenceClassification.from_pretrained(")
-    weights = [str(tmp_path / "out" / "model.safetensors"), "--model", "torch.nn:Identity"]
+    onto_itself = CliRunner().invoke(app, [*words, str(tmp_path / "out")])
+    assert "would overwrite the input" in onto_itself.output
+    weights = [str(tmp_path / "model.safetensors"), "--model", "torch.nn:Identity"]
     save_file({}, weights[0])
     refused = CliRunner().invoke(app, [*words, *weights])
     assert refused.exit_code == 2
