@@ -287,7 +287,8 @@ def _starting_point(
             "promise has to hold for all rounds: keep it, or start a new run"
         )
     checkpoint.check_layout(owner.layout.whole, saved.meta)
-    if names := differing(saved.meta.get("frozen", owner.trainer.frozen), owner.trainer.frozen):
+    frozen: Any = saved.meta.get("frozen", owner.trainer.frozen)  # older checkpoints have none
+    if names := differing(frozen, owner.trainer.frozen):
         raise CheckpointError(
             f"The model's frozen weights or buffers have changed since {saved.folder} was saved: "
             f"{names}. Restore them and the job's `seed`, or start a new run."
