@@ -338,7 +338,7 @@ def _batch_key(model: ServedModel, inputs: Arrays) -> tuple[int, Hashable]:
     """The number of rows, and what the requests of a batch have in common; None runs alone."""
     key: list[Hashable] = [id(model)]
     num_rows = None
-    for name, array in sorted(inputs.items()):
+    for name, array in inputs.items() if len(inputs) == 1 else sorted(inputs.items()):
         shape = array.shape
         if not shape or num_rows not in (None, shape[0]):
             return 1, None

@@ -138,9 +138,14 @@ def _find_tensors(value: Any) -> list[tuple[tuple[str, ...], Tensor]]:
 
 def as_array(output: Tensor) -> NDArray[Any]:
     """An output in a datatype of the protocols. A complex number becomes a pair of real ones."""
-    if output.dtype not in PLAIN_DTYPES or output.layout != torch.strided:
-        output = as_plain_tensor(output)
-    array: NDArray[Any] = output.numpy(force=True)
+    array: NDArray[Any]
+    if output.dtype in PLAIN_DTYPES:
+        try:
+            array = output.cpu().numpy()
+            return array
+        except (TypeError, RuntimeError):  # such as for a sparse tensor
+            pass
+    array = as_plain_tensor(output).numpy(force=True)
     return array
 
 

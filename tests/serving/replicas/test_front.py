@@ -175,7 +175,7 @@ def test_the_front_is_not_live_while_all_of_its_replicas_hang():
 def test_a_request_whose_client_leaves_is_dropped_without_an_error():
     async def play(front):
         async def watched(scope, receive, send):
-            await front({**scope, WATCH: lambda task: None}, receive, sent.append)
+            await front({**scope, WATCH: lambda is_watching: None}, receive, sent.append)
 
         sent, figures = [], replicas.app.figures
         asking = asyncio.create_task(ask(watched, "POST", INFER, REQUEST))

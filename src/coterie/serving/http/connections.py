@@ -99,8 +99,8 @@ class Connection(HttpToolsProtocol):
         self.transport.write(b"".join([STATUS_LINE[400], *lines, b"\r\n", answer.body]))
         self.transport.close()
 
-    def _watch(self, task: asyncio.Task[Any] | None) -> None:
-        self._task = task
+    def _watch(self, is_watching: bool) -> None:
+        self._task = asyncio.current_task(self.loop) if is_watching else None
 
     def on_message_begin(self) -> None:
         self.is_reading = True

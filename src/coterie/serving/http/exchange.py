@@ -33,7 +33,7 @@ async def send_or_refuse(
 ) -> None:
     """Send an answer once it is there, or why the request is refused."""
     watch = scope.get(WATCH, _ignore)
-    watch(asyncio.current_task())
+    watch(True)
     is_early = False
     try:
         answer = await awaited
@@ -52,7 +52,7 @@ async def send_or_refuse(
         answer = refusal_answer(Refusal(500, f"The server failed to answer: {quoted(error)}"))
         figures.num_by_status[500] += 1
     finally:
-        watch(None)
+        watch(False)
     write_at_once = scope.get(WRITE_AT_ONCE)
     if is_early:
         await send_early_answer(answer, receive, send)
@@ -60,5 +60,5 @@ async def send_or_refuse(
         await send_answer(answer, send)
 
 
-def _ignore(task: object) -> None:
+def _ignore(is_watching: bool) -> None:
     """Other servers, such as Ray Serve, cancel an abandoned request themselves."""
