@@ -88,8 +88,8 @@ def describe_outputs(
         labels = [class_names[c] if are_named else int(c) for c in classes_B]
         chosen[prefix + PREDICTION] = labels
         chosen[prefix + PROBABILITY] = probabilities_BC.max(axis=1).tolist()
-        for sample in np.flatnonzero(np.isnan(probabilities_BC).any(axis=1)):
-            chosen[prefix + PREDICTION][sample] = chosen[prefix + PROBABILITY][sample] = None
+        for row in np.flatnonzero(np.isnan(probabilities_BC).any(axis=1)):
+            chosen[prefix + PREDICTION][row] = chosen[prefix + PROBABILITY][row] = None
     values = {name: output.tolist() for name, output in outputs.items()}
     for sample in range(len(next(iter(outputs.values())))):
         yield {name: column[sample] for name, column in (chosen | values).items()}
