@@ -32,14 +32,15 @@ def zero_model() -> nn.Module:
 
 
 def run(until, strategy="all-reduce", lr=0.01, per_sample_s=0.02, faults=(), resume=None, **keys):
-    """Fit y = x on three equal agents. With a learning rate of 0.5, one step finds the optimum."""
+    """Fit y = x on three agents. With a learning rate of 0.5, one step finds the optimum."""
     ones = TensorDataset(torch.ones(NUM_TRAIN, 1), torch.ones(NUM_TRAIN, 1))
     task = Supervised("t", zero_model, ones, ones, loss=nn.functional.mse_loss)
     setup = LearnerSetup(task, lambda parameters: torch.optim.SGD(parameters, lr=lr))
     parts = {part: f"m:{part}" for part in ("model", "train", "test")}
     keys |= {"batch": BATCH, "until": until, "strategy": strategy}
     job = Job(name="s", task=parts, optimizer="torch.optim:SGD", **keys)
-    devices = tuple(Device(name, 0.01, per_sample_s, 10**6) for name in NAMES)
+    times_s = per_sample_s if isinstance(per_sample_s, tuple) else (per_sample_s,) * len(NAMES)
+    devices = tuple(Device(n, 0.01, s, 10**6) for n, s in zip(NAMES, times_s, strict=True))
     links = tuple(Link(a, b, 1e-5, 1e9) for a, b in ("ab", "ac", "bc"))
     return simulate(job, setup, World(devices, links, BATCH, NUM_TRAIN), faults, resume)
 
@@ -117,3 +118,11 @@ def test_the_absence_of_an_agent_that_returns_is_no_pause_of_the_run():
     assert result.summary["rejoined"] == 1
     assert sorted(event["member"] for event in events_of(result, "pause")) == ["a", "c"]
     assert result.summary["pause_s"] < 10.0
+
+
+def test_the_usual_wait_for_a_slow_agent_is_no_pause_in_a_round_that_was_never_timed():
+    job = {"until": {"epochs": 12}, "strategy": "local-sgd(5)", "per_sample_s": (0.05, 0.1, 0.2)}
+    solo = events_of(run(**job, baselines=["solo", "equal"]), "window")[2]
+    kill = Fault("b", solo["time_s"] + 1.5)  # in the first round with equal shares
+    result = run(**job, baselines=["solo", "equal"], faults=[kill])
+    assert result.summary["pause_s"] < 0.1

@@ -181,7 +181,7 @@ def recover_group(run: Run) -> Steps:
     If none is left, an idle agent goes on from its copy of the state.
     """
     membership = run.membership
-    run.progress.begin_recovery(run.measurements.throughput.median_round_s())
+    run.progress.begin_recovery(_usual_round_s(run))
     run.results.partial_checkpoint = None  # members drop requests of an aborted group
     membership.server.is_used |= (
         run.planning.is_asynchronous
@@ -205,6 +205,21 @@ def recover_group(run: Run) -> Steps:
     yield from probe_unknown_links(run)
     reason = _take_abort_reason(membership, old_members - membership.members.keys())
     yield from replan(run, reason)
+
+
+def _usual_round_s(run: Run) -> float:
+    """The measured time of recent rounds, or else the predicted time of the one in progress."""
+    issued = run.progress.ledger.issued
+    if (measured_s := run.measurements.throughput.median_round_s()) or not issued:
+        return measured_s
+    leases = issued[min(issued)].leases
+    devices = run.membership.known_devices | {device.name: device for device in run.world.devices}
+    times_s = (
+        lease.num_steps * device.step_s(round(lease.num_samples / lease.num_steps))
+        for device in devices.values()
+        if (lease := leases.get(device.name)) is not None and lease.num_samples
+    )
+    return max(times_s, default=0.0)
 
 
 def _take_abort_reason(membership: GroupMembership, lost: set[str]) -> str:
