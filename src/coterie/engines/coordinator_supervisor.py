@@ -120,8 +120,7 @@ class _CoordinatorSupervisor:
 
     def restart_if_needed(self, has_decided: bool) -> bool:
         """Restart a coordinator that ended before its run did; False if it is not restarted."""
-        may_restart = self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
-        if not may_restart:
+        if not self._may_restart():
             return False
         if self.popen.returncode == EXIT_MODEL_LOST:
             has_checkpoint = checkpoint.newest_checkpoint(self._run_folder) is not None
@@ -135,6 +134,9 @@ class _CoordinatorSupervisor:
         if self.is_stop_requested:  # during the start, so the signal went to the old process
             self.popen.send_signal(STOP_SIGNALS[0])
         return True
+
+    def _may_restart(self) -> bool:
+        return self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
 
     def interrupt(self) -> None:
         """Ask the coordinator to stop; the second time at once, then kill it."""
