@@ -7,11 +7,15 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 import coterie
 from coterie.config.guest_data import GuestDataFile
+from coterie.config.job import dump_job
+from coterie.errors import JobError
 from coterie.federation.data_files import read_table
 from coterie.federation.external_client import ExternalClient
 from coterie.federation.own_data import OwnData
 from coterie.federation.owner import OwnerAgent
-from coterie.federation.raw_tables import federated_task, transformed
+from coterie.serving.held_out import answer_test_samples
+from coterie.serving.open import open_model
+from coterie.serving.raw_tables import federated_task, transformed
 from coterie.tasks.supervised import Supervised
 from tests.support.federations import small_job
 
@@ -86,3 +90,20 @@ def test_a_simulation_trains_and_scores_on_transformed_tables(path, tmp_path):
     expected = federate(TensorDataset(torch.tensor(SCALED), torch.tensor([0, 1])))
     torch.testing.assert_close(found.weights(), expected.weights())
     assert found.summary["metrics"] == expected.summary["metrics"]
+
+
+def test_predict_transforms_the_test_table_of_a_federated_run(path, tmp_path):
+    job = small_job({"guests": 1}, task=task_section(path))
+    task, sgd = Supervised("t", model, table(path), table(path)), torch.optim.SGD
+    folder = coterie.federate(task, sgd, 2, {"rounds": 1}, 1, runs=tmp_path, show=len).folder
+    (folder / "job.yaml").write_text(dump_job(job))
+    found = answer_test_samples(open_model(folder, device="cpu"), str(folder), tmp_path)
+    expected = coterie.load(folder, device="cpu")(torch.tensor(SCALED)).softmax(1).amax(1)
+    assert [each["probability"] for each in found] == pytest.approx(expected.tolist(), abs=1e-4)
+
+
+def test_predict_asks_for_a_file_if_the_test_data_had_no_name(path, tmp_path):
+    task, sgd = Supervised("t", model, table(path), table(path)), torch.optim.SGD
+    folder = coterie.federate(task, sgd, 2, {"rounds": 1}, 1, runs=tmp_path, show=len).folder
+    with pytest.raises(JobError, match="a file with samples"):
+        next(answer_test_samples(open_model(folder, device="cpu"), str(folder), tmp_path))

@@ -18,12 +18,12 @@ from coterie.config.job import Job
 from coterie.errors import JobError, quoted
 from coterie.federation.data_files import ImageFiles, class_number, find_images, pixels, read_table
 from coterie.federation.owner import on_data
-from coterie.federation.raw_tables import Transform, transform_of, transform_rows, transformed
 from coterie.federation.splits import GuestData, hold_out
 from coterie.federation.terms import Terms
 from coterie.runs.event_text import join_some
 from coterie.serving.choose_preprocessing import make_transform
 from coterie.serving.images import DEEP_MODES, ImageTransform
+from coterie.serving.raw_tables import Transform, transform_of, transform_rows, transformed
 from coterie.tasks.base import NamedTask
 from coterie.tasks.data_signature import DATATYPES, describe_data
 from coterie.tasks.references import instantiate

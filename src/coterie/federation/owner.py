@@ -12,9 +12,9 @@ from coterie.config.user_code import digests, read_sources
 from coterie.errors import TrainingError
 from coterie.federation.aggregation import Aggregation
 from coterie.federation.local_training import LocalTrainer, MakeOptimizer
-from coterie.federation.raw_tables import transform_of, transformed
 from coterie.federation.state import FederationState
 from coterie.federation.terms import Target, Terms
+from coterie.serving.raw_tables import transform_of, transformed
 from coterie.tasks.base import NamedTask
 from coterie.tasks.data_signature import describe_data
 from coterie.tasks.kinds import validate_task

@@ -9,10 +9,13 @@ from typing import Any
 
 from torch import Tensor
 
+from coterie.config.fields import CallableRef
+from coterie.config.named_code import THIS_PROCESS
 from coterie.errors import JobError
 from coterie.serving.answers import Answer, answer_all
 from coterie.serving.open import OpenedModel
 from coterie.serving.preprocessing import read_tensors
+from coterie.serving.raw_tables import federated_task
 from coterie.serving.source import Source
 from coterie.serving.torch_model import TorchModel, as_array
 from coterie.tasks.data_signature import datasets_of, name_inputs
@@ -31,7 +34,14 @@ def answer_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[An
     )
     if source.spec is None or not isinstance(model, TorchModel):
         raise no_samples
-    task: Any = from_spec(source.name, source.spec, source.root)
+    test = getattr(source.spec, "test", None)
+    if isinstance(test, CallableRef) and test.call.startswith(f"{THIS_PROCESS}:"):
+        raise no_samples
+    task: Any
+    if source.job is not None and source.job.federation is not None:
+        task = federated_task(source.job.model_copy(update={"root": source.root}))
+    else:
+        task = from_spec(source.name, source.spec, source.root)
     dataset = next((each for each in datasets_of(task, "test") if isinstance(each, MapStyle)), None)
     if dataset is None:  # it learns from a stream, or by acting
         raise no_samples

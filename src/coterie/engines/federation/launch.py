@@ -10,8 +10,8 @@ from coterie.engines.federation.run import GuestLink, run_federation
 from coterie.engines.federation.simulated import SimulatedLink, simulated_data
 from coterie.engines.run_folder import RunResult
 from coterie.federation.owner import OwnerAgent
-from coterie.federation.raw_tables import federated_task
 from coterie.runs.event_text import EventCallback
+from coterie.serving.raw_tables import federated_task
 
 
 def launch_federation(

@@ -16,10 +16,10 @@ from coterie.engines.run_folder import RunResult
 from coterie.engines.train import MakeOptimizer, describe_job, reference_to
 from coterie.errors import JobError
 from coterie.federation.owner import OwnerAgent
-from coterie.federation.raw_tables import transform_of, with_transformed_tables
 from coterie.monitor.error_lines import print_error
 from coterie.monitor.screen import choose_screen
 from coterie.runs.event_text import EventCallback
+from coterie.serving.raw_tables import transform_of, with_transformed_tables
 from coterie.tasks.base import NamedTask
 from coterie.tasks.kinds import validate_task
 from coterie.tasks.samples import resolve_dataset

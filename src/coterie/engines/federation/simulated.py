@@ -16,9 +16,9 @@ from coterie.federation.guest import Guest
 from coterie.federation.messages import FederationMessage, Notice, Train, encode
 from coterie.federation.owner import OwnerAgent, on_data
 from coterie.federation.private_guest import make_guest
-from coterie.federation.raw_tables import transform_of, transformed
 from coterie.federation.roster import Roster, Wait
 from coterie.federation.splits import GuestData, hold_out, split_among
+from coterie.serving.raw_tables import transform_of, transformed
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.references import instantiate
 from coterie.tasks.samples import resolve_dataset
