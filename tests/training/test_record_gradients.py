@@ -7,6 +7,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
+from coterie.errors import UserCodeError
 from coterie.tasks.supervised import Supervised
 from coterie.training import record_gradients
 from coterie.training.record_gradients import RecordGradients
@@ -167,3 +168,10 @@ def test_dropout_masks_differ_between_records_and_do_not_follow_a_seed():
         return computed(task_of(model), model)[0][:, 600:800] == 0
 
     assert len(torch.cat([masks(), masks()]).unique(dim=0)) == 14
+
+
+def test_a_model_that_fails_on_a_batch_of_one_is_refused_with_the_cause():
+    model = Through(nn.Linear(3, 1), lambda layer, rows: layer(rows).squeeze())
+    task = task_of(model, lambda out, y: F.binary_cross_entropy_with_logits(out, y.float()))
+    with pytest.raises(UserCodeError, match=r"batch of one.*squeeze\(-1\)"):
+        batch_dependence_warning(task, model, 4)

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from coterie.config.privacy import Privacy
-from coterie.errors import JobError
+from coterie.errors import JobError, UserCodeError, quoted
 from coterie.sync.privacy.accountant import Releases, budget_of, noise_of
 from coterie.sync.privacy.ledger import LedgerFile
 from coterie.sync.privacy.mechanism import clip_to_grid, noisy_sum
@@ -90,7 +90,14 @@ def batch_dependence_warning(task: IndexedTask, model: nn.Module, batch: int) ->
         for start in range(0, len(indices), size):
             part = indices[start : start + size]
             together_N = gradients.of_batch(model, part)
-            apart_N = sum(chunk.sum(0) for chunk in gradients.compute(model, part))
+            try:
+                apart_N = sum(chunk.sum(0) for chunk in gradients.compute(model, part))
+            except Exception as error:  # of the user's code, which has just passed a whole batch
+                raise UserCodeError(
+                    "Record-level privacy evaluates each record as a batch of one, and the model "
+                    f"or the loss failed on such a batch: {quoted(error).rstrip('.')}. Keep the "
+                    "batch dimension, for example with `squeeze(-1)` instead of `squeeze()`."
+                ) from error
             if (difference := (together_N - apart_N).norm()) > _TOLERANCE * together_N.norm():
                 # A model may also be random in evaluation mode, like a variational autoencoder.
                 is_random = (together_N - gradients.of_batch(model, part)).norm() > difference / 100
