@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 import pytest
 import torch
+from gymnasium.spaces import Box
 from safetensors.torch import load_file
 from torch import nn
 
@@ -183,3 +184,29 @@ def test_players_obey_their_masks(project):
     export_model(model, "torch-export", project / "nim.pt2")
     program = torch.export.load(project / "nim.pt2").module()
     assert program(*map(torch.from_numpy, inputs.values()))[1].tolist() == [[[1], [2]]]
+
+
+@pytest.mark.parametrize(
+    ("algorithm", "space"),
+    [
+        (coterie.PPO, Box(-5, 5, (5,), np.float64)),  # as in MuJoCo
+        (coterie.PPO, Box(-5, 5, (), np.float32)),
+        (Plain, Box(0, 9, (5,), np.int64)),
+        (coterie.PPO, Box(0, 255, (4, 4, 3), np.uint8)),
+    ],
+)
+def test_observations_are_converted_as_in_training(project, algorithm, space):
+    task = algorithm(lambda: World("bounded", space), **SMALL)
+    model = coterie.load(train(task), device="cpu", model=task)
+    small_worlds.steps.clear()
+    task.play(model, 4, seed=0)
+    observations, _, expected = map(np.array, zip(*small_worlds.steps, strict=True))
+    for given in (torch.tensor(observations), torch.tensor(observations).float(), observations):
+        np.testing.assert_allclose(model.action(given), expected, rtol=1e-5)
+    if space.shape:
+        np.testing.assert_allclose(model(torch.tensor(observations)).detach(), expected, rtol=1e-5)
+        with pytest.raises(JobError, match="batch dimension"):
+            model.action(observations[0])
+    if space.dtype == np.uint8:
+        with pytest.raises(JobError, match="whole numbers from 0 to 255"):
+            model.action(observations / 255)

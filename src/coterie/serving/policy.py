@@ -30,6 +30,7 @@ from coterie.tasks.reinforcement.masks import best_allowed, call_policy
 from coterie.tasks.reinforcement.patched_forward import original_forward, patch, unpatch
 from coterie.tasks.reinforcement.recurrent import RecurrentActorCritic
 from coterie.tasks.reinforcement.table_task import QLearning
+from coterie.tasks.samples import device_of
 
 OUTPUT, ACTION = "output", "action"
 # These act by the highest output, or with the outputs as numbers.
@@ -86,6 +87,8 @@ class SinglePolicy:
 
     def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
         """The outputs of the network, and the actions."""
+        if self._spaces.observation_dtype is not np.uint8:
+            observations = _as_floats(observations, module)
         masks_BA = self._allowed(observations, mask) if self._spaces.is_discrete else None
         if self._own_task is not None:
             with original_forward(module):
@@ -96,6 +99,28 @@ class SinglePolicy:
             return {OUTPUT: outputs_BA, ACTION: self._decode(best_allowed(outputs_BA, masks_BA))}
         actions_B = self._decode(outputs_BA)
         return {OUTPUT: actions_B, ACTION: actions_B}
+
+    def checked(self, observations: Tensor) -> Tensor:
+        """Check a batch of the environment's own observations, and give pixels their dtype."""
+        shape = self._spaces.observation_shape
+        if shape == (1,) and observations.dim() == 1:  # a Box of scalars
+            return observations[:, None]
+        if observations.dim() <= len(shape):
+            raise JobError(
+                f"The observations have the shape {tuple(observations.shape)}, but the policy "
+                f"reads a batch of observations of the shape {shape}. Add a batch dimension, and "
+                "flatten spaces other than `Box` with `gymnasium.spaces.flatten`."
+            )
+        if self._spaces.observation_dtype is not np.uint8:
+            return observations
+        # The network would take floats to be scaled already.
+        pixels = observations.to(torch.uint8)
+        if (pixels != observations).any():
+            raise JobError(
+                "This policy scales its observations itself. Pass them as the environment returns "
+                "them, as whole numbers from 0 to 255."
+            )
+        return pixels
 
     def _allowed(self, observations: Tensor, mask: Any) -> Tensor | None:
         """The choices that a mask allows, as `Choices.allowed` finds them."""
@@ -123,7 +148,7 @@ class GamePolicy:
 
     def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
         """The numbers of discrete choices beside continuous actions, and all actions."""
-        policies = cast("GamePolicies", module)
+        policies, observations = cast("GamePolicies", module), _as_floats(observations, module)
         chosen_BPX = policies.choose(self._tables(policies, observations, mask), TeamPolicy.prefer)
         outputs, actions = [], []
         for row, spaces in enumerate(self._players):
@@ -219,9 +244,19 @@ def _served(
 
 @torch.no_grad()
 def _action(
-    module: nn.Module, policy: Policy, observations: Tensor, action_mask: Any = None
+    module: nn.Module, policy: Policy, observations: Any, action_mask: Any = None
 ) -> Tensor:
-    return policy(module, observations, action_mask)[ACTION]
+    observations_B = torch.as_tensor(observations, device=device_of(module))
+    if isinstance(policy, SinglePolicy):
+        observations_B = policy.checked(observations_B)
+    return policy(module, observations_B, action_mask)[ACTION]
+
+
+def _as_floats(observations: Tensor, module: nn.Module) -> Tensor:
+    """Convert observations to the dtype of the weights, as training does with float64 and ints."""
+    dtypes = (each.dtype for each in module.parameters() if each.is_floating_point())
+    dtype = next(dtypes, torch.float32)
+    return observations if observations.dtype == dtype else observations.to(dtype)
 
 
 def _own_outputs(module: nn.Module, observations: Tensor) -> dict[str, Tensor]:

@@ -14,6 +14,7 @@ from typing import Any, ClassVar, Protocol, cast
 
 from torch import Tensor, nn
 
+from coterie.config.fields import SLUG
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
 from coterie.tasks.collecting import Collector
@@ -73,8 +74,7 @@ class ReinforcementTask(abc.ABC):
         self._check_counts("num_environments", "steps_per_epoch", "test_episodes", "width")
         self._check_fractions("discount")
         self._check(["space_version"], lambda value: value in (1, 2), "1 or 2 as {}")
-        name = self.name or re.sub(r"[^\w-]", "-", describe(self.environment))
-        object.__setattr__(self, "name", name)
+        object.__setattr__(self, "name", self.name or _default_name(self.environment))
 
     def _check_counts(self, *names: str) -> None:
         self._check(names, lambda value: value >= 1, "{} of 1 or more")
@@ -184,6 +184,16 @@ def greedy_policy(model: nn.Module) -> Act:
     return lambda observations, action_mask=None: call_policy(
         greedy, observations.to(device), action_mask
     )
+
+
+def _default_name(environment: EnvironmentSource) -> str:
+    """A valid name for a run, even if the environment is made by a lambda or a private function.
+
+    >>> _default_name("ALE/Pong-v5"), _default_name(lambda: None)
+    ('ALE-Pong-v5', 'lambda')
+    """
+    name = re.sub(r"[^\w-]", "-", describe(environment), flags=re.ASCII)
+    return name if SLUG.fullmatch(name) else name.strip("-_")[:64] or "policy"
 
 
 def _seed_of(model: nn.Module) -> int:

@@ -158,8 +158,9 @@ class SAC(ReplayTask):
             )
         if not self.spaces.is_bounded:
             raise JobError(
-                "expected bounded actions for sac, found infinite or huge bounds in "
-                f"{describe(self.environment)}; give its action_space real bounds, or use ppo"
+                f"SAC needs bounded actions, but {describe(self.environment)} has infinite or huge "
+                "bounds. Give its `action_space` real bounds, or use `ppo`. If bounds of 1e8 or "
+                "more are the real ones, set `task.space_version: 1`."
             )
         return SoftActorCritic(self.spaces, self.model, self.width)
 
