@@ -13,7 +13,9 @@ from coterie.serving import held_out
 
 
 def test_a_task_without_test_samples_needs_a_file(monkeypatch, tmp_path):
-    source = SimpleNamespace(name="pole", spec="of a task that learns by acting", root=".")
+    source = SimpleNamespace(
+        name="pole", spec="of a task that learns by acting", root=".", job=None
+    )
     monkeypatch.setattr(held_out.Source, "find", lambda run, runs: source)
     monkeypatch.setattr(held_out, "TorchModel", SimpleNamespace)
     monkeypatch.setattr(held_out, "from_spec", lambda name, spec, root: object())
