@@ -79,3 +79,23 @@ def test_a_copy_steps_with_several_optimizers_of_the_same_kinds() -> None:
     before_N = scratch.vector()
     scratch.step([0, 1])
     assert bool((scratch.vector() != before_N).all())
+
+
+class Masked(nn.Linear):
+    """Rules out a class, as a model with an action mask does."""
+
+    def forward(self, x: Tensor) -> Tensor:  # type: ignore[override]
+        return super().forward(x).masked_fill(torch.tensor([True, False]), -torch.inf)
+
+
+@pytest.mark.parametrize(
+    "model", [nn.Sequential(*(nn.Linear(3, 3) for _ in range(3))), Odd(3, 2), Masked(3, 2)]
+)
+def test_the_loss_of_a_copy_stays_finite_while_it_is_measured(model: nn.Module) -> None:
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.5, momentum=0.9)
+    things = PreparedObjects(model, optimizer, DataLoader(PAIRS, batch_size=8))
+    loop = ScriptLoop(model, optimizer, batch_size=8)
+    scratch = ModelLearner(setup_from_script("t", things, loop, seed=0)).scratch_copy()
+    for _ in range(60):
+        scratch.step(range(8))
+    assert scratch.vector().isfinite().all()

@@ -58,15 +58,17 @@ class DryRunTask:
         return self.fetch(drawn_B)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """A loss that takes about as long as the script's own."""
+        """A loss that takes about as long as the script's own, and is always finite."""
         parameters = [p for p in model.parameters() if p.requires_grad]
         try:
             outputs = tensors_in(outputs_of(model, to_device(batch.data, parameters[0].device)))
             means = [output.float().mean() for output in outputs if output.requires_grad]
-            return torch.stack(means).sum()
+            total = torch.stack(means).sum()
         except Exception:  # the script calls its model in another way: about as much arithmetic
             squares = [p.square().sum() for p in parameters for _ in range(batch.size)]
-            return torch.stack(squares).sum()
+            total = torch.stack(squares).sum()
+        # A mean of outputs has no minimum, so the copy would diverge. Masked logits are infinite.
+        return total.nan_to_num().tanh()
 
     def score(self, model: nn.Module) -> dict[str, float]:
         """No metrics: the script computes its own."""
