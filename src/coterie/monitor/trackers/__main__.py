@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
 import time
@@ -71,6 +72,8 @@ def machine_figures() -> dict[str, float]:
 
 def main(name: str, folder: Path) -> None:
     """Send a run to a tracker."""
+    # Schedulers signal every process of a job, and the end of the run has yet to be sent.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     forwarder, watchdog = Forwarder(folder, name, TRACKERS[name]), Watchdog(SILENCE_S)
 
     def send_and_wait(_: float) -> None:
