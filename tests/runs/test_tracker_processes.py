@@ -8,7 +8,7 @@ import pytest
 
 from coterie.runs import tracker_processes
 from coterie.runs.tracker_processes import TrackerProcesses
-from tests.support.tracked_runs import train
+from tests.support.tracked_runs import tensorboard_of, train
 
 pytestmark = pytest.mark.processes
 
@@ -47,3 +47,21 @@ def test_a_tracker_is_started_again(tmp_path, monkeypatch):
     assert has_failed.wait(60)
     (tmp_path / "server").touch()
     assert trackers.close() == []
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows delivers no SIGTERM")
+def test_a_tracker_outlives_the_sigterm_that_a_scheduler_sends_to_all_processes(tmp_path, capsys):
+    pytest.importorskip("tensorboard")
+    folder = train(tmp_path).folder
+    terminated = "os.kill(os.getpid(), 15) or process.TensorBoard(run)"
+    command = [sys.executable, "-c", FAULTY.format(terminated, 60)]
+    assert TrackerProcesses(folder, ["tensorboard"], command).close() == []
+    assert "failed" not in capsys.readouterr().err
+    assert tensorboard_of(folder).Scalars("train/loss")[-1].step == 6
+
+
+def test_the_warning_about_a_tracker_hides_its_password(tmp_path, capsys):
+    line = f"{tracker_processes.ERROR_PREFIX}cannot open postgresql://ann:s3cret@db/runs"
+    command = [sys.executable, "-c", f"raise SystemExit({line!r})"]
+    assert TrackerProcesses(tmp_path, ["mlflow"], command).close() == ["mlflow"]
+    assert "cannot open postgresql://***@db/runs;" in capsys.readouterr().err

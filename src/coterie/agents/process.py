@@ -27,6 +27,7 @@ from coterie.agents.welcome import (
     may_connect_to_peers,
     receive_welcome,
 )
+from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, load_job, parse_job
 from coterie.config.task_specs import SeparateSpec
 from coterie.config.user_code import check_same_code, remove_sources, write_sources
@@ -186,7 +187,7 @@ def _run_job(
         return _print_reason(str(error)), False
     except Exception as error:  # of the user's own code, in its first steps
         client.send(message := describe_raised(error))
-        print(message.traceback, file=sys.stderr)
+        print(hide_secrets(message.traceback), file=sys.stderr)
         raise AgentFailed(message.reason) from None
     client.send(worker.learner.ready())
     with repeatable(job.deterministic):
@@ -213,7 +214,7 @@ def _make_worker(learner: ModelLearner, hello: Hello, files: dict[str, bytes]) -
 
 def _print_reason(reason: str) -> str:
     """Print before anything is closed: an agent may be killed as soon as it has left."""
-    print(printable(reason), flush=True)
+    print(printable(hide_secrets(reason)), flush=True)
     return reason
 
 
@@ -308,7 +309,7 @@ def _run_with_exit_code(run: Callable[[], str]) -> int:
     try:
         run()
     except CoterieError as error:
-        print(f"coterie: {printable(quoted(error))}", file=sys.stderr)
+        print(f"coterie: {printable(hide_secrets(quoted(error)))}", file=sys.stderr)
         if not was_terminated():
             return EXIT_FAILED if isinstance(error, TrainingError) else EXIT_REFUSED
     return EXIT_TERMINATED if was_terminated() else 0

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
+from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import EXIT_REFUSED, CoterieError, JobError
 from coterie.monitor.error_lines import print_error, printable_lines
 from coterie.runs.event_text import EventCallback
@@ -97,6 +98,8 @@ def exit_with_summary(
     summary: Mapping[str, Any], exit_code: int, write_output: WriteOutput
 ) -> NoReturn:
     """Print a run's summary as JSON if asked for, its error to stderr, and end with its code."""
+    if "error" in summary:
+        summary = {**summary, "error": hide_secrets(str(summary["error"]))}
     write_output(summary, ())  # as text, the screen has shown it
     if "error" in summary:
         print_error(str(summary["error"]))

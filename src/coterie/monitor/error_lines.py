@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import sys
 
+from coterie.config.hidden_secrets import hide_secrets
 from coterie.runs.event_text import printable
 from coterie.tracebacks import split_traceback
 
 
 def print_error(text: str) -> str:
     """Print an error in one line, and the traceback that may follow it; the line."""
-    message, traceback = split_traceback(text)
+    message, traceback = split_traceback(hide_secrets(text))
     message = printable(message)
     print(f"coterie: {message}", file=sys.stderr)
     if traceback:

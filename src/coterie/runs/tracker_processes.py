@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from coterie.config.hidden_secrets import hide_secrets
 from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.event_text import EventCallback, printable, texts_of
 
@@ -123,4 +124,4 @@ def _report_end(process: subprocess.Popen[bytes]) -> None:
 
 
 def _warn(text: str) -> None:
-    print(f"{WARNING_PREFIX}{text}", file=sys.stderr, flush=True)
+    print(f"{WARNING_PREFIX}{hide_secrets(text)}", file=sys.stderr, flush=True)

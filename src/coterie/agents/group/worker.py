@@ -36,6 +36,7 @@ from coterie.agents.profiling.speed import probe_links, probe_steps
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
 from coterie.config.best_metric import WantedWeights
+from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
 from coterie.runs.best_weights import BestScore
@@ -106,7 +107,7 @@ class Worker(GroupMember):
     def _report_raised(self, error: Exception) -> effects.EffectGenerator[None]:
         """Report an exception, and await orders: other agents may need what this one holds."""
         message = describe_raised(error)
-        print(message.traceback, file=sys.stderr)  # in this agent's log
+        print(hide_secrets(message.traceback), file=sys.stderr)  # in this agent's log
         message = with_fitting_batch(message, error, self.learner, self.batch_in_progress)
         self.raised_reason = message.reason
         if self.global_params_N is not None:  # some local steps are taken, and do not count

@@ -41,6 +41,7 @@ from coterie.agents.user_loop.wrappers import (
     PreparedObjects,
     wrap_optimizers,
 )
+from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job
 from coterie.config.trackers import tracker_names
 from coterie.errors import CoterieError, JobError, TrainingError, quoted
@@ -356,7 +357,7 @@ def run_script(context: ScriptContext) -> str:
         if is_reported and agent.end_by(error):
             return "the run has ended"
         traceback_text = describe_error(error)
-        print(traceback_text, file=sys.stderr)
+        print(hide_secrets(traceback_text), file=sys.stderr)
         return _report_failure(context, agent, f"the script raised {quoted(error)}", traceback_text)
     return "the script ended"
 
