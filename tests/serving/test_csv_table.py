@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import csv
+import io
+
 import pytest
 
 from coterie.errors import JobError
@@ -148,3 +151,34 @@ def test_a_sample_that_is_called_total_stays():
     assert len(table.rows) == 3
     assert "Line 4 ('Total') is read as a sample" in table.notes[0]
     assert len(parse_csv("text,stars\ngood,4\nbad,2\nAverage,3\n", ["text"]).rows) == 3
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'id,text\n1,"Dear Ann,\nthanks, and goodbye"\n2,fine\n',
+        'text,stars\n"Well, yes\nno",5\nfine,3\n',
+        'text,label\n"Well, yes\nno",good\n"One\ntwo",bad\n',
+        'text\n"One\ntwo"\n"He said ""no""."\n',
+        'text\n"One\ntwo"\n"Three\nfour"\n"Five\nsix"\n',
+    ],
+)
+def test_ordinary_texts_of_several_lines_cause_no_warning(text):
+    table = parse_csv(text, ["text"])
+    assert table.notes == ()
+    assert table.rows == tuple(map(tuple, csv.reader(io.StringIO(text))))[1:]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        'text\n"Great\nbad\na screen of 5"\nfine\n',
+        'text,label\n"Great,good\na screen of 5",bad\n',
+        'id,text\n1,"Great\n2,a screen of 5"\n3,"One\ntwo"\n',
+        'id,text\n1,"Great\n,a screen of 5"\n',
+        'id,text\nr1,"\nr2,"\nr3,"\nr4,"\nr5,"\nr6,"\n',
+    ],
+)
+def test_stray_quotes_that_join_rows_are_reported(text):
+    [note] = parse_csv(text, ["text"]).notes
+    assert note.startswith("Quotes join lines 2 to")

@@ -10,10 +10,12 @@ from dataclasses import dataclass
 from itertools import islice
 
 from coterie.errors import JobError
+from coterie.serving.table_numbers import is_missing, is_number
 
 SEPARATORS = "\t;|,"  # the comma comes last, because it also occurs inside numbers
 MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
 NUM_PREVIEW_RECORDS = 200
+MIN_MULTILINE_TEXTS = 3  # that show that the quotes in a single column are intended
 
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(\r\n|\r|\n)')  # as Excel reads it
 _QUOTED = re.compile(r'"[^"]*"')
@@ -72,12 +74,37 @@ class CsvText:
             last_line = reader.line_num - 1 + self.first_line
             yield Record(start + self.first_line, last_line, tuple(cells))
 
-    def may_be_several_rows(self, record: Record) -> bool:
-        """Whether each line of a record has all cells, as between two stray quotes."""
-        lines = self.lines[record.line - self.first_line : record.last_line - self.first_line + 1]
-        return len(lines) > 1 and all(
-            line.count(self.separator) + 1 >= len(record.cells) for line in lines if line.strip()
+    def joined_rows(self, records: Sequence[Record]) -> list[Record]:
+        """Return the records that may be several rows between two stray quotes."""
+        spanning = [record for record in records if record.last_line > record.line]
+        joined = [record for record in spanning if self._has_a_row_in_each_line(record)]
+        if not joined:
+            return []
+        # Stray quotes are unlikely in a file whose writer evidently quotes its texts.
+        is_quoted = (
+            len(joined) < len(spanning)
+            or sum(len(record.cells) == 1 for record in spanning) >= MIN_MULTILINE_TEXTS
+            or any(map(self._escapes_a_quote, records))
         )
+        return [each for each in joined if not is_quoted or any(map(is_number, each.cells))]
+
+    def _has_a_row_in_each_line(self, record: Record) -> bool:
+        """Whether each line has all cells, with no word in the place of a number."""
+        width = len(record.cells)
+        quoted = next(n for n, cell in enumerate(record.cells) if "\n" in cell or "\r" in cell)
+        # The quoted text may contain separators, so later cells are counted from the end.
+        places = [n - width * (n > quoted) for n, c in enumerate(record.cells) if is_number(c)]
+        rows = (line.split(self.separator) for line in self._lines_of(record) if line.strip())
+        return all(
+            len(row) >= width and not any(_is_word(row[place]) for place in places) for row in rows
+        )
+
+    def _escapes_a_quote(self, record: Record) -> bool:
+        cells = (cell.replace('"', '""') for cell in record.cells if '"' in cell)
+        return any(f'"{cell}"' in "".join(self._lines_of(record)) for cell in cells)
+
+    def _lines_of(self, record: Record) -> Sequence[str]:
+        return self.lines[record.line - self.first_line : record.last_line - self.first_line + 1]
 
     def _is_padded(self) -> bool:
         """Whether a space follows the separators, as in `a, "b, c"`."""
@@ -100,3 +127,8 @@ class CsvText:
         cell = re.compile(rf'{sep}{padding}(?:"((?:[^"]|"")*)" *(?={sep}|$)|([^{sep}]*))')
         found = cell.findall(separator + line)
         return [quoted.replace('""', '"') or literal for quoted, literal in found]
+
+
+def _is_word(cell: str) -> bool:
+    value = cell.strip().strip('"')
+    return bool(value) and not is_number(value) and not is_missing(value)

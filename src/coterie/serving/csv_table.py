@@ -265,7 +265,7 @@ def _empty_rows(body: Sequence[Record], width: int) -> list[str]:
 
 
 def _joined_rows(source: CsvText, records: Sequence[Record]) -> list[str]:
-    joined = [record for record in records if source.may_be_several_rows(record)]
+    joined = source.joined_rows(records)
     if not joined:
         return []
     spans = join_some([f"{record.line} to {record.last_line}" for record in joined], ", ")
