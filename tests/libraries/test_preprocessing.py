@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
 
@@ -14,6 +15,7 @@ from safetensors.torch import load_file, save_file
 from coterie.errors import JobError
 from coterie.serving.export import export_model
 from coterie.serving.export_folder import export_folder
+from coterie.serving.http.app import ServingApp
 from coterie.serving.input_files import read_files
 from coterie.serving.load import load_trained
 from coterie.serving.longest_input import longest_input
@@ -21,6 +23,7 @@ from coterie.serving.open import open_model
 from coterie.serving.sentence_embeddings import pool
 from coterie.serving.source import Source
 from tests.libraries.tiny_models import bert, gpt2, transformers
+from tests.support.asgi import ask
 
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "good", "bad", "film"]
 
@@ -106,11 +109,42 @@ def test_a_sentence_model_applies_all_its_modules(tmp_path):
     assert load_file(exported.path).keys() >= load_file(folder / "model.safetensors").keys()
 
 
-def test_a_module_that_cannot_be_applied_is_refused(tmp_path):
+def test_a_sentence_model_keeps_the_outputs_of_its_transformer(tmp_path):
+    reference = save(tmp_path, bert("BertModel"))
+    list_modules(tmp_path)
+    model, texts = open_model(tmp_path, device="cpu"), ("good", "bad bad film")
+    names = ["last_hidden_state", "pooler_output", "sentence_embedding"]
+    assert [spec.name for spec in model.outputs] == names
+    assert [spec.name for spec in open_model(tmp_path, use={"pooling": True}).outputs] == names[2:]
+
+    async def infer(name):
+        app, outputs = ServingApp(model), [{"name": name}]
+        tensors = [{"name": "input", "datatype": "BYTES", "shape": [1], "data": [t]} for t in texts]
+        path = f"/v2/models/{model.name}/infer"
+        found = await asyncio.gather(
+            *(ask(app, "POST", path, {"inputs": [each], "outputs": outputs}) for each in tensors)
+        )
+        app.close()
+        return [each.json["outputs"][0]["data"] for each in found]
+
+    batch_sizes = []
+    model.module.transformer.register_forward_pre_hook(
+        lambda _, inputs: batch_sizes.append(len(inputs[0]))
+    )
+    tokens, embeddings = asyncio.run(infer(names[0])), asyncio.run(infer(names[2]))
+    assert batch_sizes == [1, 1, 2]
+    for text, found_tokens, embedding in zip(texts, tokens, embeddings, strict=True):
+        assert np.allclose(found_tokens, reference(text).ravel(), atol=1e-5)
+        assert np.allclose(embedding, reference(text)[0].mean(0), atol=1e-5)
+
+
+def test_a_module_that_cannot_be_applied_is_reported(tmp_path, capsys):
     save(tmp_path, bert("BertModel"))
     list_modules(tmp_path, "LSTM")
     with pytest.raises(JobError, match=r"LSTM.*pooling=false"):
-        open_model(tmp_path, device="cpu")
+        open_model(tmp_path, device="cpu", use={"pooling": True})
+    assert open_model(tmp_path, device="cpu").outputs[0].name == "last_hidden_state"
+    assert "no sentence_embedding" in capsys.readouterr().err
     assert open_model(tmp_path, use={"pooling": False}).outputs[0].name == "last_hidden_state"
 
 

@@ -49,10 +49,11 @@ def opened(function, shape=(5, 3), datatype="FP32", preprocessing=None):
 def ask_together(model, batches, max_batch=64):
     async def run():
         app = ServingApp(model, Limits(max_batch))
-        found = await asyncio.gather(*(ask(app, "POST", PREDICT, {"inputs": b}) for b in batches))
+        found = await asyncio.gather(*(ask(app, "POST", PREDICT, body) for body in bodies))
         app.close()
         return [each.json["outputs"] for each in found]
 
+    bodies = [{"inputs": batch, "signature_name": "all_outputs"} for batch in batches]
     return asyncio.run(run())
 
 
@@ -164,6 +165,30 @@ def test_an_output_without_a_batch_axis_belongs_to_a_single_instance_only():
     two = answer_of(ServingApp(model), "POST", PREDICT, {"instances": [[1], [2]]})
     assert two.status == 400
     assert '"inputs"' in two.json["error"]
+
+
+@pytest.mark.parametrize(
+    ("function", "expected"),
+    [
+        (lambda x: (x, (2 * x, 3 * x)), [[1], [2]]),
+        (lambda x: (x, 0.0), [[1], [2]]),
+        (lambda x: {"scores": x, "temperature": 1.5, "layers": [x]}, [[1], [2]]),
+        (
+            lambda x: {"a": x, "b": x, "temperature": 1.5, "layers": [x]},
+            [{"a": [n], "b": [n], "layers_0": [n]} for n in (1, 2)],
+        ),
+        (lambda x: {"heads": [x, x]}, [{"heads_0": [n], "heads_1": [n]} for n in (1, 2)]),
+    ],
+)
+def test_nested_outputs_do_not_change_the_form_of_v1_predictions(function, expected):
+    model = opened(function, (1,))
+    found = answer_of(ServingApp(model), "POST", PREDICT, {"instances": [[1], [2]]})
+    assert found.json == {"predictions": expected}
+    metadata = answer_of(ServingApp(model), "GET", "/v1/models/m/metadata").json["metadata"]
+    signatures = metadata["signature_def"]["signature_def"]
+    num_outputs = len(expected[0]) if isinstance(expected[0], dict) else 1
+    assert len(signatures["serving_default"]["outputs"]) == num_outputs
+    assert max(len(each["outputs"]) for each in signatures.values()) == len(model.outputs)
 
 
 def test_a_list_with_an_entry_for_each_sample_loses_none():

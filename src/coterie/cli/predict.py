@@ -43,7 +43,8 @@ def predict(
 
         if out is not None:
             check_suffix(out)
-        model, answers = _predict(source, files or [], options, out, runs)
+        is_table = not as_json if out is None else out.suffix.lower() == ".csv"
+        model, answers = _predict(source, files or [], options, out, runs, is_table)
         if out is not None:
             num_answers = write_answers(answers, out)
             write_output({"path": str(out), "samples": num_answers}, [f"Wrote {out}."])
@@ -55,7 +56,12 @@ def predict(
 
 
 def _predict(
-    source: str, files: list[Path], options: ModelOptions, out: Path | None, runs: Path
+    source: str,
+    files: list[Path],
+    options: ModelOptions,
+    out: Path | None,
+    runs: Path,
+    is_table: bool,
 ) -> tuple[OpenedModel, list[Answer]]:
     """Return the model and its predictions; raise JobError if `out` is one of their inputs."""
     from coterie.serving.answers import answer_files
@@ -71,6 +77,8 @@ def _predict(
     check_outputs(outputs, [*samples, ModelSource.find(source, runs).path])
     with recording_reads() as read:
         model = options.open_model(source, runs)
+        if is_table:  # A table has no fixed columns for the embeddings of tokens.
+            model = getattr(model, "pooled", None) or model
         if files:
             answers = answer_files(model, *read_files(files, model), files[0])
         else:

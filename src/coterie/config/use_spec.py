@@ -27,8 +27,8 @@ class UseSpec(JobSection):
     """What the transform is given: numbers, a text, or an image of PIL."""
     image_mode: ImageMode | None = None
     """The PIL mode to which images are converted, such as RGB; by default that of the data."""
-    pooling: bool = True
-    """Whether a sentence-transformers folder returns one embedding for each text."""
+    pooling: bool | None = None
+    """Whether a sentence-transformers folder returns embeddings or tokens; by default both."""
     columns: list[str] | None = None
     """The columns of a table that are the input, in order; by default those of the data."""
     classes: list[str] | None = None

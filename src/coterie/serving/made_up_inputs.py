@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -11,7 +13,13 @@ from coterie.errors import JobError, quoted
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.model import TensorSpec
 from coterie.serving.preprocessing import arrange_inputs
-from coterie.serving.torch_model import PLAIN_DTYPES, as_plain_tensor, call_module, name_outputs
+from coterie.serving.torch_model import (
+    PLAIN_DTYPES,
+    as_plain_tensor,
+    call_module,
+    count_top_level_tensors,
+    name_outputs,
+)
 from coterie.tasks.data_signature import DATATYPES
 from coterie.tasks.samples import device_of
 
@@ -21,6 +29,12 @@ DTYPES = {name: dtype for dtype, name in DATATYPES.items() if dtype != torch.bfl
 Named = Mapping[str, Tensor]
 
 
+class _Call(NamedTuple):
+    inputs: Named
+    outputs: Named
+    num_top_level: int
+
+
 def find_outputs(module: nn.Module, signature: Signature) -> tuple[TensorSpec, ...]:
     """The outputs of a module; JobError if it reads something else than its signature says.
 
@@ -28,24 +42,24 @@ def find_outputs(module: nn.Module, signature: Signature) -> tuple[TensorSpec, .
     >>> find_outputs(nn.Linear(2, 3), Signature(inputs=(one,)))[0].shape
     (-1, -1, 3)
     """
-    calls = [outputs for _, outputs in _successful_calls(module, signature, 2)]
+    calls = [*_successful_calls(module, signature, 2)]
     try:
-        larger = next(_successful_calls(module, signature, 3))[1]
+        larger = next(_successful_calls(module, signature, 3)).outputs
     except JobError:
         larger = {}
-    if larger and larger.keys() != calls[0].keys():  # a list with an entry for each sample
-        calls, larger = [outputs for _, outputs in _successful_calls(module, signature, 1)], {}
-    return tuple(_describe_output(name, calls, larger.get(name)) for name in calls[0])
+    if larger and larger.keys() != calls[0].outputs.keys():  # a list with an entry for each sample
+        calls, larger = [*_successful_calls(module, signature, 1)], {}
+    outputs = [call.outputs for call in calls]
+    specs = (_describe_output(name, outputs, larger.get(name)) for name in outputs[0])
+    return tuple(replace(s, is_extra=n >= calls[0].num_top_level) for n, s in enumerate(specs))
 
 
 def make_up_inputs(module: nn.Module, signature: Signature, num_samples: int) -> Named:
     """Inputs that a module can read, on the CPU; JobError if there are none."""
-    return next(_successful_calls(module, signature, num_samples))[0]
+    return next(_successful_calls(module, signature, num_samples)).inputs
 
 
-def _successful_calls(
-    module: nn.Module, signature: Signature, num_samples: int
-) -> Iterator[tuple[Named, Named]]:
+def _successful_calls(module: nn.Module, signature: Signature, num_samples: int) -> Iterator[_Call]:
     """Inputs and outputs, for the sizes of open dimensions that work: two of them at most."""
     has_any_size = any(-1 in each.shape for each in signature.inputs)
     failure: Exception | None = None
@@ -59,7 +73,7 @@ def _successful_calls(
         except Exception as error:  # of the user's module
             failure = failure or error
             continue
-        yield inputs, outputs
+        yield _Call(inputs, outputs, count_top_level_tensors(returned))
         num_found += 1
         if num_found == 2:
             return

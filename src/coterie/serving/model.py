@@ -42,6 +42,7 @@ class TensorSpec:
     shape: tuple[int, ...]
     content: Literal["", "text", "image"] = ""  # of BYTES; an image is the bytes of its file
     batch_axis: int | None = 0  # None for an output that has none
+    is_extra: bool = False  # an output that is nested, or is a Python number or an array
 
     @property
     def dtype(self) -> np.dtype[Any]:

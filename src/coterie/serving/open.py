@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from torch import nn
+
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateTask, TaskSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
+from coterie.errors import JobError
+from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.signature import Signature
 from coterie.runs.stored_weights import BEST
@@ -21,7 +26,7 @@ from coterie.serving.guess_input import guess_signature
 from coterie.serving.load import ModelSource, TrainedModel, load_trained, with_served_actions
 from coterie.serving.made_up_inputs import find_outputs
 from coterie.serving.model import TensorSpec
-from coterie.serving.sentence_embeddings import with_pooling
+from coterie.serving.sentence_embeddings import EMBEDDING, SentenceEncoder, with_pooling
 from coterie.serving.source import Source
 from coterie.serving.torch_model import TorchModel
 from coterie.tasks.data_signature import describe_data
@@ -55,8 +60,8 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
     """A module with what turns raw inputs into answers; see `open_model`."""
     found, module = trained.source, trained.module
     use_spec = _use_spec(found.spec, use or {})
-    if found.is_huggingface and use_spec.pooling:
-        module = with_pooling(module, found.path)
+    if found.is_huggingface and use_spec.pooling is not False:
+        module = _with_embedding(module, found.path, is_required=bool(use_spec.pooling))
         trained = replace(trained, module=module)
     trained = with_served_actions(trained, use_spec)
     if found.is_huggingface and huggingface.can_generate(module):
@@ -78,7 +83,23 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
         logits=_logits(trained, outputs),
         metrics=trained.metrics,
     )
-    return replace(model, batching=model_batching(model))
+    model = replace(model, batching=model_batching(model))
+    if isinstance(module, SentenceEncoder) and use_spec.pooling is None:
+        module = module.with_tokens()
+        model = replace(model, module=module, outputs=find_outputs(module, signature), pooled=model)
+        model = replace(model, batching=model_batching(model))
+    return model
+
+
+def _with_embedding(module: nn.Module, folder: Path, is_required: bool) -> nn.Module:
+    """The module with its folder's pooling. If that is optional, a failure is only a warning."""
+    try:
+        return with_pooling(module, folder)
+    except JobError as error:
+        if is_required:
+            raise
+        print(f"{WARNING_PREFIX}The model returns no {EMBEDDING}. {error}", file=sys.stderr)
+        return module
 
 
 def newest_version(

@@ -17,6 +17,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
+from coterie.serving.torch_model import name_outputs
 
 MODULES_FILE = "modules.json"
 TRANSFORMER_FILE = "sentence_bert_config.json"
@@ -53,17 +54,28 @@ class SentenceEncoder(nn.Module):
     """A transformer whose token embeddings are pooled into one embedding for each text."""
 
     def __init__(
-        self, transformer: Any, modes: Sequence[str], head: nn.Module, settings: TextSettings
+        self,
+        transformer: Any,
+        modes: Sequence[str],
+        head: nn.Module,
+        settings: TextSettings,
+        keeps_tokens: bool = False,
     ) -> None:
         super().__init__()
         self.transformer, self.head = transformer, head
         self.config, self.modes, self.settings = transformer.config, tuple(modes), settings
+        self.keeps_tokens = keeps_tokens
+
+    def with_tokens(self) -> SentenceEncoder:
+        """An encoder with the same weights that also returns the outputs of the transformer."""
+        return SentenceEncoder(self.transformer, self.modes, self.head, self.settings, True).eval()
 
     def forward(self, input_ids: Tensor, attention_mask: Tensor, **others: Tensor) -> Any:
         """The embedding of each text."""
-        tokens_BTD = self.transformer(input_ids, attention_mask=attention_mask, **others)[0]
-        pooled = [pool(tokens_BTD.float(), attention_mask, mode) for mode in self.modes]
-        return {EMBEDDING: self.head(torch.cat(pooled, dim=1))}
+        returned = self.transformer(input_ids, attention_mask=attention_mask, **others)
+        pooled = [pool(returned[0].float(), attention_mask, mode) for mode in self.modes]
+        kept = name_outputs(returned) if self.keeps_tokens else {}
+        return {**kept, EMBEDDING: self.head(torch.cat(pooled, dim=1))}
 
 
 def pool(tokens_BTD: Tensor, mask_BT: Tensor, mode: str) -> Tensor:

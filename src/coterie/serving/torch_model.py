@@ -52,6 +52,8 @@ class TorchModel:
     logits: frozenset[str] = frozenset()  # outputs whose softmax is the probabilities of classes
     metrics: Mapping[str, float] = field(default_factory=dict)  # of its scores, where known
     batching: Batching = field(default_factory=Batching)
+    # The same model with only its sentence embedding, for which requests can share a batch.
+    pooled: TorchModel | None = None
     _device: torch.device = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
@@ -111,11 +113,22 @@ def name_outputs(returned: Any) -> dict[str, Tensor]:
     return named
 
 
-def _find_tensors(value: Any) -> list[tuple[tuple[str, ...], Tensor]]:
+def count_top_level_tensors(returned: Any) -> int:
+    """The number of outputs that are tensors and not nested. `name_outputs` lists them first.
+
+    >>> one = torch.ones(1)
+    >>> count_top_level_tensors(one), count_top_level_tensors((one, (one, one), 0.5))
+    (1, 1)
+    """
+    found = _find_tensors(extract_predictions(returned), only_tensors=True)
+    return sum(len(path) <= 1 for path, _ in found)
+
+
+def _find_tensors(value: Any, only_tensors: bool = False) -> list[tuple[tuple[str, ...], Tensor]]:
     """The tensors, arrays and numbers in a nested value, each with its path."""
     if isinstance(value, Tensor):
         return [((), value)]
-    if isinstance(value, bool | int | float | np.ndarray | np.generic):
+    if not only_tensors and isinstance(value, bool | int | float | np.ndarray | np.generic):
         array = np.array(value)
         return [((), torch.from_numpy(array))] if array.dtype.kind in "biufc" else []
     if is_dataclass(value) and not isinstance(value, Mapping):
@@ -128,7 +141,9 @@ def _find_tensors(value: Any) -> list[tuple[tuple[str, ...], Tensor]]:
         return []
     # Plain tensors come first, so that nested parts do not shift their names and positions.
     parts.sort(key=lambda part: not isinstance(part[1], Tensor))
-    found = [(key, tensors) for key, part in parts if (tensors := _find_tensors(part))]
+    found = [
+        (key, tensors) for key, part in parts if (tensors := _find_tensors(part, only_tensors))
+    ]
     return [
         ((str(key if isinstance(value, Mapping) else number), *path), tensor)
         for number, (key, tensors) in enumerate(found)

@@ -26,7 +26,7 @@ from coterie.serving.http.answer import (
 from coterie.serving.http.body import BodyReader, Message, Receive
 from coterie.serving.http.exchange import send_or_refuse
 from coterie.serving.http.metrics import render_metrics
-from coterie.serving.http.open_inference import OpenInference
+from coterie.serving.http.open_inference import InferPlan, OpenInference
 from coterie.serving.http.refusal import Refusal
 from coterie.serving.http.routes import (
     OPEN_PATHS,
@@ -43,6 +43,10 @@ from coterie.serving.rows import Outputs
 _LOGGER = logging.getLogger("coterie.serving")
 
 RUNS_ALONE = "Each request to %s runs alone, because %s."
+POOLED_SHARES = (
+    "Requests that ask only for sentence_embedding do share batches. To serve only that output, "
+    "which is faster, pass --use pooling=true."
+)
 
 
 @dataclass(frozen=True)
@@ -75,6 +79,8 @@ class ServingApp:
         obstacle = batching_of(model).obstacle
         if obstacle and obstacle != self._obstacle:
             _LOGGER.warning(RUNS_ALONE, model.name, obstacle)
+            if getattr(model, "pooled", None):
+                _LOGGER.warning(POOLED_SHARES)
         self._obstacle = obstacle
         self.model, self.figures.version = model, model.version
         self._routes = self._all_routes(model)
@@ -142,7 +148,7 @@ class ServingApp:
         start_s = time.perf_counter()
         try:
             plan, inputs = protocol.read(body, headers.get(b"inference-header-content-length"))
-            outputs = await self._predict(model, inputs)
+            outputs = await self._predict(_model_for(plan, model), inputs)
         finally:
             self._bodies.release(body)
         answer, json_bytes = protocol.write(plan, outputs)
@@ -162,7 +168,9 @@ class ServingApp:
             outputs = await self._predict(model, request.inputs)
         finally:
             self._bodies.release(body)
-        answer = tf_serving.write_predictions(outputs, model, request.is_by_row, request.num_rows)
+        answer = tf_serving.write_predictions(
+            outputs, model, request.is_by_row, request.num_rows, request.signature
+        )
         self.figures.add_answer(time.perf_counter() - start_s)
         return Answer(answer)
 
@@ -191,3 +199,11 @@ class ServingApp:
         await receive()
         self.close()
         await send({"type": "lifespan.shutdown.complete"})
+
+
+def _model_for(plan: InferPlan, model: ServedModel) -> ServedModel:
+    """The model's pooled form if that has all requested outputs, because it can share batches."""
+    pooled: ServedModel | None = getattr(model, "pooled", None)
+    if pooled and {each.name for each in plan.outputs} <= {spec.name for spec in pooled.outputs}:
+        return pooled
+    return model

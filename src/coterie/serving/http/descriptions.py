@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie import __version__
+from coterie.serving.http.tf_serving import DEFAULT_SIGNATURE, FULL_SIGNATURE, signature_outputs
 from coterie.serving.model import ServedModel, TensorSpec, batching_of
 
 PLATFORM = "pytorch_coterie"
@@ -65,14 +66,20 @@ def describe_status(model: ServedModel) -> dict[str, Any]:
 
 def describe_signature(model: ServedModel) -> dict[str, Any]:
     """The answer to `GET /v1/models/NAME/metadata`."""
-    signature = {
-        "inputs": {spec.name: _tensorflow_tensor(spec) for spec in model.inputs},
-        "outputs": {spec.name: _tensorflow_tensor(spec) for spec in model.outputs},
-        "method_name": "tensorflow/serving/predict",
+    outputs = {DEFAULT_SIGNATURE: signature_outputs(model, DEFAULT_SIGNATURE)}
+    if len(outputs[DEFAULT_SIGNATURE]) < len(model.outputs):
+        outputs[FULL_SIGNATURE] = model.outputs
+    signatures = {
+        name: {
+            "inputs": {spec.name: _tensorflow_tensor(spec) for spec in model.inputs},
+            "outputs": {spec.name: _tensorflow_tensor(spec) for spec in specs},
+            "method_name": "tensorflow/serving/predict",
+        }
+        for name, specs in outputs.items()
     }
     return {
         "model_spec": {"name": model.name, "signature_name": "", "version": model.version},
-        "metadata": {"signature_def": {"signature_def": {"serving_default": signature}}},
+        "metadata": {"signature_def": {"signature_def": signatures}},
     }
 
 

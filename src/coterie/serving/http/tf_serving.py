@@ -24,6 +24,7 @@ from coterie.serving.model import Arrays, ServedModel, TensorSpec
 from coterie.serving.rows import rows_first
 
 DEFAULT_SIGNATURE = "serving_default"
+FULL_SIGNATURE = "all_outputs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +33,7 @@ class PredictRequest:
 
     inputs: dict[str, Array]
     is_by_row: bool
+    signature: str = DEFAULT_SIGNATURE
 
     @property
     def num_rows(self) -> int:
@@ -47,10 +49,12 @@ def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
         raise Refusal(
             400, f"expected an object with instances or inputs, found {quoted_value(data)}"
         )
-    if (signature := data.get("signature_name") or DEFAULT_SIGNATURE) != DEFAULT_SIGNATURE:
+    signature = data.get("signature_name") or DEFAULT_SIGNATURE
+    if signature not in (DEFAULT_SIGNATURE, FULL_SIGNATURE):
         raise Refusal(
             400,
-            f"signature_name: expected {DEFAULT_SIGNATURE}, found {quoted_value(signature)}",
+            f"signature_name: expected {DEFAULT_SIGNATURE} or {FULL_SIGNATURE}, "
+            f"found {quoted_value(signature)}",
         )
     given = [name for name in ("instances", "inputs") if name in data]
     if len(given) != 1:
@@ -60,16 +64,38 @@ def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
     read = _read_rows if is_by_row else _read_columns
     first = values[0] if is_by_row and isinstance(values, list) and values else values
     forms = forms_named(input_forms(model), first if isinstance(first, dict) else ())
-    return PredictRequest(read_first(forms, lambda form: read(values, form), Refusal), is_by_row)
+    inputs = read_first(forms, lambda form: read(values, form), Refusal)
+    return PredictRequest(inputs, is_by_row, signature)
+
+
+def signature_outputs(model: ServedModel, signature: str) -> Sequence[TensorSpec]:
+    """The outputs that the response for a signature holds.
+
+    A single output has no name in this API, and rows need a batch axis. The default signature
+    therefore omits the extra outputs that would change the form of the response.
+    """
+    num_main = sum(not spec.is_extra for spec in model.outputs)
+    if signature == FULL_SIGNATURE or num_main in (0, len(model.outputs)):
+        return model.outputs
+    return [
+        spec
+        for spec in model.outputs
+        if not spec.is_extra or (num_main > 1 and spec.batch_axis is not None)
+    ]
 
 
 def write_predictions(
-    outputs: Arrays, model: ServedModel, is_by_row: bool, num_rows: int | None = None
+    outputs: Arrays,
+    model: ServedModel,
+    is_by_row: bool,
+    num_rows: int | None = None,
+    signature: str = DEFAULT_SIGNATURE,
 ) -> bytes:
     """The answer, in the form of the request; a single output has no name."""
-    arrays = {spec.name: outputs[spec.name] for spec in model.outputs}
+    specs = signature_outputs(model, signature)
+    arrays = {spec.name: outputs[spec.name] for spec in specs}
     if is_by_row and num_rows is not None:
-        arrays = _by_row(arrays, model.outputs, num_rows)
+        arrays = _by_row(arrays, specs, num_rows)
     text = _write(arrays, is_by_row, json_from_array)
     # orjson writes NaN and infinities as null.
     return _write(arrays, is_by_row, _json_with_tokens) if b"null" in text else text
