@@ -56,6 +56,24 @@ class Branches(torch.nn.Module):
         return self.layer(inputs) if inputs.sum() > 0 else self.layer(-inputs)
 
 
+class WithNumbers(Branches):
+    def forward(self, inputs):
+        return {"scores": self.layer(inputs), "count": inputs.shape[0], "temperature": 1.5}
+
+
+def test_an_export_omits_python_numbers(weights_file):
+    from safetensors.torch import save_file
+
+    save_file(WithNumbers().state_dict(), weights_file)
+    model = open_model(weights_file, model=WithNumbers(), device="cpu")
+    exported = export_model(model, "torch-export", weights_file.with_name("p.pt2"))
+    found = torch.export.load(exported.path).module()(ROWS.flatten(1))
+    assert torch.allclose(found, model.module(ROWS.flatten(1))["scores"])
+    outputs = json.loads(exported.description.read_text())["outputs"]
+    assert [each["name"] for each in outputs] == ["scores"]
+    assert "count, temperature" in exported.notes[-1]
+
+
 def test_what_cannot_be_traced_leaves_earlier_files(weights_file):
     from safetensors.torch import save_file
 

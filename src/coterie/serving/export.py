@@ -11,7 +11,7 @@ import logging
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -43,7 +43,7 @@ class Exported:
     path: Path
     description: Path
     largest_difference: float
-    notes: tuple[str, ...] = ()  # on the sizes of inputs
+    notes: tuple[str, ...] = ()  # on the sizes of inputs, and on omitted outputs
 
 
 def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
@@ -59,7 +59,11 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
     partial, description = path.with_name(f".{path.name}.partial"), path.with_suffix(".json")
     if path == description:
         raise JobError(f"{path} is needed for the description. End --out in {SUFFIXES[kind]}.")
-    module = _NamedModule(_on_cpu(model.module), model.signature).eval()
+    # A trace would drop a Python number, or freeze it at the value of the traced input.
+    tensors = tuple(spec for spec in model.outputs if spec.kind != "number")
+    omitted = [spec.name for spec in model.outputs if tensors and spec not in tensors]
+    model = replace(model, outputs=tensors or model.outputs)
+    module = _NamedModule(_on_cpu(model.module), model.signature, bool(tensors)).eval()
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         try:
@@ -69,6 +73,8 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
             partial.unlink(missing_ok=True)
         described = describe_model(model, kind, path.name)
         notes = () if kind == "safetensors" else _add_sizes(described, checked)
+        if omitted and kind != "safetensors":
+            notes += (f"It omits the outputs that are not tensors: {', '.join(omitted)}.",)
         text = json.dumps(described, indent=2, ensure_ascii=False)
         description.write_text(f"{text}\n", encoding="utf-8")
     return Exported(path, description, checked.largest_difference, notes)
@@ -134,15 +140,16 @@ def _on_cpu(module: nn.Module) -> nn.Module:
 class _NamedModule(nn.Module):
     """A module that takes its inputs in order, and returns a tensor or several."""
 
-    def __init__(self, module: nn.Module, signature: Signature) -> None:
+    def __init__(self, module: nn.Module, signature: Signature, only_tensors: bool) -> None:
         super().__init__()
-        self.module, self.signature = module, signature
+        self.module, self.signature, self.only_tensors = module, signature, only_tensors
 
     def forward(self, *tensors: Tensor) -> Any:
         """The output, or the outputs in order."""
         names = [each.name for each in self.signature.inputs]
         data = arrange_inputs(dict(zip(names, tensors, strict=True)))
-        found = [*name_outputs(call_module(self.module, data, torch.device("cpu"))).values()]
+        returned = call_module(self.module, data, torch.device("cpu"))
+        found = [*name_outputs(returned, self.only_tensors).values()]
         return found[0] if len(found) == 1 else tuple(found)
 
 

@@ -11,14 +11,14 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import InputTensor, Signature
-from coterie.serving.model import TensorSpec
+from coterie.serving.model import OutputKind, TensorSpec
 from coterie.serving.preprocessing import arrange_inputs
 from coterie.serving.torch_model import (
     PLAIN_DTYPES,
     as_plain_tensor,
     call_module,
-    count_top_level_tensors,
     name_outputs,
+    output_kinds,
 )
 from coterie.tasks.data_signature import DATATYPES
 from coterie.tasks.samples import device_of
@@ -32,7 +32,7 @@ Named = Mapping[str, Tensor]
 class _Call(NamedTuple):
     inputs: Named
     outputs: Named
-    num_top_level: int
+    kinds: Mapping[str, OutputKind]
 
 
 def find_outputs(module: nn.Module, signature: Signature) -> tuple[TensorSpec, ...]:
@@ -51,7 +51,7 @@ def find_outputs(module: nn.Module, signature: Signature) -> tuple[TensorSpec, .
         calls, larger = [*_successful_calls(module, signature, 1)], {}
     outputs = [call.outputs for call in calls]
     specs = (_describe_output(name, outputs, larger.get(name)) for name in outputs[0])
-    return tuple(replace(s, is_extra=n >= calls[0].num_top_level) for n, s in enumerate(specs))
+    return tuple(replace(spec, kind=calls[0].kinds[spec.name]) for spec in specs)
 
 
 def make_up_inputs(module: nn.Module, signature: Signature, num_samples: int) -> Named:
@@ -73,7 +73,7 @@ def _successful_calls(module: nn.Module, signature: Signature, num_samples: int)
         except Exception as error:  # of the user's module
             failure = failure or error
             continue
-        yield _Call(inputs, outputs, count_top_level_tensors(returned))
+        yield _Call(inputs, outputs, output_kinds(returned))
         num_found += 1
         if num_found == 2:
             return

@@ -10,6 +10,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 Arrays = Mapping[str, NDArray[Any]]
+# How a model returns an output. A "number" is a Python number or a NumPy array.
+OutputKind = Literal["tensor", "nested", "number"]
 
 # Datatypes of the Open Inference Protocol; texts are BYTES.
 DATATYPES = {
@@ -42,7 +44,7 @@ class TensorSpec:
     shape: tuple[int, ...]
     content: Literal["", "text", "image"] = ""  # of BYTES; an image is the bytes of its file
     batch_axis: int | None = 0  # None for an output that has none
-    is_extra: bool = False  # an output that is nested, or is a Python number or an array
+    kind: OutputKind = "tensor"
 
     @property
     def dtype(self) -> np.dtype[Any]:

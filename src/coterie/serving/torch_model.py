@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from coterie.errors import JobError
 from coterie.runs.signature import Signature
-from coterie.serving.model import DATATYPES, Arrays, Batching, TensorSpec
+from coterie.serving.model import DATATYPES, Arrays, Batching, OutputKind, TensorSpec
 from coterie.serving.preprocessing import Preprocessing
 from coterie.serving.rows import fit_outputs
 from coterie.tasks.outputs import extract_predictions
@@ -86,8 +86,10 @@ def call_module(module: nn.Module, data: Any, device: torch.device) -> Any:
     return module(**data) if isinstance(data, Mapping) else module(data)
 
 
-def name_outputs(returned: Any) -> dict[str, Tensor]:
+def name_outputs(returned: Any, only_tensors: bool = False) -> dict[str, Tensor]:
     """The tensors that a module returned, by name. The name of a nested tensor is its path.
+
+    Python numbers and arrays are converted to tensors, or omitted with `only_tensors`.
 
     >>> one = torch.ones(1)
     >>> list(name_outputs({"digit": one, "extra": {"odd": one}}))
@@ -100,7 +102,7 @@ def name_outputs(returned: Any) -> dict[str, Tensor]:
         return {OUTPUT: returned}
     has_names = isinstance(returned, Mapping) or is_dataclass(returned)
     named: dict[str, Tensor] = {}
-    for path, tensor in _find_tensors(returned):
+    for path, tensor in _find_tensors(returned, only_tensors):
         name = "_".join(path if has_names else (OUTPUT, *path))
         if name in named:
             raise JobError(f"Two outputs of the model are both called {name!r}. Rename one.")
@@ -113,15 +115,19 @@ def name_outputs(returned: Any) -> dict[str, Tensor]:
     return named
 
 
-def count_top_level_tensors(returned: Any) -> int:
-    """The number of outputs that are tensors and not nested. `name_outputs` lists them first.
+def output_kinds(returned: Any) -> dict[str, OutputKind]:
+    """How a module returned each of the outputs that `name_outputs` finds.
 
     >>> one = torch.ones(1)
-    >>> count_top_level_tensors(one), count_top_level_tensors((one, (one, one), 0.5))
-    (1, 1)
+    >>> output_kinds((one, [one], 0.5))
+    {'output_0': 'tensor', 'output_1_0': 'nested', 'output_2': 'number'}
     """
     found = _find_tensors(extract_predictions(returned), only_tensors=True)
-    return sum(len(path) <= 1 for path, _ in found)
+    tensors, num_top_level = {id(t) for _, t in found}, sum(len(path) <= 1 for path, _ in found)
+    return {
+        name: "tensor" if place < num_top_level else "nested" if id(output) in tensors else "number"
+        for place, (name, output) in enumerate(name_outputs(returned).items())
+    }
 
 
 def _find_tensors(value: Any, only_tensors: bool = False) -> list[tuple[tuple[str, ...], Tensor]]:

@@ -72,15 +72,15 @@ def signature_outputs(model: ServedModel, signature: str) -> Sequence[TensorSpec
     """The outputs that the response for a signature holds.
 
     A single output has no name in this API, and rows need a batch axis. The default signature
-    therefore omits the extra outputs that would change the form of the response.
+    therefore omits the nested outputs and numbers that would change the form of the response.
     """
-    num_main = sum(not spec.is_extra for spec in model.outputs)
+    num_main = sum(spec.kind == "tensor" for spec in model.outputs)
     if signature == FULL_SIGNATURE or num_main in (0, len(model.outputs)):
         return model.outputs
     return [
         spec
         for spec in model.outputs
-        if not spec.is_extra or (num_main > 1 and spec.batch_axis is not None)
+        if spec.kind == "tensor" or (num_main > 1 and spec.batch_axis is not None)
     ]
 
 
