@@ -163,10 +163,10 @@ def as_array(output: Tensor) -> NDArray[Any]:
     if output.dtype in PLAIN_DTYPES:
         try:
             array = output.cpu().numpy()
-            return array
         except (TypeError, RuntimeError):  # such as for a sparse tensor
-            pass
-    array = as_plain_tensor(output).numpy(force=True)
+            array = as_plain_tensor(output).numpy(force=True)
+    else:
+        array = as_plain_tensor(output).numpy(force=True)
     return array
 
 
