@@ -687,3 +687,71 @@ def test_scripts_see_the_global_weights_after_an_epoch_of_overlapped_rounds(env:
     assert not torch.equal(first, second)  # they go on from their own
     assert torch.equal(*seen)
     torch.testing.assert_close(seen[0], scripts.workers()[0].global_params().double())
+
+
+def peek(mine: Mine) -> list[Tensor]:
+    return [next(iter(mine.loader))[0]]
+
+
+@pytest.mark.parametrize("read", [read_without_grad, read_with_grad, peek])
+def test_reading_inside_an_epoch_does_not_lengthen_it(
+    env: Any, read: Callable[[Mine], list[Tensor]]
+) -> None:
+    sizes: list[int] = []
+
+    def evaluating(mine: Mine) -> None:
+        for number, batch in enumerate(mine.loader):
+            loss_of(mine, batch).backward()
+            mine.optimizer.step()
+            mine.optimizer.zero_grad()
+            if number == 1:
+                sizes.append(len(torch.cat(read(mine))))
+
+    scripts = ScriptGroup(env, evaluating)
+    vectors = scripts.learn()
+    assert [loop.num_epochs for loop in scripts.loops.values()] == [1, 1]
+    assert sizes == [8 if read is peek else 40] * 2
+    torch.testing.assert_close(vectors[0].double(), alone(plain, env.samples), atol=1e-6, rtol=0)
+
+
+def test_a_look_at_one_batch_does_not_disturb_the_schedule(env: Any) -> None:
+    rates: list[float] = []
+
+    def looking(mine: Mine) -> None:
+        for epoch in range(2):
+            plain(mine)
+            if epoch == 0:
+                peek(mine)
+            mine.scheduler.step()
+        rates.append(mine.optimizer.param_groups[0]["lr"])
+
+    ScriptGroup(env, looking, scheduled=True).learn(2)
+    assert rates == [0.1, 0.1]
+
+
+def test_a_loop_may_start_a_new_iterator_for_every_step(env: Any) -> None:
+    def restarting(mine: Mine) -> None:
+        for _ in range(10):
+            loss_of(mine, next(iter(mine.loader))).backward()
+            mine.optimizer.step()
+            mine.optimizer.zero_grad()
+
+    wanted = ScriptGroup(env, lambda mine: (plain(mine), plain(mine))).learn(2)
+    torch.testing.assert_close(ScriptGroup(env, restarting).learn(2), wanted)
+
+
+@pytest.mark.parametrize("clears", [False, True])
+def test_a_loop_that_waits_for_a_whole_batch_ends_the_run(env: Any, clears: bool) -> None:
+    def demanding(mine: Mine) -> None:
+        for _ in range(9):
+            for batch in mine.loader:
+                if len(batch[0]) >= 8:
+                    loss_of(mine, batch).backward()
+                    mine.optimizer.step()
+                    if clears:
+                        mine.optimizer.zero_grad()
+
+    scripts = ScriptGroup(env, demanding)
+    scripts.learn(6 if clears else 1)
+    failure = scripts.group.sent_by("a", messages.RunFailed) if clears else scripts.errors["a"]
+    assert "skips batches that are smaller than batch_size" in str(failure)

@@ -699,3 +699,18 @@ def test_a_dataset_whose_length_changes_is_refused(tmp_path: Path) -> None:
 def test_another_collate_function_is_used_from_the_next_epoch_on(tmp_path: Path) -> None:
     change = "loader.collate_fn = lambda s: (torch.ones(1, 4), torch.zeros(1).long())\n"
     assert "pass 0 2" in run_one_epoch(tmp_path, HEAD + change + LOOP)[1].kinds()
+
+
+@pytest.mark.parametrize("body", [LOOP, RANGE_LOOP])
+@pytest.mark.parametrize("peek", ["next(iter(loader))\n", "held = iter(loader)\nnext(held)\n"])
+def test_an_agent_that_starts_late_may_look_at_a_batch(
+    tmp_path: Path, body: str, peek: str
+) -> None:
+    orders = Orders(MEMBERSHIP, offer_epoch(2), block(9, 2), offer_epoch(3), STOP)
+    assert run(tmp_path, HEAD + peek + body, orders, "3") == "the script ended"
+    assert f"pass 2 {8 if body is LOOP else 12}" in orders.kinds()
+
+
+def test_a_script_that_skips_every_partial_batch_is_refused(tmp_path: Path) -> None:
+    skipping = LOOP.replace("        loss =", "        if len(x) != 5: continue\n        loss =")
+    assert run_one_epoch(tmp_path, HEAD + skipping)[0] == loop.NO_STEP_ERROR

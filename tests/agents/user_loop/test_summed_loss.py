@@ -52,6 +52,8 @@ SUMS = {
     "stacked samples": lambda m, x, y: torch.stack([m(row).square().mean() for row in x]).sum(),
     "by the batch size": lambda m, x, y: m(x).square().sum() / 20,
     "by the dataset": lambda m, x, y: m(x).square().sum() / 1000,
+    "by scales of columns": lambda m, x, y: (m(x) / torch.tensor([0.5, 1.5, 2.0])).sum(),
+    "logistic regression": lambda m, x, y: (m[0].bias * F.pad(x, (0, 1))).sum(1).sigmoid().sum(),
     "elementwise model": lambda m, x, y: (m[2].bias * x[:, :3] - 1).square().sum(),
 }
 MEANS = {
@@ -72,6 +74,11 @@ MEANS = {
     "with norms": lambda m, x, y: m(x).mean() + sum(p.norm() for p in m.parameters()),
     "orthogonality": lambda m, x, y: m(x).mean() + (m[0].weight @ m[0].weight.T - 1).square().sum(),
     "stacked samples": lambda m, x, y: torch.stack([m(row).square().sum() for row in x]).mean(),
+    "gates": lambda m, x, y: m(x).mean() + m[0].bias.sigmoid().sum(),
+    "weight variances": lambda m, x, y: m(x).mean() + F.softplus(m[0].weight).log1p().sum(),
+    "mixing entropy": lambda m, x, y: m(x).mean() + m[0].bias.log_softmax(0).sum(),
+    "by a count per column": lambda m, x, y: (m(x).sum(0) / torch.full((3,), len(x))).mean(),
+    "by counts first": lambda m, x, y: (m(x) / torch.full((3,), len(x))).sum(),
 }
 
 
@@ -118,6 +125,37 @@ def test_a_divisor_of_unknown_origin_is_reported_and_counts_as_a_mean():
     found, warnings = combined(by_tokens)
     assert warnings == {UNKNOWN_WARNING}
     torch.testing.assert_close(found, combined(by_tokens, reduction="mean")[0])
+
+
+def test_sums_that_are_divided_by_the_labels_of_each_column_count_as_means():
+    def masked(model, x, y):
+        mask = F.one_hot(y, 3)
+        return ((model(x) * mask).sum(0) / mask.sum(0)).mean()
+
+    found, warnings = combined(masked)
+    assert warnings == {UNKNOWN_WARNING}
+    torch.testing.assert_close(found, combined(masked, reduction="mean")[0])
+
+
+def test_a_script_may_change_from_a_mean_to_a_sum():
+    summed = SummedLosses(sizes=SIZES)
+    gradient(MEANS["divided"], slice(7), summed)
+
+    def negated(model, x, y):
+        return -model(x).square().sum()
+
+    wanted = gradient(negated, slice(7), SummedLosses(sizes=SIZES))
+    torch.testing.assert_close(gradient(negated, slice(7), summed), wanted)
+
+
+def test_a_factor_that_follows_the_batch_size_makes_a_mean():
+    def by_inverse(model, x, y):
+        return 1 / len(x) * model(x).square().sum()
+
+    summed = SummedLosses(sizes=SIZES)
+    gradient(by_inverse, slice(2), summed)  # a factor of 0.5 looks like a constant
+    wanted = gradient(by_inverse, slice(7))
+    torch.testing.assert_close(gradient(by_inverse, slice(7), summed), wanted)
 
 
 def test_a_divisor_with_two_readings_is_refused_until_the_reduction_is_stated():

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from itertools import pairwise
 from typing import Any
 
@@ -41,6 +41,11 @@ from coterie.transport.control.messages import UserLoopEnded, WireMessage
 
 MAX_DROPPED_BATCHES = 20  # in a row: a gradient scaler has found its scale by then
 MAX_LATE_EPOCHS = 10_000  # that a script may begin after the run has ended
+NO_STEP_ERROR = (
+    "The script takes batches from the prepared loader without calling optimizer.step(). If it "
+    "skips batches that are smaller than batch_size, remove that check, because each agent "
+    "receives only its part of a batch."
+)
 
 
 class ScriptLoop:
@@ -88,6 +93,8 @@ class ScriptLoop:
         self.num_ignored_steps = 0  # on such batches
         self.has_missed_step = False  # whether it last began to read after a backward pass
         self._is_epoch_undone = False  # whether the worker has begun an epoch ahead of the script
+        self.is_peeking = False  # whether the script has begun an iteration and not yet stepped
+        self._discarded = ExitStack()
 
     # -- called by the worker ---------------------------------------------------------------------
 
@@ -161,13 +168,10 @@ class ScriptLoop:
 
     def enter_epoch(self, start_worker: StartWorker) -> None:
         """Begin an epoch, or continue one of which the script has only looked at a batch."""
-        match self._request:
-            case StepRequest(data_epoch) if self._num_given and not self.has_stepped:
-                self.num_epochs = data_epoch + 1
-                if self._is_untouched():  # the batch is given again
-                    self._num_given = 0
-            case _:
-                self.num_epochs += 1
+        self.end_peek()
+        self.num_epochs += 1
+        if not self.has_stepped and self._is_untouched():  # the batch is given again
+            self._num_given = 0
         self._num_late_epochs += self.is_over
         if self._num_late_epochs > MAX_LATE_EPOCHS:
             print("coterie: the run has ended, and so does this loop, which ignores me.should_stop")
@@ -197,8 +201,22 @@ class ScriptLoop:
     def undo_epoch(self) -> None:
         """Take back the start of an epoch; its first batch is given again in the next one."""
         self.has_missed_step = self.is_in_step and self.has_run_backward
-        self._is_epoch_undone = self.is_in_step
-        self.num_epochs, self._num_given = self.num_epochs - 1, 0
+        self.end_peek()
+        self._num_given = 0
+
+    def end_peek(self) -> None:
+        """Do not count an iteration that the script has left before its first step.
+
+        The script keeps the batch, and the epoch counts again if it steps on that batch.
+        """
+        if self.is_peeking:
+            self.is_peeking, self._is_epoch_undone = False, self.is_in_step
+            self.num_epochs -= 1
+        self._discarded.close()
+
+    def pass_over_batch(self) -> None:
+        """Leave out the current batch, without counting it as one that the script has skipped."""
+        self._num_dropped -= 1
 
     def raise_if_step_was_missed(self) -> None:
         """Raise TrainingError if the script computed a gradient on a batch without stepping."""
@@ -277,7 +295,16 @@ class ScriptLoop:
 
     @contextmanager
     def discarding(self) -> Iterator[None]:
-        """Discard what the loop computes on a batch meanwhile."""
+        """Discard what the loop computes on a batch meanwhile, or until `end_peek`.
+
+        A script may keep an iterator that it has read one batch from, which then never finishes.
+        """
+        with ExitStack() as self._discarded:
+            self._discarded.enter_context(self._restoring_model())
+            yield
+
+    @contextmanager
+    def _restoring_model(self) -> Iterator[None]:
         saved_buffers = [buffer.clone() for buffer in self.model.buffers()]
         self._is_discarding, self._versions_when_given = True, gradient_versions(self._parameters)
         self.seen_loss.clear()
@@ -295,6 +322,7 @@ class ScriptLoop:
         if self.is_reading and not self._num_given:
             self.num_ignored_steps += 1
             return
+        self.is_peeking = False
         if self.is_over or self._is_discarding:
             return
         if not isinstance(self._request, StepRequest) or not self._num_given:
@@ -302,6 +330,7 @@ class ScriptLoop:
                 "expected optimizer.step() after a batch of the prepared loader, found none since "
                 "the last step; step once for each batch, inside the loop over the loader"
             )
+        self.num_epochs, self._is_epoch_undone = self.num_epochs + self._is_epoch_undone, False
         if self._num_given < len(self._request.micro_batches):
             return
         self.weights.finish()
@@ -379,10 +408,10 @@ class ScriptLoop:
             or not gradients
             or not all(bool(g.isfinite().all()) for g in gradients)
         ):
-            self._num_dropped += self.has_run_backward  # else the script only looked at it
+            self._num_dropped += 1
             self._answer_request(self._dropped_error())
             return
-        raise self._missed_step_error()
+        raise self._missed_step_error() if self.has_run_backward else TrainingError(NO_STEP_ERROR)
 
     def _missed_step_error(self) -> TrainingError:
         return TrainingError(
@@ -395,6 +424,8 @@ class ScriptLoop:
         """For a batch that was skipped: an error only where the loop skips all."""
         if self._num_dropped <= MAX_DROPPED_BATCHES:
             return StepSkipped("the loop skipped a batch")
+        if not self.has_run_backward:
+            return NonFiniteError(NO_STEP_ERROR)
         return NonFiniteError(
             f"expected a step on one of {MAX_DROPPED_BATCHES} batches, found that the loop skipped "
             "all; lower the learning rate, or look for broken samples. To compute gradients "

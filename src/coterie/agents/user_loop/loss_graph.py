@@ -21,7 +21,11 @@ _LINEAR = {
 }
 _SELECTIONS = {"Index", "MaskedSelect"}
 _ELEMENTWISE = {*_LINEAR, "Mul", "Div", "Pow", "Abs", "Sqrt", "Exp", "Log", "Relu", "Clamp"}
-_OF_PENALTIES = {*_ELEMENTWISE, "Cat", "Slice", "Select", "Sum", "Mean", "LinalgVectorNorm"}
+_OF_PENALTIES = {
+    *_ELEMENTWISE,
+    *("Cat", "Slice", "Select", "Sum", "Mean", "LinalgVectorNorm", "Softmax", "LogSoftmax"),
+    *("Sigmoid", "LogSigmoid", "Tanh", "Hardtanh", "Softplus", "Log1P", "Expm1", "Reciprocal"),
+}
 
 
 @dataclass(frozen=True)
@@ -33,6 +37,11 @@ class SummedTerm:
     shape: tuple[int, ...] = ()  # of the values that are summed
     divisors: tuple[float, ...] = ()
     factors: tuple[float, ...] = ()
+
+    @property
+    def form(self) -> tuple[object, ...]:
+        """What recognises this term in later steps, where the script may use another loss."""
+        return self.path, _kind(self.node), len(self.divisors), len(self.factors)
 
 
 @dataclass(frozen=True)
@@ -143,10 +152,24 @@ def _scaled(term: SummedTerm, node: Any) -> SummedTerm:
         return term
     constant = _constant_of(node)
     if isinstance(constant, Tensor) and constant.numel() != 1:
-        return term
+        if _kind(node) != "Div" or not _may_be_counts(constant, term.shape):
+            return term
+        values = constant.unique()
+        constant = values if len(values) == 1 else math.inf  # which matches no batch
     if _kind(node) == "Div":
         return replace(term, divisors=(*term.divisors, abs(float(constant))))
     return replace(term, factors=(*term.factors, abs(float(constant))))
+
+
+def _may_be_counts(divisors: Tensor, shape: tuple[int, ...]) -> bool:
+    """Whether divisors may turn the sum of each column into its mean, as counts of labels do.
+
+    `shape` is that of the values that are divided before they are summed, or empty after the sum.
+    """
+    if not shape:
+        return True
+    is_per_sample = divisors.dim() == len(shape) and divisors.shape[0] == shape[0]
+    return not is_per_sample and bool(((divisors.float() + 1e-3) % 1 < 2e-3).all())
 
 
 def _with_inner_scale(term: SummedTerm) -> SummedTerm | None:
@@ -171,7 +194,7 @@ def _are_normalised(weights: Any, shape: tuple[int, ...]) -> bool:
 def _depends_on_samples(node: Any) -> bool:
     """Whether a term is computed from samples, unlike a penalty on the parameters alone."""
     waiting, seen = _children(node), set[Any]()
-    num_parameters, has_products = 0, False
+    num_parameters, num_constants, has_products = 0, 0, False
     while waiting:
         below = waiting.pop()
         if below in seen:
@@ -182,9 +205,13 @@ def _depends_on_samples(node: Any) -> bool:
             num_parameters += below.variable.numel()
         elif kind == "Mm" and len(children) == 2:
             has_products = True
+        elif kind == "Mul" and len(children) == 1:
+            num_constants = max(num_constants, math.prod(getattr(_constant_of(below), "shape", ())))
         elif kind not in _OF_PENALTIES:
             return True
         waiting += children
     # Samples that only multiply parameters elementwise show in the number of values.
+    if num_constants > num_parameters and not has_products:
+        return True
     is_reduction = _kind(node) == "Sum" or hasattr(node, "_saved_reduction")
     return is_reduction and not has_products and math.prod(_input_shape(node)) > num_parameters

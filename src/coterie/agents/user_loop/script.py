@@ -27,7 +27,7 @@ from coterie.agents.user_loop.data_fingerprint import take_fingerprint
 from coterie.agents.user_loop.dry_run import setup_from_script
 from coterie.agents.user_loop.gradient_clipping import take_over_clipping
 from coterie.agents.user_loop.handoff import EndRequest, LoopRequest, StepRequest
-from coterie.agents.user_loop.loop import ScriptLoop
+from coterie.agents.user_loop.loop import NO_STEP_ERROR, ScriptLoop
 from coterie.agents.user_loop.other_optimizers import OtherOptimizers
 from coterie.agents.user_loop.prints import ScriptPrints
 from coterie.agents.user_loop.rollouts import SteppedByScript, step_loader
@@ -175,6 +175,7 @@ class GroupAgent(ScriptAgent):
     def passes(self, num: int) -> Iterator[int]:
         if self._loop is None:
             raise JobError("expected me.prepare before me.passes, found none; move it up")
+        self._loop.end_peek()
         self._loop.num_epochs = self._loop.start_worker(self._start_worker)
         for number in range(self._loop.num_epochs, num):
             if self.should_stop:
@@ -220,12 +221,19 @@ class GroupAgent(ScriptAgent):
                 "expected a script that calls coterie.join() and me.prepare(...), and reads the "
                 "prepared loader, found one that ended without; add what is missing"
             )
-        if not self._loop.num_step_calls:
+        if self._loop.num_step_calls == self._loop.num_ignored_steps:
             self._loop.raise_if_step_was_missed()
+            if self._has_left_model_untrained():
+                raise TrainingError(NO_STEP_ERROR)
         if self._has_unshared_steps():
             self._warn(UNSHARED_STEPS_WARNING)
         self._scores.wait()
         self._loop.drain_requests(self._context.send)
+
+    def _has_left_model_untrained(self) -> bool:
+        """Whether the script was given batches, and ends the run before any agent has stepped."""
+        assert self._worker is not None
+        return self.has_had_batch() and not self.should_stop and not self._worker.learner.num_steps
 
     def _has_unshared_steps(self) -> bool:
         """Whether the script has left its loop between two synchronisations of local steps."""

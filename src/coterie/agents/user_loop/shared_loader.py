@@ -3,13 +3,15 @@
 An iteration in which the script takes optimizer steps is an epoch, and yields this agent's part of
 each batch. An iteration without steps, such as one that measures the training accuracy, yields all
 samples and is not counted. Under `torch.no_grad()` that is known at once; otherwise it shows when
-the script asks for more after its first batch.
+the script asks for more after its first batch. An iteration inside an epoch that has taken steps
+is expected to read only.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -36,6 +38,13 @@ RESIZED_ERROR = (
 )
 
 
+@dataclass(frozen=True)
+class _Iteration:
+    """An iteration over the loader that may be an epoch."""
+
+    num_earlier_step_calls: int
+
+
 class SharedLoader:
     """This agent's batches of a loader: each sample once in an epoch, over all agents.
 
@@ -58,9 +67,12 @@ class SharedLoader:
         self._fetcher = BatchFetcher(loader, self._samples, loop.likely_next_batch)
         self._first_sizes: dict[str, int] = {}  # in the first epoch
         self._trains_without_grad = False  # as a generator under no_grad that feeds the loop
+        self._open: _Iteration | None = None  # the one that gave the latest batch, until it ends
 
     def __iter__(self) -> Iterator[Any]:
-        if torch.is_grad_enabled() or self._trains_without_grad:
+        if self._open and self._loop.num_step_calls > self._open.num_earlier_step_calls:
+            num_skipped = yield from self._read(self._plain_batches())
+        elif torch.is_grad_enabled() or self._trains_without_grad:
             seen = yield from self._train(may_only_read=True)
             num_skipped = None if seen is None else (yield from self._read_rest(seen))
         else:
@@ -77,12 +89,17 @@ class SharedLoader:
         self._check_sizes()
         was_in_epoch, num_calls = loop.is_in_epoch, loop.num_step_calls
         loop.enter_epoch(self._start_worker)
+        self._open = iteration = _Iteration(num_calls)
+        loop.is_peeking = True
         self._fetcher.begin_epoch()
         try:
             while (indices := loop.next_batch()) is not None:
                 seen.append(indices)
+                self._open = iteration
                 if len(seen) > num_skipped:
                     yield self._training_batch(indices)
+                else:
+                    loop.pass_over_batch()
                 if may_only_read and len(seen) == loop.accumulate and loop.is_only_reading:
                     return seen
             if not seen:
@@ -92,8 +109,15 @@ class SharedLoader:
                     may_step_later = loop.has_run_backward and loop.accumulate > 1
                 if may_only_read and not may_step_later and loop.num_step_calls == num_calls:
                     return seen
+            loop.is_peeking = False
             return None
+        except GeneratorExit:
+            if self._open is iteration:
+                loop.end_peek()
+            raise
         finally:
+            if self._open is iteration:
+                self._open = None
             loop.is_in_epoch = was_in_epoch and loop.num_step_calls == num_calls
 
     def _read_rest(self, seen: list[Sequence[int]]) -> Generator[Any, None, int | None]:

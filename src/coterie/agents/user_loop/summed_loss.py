@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from torch import Tensor
@@ -100,6 +100,25 @@ def _is_whole(value: float) -> bool:
     return math.isfinite(value) and abs(value - round(value)) < 1e-3
 
 
+@dataclass(frozen=True)
+class _Judged:
+    """The verdict on a term, and the batch on which it was reached."""
+
+    verdict: Verdict
+    term: SummedTerm
+    num_samples: int
+
+    def revised(self, term: SummedTerm, num_samples: int) -> Verdict:
+        """The verdict on a later batch: a sum whose scale follows the batch is a mean after all."""
+        if self.verdict != "sum":
+            return self.verdict
+        before, now = math.prod(self.term.factors), math.prod(term.factors)
+        is_inverse = math.isclose(before * self.num_samples, now * num_samples, rel_tol=1e-5)
+        if before != now and num_samples != self.num_samples and is_inverse:
+            return "mean"
+        return "sum" if term.divisors == self.term.divisors else "unknown"
+
+
 class SummedLosses:
     """Scales the summed terms of one script's losses."""
 
@@ -111,7 +130,7 @@ class SummedLosses:
     ) -> None:
         self._reduction, self._sizes, self._warn = reduction, sizes or LoaderSizes(), warn
         # A term is judged once: later batches may have a size that makes a constant look like it.
-        self._verdicts: dict[tuple[int, ...], tuple[Verdict, tuple[float, ...]]] = {}
+        self._verdicts: dict[tuple[object, ...], _Judged] = {}
 
     @contextmanager
     def scaled(self, loss: Tensor, num_samples: int, factor: float) -> Iterator[bool]:
@@ -141,13 +160,14 @@ class SummedLosses:
     def _is_sum(self, term: SummedTerm, num_samples: int, is_needed: bool) -> bool:
         if not is_needed:  # with the whole batch, its size and the loader's cannot be told apart
             return judge(term, num_samples, self._sizes) == "sum"
-        known = self._verdicts.get(term.path)
-        if known is not None and (known[0] != "sum" or known[1] == term.divisors):
-            return known[0] == "sum"
-        verdict = "unknown" if known else judge(term, num_samples, self._sizes)
+        known = self._verdicts.get(term.form)
+        if known is None:
+            verdict = judge(term, num_samples, self._sizes)
+        elif (verdict := known.revised(term, num_samples)) == known.verdict:
+            return verdict == "sum"
         if verdict == "ambiguous":
             raise JobError(AMBIGUOUS_ERROR.format(divisor=self._sizes.batch_size))
         if verdict != "mean":
             self._warn(SUM_NOTICE if verdict == "sum" else UNKNOWN_WARNING)
-        self._verdicts[term.path] = verdict, term.divisors
+        self._verdicts[term.form] = _Judged(verdict, replace(term, node=None), num_samples)
         return verdict == "sum"
