@@ -20,6 +20,7 @@ from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.agents.user_loop import loop
 from coterie.agents.user_loop.api import SingleAgent
 from coterie.agents.user_loop.script import ScriptContext, run_script
+from coterie.agents.user_loop.script_files import ScriptFiles, ScriptStatus
 from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
 from coterie.engines.launch import script_job
@@ -714,3 +715,24 @@ def test_an_agent_that_starts_late_may_look_at_a_batch(
 def test_a_script_that_skips_every_partial_batch_is_refused(tmp_path: Path) -> None:
     skipping = LOOP.replace("        loss =", "        if len(x) != 5: continue\n        loss =")
     assert run_one_epoch(tmp_path, HEAD + skipping)[0] == loop.NO_STEP_ERROR
+
+
+def test_a_member_without_samples_keeps_the_files_of_those_that_trained(tmp_path: Path) -> None:
+    path = tmp_path / "average.pt"
+    torch.save("trained", path)
+    both = messages.Membership(version=1, members=("agent-1", "agent-0"), store_endpoint="")
+    orders = Orders(both, offer_epoch(0), offer_epoch(1), STOP)
+    run(tmp_path, HEAD + LOOP + "torch.save('mine', sys.argv[2])", orders, "1", str(path))
+    assert "pass 0 2" not in orders.kinds()
+    assert torch.load(path) == "trained"
+
+
+def test_a_file_that_appears_while_an_idle_agent_saves_is_kept(tmp_path: Path) -> None:
+    path = tmp_path / "average.pt"
+
+    def save(partial: Path) -> None:
+        partial.write_text("mine")
+        path.write_text("trained")
+
+    ScriptFiles(lambda: ScriptStatus.BEHIND).write(path, save)
+    assert [each.read_text() for each in tmp_path.iterdir()] == ["trained"]

@@ -95,6 +95,7 @@ class ScriptLoop:
         self._is_epoch_undone = False  # whether the worker has begun an epoch ahead of the script
         self.is_peeking = False  # whether the script has begun an iteration and not yet stepped
         self._discarded = ExitStack()
+        self.is_idle = False  # whether the script's latest step was on a batch that does not count
 
     # -- called by the worker ---------------------------------------------------------------------
 
@@ -322,7 +323,7 @@ class ScriptLoop:
         if self.is_reading and not self._num_given:
             self.num_ignored_steps += 1
             return
-        self.is_peeking = False
+        self.is_peeking, self.is_idle = False, self._is_discarding
         if self.is_over or self._is_discarding:
             return
         if not isinstance(self._request, StepRequest) or not self._num_given:

@@ -113,7 +113,7 @@ class GroupAgent(ScriptAgent):
         agents = self._context.job.agents
         is_alone = agents.num_requested == 1 and not agents.remote
         others = OtherOptimizers(lambda: None if is_alone else self._loop, self._warn)
-        with self._seeds.common(), others.watched(), guard_files(lambda: self.status):
+        with self._seeds.common(), others.watched(), guard_files(self._file_status):
             yield
 
     def _warn(self, text: str) -> None:
@@ -140,8 +140,17 @@ class GroupAgent(ScriptAgent):
         if self._loop.is_stopped:
             return ScriptStatus.STOPPED
         if self._loop.is_over and self.name not in self._worker.membership.members:
-            return ScriptStatus.IDLE_AT_END
+            return ScriptStatus.IDLE
         return ScriptStatus.BEHIND if self._loop.is_behind else ScriptStatus.CURRENT
+
+    def _file_status(self) -> ScriptStatus:
+        """A member without samples has the weights, but no moving average of them, for example.
+
+        The first agent always writes, since a script may save on that agent only.
+        """
+        is_idle = self._loop is not None and self._loop.is_idle and not self.is_first
+        status = self.status
+        return ScriptStatus.IDLE if is_idle and status is ScriptStatus.CURRENT else status
 
     def tell(self, loss: Tensor | float) -> None:
         if self._loop is not None:

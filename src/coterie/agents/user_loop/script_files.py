@@ -25,7 +25,7 @@ class ScriptStatus(Enum):
 
     CURRENT = auto()
     BEHIND = auto()  # it repeats epochs that others have trained, with later weights
-    IDLE_AT_END = auto()  # it has received the final weights without training them
+    IDLE = auto()  # it has received the current weights without training them
     STOPPED = auto()  # its weights may be outdated
 
 
@@ -49,8 +49,9 @@ class ScriptFiles:
         partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
         try:
             save(partial)
-            self._own_times_ns[path] = partial.stat().st_mtime_ns
-            os.replace(partial, path)
+            if self._may_write(path):  # an agent that has trained may have saved meanwhile
+                self._own_times_ns[path] = partial.stat().st_mtime_ns
+                os.replace(partial, path)
         finally:
             partial.unlink(missing_ok=True)
 
@@ -63,7 +64,7 @@ class ScriptFiles:
         found = path.stat()
         is_from_earlier_run = found.st_mtime < self._started_at_s
         is_own = found.st_mtime_ns == self._own_times_ns.get(path)
-        return is_own or (status is ScriptStatus.IDLE_AT_END and is_from_earlier_run)
+        return is_own or (status is ScriptStatus.IDLE and is_from_earlier_run)
 
 
 _files: ContextVar[ScriptFiles] = ContextVar("files")
