@@ -80,7 +80,9 @@ def test_invalid_http_is_refused_in_json():
 
 
 @pytest.mark.parametrize("error", [None, StopIteration(), SystemExit(1), ValueError("\ud800")])
-def test_any_failure_is_answered_in_json(error):
+def test_any_failure_is_answered_in_json(error, caplog):
+    caplog.set_level("CRITICAL", "coterie.serving")  # pytest-xdist cannot report a lone surrogate
+
     class Failing(SumModel):
         def predict(self, inputs):
             if error is not None:
