@@ -11,7 +11,9 @@ import pytest
 import torch
 from PIL import Image
 from safetensors.torch import load_file, save_file
+from typer.testing import CliRunner
 
+from coterie.cli import app
 from coterie.errors import JobError
 from coterie.serving.export import export_model
 from coterie.serving.export_folder import export_folder
@@ -118,13 +120,13 @@ def test_a_sentence_model_keeps_the_outputs_of_its_transformer(tmp_path):
     assert [spec.name for spec in open_model(tmp_path, use={"pooling": True}).outputs] == names[2:]
 
     async def infer(name):
-        app, outputs = ServingApp(model), [{"name": name}]
+        server, outputs = ServingApp(model), [{"name": name}]
         tensors = [{"name": "input", "datatype": "BYTES", "shape": [1], "data": [t]} for t in texts]
         path = f"/v2/models/{model.name}/infer"
         found = await asyncio.gather(
-            *(ask(app, "POST", path, {"inputs": [each], "outputs": outputs}) for each in tensors)
+            *(ask(server, "POST", path, {"inputs": [each], "outputs": outputs}) for each in tensors)
         )
-        app.close()
+        server.close()
         return [each.json["outputs"][0]["data"] for each in found]
 
     batch_sizes = []
@@ -136,6 +138,19 @@ def test_a_sentence_model_keeps_the_outputs_of_its_transformer(tmp_path):
     for text, found_tokens, embedding in zip(texts, tokens, embeddings, strict=True):
         assert np.allclose(found_tokens, reference(text).ravel(), atol=1e-5)
         assert np.allclose(embedding, reference(text)[0].mean(0), atol=1e-5)
+
+
+def test_a_table_holds_only_the_embedding_and_json_holds_all_outputs(tmp_path):
+    folder, texts = tmp_path / "model", tmp_path / "texts.txt"
+    save(folder, bert("BertModel"))
+    list_modules(folder)
+    texts.write_text("good\nbad film\n")
+    for name in ("out.csv", "out.json"):
+        CliRunner().invoke(app, ["predict", str(folder), str(texts), "--out", str(tmp_path / name)])
+    found = json.loads((tmp_path / "out.json").read_text())
+    assert [len(each["last_hidden_state"]) for each in found] == [3, 4]
+    table = np.loadtxt(tmp_path / "out.csv", delimiter=",", skiprows=1)
+    assert np.allclose(table, [each["sentence_embedding"] for each in found], atol=1e-5)
 
 
 def test_a_module_that_cannot_be_applied_is_reported(tmp_path, capsys):
