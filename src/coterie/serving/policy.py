@@ -232,8 +232,12 @@ def _needs_mask_input(task: ReinforcementTask) -> bool:
     return any(largest_W[games.forbidden_columns(spaces)].any() for largest_W, spaces in rows)
 
 
-def _output(module: nn.Module, policy: Policy, input: Tensor) -> Tensor:
-    return policy(module, input, None)[OUTPUT]
+def _output(
+    module: nn.Module, policy: Policy, input: Tensor | None = None, **named: Tensor
+) -> Tensor:
+    # Each network has its own name for this argument.
+    (observations,) = named.values() if input is None else (input,)
+    return policy(module, observations, None)[OUTPUT]
 
 
 def _served(

@@ -64,6 +64,7 @@ MEANS = {
     "divided": lambda m, x, y: m(x).square().sum() / len(x),
     "halved": lambda m, x, y: m(x).square().sum() / (2 * len(x)),
     "multiplied": lambda m, x, y: 1 / (2 * len(x)) * m(x).square().sum(),
+    "weighted and multiplied": lambda m, x, y: 0.4 / len(x) * m(x).square().sum(),
     "divided first": lambda m, x, y: (m(x).square() / len(x)).sum(),
     "by all values": lambda m, x, y: m(x).square().sum() / (3 * len(x)),
     "normalised weights": lambda m, x, y: (m(x)[:, 0] * (torch.ones(len(x)) / len(x))).sum(),

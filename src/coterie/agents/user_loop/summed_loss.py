@@ -88,12 +88,21 @@ def _judge_divisor(value: float, term: SummedTerm, num_samples: int, sizes: Load
 
 def _judge_factor(value: float, term: SummedTerm, num_samples: int, sizes: LoaderSizes) -> Verdict:
     """A factor is the weight of its term, unless it looks like one over a count."""
+    if not _is_round(value) and _is_round(value * num_samples) and not _is_whole(value):
+        return "mean"  # such as 0.3 / len(x)
+    if value == 0.5 and num_samples == 2:
+        return "unknown"
     if not 0 < value < 0.5 or not _is_whole(1 / value):
         return "sum"
-    if not math.isclose(value, float(f"{value:.2g}"), rel_tol=1e-6):
+    if not _is_round(value):
         return _judge_divisor(1 / value, term, num_samples, sizes)
     counts = (num_samples, 2 * num_samples, math.prod(term.shape))
     return "unknown" if round(1 / value) in counts else "sum"
+
+
+def _is_round(value: float) -> bool:
+    """Whether a number has at most two significant digits, as people write a weight."""
+    return math.isclose(value, float(f"{value:.2g}"), rel_tol=1e-6)
 
 
 def _is_whole(value: float) -> bool:
