@@ -158,9 +158,7 @@ def test_a_sample_that_is_called_total_stays():
     [
         'id,text\n1,"Dear Ann,\nthanks, and goodbye"\n2,fine\n',
         'text,stars\n"Well, yes\nno",5\nfine,3\n',
-        'text,label\n"Well, yes\nno",good\n"One\ntwo",bad\n',
-        'text\n"One\ntwo"\n"He said ""no""."\n',
-        'text\n"One\ntwo"\n"Three\nfour"\n"Five\nsix"\n',
+        'text,label\n"One\ntwo",bad\n',
     ],
 )
 def test_ordinary_texts_of_several_lines_cause_no_warning(text):
@@ -176,6 +174,8 @@ def test_ordinary_texts_of_several_lines_cause_no_warning(text):
         'text,label\n"Great,good\na screen of 5",bad\n',
         'id,text\n1,"Great\n2,a screen of 5"\n3,"One\ntwo"\n',
         'id,text\n1,"Great\n,a screen of 5"\n',
+        'text,label\nx,"y\n""x,y"\nx,y\n',
+        'text\n"One\ntwo"\n"Three\nfour"\n"Five\nsix"\n',
         'id,text\nr1,"\nr2,"\nr3,"\nr4,"\nr5,"\nr6,"\n',
     ],
 )

@@ -15,7 +15,6 @@ from coterie.serving.table_numbers import is_missing, is_number
 SEPARATORS = "\t;|,"  # the comma comes last, because it also occurs inside numbers
 MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
 NUM_PREVIEW_RECORDS = 200
-MIN_MULTILINE_TEXTS = 3  # that show that the quotes in a single column are intended
 
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(\r\n|\r|\n)')  # as Excel reads it
 _QUOTED = re.compile(r'"[^"]*"')
@@ -76,17 +75,8 @@ class CsvText:
 
     def joined_rows(self, records: Sequence[Record]) -> list[Record]:
         """Return the records that may be several rows between two stray quotes."""
-        spanning = [record for record in records if record.last_line > record.line]
-        joined = [record for record in spanning if self._has_a_row_in_each_line(record)]
-        if not joined:
-            return []
-        # Stray quotes are unlikely in a file whose writer evidently quotes its texts.
-        is_quoted = (
-            len(joined) < len(spanning)
-            or sum(len(record.cells) == 1 for record in spanning) >= MIN_MULTILINE_TEXTS
-            or any(map(self._escapes_a_quote, records))
-        )
-        return [each for each in joined if not is_quoted or any(map(is_number, each.cells))]
+        spanning = (record for record in records if record.last_line > record.line)
+        return [record for record in spanning if self._has_a_row_in_each_line(record)]
 
     def _has_a_row_in_each_line(self, record: Record) -> bool:
         """Whether each line has all cells, with no word in the place of a number."""
@@ -98,10 +88,6 @@ class CsvText:
         return all(
             len(row) >= width and not any(_is_word(row[place]) for place in places) for row in rows
         )
-
-    def _escapes_a_quote(self, record: Record) -> bool:
-        cells = (cell.replace('"', '""') for cell in record.cells if '"' in cell)
-        return any(f'"{cell}"' in "".join(self._lines_of(record)) for cell in cells)
 
     def _lines_of(self, record: Record) -> Sequence[str]:
         return self.lines[record.line - self.first_line : record.last_line - self.first_line + 1]
