@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
+import torch
 from torch import Tensor
 
 SUM_REDUCTION = 2  # of torch's loss functions
@@ -55,7 +56,6 @@ class LossTerms:
 def find_terms(loss: Tensor, num_samples: int) -> LossTerms:
     """Split a loss into its terms; `num_samples` is the size of its batch.
 
-    >>> import torch
     >>> layer = torch.nn.Linear(3, 1)
     >>> loss = layer(torch.ones(5, 3)).square().sum() / 4 + layer.weight.square().sum()
     >>> [(term.shape, term.divisors) for term in find_terms(loss, 5).sums]
@@ -154,7 +154,7 @@ def _scaled(term: SummedTerm, node: Any) -> SummedTerm:
     if isinstance(constant, Tensor) and constant.numel() != 1:
         if _kind(node) != "Div" or not _may_be_counts(constant, term.shape):
             return term
-        values = constant.unique()
+        values = torch.unique(constant)
         constant = values if len(values) == 1 else math.inf  # which matches no batch
     if _kind(node) == "Div":
         return replace(term, divisors=(*term.divisors, abs(float(constant))))
