@@ -77,7 +77,7 @@ class OwnerAgent:
         return terms.model_copy(update=known)
 
     def warnings(self) -> list[str]:
-        """What the user should know before the first round. It is found on the owner's data."""
+        """Return warnings about the privacy settings, based on checks of the owner's data."""
         if self.job.privacy is None or not self.job.privacy.protects_records:
             return []
         text = batch_dependence_warning(self.task, self.trainer.model, self.job.batch)

@@ -57,7 +57,7 @@ class CsvTable:
         return np.array([each[mark] for each in values], np.float64).reshape(len(self.rows), -1)
 
     def number_notes(self) -> list[str]:
-        """Return a warning if `numbers` takes 1.250 for 1.25 in a table that may mean 1250."""
+        """Return a warning if a decimal point, as in 1.250, could be a thousands separator."""
         values = self._readings.values()
         if self.separator == "," or any(None in each for each in values):
             return []

@@ -56,7 +56,7 @@ def fit_array(values: Any, spec: TensorSpec, num_samples: int | None = None) -> 
 def convert_numbers(
     values: NDArray[Any], dtype: np.dtype[Any], locate: Callable[[Shape], str]
 ) -> NDArray[Any]:
-    """Convert finite numbers to a dtype; the JobError for any other calls `locate` on its index."""
+    """Convert values to a dtype. Raise JobError, naming its place, for one that does not fit."""
     with np.errstate(invalid="ignore", over="ignore"):
         converted = values.astype(dtype, copy=False)
     is_wrong = ~np.isfinite(converted) if dtype.kind == "f" else converted != values

@@ -76,7 +76,7 @@ def transform_of(job: Job, task: NamedTask | None = None) -> Transform | None:
 
 
 def with_transformed_tables(task: NamedTask, transform: Transform | None) -> NamedTask:
-    """The same task on transformed tables."""
+    """Return the task with the transform applied to its `read_table` datasets."""
     changes = {}
     for role in ("train", "test", "anomalies") if transform else ():
         if (given := task.args.get(role)) is None:

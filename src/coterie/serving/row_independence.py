@@ -34,7 +34,7 @@ UNSTEADY = "the output {} differs between identical calls, so the model is rando
 
 @dataclass(frozen=True)
 class Trial:
-    """How a model is tried. The defaults suit float32 on a CPU."""
+    """Settings for the test of row independence. The defaults suit float32 on a CPU."""
 
     tolerance: float = 1e-4  # for rounding, relative to the largest value of an output
     tries_large_integers: bool = True  # on a GPU, an index out of range ends the process

@@ -1,4 +1,4 @@
-"""Applies the pooling and the later modules that a sentence-transformers folder lists.
+"""Computes sentence embeddings with the modules that a sentence-transformers folder lists.
 
 Legend of shape suffixes: B texts of a batch, T tokens, D features.
 """
@@ -39,7 +39,7 @@ ACTIVATIONS: dict[str, Callable[[], nn.Module]] = {
 
 @dataclass(frozen=True)
 class TextSettings:
-    """What a folder prescribes for a text before it is tokenized."""
+    """The text preprocessing that a sentence-transformers folder specifies."""
 
     max_tokens: int | None = None
     prompt: str = ""

@@ -1,4 +1,4 @@
-"""The gradient of each record, as a function of the model and of that record alone.
+"""Computes per-sample gradients that cannot depend on the other records of a batch.
 
 Each record is collated alone, and passes through the model and the loss as a batch of one.
 `torch.vmap` does that for many records at once. It keeps them apart by construction, and raises an
@@ -115,7 +115,7 @@ class RecordGradients:
         return torch.stack(rows)
 
     def _vectorized(self, model: nn.Module, records: Sequence[_Record]) -> Tensor | None:
-        """The result of `_in_loop` for records of equal shapes; None where it could differ."""
+        """Compute per-sample gradients with `vmap`, or return None if the loop is needed."""
         if any(map(_has_hooks, trained_parameters(model))) or KerasParts(model).generator_states:
             return None
         caller, device = _Caller(model, self._summed_loss), device_of(model)
@@ -218,7 +218,7 @@ def _group_by_shape(records: Iterator[_Record]) -> list[list[_Record]]:
 
 
 def _has_hooks(parameter: Tensor) -> bool:
-    """Whether a parameter has gradient hooks. If torch no longer tells, it is assumed to."""
+    """Return whether a parameter has gradient hooks, or True if PyTorch does not expose them."""
     names = ("_backward_hooks", "_post_accumulate_grad_hooks")
     return any(getattr(parameter, name, True) for name in names)
 

@@ -211,3 +211,9 @@ def test_a_file_of_another_model_and_wrong_use_are_refused(tmp_path: Path) -> No
         me.load(tmp_path / "state")
     with pytest.raises(CheckpointError, match=r"expected a file of me.save for this model at"):
         me.load(tmp_path / "none")
+
+
+def test_alone_an_accumulating_loader_uses_a_new_collate_function() -> None:
+    _, _, loader, _ = coterie.join().prepare(*things(), accumulate=2)
+    loader.collate_fn = len
+    assert list(loader) == [2, 2]

@@ -183,3 +183,14 @@ def test_alone_the_uneven_batches_of_a_summed_loss_are_not_reweighted():
         model(x).sum().backward()
         optimizer.step()
     torch.testing.assert_close(model.weight[0], -X.sum(0))
+
+
+def test_a_loss_with_more_sums_than_are_searched_is_refused(monkeypatch):
+    monkeypatch.setattr(loss_graph, "MAX_VISITED_NODES", 8)
+
+    def many(model, x, y):
+        return sum(SUMS["cross-entropy"](model, x, y) for _ in range(20))
+
+    with pytest.raises(JobError, match="too many terms"):
+        combined(many)
+    torch.testing.assert_close(combined(many, reduction="sum")[0], gradient(many))

@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.agents.user_loop.gradient_clipping import Clip, take_over_clipping
+from coterie.agents.user_loop.loader_proxy import LoaderProxy
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
 from coterie.agents.user_loop.optimizer_proxy import (
@@ -30,8 +31,10 @@ from coterie.tasks.loss_weights import script_weight
 from coterie.training.parameter_vector import named_parameters
 
 
-class AccumulatingLoader:
+class AccumulatingLoader(LoaderProxy):
     """Counts a loader's batches: a step is due after `num_per_step`, and after an epoch's last."""
+
+    _own_attributes = ("weights", "clips", "is_gradient_used", "summed_losses")
 
     def __init__(
         self, loader: Any, num_per_step: int, model: nn.Module, weights: MicroBatchWeights
@@ -101,9 +104,6 @@ class AccumulatingLoader:
 
     def __len__(self) -> int:
         return len(self._loader)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
 
 
 class AccumulatingOptimizer(OptimizerProxy):

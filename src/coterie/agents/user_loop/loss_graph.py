@@ -41,7 +41,7 @@ class SummedTerm:
 
     @property
     def form(self) -> tuple[object, ...]:
-        """What recognises this term in later steps, where the script may use another loss."""
+        """A key that identifies this term in later steps, even if the script changes its loss."""
         return self.path, _kind(self.node), len(self.divisors), len(self.factors)
 
 
@@ -51,6 +51,7 @@ class LossTerms:
 
     sums: list[SummedTerm]
     has_means: bool
+    is_complete: bool = True  # False if the graph was too large to be read to its end
 
 
 def find_terms(loss: Tensor, num_samples: int) -> LossTerms:
@@ -61,16 +62,20 @@ def find_terms(loss: Tensor, num_samples: int) -> LossTerms:
     >>> [(term.shape, term.divisors) for term in find_terms(loss, 5).sums]
     [((5, 1), (4.0,))]
     """
+    waiting = [SummedTerm(loss.grad_fn)]
     try:
-        found = list(_terms(SummedTerm(loss.grad_fn), num_samples))
+        found = list(_terms(waiting, num_samples))
     except AttributeError:
         return LossTerms([], has_means=True)
-    return LossTerms([term for term in found if term is not None], has_means=None in found)
+    sums = [term for term in found if term is not None]
+    return LossTerms(sums, has_means=len(sums) < len(found), is_complete=not waiting)
 
 
-def _terms(root: SummedTerm, num_samples: int) -> Iterator[SummedTerm | None]:
-    """Walk down through linear operations: each sum over samples, and None for each other term."""
-    waiting = [root]
+def _terms(waiting: list[SummedTerm], num_samples: int) -> Iterator[SummedTerm | None]:
+    """Yield each sum over samples, and None for each other term of the loss.
+
+    The search follows linear operations only. Nodes that it does not reach stay in `waiting`.
+    """
     for _ in range(MAX_VISITED_NODES):
         if not waiting:
             return
@@ -173,7 +178,7 @@ def _may_be_counts(divisors: Tensor, shape: tuple[int, ...]) -> bool:
 
 
 def _with_inner_scale(term: SummedTerm) -> SummedTerm | None:
-    """Add what scales the values before they are summed; None if their weights make a mean."""
+    """Add the factors that are applied before the sum, or return None for a weighted mean."""
     for node in _elementwise_chain(term.node) if _kind(term.node) == "Sum" else ():
         if _kind(node) not in _LINEAR and not _is_scaling(node):
             break
@@ -186,7 +191,7 @@ def _with_inner_scale(term: SummedTerm) -> SummedTerm | None:
 
 
 def _are_normalised(weights: Any, shape: tuple[int, ...]) -> bool:
-    """Whether there are weights for all samples that add up to one."""
+    """Return whether the weights cover the batch and sum to one, which makes a weighted mean."""
     has_all = weights.dim() == len(shape) and weights.shape[0] == shape[0]
     return has_all and weights.is_floating_point() and abs(float(weights.sum()) - 1) < 1e-3
 

@@ -240,7 +240,7 @@ class GroupAgent(ScriptAgent):
         self._loop.drain_requests(self._context.send)
 
     def _has_left_model_untrained(self) -> bool:
-        """Whether the script was given batches, and ends the run before any agent has stepped."""
+        """Return whether the script read batches but ended before any optimizer step was taken."""
         assert self._worker is not None
         return self.has_had_batch() and not self.should_stop and not self._worker.learner.num_steps
 

@@ -21,7 +21,7 @@ import torch
 
 
 class ScriptStatus(Enum):
-    """How the place where a script stands relates to the weights that it holds."""
+    """Describes whether a script's weights match the epoch that the script has reached."""
 
     CURRENT = auto()
     BEHIND = auto()  # it repeats epochs that others have trained, with later weights

@@ -18,6 +18,7 @@ import torch
 from torch.utils.data import DataLoader, SequentialSampler
 
 from coterie.agents.user_loop.handoff import StartWorker
+from coterie.agents.user_loop.loader_proxy import LoaderProxy
 from coterie.agents.user_loop.loop import ScriptLoop
 from coterie.agents.user_loop.micro_batches import split_batch
 from coterie.agents.user_loop.prefetch import BatchFetcher, fetch_batch
@@ -45,12 +46,14 @@ class _Iteration:
     num_earlier_step_calls: int
 
 
-class SharedLoader:
+class SharedLoader(LoaderProxy):
     """This agent's batches of a loader: each sample once in an epoch, over all agents.
 
     An epoch whose samples all went to others has one small batch that does not count, since
     scripts print its loss, or divide by the number of batches.
     """
+
+    _loader: DataLoader[Any]
 
     def __init__(
         self,
@@ -141,7 +144,7 @@ class SharedLoader:
         return None
 
     def _read(self, batches: Iterable[Any]) -> Generator[Any, None, int | None]:
-        """Yield batches outside of training.
+        """Yield batches that the script only reads, for example to evaluate the model.
 
         If the script steps on one after all, that step is ignored, and the number of batches before
         it is returned: the script has skipped them.
@@ -194,13 +197,3 @@ class SharedLoader:
     def __len__(self) -> int:
         """Batches of an epoch over all agents together, which is its number of steps."""
         return math.ceil(len(self._samples) / self._batch_size)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Pass changes, such as another `collate_fn`, on to the loader."""
-        if name.startswith("_"):
-            super().__setattr__(name, value)
-        else:
-            setattr(self._loader, name, value)

@@ -30,6 +30,10 @@ UNKNOWN_WARNING = (
     "over samples. If that number is a count, such as of tokens, pass it to me.weigh before "
     'loss.backward(). If it is a constant, pass reduction="sum" to me.prepare.'
 )
+TOO_MANY_TERMS_ERROR = (
+    "The loss has too many terms for Coterie to find all of its sums over the batch. Pass "
+    'reduction="sum" or reduction="mean" to me.prepare.'
+)
 AMBIGUOUS_ERROR = (
     "The loss is a sum divided by {divisor:g}, which is both the loader's batch size and twice the "
     "samples of this agent, so Coterie cannot tell how to combine gradients. Pass "
@@ -143,7 +147,7 @@ class SummedLosses:
 
     @contextmanager
     def scaled(self, loss: Tensor, num_samples: int, factor: float) -> Iterator[bool]:
-        """Multiply the gradients of sums by `factor` meanwhile; whether the whole loss is a sum."""
+        """Scale the gradients of summed terms by `factor`, and yield whether all terms are sums."""
         nodes, is_sum = self._find_sums(loss, num_samples, is_needed=factor != 1.0)
 
         def scale(gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
@@ -163,6 +167,8 @@ class SummedLosses:
             return {loss.grad_fn}, True
         terms = find_terms(loss, num_samples)
         sums = [term for term in terms.sums if self._is_sum(term, num_samples, is_needed)]
+        if sums and is_needed and not terms.is_complete:
+            raise JobError(TOO_MANY_TERMS_ERROR)
         is_sum = bool(sums) and len(sums) == len(terms.sums) and not terms.has_means
         return {term.node for term in sums}, is_sum
 

@@ -17,6 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
+from coterie.agents.user_loop.loader_proxy import LoaderProxy
 from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.multi_optimizer import (
     JointStep,
@@ -113,7 +114,7 @@ class PreparedObjects:
         return self
 
 
-class DeviceLoader:
+class DeviceLoader(LoaderProxy):
     """A loader that moves batches to a device, and tells its dataset the number of each epoch.
 
     Of its workers, one alone reads a `Streamed` dataset.
@@ -141,16 +142,6 @@ class DeviceLoader:
 
     def __len__(self) -> int:
         return len(self._loader)
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        """Pass changes, such as another `collate_fn`, on to the loader."""
-        if name.startswith("_"):
-            super().__setattr__(name, value)
-        else:
-            setattr(self._loader, name, value)
 
 
 def wrap_optimizers(prepared: PreparedObjects, loop: ScriptLoop) -> dict[int, Optimizer]:

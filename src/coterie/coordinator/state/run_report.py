@@ -41,7 +41,7 @@ def progress_report(run: Run) -> dict[str, Any]:
 
 
 def _ideal_per_s(run: Run, names: Iterable[str]) -> float | None:
-    """The sum of agents' speeds alone; None for a script, whose own loop is never timed alone."""
+    """Return the sum of the agents' standalone speeds, or None for a user's script."""
     return None if run.job.script else sum(map(run.measurements.solo_per_s, names))
 
 
@@ -56,7 +56,7 @@ def _measured_vs_equal(run: Run) -> float | None:
 
 
 def _predicted_vs_equal(planning: PlanningState) -> float | None:
-    """The same ratio from two predictions, so that the error that they share cancels."""
+    """Return the predicted speed of the plan divided by the predicted speed of equal shares."""
     plan, equal_per_s = planning.plan, planning.equal_shares_per_s
     if plan is None or not equal_per_s or len(plan.shares) < 2:
         return None

@@ -129,7 +129,7 @@ class SimulatedLink:
         self._at_work.clear()
 
     def _isolation(self) -> AbstractContextManager[object]:
-        """What the shared model remembers of a guest would reach the run's weights unprotected."""
+        """Return a context that undoes the state that a guest leaves in the shared model."""
         owner = self._owner
         if owner.job.privacy is None or not owner.job.privacy.protects_guests:
             return nullcontext()

@@ -61,4 +61,4 @@ async def send_or_refuse(
 
 
 def _ignore(is_watching: bool) -> None:
-    """Other servers, such as Ray Serve, cancel an abandoned request themselves."""
+    """Do nothing, because servers such as Ray Serve cancel abandoned requests themselves."""

@@ -29,7 +29,7 @@ class Part:
 
     @property
     def columns(self) -> slice:
-        """Where it is in the flattened observation."""
+        """The slice of the flattened observation that holds this array."""
         return slice(self.start, self.start + math.prod(self.shape))
 
     @property
@@ -54,7 +54,7 @@ class Part:
 
     @property
     def divisor(self) -> int:
-        """By which its values are divided before a network reads them.
+        """The number by which this array is divided before the network reads it.
 
         >>> [Part(0, (7, 7), max_byte).divisor for max_byte in (None, 10, 255)]
         [1, 1, 255]

@@ -21,7 +21,7 @@ NUM_STEPS = 64
 
 
 class Sample(NamedTuple):
-    """What some steps have shown."""
+    """The range of observations, and whether action masks appeared, in a few random steps."""
 
     largest: NDArray[Any]  # of each number of an observation
     has_masks: bool

@@ -126,7 +126,7 @@ class ActionMap:
 def spaces_of(
     observations: ObservationMap, actions: ActionMap, mask_columns: slice | None = None
 ) -> Spaces:
-    """What a policy has to know of both maps."""
+    """Describe the observation and action spaces for a policy."""
     return Spaces(
         observations.shape,
         actions.num_choices,

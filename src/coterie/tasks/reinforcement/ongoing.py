@@ -76,7 +76,7 @@ class OngoingEpisodes:
 
     @property
     def spaces(self) -> Spaces:
-        """Those of the environments, once they have begun."""
+        """The observation and action spaces, which are available after `begin`."""
         assert self._environments is not None
         return self._environments.spaces
 

@@ -22,7 +22,7 @@ def patch(module: nn.Module, name: str, function: Callable[..., Any], *args: Any
 
 
 def unpatch(module: nn.Module, name: str) -> Patch | None:
-    """Remove such a method and return it."""
+    """Remove and return the method that `patch` added to the module, if there is one."""
     found = vars(module).get(name)
     return vars(module).pop(name) if isinstance(found, Patch) else None
 
