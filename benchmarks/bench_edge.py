@@ -14,12 +14,12 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from coterie.config.job import parse_job
-from coterie.engines.federation.simulated import SimulatedLink, simulated_data
 from coterie.federation.messages import Train
 from coterie.federation.offline import OfflineGuest
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
 from coterie.federation.shared_values import to_bytes
+from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.tasks.supervised import Supervised
 
 NUM_GUESTS, NUM_SEEDS = 5, 5

@@ -34,10 +34,10 @@ from benchmarks.bad_replies import BAD_REPLIES, spoil
 from coterie.cli import app
 from coterie.config.federation import Rule
 from coterie.config.job import parse_job
-from coterie.engines.federation.run import run_federation
-from coterie.engines.federation.simulated import SimulatedLink, simulated_data
 from coterie.federation.owner import OwnerAgent
+from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.federation.splits import split_among
+from coterie.launch.federation_server import run_federation
 from coterie.runs import checkpoint, event_log
 from coterie.tasks import Supervised, digits
 

@@ -26,8 +26,8 @@ import numpy as np
 from bench_reinforcement import EXAMPLES, spread
 
 from coterie.config.job import Agents, Drill, load_job
-from coterie.engines.launch import launch
 from coterie.engines.processes.local_processes import THROTTLED_FRACTION
+from coterie.launch.choose_trainer import launch
 from coterie.machine.resources import granted_cores
 from coterie.machine.throttle import CgroupThrottle
 from coterie.runs.audit import audit

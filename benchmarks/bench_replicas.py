@@ -24,12 +24,12 @@ import psutil
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from coterie.engines.serve import ReplicaService
 from coterie.machine.throttle import CgroupThrottle
 from coterie.serving.figures import quantile
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.routing import Routing
 from coterie.serving.replicas.wire import Request, answer_from_frames
+from coterie.serving.serve import ReplicaService
 
 CORES = {"replica-0": 0.2, "replica-1": 0.05}
 NUM_CLIENTS = 32

@@ -18,8 +18,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from coterie.engines import demo
-from coterie.engines.launch import launch
+from coterie.launch import demo
+from coterie.launch.choose_trainer import launch
 from coterie.runs.event_log import read
 
 FIGURES = ("accuracy", "ideal_fraction", "vs_equal", "pause_s", "samples_lost", "samples_repeated")

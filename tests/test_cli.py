@@ -24,9 +24,9 @@ from coterie.agents import process
 from coterie.cli import app, examples
 from coterie.config.cluster_schema import JobStepCost
 from coterie.config.job import Job
-from coterie.engines import demo
 from coterie.engines.simulation import plan_and_simulate
 from coterie.errors import CoterieError, JobError, TrainingError
+from coterie.launch import demo
 from coterie.machine import doctor, parent_process, resources
 from coterie.monitor import screen
 from coterie.runs.checkpoint import save
@@ -78,7 +78,7 @@ class FakeLaunch:
 @pytest.fixture
 def launch(monkeypatch: pytest.MonkeyPatch) -> FakeLaunch:
     fake = FakeLaunch()
-    module = ModuleType("coterie.engines.launch")
+    module = ModuleType("coterie.launch.choose_trainer")
     module.launch = fake  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, module.__name__, module)
     return fake
@@ -465,7 +465,7 @@ class TestRun:
         self, script: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         fake = FakeLaunch()
-        monkeypatch.setattr("coterie.engines.launch.launch", fake)
+        monkeypatch.setattr("coterie.launch.choose_trainer.launch", fake)
         ours = ("--agents", 2, "--strategy", "diloco(8)", "--set", "agents.remote=1", "--json")
         result = coterie("run", *ours, "--runs", tmp_path, script, "--json", "--lr", 0.1, "x")
         assert (result.exit_code, last_json(result)["seconds"]) == (0, 2.0)
@@ -504,7 +504,7 @@ class TestRun:
     ) -> None:
         (runs / "train").mkdir(parents=True)
         fake = FakeLaunch()
-        monkeypatch.setattr("coterie.engines.launch.launch", fake)
+        monkeypatch.setattr("coterie.launch.choose_trainer.launch", fake)
         coterie("run", "--runs", runs, "--name", "train", *words, script)
         assert fake.resume in (runs / origin, Path(origin))
 
@@ -704,7 +704,7 @@ class TestUp:
         CoordinatorKeys.make().join_key.write(tmp_path / "join.key")
         run = {"kind": "run", "time_s": 1.0, "endpoint": "192.0.2.7:7000", "folder": str(tmp_path)}
         fake = FakeLaunch(events=[run])
-        monkeypatch.setattr("coterie.engines.launch.launch", fake)
+        monkeypatch.setattr("coterie.launch.choose_trainer.launch", fake)
         options = ("--set", "agents.remote=1", "--set", "listen=192.0.2.7:7000")
         reply = coterie(command, *options, script, "--lr", 0.1)
         assert "  coterie join 192.0.2.7:7000 --key " in reply.stdout

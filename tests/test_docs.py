@@ -31,8 +31,8 @@ from coterie.cli import app
 from coterie.config.cluster import load_cluster
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import Job, load_job
-from coterie.engines.in_process.separate_tasks import SeparateTasksEngine
-from coterie.engines.train import TrainOptions
+from coterie.launch.separate_tasks import SeparateTasksEngine
+from coterie.launch.train import TrainOptions
 from coterie.sync import RECIPES, parse
 from coterie.sync.recipes import RECIPE_NAMES
 

@@ -96,7 +96,7 @@ def test_every_name_is_there(name: str) -> None:
 
 
 def test_train_is_imported_on_first_use(monkeypatch: pytest.MonkeyPatch) -> None:
-    engine = ModuleType("coterie.engines.train")
+    engine = ModuleType("coterie.launch.train")
     engine.train = lambda: None  # type: ignore[attr-defined]
     monkeypatch.setitem(sys.modules, engine.__name__, engine)
     assert coterie.train is engine.train

@@ -29,8 +29,8 @@ from coterie.errors import (
 if TYPE_CHECKING:
     from coterie.agents.user_loop.api import join
     from coterie.config.job import Job, load_job
-    from coterie.engines.federation.python_api import federate
-    from coterie.engines.train import train
+    from coterie.launch.federate import federate
+    from coterie.launch.train import train
     from coterie.monitor.keras_callbacks import KerasCallbacks
     from coterie.serving.load import load
     from coterie.sync.codecs import ErrorFeedback, Fp16, Int8
@@ -150,13 +150,13 @@ _MODULES = {
     "Table": "coterie.tasks.tables",
     "Transformed": "coterie.tasks.passes",
     "chain": "coterie.sync.strategy",
-    "federate": "coterie.engines.federation.python_api",
+    "federate": "coterie.launch.federate",
     "join": "coterie.agents.user_loop.api",
     "load": "coterie.serving.load",
     "load_job": "coterie.config.job",
     "own_loss": "coterie.tasks.outputs",
     "parse": "coterie.sync.parser",
-    "train": "coterie.engines.train",
+    "train": "coterie.launch.train",
 }
 
 

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.optim import Optimizer
 
-from coterie.engines.train import train
 from coterie.errors import CoterieError, JobError, TrainingError
+from coterie.launch.train import train
 from coterie.machine.torch_device import fork_random_state
 from coterie.tasks import arrays
 from coterie.tasks.samples import built

@@ -55,7 +55,7 @@ from coterie.cli import app
 from coterie.config.job import Job, TaskSpec
 from coterie.machine.doctor import examine
 from coterie.engines.processes.local_processes import can_raise_priority
-from coterie.engines.processes.child_process import AdoptedProcess
+from coterie.machine.child_process import AdoptedProcess
 from coterie.engines.simulation.simulation import Simulation
 from coterie.machine.throttle import make_throttles
 from coterie.machine.resources import read_resources

@@ -3,8 +3,8 @@ import threading
 from contextlib import closing
 
 from coterie.cli.guest import GuestOptions, _find_terms
-from coterie.engines.federation.connection import FederationConnection
-from coterie.engines.federation.edge_terms import AgreedTerms
+from coterie.federation.connection import FederationConnection
+from coterie.federation.edge_terms import AgreedTerms
 from coterie.transport.control.keys import CoordinatorKeys
 from tests.support.federations import SmallFederation
 

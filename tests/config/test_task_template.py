@@ -8,8 +8,8 @@ import pytest
 
 from coterie.config.task_template import names_in_module, parse_task_option, write_module
 from coterie.config.template import write_job
-from coterie.engines.launch import launch
 from coterie.errors import JobError
+from coterie.launch.choose_trainer import launch
 
 
 def test_the_written_task_is_learned(tmp_path: Path) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from coterie.config.user_code import digests
-from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.planner.cost.goodput import fit_device
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.coordinator.rounds.schedule import issue_block
-from coterie.coordinator.state.checkpoints import ResumeState
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
 from tests.support.coordinator_harness import SCRIPT_JOB

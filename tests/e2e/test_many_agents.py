@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.engines.evaluate import TrainedAgent
+from coterie.launch.evaluate import TrainedAgent
 
 pytestmark = pytest.mark.processes
 

@@ -11,9 +11,9 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.engines.simulation.simulation import SimulationResult, simulate
 from coterie.leases import Lease
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.lightning import Lightning, configured, scheduled
 from coterie.tasks.supervised import Supervised

@@ -13,11 +13,11 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.config.task_specs import MultiSpec
-from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import SimulationResult, simulate
 from coterie.planner.explain import describe_decisions, explain
 from coterie.runs.audit import audit
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.tasks import MultiTask, Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import SampleOrder

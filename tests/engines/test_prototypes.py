@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.job import load_job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
-from coterie.engines.train import train
+from coterie.launch.train import train
 from coterie.runs.audit import audit
 from coterie.tasks import MultiTask, Prototypes, Supervised, from_spec
 from coterie.training.learner import LearnerSetup

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from coterie.config.job import load_job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
-from coterie.engines.train import train
 from coterie.errors import JobError
+from coterie.launch.train import train
 from coterie.runs.audit import audit
 from coterie.tasks import Autoencoder, Clusters, Contrastive, from_spec
 from coterie.tasks.clusters import GaussianMixture, KMeans, PerCentre

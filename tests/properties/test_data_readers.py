@@ -12,8 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.data.csv_table import parse_csv
 from coterie.errors import JobError
-from coterie.serving.csv_table import parse_csv
 from coterie.serving.input_files import FileReader
 from coterie.serving.model import TensorSpec
 

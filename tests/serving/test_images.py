@@ -9,8 +9,8 @@ import pytest
 import torch
 from PIL import Image
 
+from coterie.data.images import ImageTransform, decode_image
 from coterie.errors import JobError
-from coterie.serving.images import ImageTransform, decode_image
 from coterie.serving.open import open_model
 
 LEVELS = np.array([[0, 60, 120], [180, 240, 255]], np.uint8)

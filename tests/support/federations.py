@@ -7,9 +7,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from coterie.config.job import parse_job
-from coterie.engines.federation.simulated import SimulatedLink, simulated_data
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
+from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.tasks.supervised import Supervised
 
 LR = 0.25

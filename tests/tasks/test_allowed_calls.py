@@ -79,8 +79,8 @@ def test_shared_files_and_documented_names_are_allowed(tmp_path, module, call):
         ("{}:net.__globals__.get", "builtins"),
         ("{}:__loader__.load_module", "_frozen_importlib_external"),
         ("torch.nn.functional:handle_torch_function", "torch.overrides"),
-        ("coterie:train", "coterie.engines.train"),
-        ("coterie.engines.train:train", "coterie.engines.train"),
+        ("coterie:train", "coterie.launch.train"),
+        ("coterie.launch.train:train", "coterie.launch.train"),
         ("coterie.tasks.references:import_module", "coterie.tasks.references"),
     ],
 )

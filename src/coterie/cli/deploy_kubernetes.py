@@ -184,7 +184,7 @@ def _code_folder(found: Source, options: KubernetesOptions) -> str:
 
 def _measure(source: str, options: KubernetesOptions) -> Needs:
     from coterie.cli.model_options import ModelOptions
-    from coterie.engines.measure_needs import measure_serving
+    from coterie.launch.measure_needs import measure_serving
 
     chosen = ModelOptions(options.step, options.model, "cpu", options.use)
     return measure_serving(chosen.open_model(source, options.runs))

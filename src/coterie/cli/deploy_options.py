@@ -52,7 +52,7 @@ class DeployOptions:
         def measure() -> Needs:
             if found := _needs_of_newest_run(job, self.runs):
                 return found
-            from coterie.engines.measure_needs import measure_training
+            from coterie.launch.measure_needs import measure_training
 
             return measure_training(job)
 

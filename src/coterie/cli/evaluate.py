@@ -35,7 +35,7 @@ def evaluate(
         if render is not None and render.suffix.lower() != ".gif":
             raise JobError(f"--render: expected a file that ends in .gif, found {render}")
         folder = find_run(run, runs)
-        from coterie.engines.evaluate import USUAL_SCORES, TrainedAgent
+        from coterie.launch.evaluate import USUAL_SCORES, TrainedAgent
 
         agent = TrainedAgent.of(folder, task)
         num_images = agent.record(render, seed) if render else 0

@@ -19,8 +19,8 @@ from coterie.machine.local_address import address_towards
 
 if TYPE_CHECKING:
     from coterie.config.guest_data import GuestDataFile
-    from coterie.engines.federation.connection import FederationConnection
-    from coterie.engines.federation.edge_terms import AgreedTerms
+    from coterie.federation.connection import FederationConnection
+    from coterie.federation.edge_terms import AgreedTerms
     from coterie.transport.control.keys import JoinKey
 
 
@@ -62,7 +62,7 @@ def join_as_guest(
 ) -> None:
     """Take part in a federation; `read_key` is given the key file that the data file names."""
     from coterie.config.guest_data import load_guest_data
-    from coterie.engines.federation.connection import FederationConnection
+    from coterie.federation.connection import FederationConnection
     from coterie.federation.terms import describe_terms
     from coterie.transport.control.keys import JoinKey
 
@@ -92,8 +92,8 @@ def _take_part(
 ) -> None:
     import torch
 
-    from coterie.engines.federation.edge_run import EdgeRun
-    from coterie.engines.federation.guest_run import GuestRun
+    from coterie.federation.edge_run import EdgeRun
+    from coterie.federation.guest_run import GuestRun
     from coterie.federation.own_data import OwnData
 
     name, terms = agreed.name, agreed.terms
@@ -112,8 +112,8 @@ def _find_terms(
     endpoint: str, connection: FederationConnection, options: GuestOptions
 ) -> AgreedTerms:
     """The federation's terms; for an edge agent that cannot reach it, the last ones."""
-    from coterie.engines.federation.connection import OutOfReach
-    from coterie.engines.federation.edge_terms import AgreedTerms
+    from coterie.federation.connection import OutOfReach
+    from coterie.federation.edge_terms import AgreedTerms
 
     kept = AgreedTerms.read(options.edge, connection.run_id) if options.edge else None
     if kept is None and (options.wait or options.edge):

@@ -76,7 +76,7 @@ def run(
 ) -> None:
     """Run a script with its own training loop on several agents."""
     with command_output(as_json) as write_output:
-        from coterie.engines.launch import script_job
+        from coterie.launch.choose_trainer import script_job
 
         overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
         job = script_job(Path(words[0]), words[1:], {}, overrides)

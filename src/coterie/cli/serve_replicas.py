@@ -16,7 +16,7 @@ from coterie.machine.local_address import LOOPBACK_HOSTS
 
 if TYPE_CHECKING:
     from coterie.cli.serve_options import ServeOptions, ServeSession
-    from coterie.engines.joined_replicas import Invitation
+    from coterie.serving.replicas.joined_replicas import Invitation
     from coterie.serving.replicas.pool import ReplicaPool
     from coterie.serving.source import Source
     from coterie.transport.control.keys import JoinKey
@@ -26,7 +26,7 @@ REPLICA_OPTIONS = ("name", "step", "model", "device", "max_batch", "max_body_mb"
 
 def serve_with_replicas(session: ServeSession, source: Source) -> None:
     """Answer requests with several processes, until this one is told to end."""
-    from coterie.engines.serve import ReplicaService
+    from coterie.serving.serve import ReplicaService
 
     options = session.options
     if options.listen and options.use:
@@ -76,7 +76,7 @@ def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
 
 def invite(session: ServeSession, source: Source) -> Invitation | None:
     """Lets other machines join, and says how; None without --listen."""
-    from coterie.engines.joined_replicas import Invitation
+    from coterie.serving.replicas.joined_replicas import Invitation
 
     options = session.options
     if not options.listen:

@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     """Answer requests with one process for each stage, until this one is told to end."""
-    from coterie.engines.serve_pipelines import StageSettings
-    from coterie.engines.serve_stages import StageService
     from coterie.serving.replacing import NewerModels
     from coterie.serving.stages.outline import Outline
+    from coterie.serving.stages.serve import StageService
+    from coterie.serving.stages.serve_pipelines import StageSettings
     from coterie.serving.stages.weights import MappedWeights
 
     options, invitation = session.options, invite(session, source)

@@ -73,7 +73,7 @@ def demo(
     with command_output(as_json) as write_output:
         name = f"demo-{datetime.now():%Y%m%d-%H%M%S}"
         if what == "knowledge":
-            from coterie.engines.knowledge_demo import compare_arms
+            from coterie.launch.knowledge_demo import compare_arms
 
             with (
                 lazy_screen(screen_factory(as_json, as_lines)) as on_screen,
@@ -84,7 +84,7 @@ def demo(
             return
         if what:
             raise JobError(f"expected knowledge, or nothing, after demo, found {what!r}")
-        from coterie.engines.demo import job
+        from coterie.launch.demo import job
 
         run_job(job(name), runs, None, screen_factory(as_json, as_lines), write_output, dashboard)
 
@@ -272,8 +272,8 @@ def run_job(
     dashboard: bool = False,
 ) -> None:
     """Run a job, show its events, and end with its exit code."""
-    from coterie.engines.launch import launch
-    from coterie.engines.processes.child_process import EXIT_INTERRUPTED
+    from coterie.launch.choose_trainer import launch
+    from coterie.machine.child_process import EXIT_INTERRUPTED
 
     with (
         lazy_screen(open_screen) as on_screen,

@@ -93,7 +93,7 @@ def up(
 def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
     """The job of a file, or one that runs a script."""
     if path.suffix == ".py":
-        from coterie.engines.launch import script_job
+        from coterie.launch.choose_trainer import script_job
 
         return script_job(path, args, {}, (f"agents.join_timeout_s={ONE_DAY_S}", *overrides))
     if args:

@@ -16,7 +16,6 @@ from coterie.coordinator.message_handlers import handle_message
 from coterie.coordinator.restore import restore_run
 from coterie.coordinator.rounds.regroup import replace_server
 from coterie.coordinator.state.agents import AgentRecord
-from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.coordinator.state.failure_detector import (
     MIN_MISSED_HEARTBEATS,
     STUCK_S,
@@ -26,6 +25,7 @@ from coterie.coordinator.state.run_report import progress_report
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import WaitMonitor
 from coterie.errors import CoterieError
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import HEARTBEAT_S, SERVER

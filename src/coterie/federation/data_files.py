@@ -20,12 +20,12 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.installed import require_package
 from coterie.config.text_encoding import parse_legacy_text
+from coterie.data.csv_table import CsvTable, find_columns, parse_csv
+from coterie.data.image_folders import list_images
+from coterie.data.images import convert_image, decode_image
 from coterie.errors import JobError, quoted
 from coterie.runs.event_text import join_some
-from coterie.serving.csv_table import CsvTable, find_columns, parse_csv
 from coterie.serving.fit_array import convert_numbers
-from coterie.serving.image_folders import list_images
-from coterie.serving.images import convert_image, decode_image
 from coterie.serving.input_files import reading, warn
 from coterie.serving.raw_tables import mark_raw
 

@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.fields import CallableRef
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import Job
+from coterie.data.images import DEEP_MODES, ImageTransform
 from coterie.errors import JobError, quoted
 from coterie.federation.data_files import ImageFiles, class_number, find_images, pixels, read_table
 from coterie.federation.owner import on_data
@@ -22,7 +23,6 @@ from coterie.federation.splits import GuestData, hold_out
 from coterie.federation.terms import Terms
 from coterie.runs.event_text import join_some
 from coterie.serving.choose_preprocessing import make_transform
-from coterie.serving.images import DEEP_MODES, ImageTransform
 from coterie.serving.raw_tables import Transform, transform_of, transform_rows, transformed
 from coterie.tasks.base import NamedTask
 from coterie.tasks.data_signature import DATATYPES, describe_data

@@ -11,11 +11,11 @@ from torch import nn
 
 from coterie.config.fields import CallableRef
 from coterie.config.use_spec import UseSpec
+from coterie.data.images import ImageTransform
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
 from coterie.serving.huggingface import IMAGES, TOKENS, load_tokenizer, tokenizer_name
 from coterie.serving.huggingface_inputs import choose_image_inputs, tokenize_texts
-from coterie.serving.images import ImageTransform
 from coterie.serving.preprocessing import (
     Preprocessing,
     SampleTransform,

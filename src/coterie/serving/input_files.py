@@ -16,12 +16,12 @@ from numpy.typing import NDArray
 
 from coterie.config.installed import require_package
 from coterie.config.text_encoding import parse_legacy_text, parse_text
+from coterie.data.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note_lines, parse_csv
+from coterie.data.image_folders import IMAGES, list_images
 from coterie.errors import JobError, quoted
 from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.event_text import join_some, printable
-from coterie.serving.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note_lines, parse_csv
 from coterie.serving.fit_array import fit_array
-from coterie.serving.image_folders import IMAGES, list_images
 from coterie.serving.input_forms import read_in_any_form
 from coterie.serving.json_samples import parse_json
 from coterie.serving.model import ServedModel, TensorSpec

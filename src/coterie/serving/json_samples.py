@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from coterie.data.csv_table import TEXT_COLUMN, find_columns
+from coterie.data.table_numbers import readings
 from coterie.errors import JobError
-from coterie.serving.csv_table import TEXT_COLUMN, find_columns
 from coterie.serving.model import TensorSpec
-from coterie.serving.table_numbers import readings
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _LINE_END = re.compile(r"\r\n|\r|\n")

@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import default_collate
 
+from coterie.data.images import decode_image
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
-from coterie.serving.images import decode_image
 from coterie.serving.model import Arrays, TensorSpec
 from coterie.tasks.data_signature import INPUT
 

@@ -23,8 +23,8 @@ from coterie.agents.user_loop.script import ScriptContext, run_script
 from coterie.agents.user_loop.script_files import ScriptFiles, ScriptStatus
 from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
-from coterie.engines.launch import script_job
 from coterie.errors import JobError, TrainingError
+from coterie.launch.choose_trainer import script_job
 from coterie.machine.cpu_quota import CpuGrant
 from coterie.runs.best_weights import BEST_FILE, known_value
 from coterie.transport.control import messages

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.engines.processes.child_process import kill_and_wait
 from coterie.engines.processes.local_processes import LocalAgents
+from coterie.machine.child_process import kill_and_wait
 from coterie.machine.resources import VISIBLE_GPUS_VARIABLE
 
 

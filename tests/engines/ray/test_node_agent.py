@@ -12,10 +12,10 @@ from typing import Any
 import psutil
 import pytest
 
-from coterie.engines.processes.child_process import EXIT_UNKNOWN
 from coterie.engines.ray import node_agent as node_agents
 from coterie.engines.ray.node_agent import AgentLaunchSpec, NodeAgent, agent_environment
 from coterie.errors import JoinError
+from coterie.machine.child_process import EXIT_UNKNOWN
 from coterie.machine.parent_process import is_alive
 from coterie.transport.control.keys import CoordinatorKeys
 

@@ -10,11 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as some
 
 from coterie.config.engine import Engine
-from coterie.engines.processes.child_process import (
-    MAX_RESTARTS,
-    STABLE_AFTER_S,
-    RestartCounter,
-)
 from coterie.engines.ray.placement import (
     RESTART_DELAY_S,
     AgentPlacement,
@@ -25,6 +20,11 @@ from coterie.engines.ray.placement import (
     next_placement,
     parse_node_table,
     plan_placements,
+)
+from coterie.machine.child_process import (
+    MAX_RESTARTS,
+    STABLE_AFTER_S,
+    RestartCounter,
 )
 
 ROW: dict[str, Any] = {"NodeID": "f0", "Alive": True, "NodeName": "pi", "Resources": {"CPU": 4.0}}

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from coterie.agents.group import fragment_client
 from coterie.agents.group.held_fragment import HeldFragment
-from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.transport.control.messages import SERVER
 from coterie.world import World
 from tests.engines.conftest import Played, job, setup, world

@@ -12,11 +12,11 @@ from torch.utils.data import TensorDataset
 
 from coterie.agents.group.round_report import PendingReport
 from coterie.config.job import Job
-from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import simulate
 from coterie.monitor.screen import speed
 from coterie.monitor.screen_state import ScreenState
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.world import Device, Link, World

@@ -12,7 +12,6 @@ import pytest
 from coterie.config.cluster import Cluster, load_cluster
 from coterie.config.cluster_schema import ClusterLinks, LinkSpec, MachineSpec
 from coterie.config.job import Job, load_job, parse_job
-from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.engines.simulation import plan_and_simulate
 from coterie.engines.simulation.plan_and_simulate import (
     parse_kill,
@@ -24,6 +23,7 @@ from coterie.errors import JobError
 from coterie.planner.explain import explain
 from coterie.runs import checkpoint
 from coterie.runs.audit import audit
+from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.event_log import read
 from coterie.runs.requests import send_request
 from coterie.training.learner import ModelLearner

@@ -16,11 +16,11 @@ from torch.utils.data import TensorDataset
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.coordinator.coordinator import Coordinator
 from coterie.coordinator.decisions import replanning
-from coterie.coordinator.state.checkpoints import CheckpointData, ResumeState
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation, SimulationResult, simulate
 from coterie.planner.cost.communication import profile_of
 from coterie.runs.audit import Audit, audit
+from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
 from coterie.sync import fragments
 from coterie.sync.parser import parse
 from coterie.tasks.supervised import Supervised

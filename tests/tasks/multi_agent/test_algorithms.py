@@ -10,8 +10,8 @@ import pytest
 import torch
 
 import coterie
-from coterie.engines.evaluate import TrainedAgent
 from coterie.errors import JobError
+from coterie.launch.evaluate import TrainedAgent
 from coterie.tasks.kinds import validate_task
 from coterie.tasks.reinforcement import Adam
 from tests.support.small_games import Nim, Signs

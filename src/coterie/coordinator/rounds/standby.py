@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from coterie.coordinator.rounds.evaluate_and_save import checkpoint_meta, request_checkpoint
 from coterie.coordinator.rounds.frozen_weights import send_files
-from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state_cost import estimate_copy_cost
+from coterie.runs.checkpoint_writer import CheckpointData
 
 COPY_INTERVAL_S = 2.0  # between two copies
 MAX_COPYING_FRACTION = 0.02  # of the time, for pausing and sending; overrides the interval

@@ -20,9 +20,9 @@ from coterie.coordinator.separate.placement import LearnerPlacement
 from coterie.coordinator.separate.restore import restore
 from coterie.coordinator.separate.run_state import SeparateRun
 from coterie.coordinator.state.agents import AgentRecord
-from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.coordinator.state.failure_detector import Liveness
 from coterie.coordinator.waits import Wait, WaitMonitor
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler

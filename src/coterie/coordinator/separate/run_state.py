@@ -13,13 +13,13 @@ from coterie.config.task_specs import BUDGETS, SeparateSpec
 from coterie.coordinator.separate.learners import LearnerState
 from coterie.coordinator.state.agents import AgentRecord
 from coterie.coordinator.state.base_run import BaseRun
-from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.coordinator.state.failure_detector import FailureDetector
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.planner.cost.failure_rate import failures_per_s
 from coterie.planner.placement.colocation import Affinities, affinities_of
 from coterie.planner.placement.learners import AgentProfile, LearnerRequest
 from coterie.runs.best_weights import best_file
+from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.progress_figures import RecentSpeed, done_fraction
 from coterie.transport.control.file_chunks import FileAssembler, split_file
 from coterie.transport.control.messages import SERVER, Hello, StateChunk

@@ -6,7 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from coterie.runs.file_data import MAX_MEMORY_BYTES, FileData, SpooledChunks, blocks_of
+from coterie.runs.checkpoint_writer import CheckpointData
+from coterie.runs.file_data import MAX_MEMORY_BYTES, FileData, SpooledChunks
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import StateChunk
 
@@ -33,29 +34,6 @@ class ArrivingFiles:
         if whole is not None:
             self.files[chunk.file] = whole
             del self._partial[key]
-
-
-@dataclass(frozen=True)
-class ResumeState:
-    """A stored checkpoint to resume from."""
-
-    files: Mapping[str, bytes]
-    meta: Mapping[str, Any]
-
-
-@dataclass(frozen=True)
-class CheckpointData:
-    """A complete checkpoint, for the engine to write."""
-
-    step: int
-    files: Mapping[str, FileData]
-    meta: Mapping[str, Any]
-    pause_s: float = 0.0  # of the member that paused longest for it
-
-    def to_resume_state(self) -> ResumeState:
-        """What reading it from disk would give."""
-        files = {name: b"".join(blocks_of(data)) for name, data in self.files.items()}
-        return ResumeState(files, self.meta)
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from coterie.coordinator.state.checkpoints import CheckpointData
+from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.file_data import FileData
 from coterie.transport.control import messages
 

@@ -6,14 +6,10 @@ from collections import deque
 from collections.abc import Iterable
 from pathlib import Path
 
-from coterie.coordinator.state.checkpoints import (
-    ArrivingFiles,
-    AwaitedBest,
-    CheckpointData,
-    PartialCheckpoint,
-)
+from coterie.coordinator.state.checkpoints import ArrivingFiles, AwaitedBest, PartialCheckpoint
 from coterie.coordinator.state.outbox import Outbox
 from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.progress_figures import RecentLoss
 from coterie.runs.weights_file import WeightsFile
 from coterie.transport.control.file_chunks import FileAssembler

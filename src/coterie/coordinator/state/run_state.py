@@ -12,7 +12,6 @@ from typing import Literal
 
 from coterie.config.job import Job
 from coterie.coordinator.state.base_run import BaseRun
-from coterie.coordinator.state.checkpoints import ResumeState
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import Measurements, PlanningState, uses_server
 from coterie.coordinator.state.progress import RunResults, TrainingProgress
@@ -24,6 +23,7 @@ from coterie.planner.deterministic import (
     check_script_strategy,
 )
 from coterie.planner.partition.pipelines import cuts_of
+from coterie.runs.checkpoint_writer import ResumeState
 from coterie.runs.progress_figures import done_fraction
 from coterie.sync.parser import parse
 from coterie.transport.control import messages

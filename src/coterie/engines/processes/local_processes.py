@@ -18,7 +18,8 @@ import psutil
 from coterie.config.job import Job
 from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
 from coterie.engines.processes.activity import ActivityMonitor
-from coterie.engines.processes.child_process import (
+from coterie.errors import EXIT_REFUSED
+from coterie.machine.child_process import (
     EXIT_DONE,
     AdoptedProcess,
     ProcessHandle,
@@ -27,7 +28,6 @@ from coterie.engines.processes.child_process import (
     kill_and_wait,
     last_log_line,
 )
-from coterie.errors import EXIT_REFUSED
 from coterie.machine.resources import VISIBLE_GPUS_VARIABLE, granted_cores, visible_gpus
 from coterie.machine.throttle import DutyCycle, Throttle, make_throttles, remove_orphan_groups
 from coterie.transport.control.admission import OWN_KEY_FILE

@@ -26,12 +26,12 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from coterie.config.engine import LOCAL
 from coterie.config.job import Job, load_job
-from coterie.engines.processes.child_process import describe_exit
 from coterie.engines.ray import placement
 from coterie.engines.ray.actor_errors import failure_reason
 from coterie.engines.ray.cluster_probe import local_cpus
 from coterie.engines.ray.node_agent import AgentLaunchSpec, NodeAgent
 from coterie.engines.ray.placement import CPU, SLOW_START_S, AgentPlacement, AgentSlot, Node
+from coterie.machine.child_process import describe_exit
 from coterie.machine.parent_process import die_with_parent
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.keys import JoinKey

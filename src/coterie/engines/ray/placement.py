@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from coterie.config.engine import AUTO, LOCAL, Engine
-from coterie.engines.processes.child_process import EXIT_DONE, RestartCounter
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED
+from coterie.machine.child_process import EXIT_DONE, RestartCounter
 from coterie.transport.control.agent_name import to_agent_name
 
 RESTART_DELAY_S = 1.0  # until an agent that died is started again

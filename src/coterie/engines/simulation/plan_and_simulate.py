@@ -17,18 +17,17 @@ from coterie.capacity.job_allocation import JobRequest, allocate_machines
 from coterie.config.cluster import Cluster
 from coterie.config.cluster_schema import JobStepCost, PrioritizedJob
 from coterie.config.job import Job, dump_job, parse_job
-from coterie.coordinator.state.checkpoints import CheckpointData
 from coterie.coordinator.state.run_state import Run
-from coterie.engines.checkpoint_writer import CheckpointWriter
-from coterie.engines.processes.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import EXIT_FAILED, JobError
 from coterie.leases import check_batch
+from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.machine.torch_device import fork_random_state
 from coterie.planner.cost.goodput import fit_device, sizes_to_time
 from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs.audit import audit
+from coterie.runs.checkpoint_writer import CheckpointData, CheckpointWriter
 from coterie.runs.event_log import EventLog, StoredEvents
 from coterie.runs.event_text import Event, EventCallback
 from coterie.runs.folders import reserve_folder

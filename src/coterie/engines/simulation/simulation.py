@@ -15,13 +15,13 @@ from coterie.agents.group.parameter_server import ParameterServer
 from coterie.agents.group.worker import Worker
 from coterie.config.job import Job
 from coterie.coordinator.coordinator import Coordinator
-from coterie.coordinator.state.checkpoints import CheckpointData, ResumeState
 from coterie.coordinator.state.run_report import summary
 from coterie.engines.simulation.agent import AgentCoroutine, SimulatedAgent, free_memory_bytes
 from coterie.engines.simulation.effect_engine import EffectEngine
 from coterie.engines.simulation.faults import Fault, degraded
 from coterie.errors import Aborted, CoterieError
 from coterie.machine.torch_device import fork_random_state
+from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control import messages
 from coterie.world import World

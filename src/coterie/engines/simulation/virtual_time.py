@@ -9,10 +9,10 @@ from dataclasses import replace
 from typing import Any
 
 from coterie.coordinator.coordinator import Coordinator
-from coterie.coordinator.state.checkpoints import CheckpointData
-from coterie.engines.identity_queries import IdentityQueries
+from coterie.coordinator.identity_queries import IdentityQueries
 from coterie.engines.simulation.agent import SimulatedAgent
 from coterie.engines.simulation.faults import Fault
+from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.transport.control import messages
 
 MESSAGE_LATENCY_S = 0.001  # of a control message

@@ -1,0 +1,336 @@
+"""Reads tables from CSV files as people, spreadsheets and databases save them.
+
+Every row below the header becomes a sample, is reported in a note, or causes an error.
+"""
+
+from __future__ import annotations
+
+import functools
+import unicodedata
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+from numpy.typing import NDArray
+
+from coterie.data.csv_records import Cells, CsvText, Record
+from coterie.data.table_numbers import is_missing, is_number, readings
+from coterie.data.table_totals import without_totals
+from coterie.errors import JobError
+from coterie.runs.event_text import join_some
+
+TEXT_COLUMN = "text"
+MAX_TITLE_ROWS = 20
+MAX_LISTED_COLUMNS = 30
+SKIPPED_AS_EMPTY = "Skipped because there are no values"
+
+
+@dataclass(frozen=True)
+class CsvTable:
+    """The cells of a table, with the names of its columns if it has any."""
+
+    names: tuple[str, ...]
+    rows: tuple[Cells, ...]
+    line_numbers: tuple[int, ...]
+    notes: tuple[str, ...] = field(default=(), compare=False)  # warnings for the user
+    separator: str = ","
+    row_word: str = "line"  # what `line_numbers` count
+
+    def select(self, wanted: Sequence[str]) -> CsvTable:
+        """Return the named columns in that order; raise JobError if one is missing or repeated."""
+        places = find_columns(self.names, wanted)
+        rows = tuple(tuple([row[place] for place in places]) for row in self.rows)
+        return replace(self, names=tuple(wanted), rows=rows)
+
+    def numbers(self) -> NDArray[np.float64]:
+        """Return all cells as numbers; raise JobError for a wrong or ambiguous one."""
+        values = [self._readings[cell] for row in self.rows for cell in row]
+        if (None, None) in values:
+            cell, place = self._locate(values.index((None, None)))
+            found = repr(cell) if cell else "an empty cell"
+            raise JobError(
+                f"Expected a number, found {found:.60} in {place}. Correct the value, or remove "
+                "its row."
+            )
+        mark = self._decimal_mark(values)
+        return np.array([each[mark] for each in values], np.float64).reshape(len(self.rows), -1)
+
+    def number_notes(self) -> list[str]:
+        """Return a warning if a decimal point, as in 1.250, could be a thousands separator."""
+        values = self._readings.values()
+        if self.separator == "," or any(None in each for each in values):
+            return []
+        doubtful = (cell.strip() for cell, each in self._readings.items() if each[0] != each[1])
+        if (cell := next(doubtful, None)) is None:
+            return []
+        return [
+            f"Numbers such as {cell} are read with a decimal point. If the point separates "
+            "thousands, save the numbers without it."
+        ]
+
+    @functools.cached_property
+    def _readings(self) -> dict[str, tuple[float | None, float | None]]:
+        distinct = dict.fromkeys(cell for row in self.rows for cell in row)
+        return {cell: readings(cell) for cell in distinct}
+
+    def _decimal_mark(self, values: Sequence[tuple[float | None, float | None]]) -> int:
+        """Return 0 for a decimal point and 1 for a decimal comma."""
+        needs_point = next((n for n, each in enumerate(values) if each[1] is None), None)
+        needs_comma = next((n for n, each in enumerate(values) if each[0] is None), None)
+        if needs_point is not None and needs_comma is not None:
+            both = [" in ".join(self._locate(n)) for n in (needs_point, needs_comma)]
+            raise JobError(
+                f"The table mixes decimal points ({both[0]}) and decimal commas ({both[1]}). "
+                "Write all numbers with the same decimal mark."
+            )
+        if needs_point is not None or needs_comma is not None:
+            return int(needs_comma is not None)
+        for number in (n for n, each in enumerate(values) if each[0] != each[1]):
+            cell, place = self._locate(number)
+            if "," in cell or self.separator == ";":
+                low, high = sorted(each or 0.0 for each in values[number])
+                raise JobError(
+                    f"{cell} in {place} is ambiguous: it may mean {low:g} or {high:g}. Save the "
+                    "numbers without thousands separators, or with a fourth decimal place."
+                )
+        return 0
+
+    def _locate(self, number: int) -> tuple[str, str]:
+        """Return a cell and its position, counting cells row by row."""
+        row, column = divmod(number, len(self.rows[0]))
+        name = self.names[column] if self.names and self.names[column] else column + 1
+        place = f"{self.row_word} {self.line_numbers[row]}, column {name}"
+        return self.rows[row][column].strip(), place
+
+
+def find_columns(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
+    """Return the position of each wanted name. Case and spacing count only to tell names apart.
+
+    >>> find_columns(["x", "X", " Age"], ["age", "X", "x"])
+    [2, 1, 0]
+    """
+    similar: dict[str, list[int]] = {}
+    for place, name in enumerate(names):
+        similar.setdefault(_normalize(name), []).append(place)
+    if missing := [name for name in wanted if _normalize(name) not in similar]:
+        raise _missing_columns(missing, names)
+    taken: dict[int, str] = {}
+    places = []
+    for name in wanted:
+        found = similar[_normalize(name)]
+        place, *others = [place for place in found if names[place] == name] or found
+        if others:
+            raise JobError(f"The column {name} occurs {len(found)} times. Rename all but one.")
+        if (other := taken.setdefault(place, name)) != name:
+            raise _missing_columns([other if names[place] == name else name], names)
+        places.append(place)
+    return places
+
+
+def _missing_columns(missing: Sequence[str], names: Sequence[str]) -> JobError:
+    listed = join_some(missing, ", ")
+    if not names:
+        return JobError(
+            f"The table has no header. Add a first row that names the columns {listed}."
+        )
+    shown = ", ".join(f"{name:.40}" for name in names[:MAX_LISTED_COLUMNS])
+    shown += ", ..." if len(names) > MAX_LISTED_COLUMNS else ""
+    return JobError(f"There is no column {listed} among {shown}. Add or rename it.")
+
+
+def parse_csv(
+    text: str,
+    wanted: Sequence[str] = (),
+    texts: Collection[str] = (),
+    classes: Collection[str] = (),
+) -> CsvTable:
+    """Return the table in a text, without its title, empty rows and totals.
+
+    The header is the first row that has all `wanted` names, if there is one. A word such as "Total"
+    marks a row of totals unless it is in one of the columns `texts` or is one of the `classes`.
+
+    >>> table = parse_csv("Measured in May\\n\\nage;size\\n31;1,5\\n", ["size", "age"])
+    >>> table.select(["size", "age"]).numbers()
+    array([[ 1.5, 31. ]])
+    """
+    source = max(CsvText.candidates(text), key=lambda each: _fitness(each.preview(), wanted))
+    records = list(source.records())
+    filled = [record for record in records if not record.is_empty]
+    if not filled:
+        raise JobError("The file is empty. Check its path.")
+    header, start_line, notes = _find_start(filled, wanted)
+    names = tuple(cell.strip() for cell in header.cells) if header else ()
+    body = [record for record in records if record.line >= start_line]
+    width = len(names) or _usual(len(record.cells) for record in body if not record.is_empty)
+    kept = [record for record in body if not record.is_empty or (width == 1 and _is_null(record))]
+    text_names = {_normalize(name) for name in (TEXT_COLUMN, *texts)}
+    text_places = {place for place, name in enumerate(names) if _normalize(name) in text_names}
+    numbered = [(record.line, record.cells) for record in kept]
+    samples, totals = without_totals(numbered, readings, text_places, classes)
+    if not samples:
+        raise JobError("The table has no rows below its header. Add the samples.")
+    notes += [*_empty_rows(body, width), *_joined_rows(source, kept), *totals]
+    notes += _uneven_rows(samples, names)
+    repeats = [line for line, cells in samples if header and width > 1 and cells == header.cells]
+    notes += note_lines("The header is repeated, and is read as a sample", repeats)
+    rows = tuple(_fit_width(line, cells, width) for line, cells in samples)
+    lines = tuple(line for line, _ in samples)
+    separator = source.separator if width > 1 else ","
+    table = CsvTable(names, rows, lines, tuple(notes), separator)
+    return table if wanted and names else _without_margins(table)
+
+
+def _fitness(rows: Sequence[Cells], wanted: Sequence[str]) -> tuple[int, float]:
+    """Rate a separator by how early it reveals the wanted names, then by rows of equal width."""
+    if not rows:
+        return 0, 0.0
+    if (named := _find_named_row(rows, wanted)) is not None:
+        widths = [len(row) for row in rows[named:]]
+        return MAX_TITLE_ROWS - named, widths.count(widths[0]) / len(widths) + (widths[0] > 1)
+    width, count = Counter(len(row) for row in rows).most_common(1)[0]
+    return 0, count / len(rows) if width > 1 else 0.0
+
+
+def _find_start(
+    filled: Sequence[Record], wanted: Sequence[str]
+) -> tuple[Record | None, int, list[str]]:
+    """Return the header if there is one, the line where samples start, and warnings."""
+    rows = [record.cells for record in filled]
+    notes = []
+    place = _find_named_row(rows, wanted)
+    if place is None:
+        place = _first_whole_row(rows)
+        if _counts_columns(rows[place]) and len(rows) > place + 1:
+            notes.append(
+                f"Line {filled[place].line} is read as a header, because it numbers the columns as "
+                "pandas does. If it is a sample, add a header above it."
+            )
+        elif not _is_header(rows[place]):
+            first = next((n for n in range(place) if not _is_header(rows[n])), place)
+            start_line = filled[first - 1].last_line + 1 if first else 1
+            return None, start_line, note_lines("Skipped as a title", _lines(filled[:first]))
+    width = _filled_width(rows[place])
+    above = [
+        record
+        for record in filled[:place]
+        if _filled_width(record.cells) >= width or any(map(is_number, record.cells))
+    ]
+    notes += note_lines("Skipped above the header", _lines(above))
+    return filled[place], filled[place].last_line + 1, notes
+
+
+def _find_named_row(rows: Sequence[Cells], wanted: Sequence[str]) -> int | None:
+    names = {_normalize(name) for name in wanted}
+    top = enumerate(rows[:MAX_TITLE_ROWS] if names else ())
+    return next((n for n, row in top if names <= {_normalize(cell) for cell in row}), None)
+
+
+def _first_whole_row(rows: Sequence[Cells]) -> int:
+    """Return the first row that reaches as far to the right as most rows do."""
+    ends = [_filled_width(row) for row in rows]
+    usual = _usual(ends)
+    return next(n for n, end in enumerate(ends) if end >= usual)
+
+
+def _is_header(row: Cells) -> bool:
+    """Whether a row holds words, and no numbers.
+
+    >>> _is_header(("", "a", "b")), _is_header(("1.5", "x")), _is_header(("NaN", "NaN"))
+    (True, False, False)
+    """
+    cells = [cell for cell in row if cell.strip()]
+    return not any(map(is_number, cells)) and not all(map(is_missing, cells))
+
+
+def _counts_columns(row: Cells) -> bool:
+    """Whether a row is 0, 1, 2 and so on, beside any other names."""
+    numbers = [cell.strip() for cell in row if is_number(cell)]
+    return len(numbers) > 2 and numbers == [str(place) for place in range(len(numbers))]
+
+
+def _is_null(record: Record) -> bool:
+    """Whether a record is `""`, which CSV writers use for an empty value in a single column."""
+    return record.cells == ("",)
+
+
+def _empty_rows(body: Sequence[Record], width: int) -> list[str]:
+    """Report the empty rows that may stand for samples; in a wide table, a blank line does not."""
+    if width > 1:
+        lines = [record.line for record in body if len(record.cells) > 1 and record.is_empty]
+    else:
+        end = max(record.line for record in body if record.cells)
+        lines = [r.line for r in body if r.line <= end and r.is_empty and not _is_null(r)]
+    return note_lines(SKIPPED_AS_EMPTY, lines)
+
+
+def _joined_rows(source: CsvText, records: Sequence[Record]) -> list[str]:
+    joined = source.joined_rows(records)
+    if not joined:
+        return []
+    spans = join_some([f"{record.line} to {record.last_line}" for record in joined], ", ")
+    return [
+        f"Quotes join lines {spans} into one row{' each' if len(joined) > 1 else ''}. If these "
+        "lines are separate rows, remove the quotes."
+    ]
+
+
+def _uneven_rows(samples: Sequence[tuple[int, Cells]], names: Cells) -> list[str]:
+    """Report rows in which a missing or extra separator may have shifted the values."""
+    if not names:
+        return []
+    usual, needed = _usual(len(cells) for _, cells in samples), _filled_width(names)
+    lines = [n for n, cells in samples if not needed <= len(cells) <= max(usual, len(names))]
+    return note_lines(f"Check for shifted values, as the number of cells is not {needed}", lines)
+
+
+def note_lines(text: str, lines: Sequence[int]) -> list[str]:
+    """Return a warning that lists some of the lines, or none if there are no lines."""
+    listed = join_some([str(line) for line in lines], ", ")
+    return [f"{text}: line{'s' if len(lines) > 1 else ''} {listed}."] if lines else []
+
+
+def _lines(records: Iterable[Record]) -> list[int]:
+    return [record.line for record in records]
+
+
+def _fit_width(line: int, cells: Cells, width: int) -> Cells:
+    """Add or remove empty cells at the end of a row, where spreadsheets differ."""
+    if len(cells) > width and _filled_width(cells) > width:
+        raise JobError(
+            f"Line {line} has {_filled_width(cells)} cells, but the table has {width} columns. Put "
+            "quotes around values that contain the separator."
+        )
+    return cells[:width] + ("",) * (width - len(cells))
+
+
+def _without_margins(table: CsvTable) -> CsvTable:
+    """Remove unnamed columns that are empty at either side, and the index of pandas or R."""
+    names = table.names or ("",) * len(table.rows[0])
+    used = [n for n, name in enumerate(names) if name or any(row[n].strip() for row in table.rows)]
+    start, end = used[0], used[-1] + 1
+    notes = table.notes
+    labels = {row[start].strip() for row in table.rows}
+    is_index = len(labels) == len(table.rows) and all(
+        label.isdecimal() or not is_number(label) for label in labels
+    )
+    if table.names and not names[start] and is_index:
+        start += 1
+        notes += ("The first column has no name, so it is skipped as an index.",)
+    rows = tuple(row[start:end] for row in table.rows)
+    return replace(table, names=table.names[start:end], rows=rows, notes=notes)
+
+
+def _filled_width(row: Cells) -> int:
+    return next((n for n in range(len(row), 0, -1) if row[n - 1].strip()), 0)
+
+
+def _usual(widths: Iterable[int]) -> int:
+    """Return the most common width, and the larger one in a tie."""
+    counts = Counter(widths)
+    return max(counts, key=lambda width: (counts[width], width))
+
+
+def _normalize(name: str) -> str:
+    visible = name.replace("\ufeff", "").replace("\u200b", "")
+    return unicodedata.normalize("NFC", " ".join(visible.split()).casefold())

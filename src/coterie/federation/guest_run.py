@@ -1,0 +1,177 @@
+"""A real guest at work. It has a run folder of its own, with the model and all that it sent."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from pathlib import Path
+from typing import Any
+
+from coterie.config.fields import CallableRef
+from coterie.config.job import dump_job
+from coterie.config.named_code import THIS_PROCESS
+from coterie.errors import JobError, quoted
+from coterie.federation.connection import FederationConnection
+from coterie.federation.frozen_weights import differing
+from coterie.federation.guest import Guest
+from coterie.federation.local_training import LocalTrainer
+from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
+from coterie.federation.own_data import OwnData
+from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
+from coterie.runs import checkpoint
+from coterie.runs.buffered_log import BufferedEventLog
+from coterie.runs.event_text import format_number
+from coterie.runs.run_lock import exclusive_use
+from coterie.runs.signature import SIGNATURE_EVENT
+from coterie.sync.privacy.ledger import LEDGER_FILE
+from coterie.tasks.allowed_calls import check_calls
+from coterie.tasks.kinds import from_spec_on
+from coterie.training.random_state import repeatable
+from coterie.training.serialization import pack_state, tensor_parts, unpack_state
+from coterie.training.snapshot import MODEL_FILE, state_file
+
+MEMORY_FILE = state_file("guest")
+
+
+class GuestRun:
+    """Checks a guest's code and data, and then answers a federation until its end."""
+
+    def __init__(
+        self,
+        name: str,
+        data: OwnData,
+        allowed: Collection[str],
+        folder: Path,
+        say: Callable[[str], None],
+    ) -> None:
+        job, terms = data.job, data.terms
+        assert job.task is not None
+        self._name, self._data, self._folder, self._say = name, data, folder, say
+        check_calls(job, terms.code, allowed)
+        train, test = samples = data.load()
+        self._has_test = test is not None
+        self._task = from_spec_on(job.name, job.task, job.root, train, test or train)
+        self._trainer = LocalTrainer(job, self._task)
+        layout = self._trainer.values.layout
+        if (layout.digest, layout.size) != (terms.layout, terms.num_values):
+            raise JobError(
+                f"expected the federation's model of {terms.num_values:,} values, found another of "
+                f"{layout.size:,}; install the versions of the packages that its owner has"
+            )
+        if terms.frozen and (names := differing(terms.frozen, self._trainer.frozen)):
+            raise JobError(
+                f"Your model's frozen weights or buffers differ from the federation's: {names}. "
+                "They are never sent, so load the same pretrained weights as the federation's "
+                "owner, with the same data type."
+            )
+        with forgetting_records(self._trainer, self._task):
+            data.check(self._task, self._trainer.model, samples)
+        say(f"Your data fit: {len(train):,} samples to learn from, {len(test or ()):,} held out.")
+        self._newest: Train | FinalModel | None = None
+        self._num_saves = 0
+
+    def take_part(self, connection: FederationConnection) -> None:
+        """Answer until the final model has come. However it ends, the newest model is kept."""
+        try:
+            self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        except OSError as error:
+            raise JobError(
+                f"expected to write {self._folder}, found {error.strerror}; set --runs"
+            ) from None
+        with (
+            exclusive_use(self._folder),
+            BufferedEventLog(self._folder / "events.jsonl") as self._log,
+        ):
+            self._begin()
+            reason, is_done = "interrupted", False
+            try:
+                connection.join(self._data.terms)
+                self._say("Joined. Rounds begin when enough guests are present.")
+                with repeatable(self._data.job.deterministic):
+                    self._answer_all(connection)
+                reason, is_done = "the federation has ended", True
+            except Exception as error:
+                reason = quoted(error)
+                raise
+            finally:
+                if self._newest is not None:
+                    self._say(f"The {'final' if is_done else 'newest'} model is {self._save()}")
+                    self._say(f"Use it with: coterie predict {self._folder} FILE --step latest")
+                self._log.write("stopped", reason=reason, ok=is_done, resumable=False)
+
+    def _begin(self) -> None:
+        job, file = self._data.job, self._data.file
+        assert job.task is not None
+        self._guest = self._make_guest()
+        if checkpoint.run_checkpoints(self._folder):
+            saved, _ = checkpoint.load_resumable(self._folder)
+            self._num_saves = saved.step
+            self._restore(saved.files)
+        source = file.source(file.test or file.train)
+        named = (
+            source
+            if isinstance(source, CallableRef)
+            else CallableRef(call=f"{THIS_PROCESS}:Dataset")
+        )
+        task = job.task.model_copy(update={"train": named, "test": named})
+        (self._folder / "job.yaml").write_text(dump_job(job.model_copy(update={"task": task})))
+        self._log.write("run", name=self._folder.name, folder=self._folder, batch=job.batch)
+        self._log.write(SIGNATURE_EVENT, **self._data.terms.signature.model_dump())
+
+    def _make_guest(self) -> Guest:
+        ledger = self._folder / LEDGER_FILE
+        return make_guest(self._name, self._task, self._has_test, self._trainer, ledger)
+
+    def _restore(self, files: Mapping[str, Any]) -> None:
+        self._guest.memory = unpack_state(files[MEMORY_FILE])
+
+    def _next_request(self, connection: FederationConnection) -> FederationMessage | None:
+        return None if isinstance(self._newest, FinalModel) else connection.receive()
+
+    def _answer_all(self, connection: FederationConnection) -> None:
+        answer: FederationMessage | None = None
+        while (request := self._next_request(connection)) is not None:
+            if answer is None or answer.ticket != request.ticket:  # else the same bytes again
+                answer = self._answer(request)
+            self._log.write("sent", message=answer.model_dump(), num_bytes=len(answer.payload))
+            connection.send(answer)
+
+    def _answer(self, request: FederationMessage) -> FederationMessage:
+        guest = self._guest
+        guest.scores = {}
+        if not isinstance(request, Train | FinalModel):
+            return guest.answer(request)
+        guest.load_model(request)  # raises for what is no model
+        self._newest = request
+        answer = guest.answer(request)
+        figures = [f"{name} {format_number(value)}" for name, value in guest.scores.items()]
+        if figures:
+            self._log.write("scores", member=self._name, metrics=guest.scores)
+            self._say(f"On your held-out samples: {', '.join(figures)}")
+        if isinstance(request, Train):
+            self._say(f"round {request.round}: {self._describe(answer)}")
+            if guest.memory:  # before the answer can count
+                self._save()
+        return answer
+
+    def _describe(self, answer: FederationMessage) -> str:
+        if isinstance(answer, BudgetUsed):
+            return "left out, as the privacy budget is spent"
+        if isinstance(self._guest, PrivateGuest) and self._guest.records is not None:
+            return f"epsilon {self._guest.records.ledger_file.ledger.epsilon:.3g} spent"
+        return f"loss {format_number(self._guest.loss)}"
+
+    def _save(self) -> Path:
+        assert self._newest is not None
+        self._num_saves += 1
+        files = self._files(self._newest)
+        return checkpoint.save(self._folder, self._num_saves, files, {}, keep=2) / MODEL_FILE
+
+    def _files(self, request: Train | FinalModel) -> dict[str, bytes]:
+        self._load_model(request)
+        return {
+            MODEL_FILE: b"".join(tensor_parts(self._trainer.weights(), {})),
+            MEMORY_FILE: pack_state(self._guest.memory),
+        }
+
+    def _load_model(self, request: Train | FinalModel) -> None:
+        self._guest.load_model(request)

@@ -1,0 +1,149 @@
+"""Real guests: their keys, their connections, and whether they are still there."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import coterie
+from coterie.federation import messages
+from coterie.federation.keys import load_or_make_guest_keys
+from coterie.federation.messages import (
+    AskTerms,
+    FederationMessage,
+    Join,
+    Leave,
+    Notice,
+    Offer,
+    Refusal,
+)
+from coterie.federation.roster import Roster, Wait
+from coterie.federation.terms import Terms
+from coterie.runs.liveness import mark_alive
+from coterie.transport.control.guest_channel import Arrival, GuestServer, Oversized
+from coterie.transport.control.key_files import COORDINATOR_KEY_FILE, guest_key_file
+
+POLL_S = 0.1
+SILENT_S = 10.0  # after which a guest is lost; its heartbeats go on while it learns
+MAX_GREETINGS_PER_S = 4  # of one guest: each costs a large answer
+
+
+class NetworkLink:
+    """Carries the messages of a run over its one port."""
+
+    is_real = True
+
+    def __init__(
+        self, terms: Terms, names: Sequence[str], listen: str, given_keys: Path | None = None
+    ) -> None:
+        self._given_keys = given_keys
+        self._terms, self._digest, self._names, self._listen = terms, terms.digest, names, listen
+        self._max_bytes = messages.max_message_bytes(terms.num_values)
+        self._connections: dict[str, bytes] = {}  # of guests that have agreed
+        # Only time spent listening counts: a busy or suspended coordinator loses no guests.
+        self._listened_s = self._checked_s = 0.0
+        self._heard_s: dict[str, float] = {}
+        self._num_greetings: Counter[str] = Counter()
+
+    def open(self, folder: Path, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """Listen; a resumed run does so with the same keys, on the same port."""
+        host, _, port = self._listen.rpartition(":")
+        saved = saved if self._given_keys or (folder / COORDINATOR_KEY_FILE).exists() else {}
+        secret, keys = load_or_make_guest_keys(folder, self._names, self._given_keys)
+        names = {key.agent_public: name for name, key in keys.items()}
+        listen = f"{host}:{int(port) or saved.get('port', 0)}"
+        self._folder, self._server = folder, GuestServer(listen, secret, names, self._max_bytes)
+        self._heard_s = {name: 0.0 for name in saved.get("present", ()) if name in keys}
+        return {"endpoint": self._server.endpoint}
+
+    def admit(self, roster: Roster) -> None:
+        """Those who were present before a restart are waited for, as if there had been none."""
+        for name in self._heard_s:
+            roster.join(name)
+
+    def wait(self, roster: Roster, wait: Wait, should_stop: Callable[[], bool]) -> None:
+        """Carry messages both ways until a wait is over."""
+        deadline_s = self._listened_s + wait.timeout_s
+        while True:
+            while roster.outbox:
+                name, message = roster.outbox.popleft()
+                self._send(self._connections.get(name), message)
+            if wait.is_over() or should_stop() or self._listened_s >= deadline_s:
+                return
+            began_s = time.monotonic()
+            if arrival := self._server.receive(POLL_S):
+                self._take(roster, arrival)
+            self._listened_s += min(time.monotonic() - began_s, 2 * POLL_S)
+            if self._listened_s - self._checked_s >= 1:
+                self._each_second(roster)
+
+    def round_fields(self) -> dict[str, Any]:
+        """Events have the real time anyway."""
+        return {}
+
+    def state(self, roster: Roster) -> dict[str, Any]:
+        """What `open` needs to go on."""
+        port = int(self._server.endpoint.rpartition(":")[2])
+        return {"port": port, "present": sorted(roster.present)}
+
+    def close(self, is_over: bool) -> None:
+        """Close the port. Unless the run is over its keys stay, and its guests wait for it."""
+        if is_over:
+            for connection in self._connections.values():
+                self._dismiss(connection, messages.RUN_IS_OVER)
+            for name in (COORDINATOR_KEY_FILE, *map(guest_key_file, self._names)):
+                (self._folder / name).unlink(missing_ok=True)
+        self._server.close()
+
+    def _take(self, roster: Roster, arrival: Arrival) -> None:
+        name, connection, data = arrival
+        if has_joined := connection == self._connections.get(name):
+            self._heard_s[name] = self._listened_s
+            if name not in roster.present:  # it was taken for lost
+                roster.join(name)
+        if isinstance(data, Oversized):
+            expected = f"{self._max_bytes:,} bytes at most"
+            roster.refuse_answer(name, Refusal("length", expected, f"{data.num_bytes:,}"))
+            return
+        message = None if data is None else roster.read(name, data)
+        if isinstance(message, AskTerms | Join):
+            self._num_greetings[name] += 1
+            if self._num_greetings[name] <= MAX_GREETINGS_PER_S:
+                self._greet(roster, name, connection, message)
+        elif has_joined and isinstance(message, Leave):
+            del self._connections[name]
+            roster.leave(name, "left")
+        elif has_joined and message is not None:
+            roster.take(name, message)
+
+    def _greet(
+        self, roster: Roster, name: str, connection: bytes, message: AskTerms | Join
+    ) -> None:
+        if isinstance(message, AskTerms):
+            payload = self._terms.to_bytes()
+            self._send(connection, Offer(name=name, version=coterie.__version__, payload=payload))
+        elif message.terms != self._digest:
+            self._dismiss(connection, "its terms have changed; join again to see them")
+        else:
+            if (earlier := self._connections.get(name, connection)) != connection:
+                self._dismiss(earlier, "another process has joined with this key")
+            self._connections[name], self._heard_s[name] = connection, self._listened_s
+            roster.join(name)
+
+    def _each_second(self, roster: Roster) -> None:
+        self._checked_s = self._listened_s
+        self._num_greetings.clear()
+        mark_alive()
+        for name in sorted(roster.present):
+            if self._listened_s - self._heard_s[name] > SILENT_S:
+                roster.leave(name, "lost", f"silent for {SILENT_S:g} s")
+
+    def _dismiss(self, connection: bytes, reason: str) -> None:
+        self._send(connection, Notice(text=reason, is_dismissal=True))
+
+    def _send(self, connection: bytes | None, message: FederationMessage) -> None:
+        if connection is not None:
+            self._server.send(connection, messages.encode(message))

@@ -1,0 +1,1 @@
+"""Starts runs: `train()`, the choice of trainer, supervision and demos."""

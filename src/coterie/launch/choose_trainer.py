@@ -1,0 +1,195 @@
+"""Starts a run: checks the job, makes its folder, and trains here or in processes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from coterie.config.installed import check_installed
+from coterie.config.job import Job, Script, parse_job
+from coterie.config.named_code import check_named_code
+from coterie.config.overrides import with_overrides
+from coterie.config.task_specs import SeparateSpec
+from coterie.engines.processes.local_processes import local_agent_names
+from coterie.engines.ray.cluster_probe import resolve_ray_job
+from coterie.errors import EXIT_FAILED, CoterieError, JobError
+from coterie.launch.coordinator_supervisor import supervise_run
+from coterie.launch.result import RunResult
+from coterie.launch.space_versions import pin_space_versions, with_space_versions
+from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
+from coterie.machine.resources import visible_gpus
+from coterie.machine.signals import call_on_interrupt
+from coterie.machine.torch_import import import_torch
+from coterie.planner.deterministic import check_deterministic
+from coterie.runs import checkpoint
+from coterie.runs.event_text import EventCallback
+from coterie.runs.run_folder import ResumePoint, RunRefused, find_resume_point, open_run_folder
+from coterie.runs.tracker_processes import TrackerProcesses
+from coterie.sync.parser import parse
+from coterie.tracebacks import is_of_user_code, traceback_of
+
+if TYPE_CHECKING:
+    from coterie.launch.single_device import SingleDeviceRun
+    from coterie.training.learner import LearnerSetup
+
+SCRIPT_START_TIMEOUT_S = 300.0  # until a script reaches its loop: its imports and its data
+Setups = Mapping[str, "LearnerSetup"]  # by task
+
+
+def launch(
+    job: Job, runs: Path, resume: Path | None, show: EventCallback, setups: Setups | None = None
+) -> RunResult:
+    """Run a job in a new folder under `runs`, or resume the run or checkpoint at `resume`.
+
+    `setups` are the tasks of a job that is trained in this process, if they are built already.
+    Bad input raises a CoterieError and leaves no folder behind.
+    """
+    if job.federation is not None:
+        raise JobError("expected a job for agents, found one for guests; use coterie federate")
+    job = _resolve_auto_values(job)
+    check_named_code(job)
+    check_installed(job)
+    resume_point = find_resume_point(job, resume)
+    job = pin_space_versions(job, resume_point.checkpoint_folder if resume_point else None)
+    setups = setups and with_space_versions(setups, job)
+    with (
+        open_run_folder(job, runs, resume) as run_folder,
+        closing(TrackerProcesses(run_folder, job.track)) as trackers,
+    ):
+        if not is_in_process(job):
+            return supervise_run(run_folder, resume, trackers.watching(show))
+        import_torch()
+        if isinstance(job.task, SeparateSpec):
+            return _run_separate_tasks(job, run_folder, resume_point, show, setups)
+        return _run_single_device(job, run_folder, resume_point, show, setups)
+
+
+def is_in_process(job: Job) -> bool:
+    """Whether the job is trained in this process: by one local agent, and without a script."""
+    is_single = job.agents.num_requested == 1 and job.agents.remote == 0 and job.script is None
+    return is_single and job.engine.kind == "local"
+
+
+def script_job(
+    path: Path, args: Sequence[str], settings: Mapping[str, Any], overrides: Sequence[str] = ()
+) -> Job:
+    """The job that runs a script, with `settings` and then `a.b=value` overrides applied.
+
+    >>> job = script_job(Path(__file__), ["--lr", "0.1"], {"agents": 3})
+    >>> job.name, job.agents.local, job.script.args
+    ('launch', 3, ['--lr', '0.1'])
+    """
+    data: dict[str, Any] = {
+        "name": re.sub(r"[^A-Za-z0-9_-]", "-", path.stem),
+        **{key: value for key, value in settings.items() if value is not None},
+    }
+    num_local = {} if settings.get("agents") is None else {"local": settings["agents"]}
+    data["agents"] = {"join_timeout_s": SCRIPT_START_TIMEOUT_S, **num_local}
+    data = with_overrides(data, overrides)
+    data |= {
+        "script": Script.from_path(path, args).model_dump(),
+        "root": str(path.parent.resolve()),
+    }
+    return parse_job(data, " with --set ".join((str(path), *overrides)))
+
+
+def _resolve_auto_values(job: Job) -> Job:
+    """The job with numbers in place of each `auto` that is known before the run, checked again."""
+    if job.script is not None:  # it may have been corrected since the run that is resumed
+        script = Script.from_path(Path(job.root, job.script.path), job.script.args)
+        job = job.model_copy(update={"script": script})
+    if job.strategy != "auto":
+        strategy = parse(job.strategy)
+        if job.deterministic:
+            check_deterministic(strategy)
+    if job.script is not None and (job.batch != 1 or job.agents.spares):
+        found = f"batch {job.batch}" if job.batch != 1 else f"{job.agents.spares} spares"
+        raise JobError(
+            "expected a script's own loader to say the batch, and no spares, which would build a "
+            f"task, found {found}; leave that out"
+        )
+    if job.engine.kind == "ray":
+        return resolve_ray_job(job)
+    num_local = max(1, len(visible_gpus())) if job.agents.local == "auto" else job.agents.local
+    data = job.model_dump(by_alias=True, mode="json")
+    data["agents"]["local"] = num_local
+    resolved = parse_job(data)
+    agent_names = local_agent_names(resolved)
+    if job.drill is not None and job.drill.kill not in agent_names:
+        known = ", ".join(agent_names) or "none"
+        raise JobError(
+            f"expected drill.kill to name an agent of this machine ({known}), "
+            f"found {job.drill.kill}; name one of these"
+        )
+    return resolved
+
+
+def _run_single_device(
+    job: Job,
+    run_folder: Path,
+    resume_point: ResumePoint | None,
+    show: EventCallback,
+    setups: Setups | None,
+) -> RunResult:
+    from coterie.launch.single_device import SingleDeviceRun
+    from coterie.machine.torch_device import best_device
+    from coterie.training.job_setup import setup_from_job
+
+    try:
+        saved = checkpoint.load(resume_point.checkpoint_folder) if resume_point else None
+        (setup,) = setups.values() if setups else (setup_from_job(job, best_device()),)
+        device_run = SingleDeviceRun(job, setup, run_folder, show)
+        if saved is not None and resume_point is not None:
+            device_run.restore(saved, resume_point.skipped_warning)
+    except CoterieError as error:
+        raise RunRefused(f"{error}\n{traceback_of(error)}".strip()) from None
+    try:
+        summary = device_run.train()
+    except Exception as error:
+        return _fail(device_run, run_folder, error, shows_exceptions=bool(setups))
+    exit_code = EXIT_INTERRUPTED if device_run.is_interrupted else EXIT_DONE
+    return RunResult(run_folder, exit_code, summary)
+
+
+def _fail(
+    device_run: SingleDeviceRun, run_folder: Path, error: Exception, shows_exceptions: bool
+) -> RunResult:
+    """Save what was learned, and say why the run failed. Python itself `shows_exceptions`."""
+    if not is_of_user_code(error):
+        return RunResult(run_folder, EXIT_FAILED, {"error": device_run.fail(str(error))})
+    reason = device_run.fail_by(error)
+    if shows_exceptions and not isinstance(error, CoterieError):
+        error.add_note(reason)
+        if argument := RunResult(run_folder, EXIT_FAILED, {}).resume_argument:
+            error.add_note(f"to resume: coterie.train(..., {argument})")
+        raise error
+    text = f"{reason}\n{traceback_of(error)}"
+    if not device_run.num_steps:
+        raise RunRefused(text) from None
+    return RunResult(run_folder, EXIT_FAILED, {"error": text})
+
+
+def _run_separate_tasks(
+    job: Job,
+    run_folder: Path,
+    resume_point: ResumePoint | None,
+    show: EventCallback,
+    setups: Setups | None,
+) -> RunResult:
+    from coterie.launch.separate_tasks_run import SeparateTasksRun
+
+    try:
+        checkpoint_folder = resume_point.checkpoint_folder if resume_point is not None else None
+        tasks_run = SeparateTasksRun(
+            job, run_folder, show, local_agent_names(job), setups, checkpoint_folder
+        )
+    except CoterieError as error:
+        raise RunRefused(str(error)) from None
+    with call_on_interrupt(tasks_run.stop):
+        summary, failure = tasks_run.run_to_end()
+    if failure:
+        return RunResult(run_folder, EXIT_FAILED, {**summary, "error": failure})
+    return RunResult(run_folder, EXIT_INTERRUPTED if tasks_run.stop_reason else EXIT_DONE, summary)

@@ -1,0 +1,363 @@
+"""The coordinator's process: connects the coordinator to sockets, clocks, agents and files.
+
+It runs as `python -m coterie.launch.coordinator_process RUN_FOLDER PID`, where PID is the user's
+command. Loads no torch.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from functools import partial
+from pathlib import Path
+
+from coterie.config import user_code as code
+from coterie.config.job import Job, load_job
+from coterie.engines.processes.local_processes import ServerProcess, local_agent_names
+from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
+from coterie.launch.agent_connections import AgentConnections
+from coterie.launch.make_coordinator import (
+    create_agents,
+    create_coordinator,
+    final_summary,
+    run_fields,
+)
+from coterie.launch.run_keys import load_or_make_keys, remove_keys
+from coterie.machine.child_process import (
+    EXIT_DONE,
+    EXIT_INTERRUPTED,
+    EXIT_MODEL_LOST,
+    describe_exit,
+)
+from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
+from coterie.machine.signals import GRACEFUL_STOP_SIGNAL, drain, wake_on_signals
+from coterie.runs import checkpoint
+from coterie.runs.buffered_log import BufferedEventLog
+from coterie.runs.checkpoint import LoadedCheckpoint
+from coterie.runs.checkpoint_writer import CheckpointWriter, ResumeState
+from coterie.runs.event_log import StoredEvents
+from coterie.runs.event_text import Event, printable
+from coterie.runs.liveness import mark_alive
+from coterie.runs.process_logs import trim_logs
+from coterie.runs.requests import take_request
+from coterie.transport.control.admission import Admission
+from coterie.transport.control.channel import ControlServer
+from coterie.transport.control.encoding import BadMessage
+from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
+
+TICK_S = 0.1
+HEARTBEAT_S = 2.0
+SAVE_TIMEOUT_S = 10.0  # without any part of a checkpoint, after the user's command was killed
+
+
+class CoordinatorProcess:
+    """Runs a coordinator until its run is over."""
+
+    def __init__(
+        self,
+        run_folder: Path,
+        launcher_pid: int,
+        resume: LoadedCheckpoint | None,
+        past_events: Iterable[Event] = (),
+        after_model_loss: bool = False,
+    ) -> None:
+        self.job = load_job(run_folder / "job.yaml")
+        self._run_folder, self._past_events = run_folder, () if after_model_loss else past_events
+        own_names = local_agent_names(self.job) if self.job.engine.kind == "local" else ()
+        self._control_server = _open_control_server(self.job, run_folder, past_events, own_names)
+        endpoint = self._control_server.endpoint
+        self._log = BufferedEventLog(run_folder / "events.jsonl")
+        self._writer = CheckpointWriter(run_folder, self.job.keep_checkpoints)
+        self._agents = create_agents(self.job, run_folder, endpoint, launcher_pid, self._log.write)
+        resume_state = ResumeState(resume.files, resume.meta) if resume else None
+        self.coordinator = create_coordinator(self.job, run_folder, resume_state, self._past_events)
+        self.coordinator.run.is_auto_resumed = after_model_loss
+        self.coordinator.run.own_agents = own_names if self.job.engine.kind == "local" else None
+        sources = code.read_sources(self.job)
+        self.coordinator.run.source_files = (
+            code.check_shippable(sources) if self.job.agents.ship else sources
+        )
+        self._will_restart = False  # as another process, to which remote agents reconnect
+        self._parameter_server = ServerProcess(run_folder, endpoint, launcher_pid)
+        self._connections = AgentConnections(
+            self._control_server, self.coordinator.run, self._log.write
+        )
+        self._kill_at_s: float | None = None
+        self._write_error = ""  # why the newest checkpoint could not be written
+        self._is_stop_requested = False
+        self._next_heartbeat_s = self._last_chunk_s = 0.0  # a chunk is a part of a checkpoint
+        self._resume = resume
+        self.skipped_warning = ""  # why a newer checkpoint was skipped
+
+    def serve(self) -> int:
+        """Run until the end; the exit code."""
+        try:
+            with wake_on_signals(self._on_signal) as wakeup_socket:
+                if self._past_events:
+                    self._take_over()
+                else:
+                    self._start_run()
+                self.coordinator.start(time.monotonic())
+                while not self.coordinator.run.is_done:
+                    self._control_server.wait(TICK_S, wakeup_socket)
+                    drain(wakeup_socket)
+                    self._handle_requests()
+                    self._receive_messages()
+                    self._handle_exits()
+                    self.coordinator.tick(time.monotonic())
+                    self._inject_drill_fault()
+                    self._send_heartbeats()
+                    self._flush()
+            return self._finish()
+        finally:
+            self._close()
+
+    def _start_run(self) -> None:
+        self._log_run_start()
+        if self.skipped_warning:
+            self._log.write("warning", text=self.skipped_warning)
+        self._agents.start()
+
+    def _take_over(self) -> None:
+        """Continue for a coordinator that died: the processes that it started still run."""
+        self._log.write("coordinator", state="returned", pid=os.getpid())
+        events = [e for e in self._past_events if "pid" in e or e["kind"] == "fault"]
+        self._agents.adopt({e["member"]: e["pid"] for e in events if e["kind"] == "agent"})
+        if server_pids := [e["pid"] for e in events if e["kind"] == "server"]:
+            self._parameter_server.adopt(server_pids[-1])
+        if any(event["kind"] == "fault" for event in events):
+            self._kill_at_s = float("inf")  # the drill took place already
+
+    def _on_signal(self, number: int) -> None:
+        if number == GRACEFUL_STOP_SIGNAL:
+            self._is_stop_requested = True  # the signal may have interrupted a decision
+            return
+        self._close()  # stop at once, without saving the state
+        os._exit(EXIT_INTERRUPTED)
+
+    def watch_launcher(self, launcher_pid: int) -> None:
+        """End without saving if the user's command was killed, and saving makes no progress."""
+        end = partial(signal.raise_signal, signal.SIGINT)
+        ProcessWatchdog(launcher_pid, SAVE_TIMEOUT_S, self._last_saving_s, end).start()
+
+    def _last_saving_s(self) -> float:
+        """When a checkpoint was last received or written."""
+        return time.monotonic() if self._writer.is_busy else self._last_chunk_s
+
+    def _handle_requests(self) -> None:
+        """Save or stop at the end of the round, if a signal or a request asked for it."""
+        self.coordinator.run.is_save_requested |= take_request(self._run_folder, "save")
+        if self._is_stop_requested or take_request(self._run_folder, "stop"):
+            self._is_stop_requested = False
+            self.coordinator.stop("interrupted")
+
+    def _close(self) -> None:
+        self._agents.close()
+        self._parameter_server.close()
+        self._control_server.close()
+        self._writer.close()
+        self._log.close()
+        if not self._will_restart:
+            remove_keys(self._run_folder)
+
+    def _receive_messages(self) -> None:
+        for name, message in self._connections.receive():
+            if isinstance(message, StateChunk):
+                self._last_chunk_s = time.monotonic()
+            if isinstance(message, BadMessage):
+                self.coordinator.reject(name, str(message), time.monotonic())
+            else:
+                self.coordinator.receive(name, message, time.monotonic())
+            self._flush()
+
+    def _handle_exits(self) -> None:
+        self._maintain_server()
+        drill = self.job.drill
+        restart_after_s = drill.restart_after_s if drill else 1.0
+        for name, reason, num_starts, log in self._agents.reap(time.monotonic(), restart_after_s):
+            if not self.coordinator.run.has_begun and num_starts > 1:
+                self.coordinator.run.fail(f"{name} {reason} while starting; see {log}")
+            self.coordinator.handle_loss(name, reason, time.monotonic())
+        for name, (reason, since_s) in list(self._agents.unreachable_agents.items()):
+            if self.coordinator.confirm_loss(name, reason, since_s, time.monotonic()):
+                del self._agents.unreachable_agents[name]
+        if self._agents.startup_error and not self.coordinator.run.has_begun:
+            self.coordinator.run.fail(self._agents.startup_error)
+
+    def _maintain_server(self) -> None:
+        """Keep a parameter server running as long as the strategy uses one."""
+        run = self.coordinator.run
+        if (exit_code := self._parameter_server.take_exit_code()) is not None:
+            reason = f"{describe_exit(exit_code)}; see {SERVER}.log"
+            self.coordinator.handle_loss(SERVER, reason, time.monotonic())
+            if not self._parameter_server.starts.record_exit(time.monotonic()):
+                run.fail(f"the parameter server ended several times in a row, at last {reason}")
+        is_needed = run.membership.server.is_used and not (run.is_done or run.is_ending)
+        if is_needed and self._parameter_server.popen is None:
+            self._parameter_server.start()
+
+    def _record_signs_of_life(self, names: set[str]) -> None:
+        self.coordinator.run.membership.record_signs_of_life(names, time.monotonic())
+
+    def _inject_drill_fault(self) -> None:
+        """Kill the agent that the job's drill names, within a second after its part of the run."""
+        drill, now_s = self.job.drill, time.monotonic()
+        if drill is None or not self.coordinator.run.has_begun:
+            return
+        if self._kill_at_s is None and self.coordinator.run.fraction() >= drill.at:
+            self._kill_at_s = now_s + random.Random(self.job.seed).random()
+        if self._kill_at_s is not None and now_s >= self._kill_at_s:
+            self._kill_at_s = float("inf")
+            self._log.write("fault", member=drill.kill, action="kill -9")
+            self._agents.kill(drill.kill)
+
+    def _send_heartbeats(self) -> None:
+        """Tell agents that the coordinator lives, see who lives of them, and trim logs."""
+        if time.monotonic() >= self._next_heartbeat_s:
+            self._next_heartbeat_s = time.monotonic() + HEARTBEAT_S
+            mark_alive()
+            trim_logs(self._run_folder)
+            server = {SERVER} if self._parameter_server.is_active() else set()
+            self._record_signs_of_life(self._agents.active_agents() | server)
+            self._connections.send_to_all(Heartbeat())
+            # A broken connection may have lost the message.
+            for name, message in self.coordinator.run.membership.unacknowledged():
+                self._connections.send(name, message)
+
+    def _flush(self) -> None:
+        """Write the coordinator's events and checkpoints, and send its messages."""
+        run = self.coordinator.run
+        for kind, fields in run.outbox.events:
+            self._log.write(kind, **fields)
+            if kind == "agent" and fields["state"] == "ready":
+                self._agents.apply_throttle(fields["member"])
+        if run.has_begun and not run.membership.missing and not run.is_ending:
+            self._agents.ensure_spares()
+        if run.membership.server.hello is not None:
+            self._control_server.port_forwarder.forward_to_server(
+                run.membership.server.hello.endpoint
+            )
+        for name, message in run.outbox.messages:
+            self._connections.send(name, message)
+        for new_checkpoint in run.outbox.checkpoints:
+            self._writer.add(new_checkpoint)
+        for name, data in run.outbox.best_weights:
+            self._writer.add_best(name, data)
+        self._log_checkpoints()
+        for name in run.outbox.evicted:
+            self._connections.forget(name)
+            if name == SERVER:
+                self._parameter_server.kill()
+            else:
+                self._agents.kill(name)
+        self._log.flush()
+        run.outbox.clear()
+
+    def _log_run_start(self) -> None:
+        endpoint, run = self._control_server.endpoint, self.coordinator.run
+        self._log.write("run", **run_fields(run, self._run_folder, endpoint, self._resume))
+
+    def _log_checkpoints(self, wait: bool = False) -> None:
+        """Log checkpoints that were written or failed; training continues on a full disk."""
+        for written in self._writer.take_finished(wait):
+            self._write_error = written.error
+            if written.error:
+                self._log.write("warning", text=written.error)
+            else:
+                self._log.write("checkpoint", **written.event_fields())
+        for kind, fields in self._writer.take_best_events(wait):
+            self._log.write(kind, **fields)
+
+    def _finish(self) -> int:
+        run = self.coordinator.run
+        self._flush()
+        self._log_checkpoints(wait=True)
+        failure = run.failure or self._write_error
+        has_begun = run.has_begun or run.is_auto_resumed or self._past_events
+        exit_code = EXIT_FAILED if failure and has_begun else EXIT_REFUSED if failure else EXIT_DONE
+        if not failure and run.stop_reason:
+            exit_code = EXIT_INTERRUPTED
+        saved = checkpoint.newest_checkpoint(self._run_folder)
+        if run.is_model_lost and run.has_begun and not run.stop_reason:
+            origin = saved.name if saved else "its start"
+            self._log.write("warning", text=f"{failure}; continuing from {origin}")
+            self._will_restart = True
+            return EXIT_MODEL_LOST
+        if exit_code != EXIT_REFUSED:
+            unwritten = self._log.pending_events()
+            self._log.write(
+                "summary", **final_summary(self.coordinator, self._run_folder, unwritten, saved)
+            )
+        reason = failure or run.stop_reason or run.reached_limit()
+        self._log.write("stopped", reason=reason, ok=exit_code == EXIT_DONE, resumable=bool(saved))
+        if unwritten_reason := self._log.flush():
+            failure, exit_code = (
+                failure or f"{len(self._log.pending_events()):,} {unwritten_reason}",
+                EXIT_FAILED,
+            )
+        if failure:
+            checkpoint_note = f"; the last good checkpoint is {saved}" if saved else ""
+            print(f"{printable(failure)}{checkpoint_note}", file=sys.stderr)
+            if run.failure_traceback:
+                print(run.failure_traceback, file=sys.stderr)
+        return exit_code
+
+
+def _open_control_server(
+    job: Job, run_folder: Path, past_events: Iterable[Event], own_names: Sequence[str]
+) -> ControlServer:
+    """Where agents connect: for a run that goes on, as before and with the same keys."""
+    is_new_run = not past_events
+    keys = load_or_make_keys(run_folder, is_new_run, job.given_keys)
+    admission = Admission.for_run(
+        keys.join_key,
+        run_folder,
+        job.agents.key_minutes,
+        is_new_run=is_new_run,
+        own_names=own_names,
+    )
+    return ControlServer(_previous_endpoint(past_events) or job.listen, keys, admission)
+
+
+def _previous_endpoint(past_events: Iterable[Event]) -> str:
+    """The address of the earlier coordinator, to which agents reconnect."""
+    endpoints = [event["endpoint"] for event in past_events if event["kind"] == "run"]
+    return str(endpoints[-1]) if endpoints else ""
+
+
+def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str = "") -> int:
+    """Run the coordinator of a run; its exit code.
+
+    `restart_mode` is `take over` after another coordinator died, and `restart` after all agents
+    with the model were lost: the run then continues from its checkpoint, or from its start.
+    """
+    die_with_parent(int(launcher_pid), GRACEFUL_STOP_SIGNAL)  # and save the state first
+    process = None
+    try:
+        start_checkpoint, skipped_warning = (
+            checkpoint.load_resumable(Path(resume)) if resume else (None, "")
+        )
+        past_events = StoredEvents(Path(run_folder) / "events.jsonl") if restart_mode else ()
+        process = CoordinatorProcess(
+            Path(run_folder),
+            int(launcher_pid),
+            start_checkpoint,
+            past_events,
+            after_model_loss=restart_mode == "restart",
+        )
+        process.skipped_warning = skipped_warning
+        process.watch_launcher(int(launcher_pid))
+        return process.serve()
+    except CoterieError as error:
+        print(error, file=sys.stderr)
+        has_begun = restart_mode or (process and process.coordinator.run.has_begun)
+        return EXIT_FAILED if has_begun else EXIT_REFUSED
+
+
+if __name__ == "__main__":
+    os.environ.setdefault("OMP_NUM_THREADS", "1")
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,154 @@
+"""Runs the coordinator in a process of its own, and restarts it if it is killed."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from contextlib import closing
+from pathlib import Path
+from typing import IO, Any
+
+from coterie.errors import EXIT_FAILED, EXIT_REFUSED, TrainingError
+from coterie.launch.result import RunResult
+from coterie.launch.run_keys import remove_keys
+from coterie.machine.child_process import (
+    EXIT_INTERRUPTED,
+    EXIT_MODEL_LOST,
+    RestartCounter,
+)
+from coterie.machine.signals import call_on_interrupt
+from coterie.runs import checkpoint
+from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.event_log import count_events, follow
+from coterie.runs.event_text import EventCallback
+from coterie.runs.process_logs import COORDINATOR, append_line
+from coterie.runs.run_folder import RunRefused
+from coterie.runs.run_lock import descriptors_to_inherit
+
+# Each Ctrl-C sends the next of these signals to the coordinator; after the last one it is killed.
+CTRL_BREAK: int | None = getattr(signal, "CTRL_BREAK_EVENT", None)  # the only one on Windows
+STOP_SIGNALS: tuple[int, ...] = (
+    (signal.SIGTERM, signal.SIGINT) if CTRL_BREAK is None else (CTRL_BREAK,)
+)
+NEW_PROCESS_GROUP: int = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
+
+
+def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) -> RunResult:
+    """Start the coordinator of a run and show the run's events until it ends."""
+    events_file = run_folder / "events.jsonl"
+    num_seen, summary = count_events(events_file), dict[str, Any]()
+    has_decided = False  # before a first decision, agents hold nothing that could be lost
+    coordinator = _CoordinatorSupervisor(run_folder, resume)
+    with call_on_interrupt(coordinator.interrupt), closing(coordinator):
+        while True:
+            for event in follow(events_file, until=lambda: coordinator.popen.poll() is not None):
+                if event["seq"] < num_seen:
+                    continue
+                num_seen = event["seq"] + 1
+                show(event)
+                has_decided |= event["kind"] in ("decision", "homes")
+                if event["kind"] == "summary":
+                    summary = event
+            error_output = coordinator.wait_for_error_output()
+            if not coordinator.restart_if_needed(has_decided):
+                break
+    exit_code = coordinator.popen.returncode
+    if coordinator.is_stop_requested and (exit_code < 0 or exit_code == EXIT_MODEL_LOST):
+        exit_code = EXIT_INTERRUPTED  # it ended before it could handle the signal
+    if exit_code in (EXIT_MODEL_LOST, EXIT_INTERRUPTED):  # nobody needs the keys to restart it
+        remove_keys(run_folder)
+    if exit_code == EXIT_REFUSED and not has_decided:
+        raise RunRefused(error_output)
+    if exit_code == EXIT_INTERRUPTED or summary:
+        result_summary = {**summary, "error": error_output} if exit_code == EXIT_FAILED else summary
+        return RunResult(run_folder, exit_code, result_summary)
+    found = error_output.rpartition("\n")[2] or f"it ended with code {exit_code}"
+    raise TrainingError(
+        f"expected the coordinator of {run_folder} to finish the run, found: {found}; "
+        f"resume from its last checkpoint with --resume-from {run_folder}"
+    )
+
+
+class _CoordinatorSupervisor:
+    """Starts, restarts and stops the coordinator's process."""
+
+    def __init__(self, run_folder: Path, resume: Path | None) -> None:
+        self._run_folder, self._resume = run_folder, resume
+        self._remaining_signals = iter(STOP_SIGNALS)
+        self.is_stop_requested = False
+        self._starts = RestartCounter(time.monotonic())
+        self.popen = self._start(resume)
+
+    def _start(self, resume: Path | None, restart_mode: str = "") -> subprocess.Popen[bytes]:
+        command = [sys.executable, "-m", "coterie.launch.coordinator_process"]
+        command += [str(self._run_folder), str(os.getpid())]
+        command += ["" if resume is None else str(resume), restart_mode]
+        popen = subprocess.Popen(
+            command,
+            stdin=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            start_new_session=True,
+            creationflags=NEW_PROCESS_GROUP,
+            pass_fds=descriptors_to_inherit(self._run_folder),
+        )
+        assert popen.stderr is not None
+        self._output_lines: list[str] = []
+        self._reader_thread = threading.Thread(
+            target=self._read_stderr, args=(popen.stderr,), daemon=True
+        )
+        self._reader_thread.start()
+        return popen
+
+    def _read_stderr(self, stderr: IO[bytes]) -> None:
+        """Log the coordinator's output; print warnings at once and keep the rest for the end."""
+        for line in stderr:
+            append_line(self._run_folder, COORDINATOR, line)
+            text = line.decode(errors="replace")
+            if text.startswith(WARNING_PREFIX):
+                print(text, end="", file=sys.stderr, flush=True)
+            else:
+                self._output_lines.append(text)
+
+    def wait_for_error_output(self) -> str:
+        """What the coordinator wrote to stderr, once it has ended."""
+        self.popen.wait()
+        self._reader_thread.join()
+        return "".join(self._output_lines).strip()
+
+    def restart_if_needed(self, has_decided: bool) -> bool:
+        """Restart a coordinator that ended before its run did; False if it is not restarted."""
+        if not self._may_restart():
+            return False
+        if self.popen.returncode == EXIT_MODEL_LOST:
+            has_checkpoint = checkpoint.newest_checkpoint(self._run_folder) is not None
+            resume, mode = self._run_folder if has_checkpoint else self._resume, "restart"
+        elif self.popen.returncode < 0 and has_decided:
+            resume, mode = None, "take over"
+        else:
+            return False
+        self._starts.record_start(time.monotonic())
+        self.popen = self._start(resume, mode)
+        if self.is_stop_requested:  # during the start, so the signal went to the old process
+            self.popen.send_signal(STOP_SIGNALS[0])
+        return True
+
+    def _may_restart(self) -> bool:
+        return self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
+
+    def interrupt(self) -> None:
+        """Ask the coordinator to stop; the second time at once, then kill it."""
+        self.is_stop_requested = True
+        if (number := next(self._remaining_signals, None)) is None:
+            self.popen.kill()
+        else:
+            self.popen.send_signal(number)
+
+    def close(self) -> None:
+        """Leave no process behind."""
+        if self.popen.poll() is None:
+            self.popen.kill()
+            self.popen.wait()

@@ -1,0 +1,306 @@
+"""Trains separate tasks in one process: agents, their coordinator, the store of knowledge updates.
+
+Each agent has its own clock, which advances by the measured or given time of its computations. The
+agent whose clock is behind runs next, so that agents progress as on several machines, and faults
+at given times have the same effect each time.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from coterie.agents.runtime import effects
+from coterie.agents.separate.agent import SeparateAgent
+from coterie.config.job import Job
+from coterie.config.knowledge import KnowledgeSettings
+from coterie.coordinator.separate.coordinator import SeparateCoordinator
+from coterie.engines.simulation.faults import Fault
+from coterie.errors import CoterieError, JoinError
+from coterie.knowledge.update_store import MemoryUpdateStore, ReceivedUpdates
+from coterie.machine.resources import granted_cores, memory_available_bytes
+from coterie.machine.torch_device import best_device, device_time_s
+from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
+from coterie.runs.file_data import FileData
+from coterie.training.learner import LearnerSetup
+from coterie.transport.control.messages import SERVER, Heartbeat, Hello, WhoAreYou
+
+TICK_S = 0.25
+IN_MEMORY = "memory:0"  # the address of a store in this process
+LogEvent = Callable[..., Any]  # takes an event's kind and its fields
+ComputeCost = Callable[[str, Sequence[int]], float | None]  # seconds of an agent's batch sizes
+
+
+def measured_cost(agent: str, batches: Sequence[int]) -> float | None:
+    """None: computations take the time that is measured."""
+    return None
+
+
+@dataclass
+class _ClockedAgent:
+    name: str
+    run_loop: effects.EffectGenerator[str]
+    clock_s: float
+    inbox: deque[Any] = field(default_factory=deque)
+    effect_result: Any = None  # of the last effect; an error is raised in the agent
+    is_waiting: bool = False  # for a message
+
+    def next_effect(self) -> Any:
+        """The next effect that the agent asks for; StopIteration after its last one."""
+        result, self.effect_result = self.effect_result, None
+        if isinstance(result, CoterieError):
+            return self.run_loop.throw(result)
+        return self.run_loop.send(result)
+
+    @property
+    def is_ready(self) -> bool:
+        return not self.is_waiting or bool(self.inbox)
+
+
+class _UnreliableStore:
+    """The store of knowledge updates, which a fault makes unavailable."""
+
+    def __init__(self, store: MemoryUpdateStore) -> None:
+        self.store, self.is_available = store, True
+
+    def publish(self, data: bytes) -> None:
+        self._available_store().publish(data)
+
+    def since(self, cursor: int) -> ReceivedUpdates:
+        return self._available_store().since(cursor)
+
+    def _available_store(self) -> MemoryUpdateStore:
+        if not self.is_available:
+            raise JoinError("the store cannot be reached")
+        return self.store
+
+
+class SeparateTasksEngine:
+    """Runs separate tasks on the named agents, all in this process."""
+
+    def __init__(
+        self,
+        job: Job,
+        agent_names: Sequence[str],
+        log_event: LogEvent,
+        setups: Mapping[str, LearnerSetup] | None = None,
+        compute_cost: ComputeCost = measured_cost,
+        resume: ResumeState | None = None,
+        faults: Sequence[Fault] = (),
+    ) -> None:
+        self.job, self._log_event = job, log_event
+        self._setups, self._compute_cost = setups, compute_cost
+        self._save_checkpoint: Callable[[CheckpointData], None] = lambda checkpoint: None
+        self._save_best: Callable[[str, FileData], None] = lambda name, data: None
+        self.now_s = self._last_tick_s = 0.0
+        self.events: list[dict[str, Any]] = []  # from which a coordinator is replaced
+        self.keeps_events = True
+        self._newest_checkpoint: CheckpointData | None = None
+        self._stop_reason = ""  # until the coordinator has it
+        self.coordinator: SeparateCoordinator | None = SeparateCoordinator(
+            job, len(agent_names), resume
+        )
+        age_s = (job.knowledge or KnowledgeSettings()).max_age_s
+        self._update_store = _UnreliableStore(
+            MemoryUpdateStore(max_age_s=age_s, clock=lambda: self.now_s)
+        )
+        self._pending_faults = sorted(self._fault_changes(faults), key=lambda due: due[0])
+        self._agents: dict[str, _ClockedAgent] = {}
+        self._agent_names = tuple(agent_names)
+
+    @property
+    def update_store(self) -> MemoryUpdateStore:
+        """The store of knowledge updates."""
+        return self._update_store.store
+
+    def with_checkpoint_handler(
+        self,
+        save_checkpoint: Callable[[CheckpointData], None],
+        save_best: Callable[[str, FileData], None] = lambda name, data: None,
+    ) -> SeparateTasksEngine:
+        """This engine, which passes on checkpoints, and weights that may be the best."""
+        self._save_checkpoint, self._save_best = save_checkpoint, save_best
+        return self
+
+    def stop(self, reason: str) -> None:
+        """Stop early, before the next computation; the run can be resumed.
+
+        A signal handler may call this in the middle of a decision, which is not interrupted.
+        """
+        self._stop_reason = reason
+
+    def run(self) -> SeparateCoordinator:
+        """Run until the end; the coordinator in its last state."""
+        assert self.coordinator is not None
+        self.coordinator.start(0.0)
+        self._send_to_coordinator(
+            self.coordinator, SERVER, Hello(**_hello_fields(SERVER, IN_MEMORY))
+        )
+        for name in self._agent_names:
+            self._add_agent(name)
+        while self.coordinator is None or not self.coordinator.run.is_done:
+            self._apply_due_faults()
+            if self._stop_reason and self.coordinator is not None:
+                self.coordinator.stop(self._stop_reason)
+                self._stop_reason = ""
+            ready_agents = [agent for agent in self._agents.values() if agent.is_ready]
+            agent = min(ready_agents, key=lambda each: each.clock_s, default=None)
+            if agent is None or agent.clock_s > self._last_tick_s + TICK_S:
+                self._tick()
+                continue
+            self.now_s = max(self.now_s, agent.clock_s)
+            self._advance_agent(agent)
+            self._flush()
+        return self.coordinator
+
+    def _tick(self) -> None:
+        self._last_tick_s += TICK_S
+        self.now_s = max(self.now_s, self._last_tick_s)
+        if self.coordinator is not None:
+            for name in self._agents:
+                self.coordinator.receive(name, Heartbeat(), self.now_s)
+            self.coordinator.tick(self.now_s)
+        self._flush()
+
+    def _add_agent(self, name: str) -> None:
+        hello = Hello(**_hello_fields(name, ""))
+        store_args = self._update_store, lambda *_: None
+        separate_agent = SeparateAgent(
+            self.job, hello, *store_args, self._setups, hello.device, self._probe_clock(name)
+        )
+        self._agents[name] = _ClockedAgent(name, separate_agent.run_loop(), self.now_s)
+        if self.coordinator is not None:
+            self._send_to_coordinator(self.coordinator, name, hello)
+
+    def _probe_clock(self, name: str) -> Callable[[], float]:
+        """The clock for trial steps: the real one, unless computation times are given."""
+        is_cost_given = self._compute_cost(name, (1,)) is not None
+        return (lambda: self.now_s) if is_cost_given else device_time_s
+
+    # -- agents -----------------------------------------------------------------------------------
+
+    def _advance_agent(self, agent: _ClockedAgent) -> None:
+        """Run an agent until it has computed something, or waits for a message."""
+        if agent.is_waiting:
+            agent.is_waiting, agent.effect_result = False, agent.inbox.popleft()
+            agent.clock_s = max(agent.clock_s, self.now_s)
+        while True:
+            try:
+                effect = agent.next_effect()
+            except StopIteration:
+                del self._agents[agent.name]
+                return
+            if isinstance(effect, effects.Compute):
+                self._compute(agent, effect)
+                return
+            if isinstance(effect, effects.ReceiveMessage) and not agent.inbox:
+                agent.is_waiting = True
+                return
+            agent.effect_result = self._perform_effect(agent, effect)
+
+    def _perform_effect(self, agent: _ClockedAgent, effect: Any) -> Any:
+        match effect:
+            case effects.Now():
+                return agent.clock_s
+            case effects.SendMessage(message):
+                if self.coordinator is not None:
+                    self._send_to_coordinator(self.coordinator, agent.name, message)
+                return None
+            case effects.ReceiveMessage() | effects.PollMessage():
+                return agent.inbox.popleft() if agent.inbox else None
+        raise AssertionError(f"unknown effect of an agent with separate tasks: {effect}")
+
+    def _compute(self, agent: _ClockedAgent, effect: effects.Compute) -> None:
+        began_s = device_time_s()
+        try:
+            agent.effect_result = effect.run()
+        except CoterieError as error:
+            agent.effect_result = error
+        took_s = self._compute_cost(agent.name, effect.batch_sizes)
+        agent.clock_s += device_time_s() - began_s if took_s is None else took_s
+
+    # -- the coordinator --------------------------------------------------------------------------
+
+    def _send_to_coordinator(
+        self, coordinator: SeparateCoordinator, name: str, message: Any
+    ) -> None:
+        coordinator.receive(name, message, self.now_s)
+
+    def _flush(self) -> None:
+        if self.coordinator is None:
+            return
+        run = self.coordinator.run
+        for kind, fields in run.outbox.events:
+            if self.keeps_events:
+                self.events.append({"kind": kind, **fields})
+            self._log_event(kind, **fields)
+        for name, message in run.outbox.messages:
+            if name in self._agents:
+                self._agents[name].inbox.append(message)
+        for checkpoint in run.outbox.checkpoints:
+            self._save_checkpoint(checkpoint)
+            self._newest_checkpoint = checkpoint
+        for name, data in run.outbox.best_weights:
+            self._save_best(name, data)
+        for output in (
+            run.outbox.events,
+            run.outbox.messages,
+            run.outbox.checkpoints,
+            run.outbox.best_weights,
+            run.outbox.evicted,
+        ):
+            output.clear()
+
+    # -- faults -----------------------------------------------------------------------------------
+
+    def _fault_changes(self, faults: Sequence[Fault]) -> Iterator[tuple[float, str, Fault]]:
+        for fault in faults:
+            yield fault.at_s, "begins", fault
+            if fault.recover_after_s is not None:
+                yield fault.at_s + fault.recover_after_s, "ends", fault
+
+    def _apply_due_faults(self) -> None:
+        while self._pending_faults and self._pending_faults[0][0] <= self.now_s:
+            _, phase, fault = self._pending_faults.pop(0)
+            if fault.kind == "store":
+                self._update_store.is_available = phase == "ends"
+            elif fault.kind == "kill":
+                change = self._kill_agent if phase == "begins" else self._add_agent
+                change(fault.member)
+            elif phase == "begins":
+                self._flush()
+                self.coordinator = None
+            else:
+                self._replace_coordinator()
+
+    def _kill_agent(self, name: str) -> None:
+        self._agents.pop(name).run_loop.close()
+        if self.coordinator is not None:
+            self.coordinator.handle_loss(name, "killed", self.now_s)
+
+    def _replace_coordinator(self) -> None:
+        """Start another coordinator from the last checkpoint and the events."""
+        saved = self._newest_checkpoint
+        resume = None if saved is None else saved.to_resume_state()
+        self.coordinator = SeparateCoordinator(
+            self.job, len(self._agent_names), resume, self.events
+        )
+        self.coordinator.start(self.now_s)
+        self._send_to_coordinator(
+            self.coordinator, SERVER, Hello(**_hello_fields(SERVER, IN_MEMORY))
+        )
+        for agent in self._agents.values():
+            agent.inbox.append(WhoAreYou())
+
+
+def _hello_fields(name: str, store: str) -> dict[str, Any]:
+    memory_bytes = memory_available_bytes()
+    machine_fields = {
+        "cores": granted_cores(),
+        "memory_bytes": memory_bytes,
+        "device": best_device(),
+    }
+    return {"name": name, "pid": os.getpid(), "endpoint": store, **machine_fields}

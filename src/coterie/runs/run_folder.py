@@ -1,0 +1,108 @@
+"""The folder of a run: made before the run starts, removed only if the job is refused."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from coterie.config.job import Job, dump_job
+from coterie.config.task_specs import SeparateSpec
+from coterie.errors import CoterieError
+from coterie.runs import checkpoint
+from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.folders import OWN_FILES, reserve_folder
+from coterie.runs.run_lock import check_unused, exclusive_use
+from coterie.runs.run_meta import check_run_meta
+
+if TYPE_CHECKING:
+    pass
+
+
+class RunRefused(CoterieError):
+    """The job was refused before anything was learned."""
+
+
+class ResumePoint(NamedTuple):
+    """The checkpoint that a run resumes from, and why a newer one was skipped."""
+
+    checkpoint_folder: Path
+    skipped_warning: str
+
+
+def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
+    """The checkpoint to resume a job from; CheckpointError if it is damaged or does not fit."""
+    if resume is None:
+        return None
+    check_unused(_folder_of_run(resume) or resume)
+    saved, skipped_warning = checkpoint.load_resumable(resume)
+    check_run_meta(saved, is_separate=isinstance(job.task, SeparateSpec))
+    resume_point = ResumePoint(saved.folder, skipped_warning)
+    if resume_point.skipped_warning:
+        print(f"{WARNING_PREFIX}{resume_point.skipped_warning}", file=sys.stderr)
+    return resume_point
+
+
+@contextmanager
+def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]:
+    """A run's folder with its job file: a new one, or the one of the run that is resumed.
+
+    No other command can use it meanwhile. If the job is refused, a new folder is removed, unless
+    something was learned there, and a resumed one gets its old job file back.
+    """
+    resumed_folder = None if resume is None else _folder_of_run(resume)
+    with ExitStack() as stack:
+        try:
+            run_folder = resumed_folder or reserve_folder(runs, job.name)
+            stack.enter_context(exclusive_use(run_folder))
+            job_file = run_folder / "job.yaml"
+            previous_job = job_file.read_text() if job_file.exists() else None
+            _replace_file(job_file, dump_job(job))
+        except OSError as error:
+            raise CoterieError(
+                f"expected to write the run to {runs / job.name}, found: {error}"
+            ) from error
+        try:
+            yield run_folder
+        except RunRefused as refusal:
+            # A reason may name a log in the folder, which has to be there then.
+            if resumed_folder is None and str(run_folder) not in str(refusal):
+                stack.callback(_remove_new_folder, run_folder)
+            elif previous_job is not None:
+                _replace_file(job_file, previous_job)
+            raise CoterieError(str(refusal)) from None
+
+
+def _remove_new_folder(run_folder: Path) -> None:
+    """Remove what a run wrote at its start; nothing if it has learned, and never others' files."""
+    entries = list(run_folder.iterdir())
+    if any(entry.name == "checkpoints" or entry.suffix == ".safetensors" for entry in entries):
+        return
+    for entry in entries:
+        if OWN_FILES.fullmatch(entry.name) and entry.is_file() and not entry.is_symlink():
+            entry.unlink()
+    with suppress(OSError):  # the user has put something there
+        run_folder.rmdir()
+
+
+def _folder_of_run(resume: Path) -> Path | None:
+    """The folder of a run, given that folder or one of its checkpoints.
+
+    None for a checkpoint that was copied elsewhere: the copy is not written to.
+    """
+    parent_folder = resume.absolute().parent
+    if parent_folder.name == "checkpoints":
+        return parent_folder.parent
+    return resume if (resume / "checkpoints").exists() else None
+
+
+def _replace_file(path: Path, text: str) -> None:
+    """Write a file whole or not at all: a full disk leaves the previous one."""
+    partial = path.with_name(f".{path.name}.partial")
+    try:
+        partial.write_text(text)
+        partial.replace(path)
+    finally:
+        partial.unlink(missing_ok=True)

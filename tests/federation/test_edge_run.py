@@ -1,0 +1,50 @@
+from types import SimpleNamespace
+
+import pytest
+
+from coterie.config.guest_data import GuestDataFile
+from coterie.federation.edge_run import EdgeRun
+from coterie.federation.messages import FinalModel, Train
+from coterie.federation.own_data import OwnData
+from coterie.federation.shared_values import to_bytes
+from coterie.runs import checkpoint
+from coterie.runs.event_log import read
+from tests.support.federations import SmallFederation
+
+MODULE = SmallFederation.__module__
+CUT = [False] * 5  # whether it is connected, each time that it waits
+
+
+def take_part(terms, folder, script):
+    """The last answer, and the model to serve."""
+
+    def receive(while_waiting):
+        while script:
+            if not isinstance(step := script.pop(0), bool):
+                return step
+            while_waiting(step)
+        raise KeyboardInterrupt
+
+    file = GuestDataFile(train={"call": f"{MODULE}:samples", "with": {"num": 80}})
+    run = EdgeRun("ann", OwnData(file, terms, terms.job_at(".")), [MODULE], folder, len)
+    sent = [None]
+    with pytest.raises(KeyboardInterrupt):
+        run.take_part(SimpleNamespace(join=id, receive=receive, send=sent.append))
+    return sent[-1], checkpoint.load(folder).files["model.safetensors"]
+
+
+@pytest.mark.parametrize("personal", [[], ["2.*"]])
+def test_it_learns_alone_also_across_restarts_and_reconciles(tmp_path, personal):
+    owner = SmallFederation(personal=personal).owner
+    terms, payload = owner.terms(), to_bytes(owner.first_values_N)
+    first, later = (Train(ticket=n, round=n, payload=payload) for n in (1, 9))
+    _, waited = take_part(terms, tmp_path / "restarts", [first, True, True])
+    _, learned = take_part(terms, tmp_path / "restarts", [*CUT])
+    assert learned != waited
+    answer, _ = take_part(terms, tmp_path / "restarts", [later])
+    assert answer == take_part(terms, tmp_path / "stays", [first, *CUT, later])[0]
+    assert answer != take_part(terms, tmp_path / "uncut", [first, True, later])[0]
+    events = read(tmp_path / "stays" / "events.jsonl")
+    assert [event["used"] for event in events if event["kind"] == "reconciled"] == [True]
+    final = FinalModel(ticket=10, payload=payload)
+    assert take_part(terms, tmp_path / "stays", [final, *CUT])[1] == waited

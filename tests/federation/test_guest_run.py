@@ -1,0 +1,89 @@
+from types import SimpleNamespace
+
+import pytest
+import torch
+from safetensors.torch import load
+
+from coterie.config.guest_data import GuestDataFile
+from coterie.errors import JobError
+from coterie.federation.guest_run import GuestRun
+from coterie.federation.messages import FinalModel, Train
+from coterie.federation.own_data import OwnData
+from coterie.federation.shared_values import to_bytes
+from coterie.runs import checkpoint
+from tests.support.federations import SmallFederation, net
+
+MODULE = SmallFederation.__module__
+
+
+def take_part(terms, folder, requests):
+    """What a guest sends; Ctrl-C comes after the last request."""
+
+    def receive():
+        if not requests:
+            raise KeyboardInterrupt
+        return requests.pop(0)
+
+    data, sent = OwnData(GuestDataFile(train=f"{MODULE}:samples"), terms, terms.job_at(".")), []
+    connection = SimpleNamespace(join=id, receive=receive, send=sent.append)
+    GuestRun("ann", data, [MODULE, __name__], folder, len).take_part(connection)
+    return sent
+
+
+def test_a_guest_that_leaves_and_returns_keeps_its_personal_head(tmp_path):
+    owner = SmallFederation(personal=["2.*"]).owner
+    terms, payload = owner.terms(), to_bytes(owner.first_values_N)
+    train = Train(ticket=1, round=1, payload=payload)
+    final = FinalModel(ticket=2, counted=(1, 1.0), payload=payload)
+    first, again, _ = take_part(terms, tmp_path / "stays", [train, train, final])
+    assert again is first
+    with pytest.raises(KeyboardInterrupt):
+        take_part(terms, tmp_path / "returns", [train])
+    for name in ("returns", "new"):
+        take_part(terms, tmp_path / name, [final])
+    models = {f.name: checkpoint.load(f).files["model.safetensors"] for f in tmp_path.iterdir()}
+    assert models["stays"] == models["returns"] != models["new"]
+
+
+def test_other_installed_code_and_another_model_are_refused(tmp_path):
+    terms = SmallFederation().owner.terms()
+    with pytest.raises(JobError, match="found another of 23"):
+        take_part(terms.model_copy(update={"layout": "other"}), tmp_path, [])
+    terms.job["task"]["model"] = "math:hypot"
+    with pytest.raises(JobError, match="--allow math"):
+        take_part(terms, tmp_path, [])
+
+
+def frozen_net():
+    model = net()
+    model[0].requires_grad_(False)
+    return model
+
+
+def test_a_guest_with_other_frozen_weights_is_refused(tmp_path):
+    terms = SmallFederation(model=frozen_net).owner.terms()
+    terms.job["task"]["model"] = f"{__name__}:frozen_net"
+    with pytest.raises(KeyboardInterrupt):
+        take_part(terms, tmp_path, [])
+    terms.job["seed"] += 1
+    with pytest.raises(JobError, match=r"differ from the federation's: 0\.weight, 0\.bias"):
+        take_part(terms, tmp_path, [])
+
+
+def remembering_net():
+    def remember(layer, inputs):
+        layer.largest.copy_(inputs[0].max())
+
+    model = net()
+    model.register_buffer("largest", torch.zeros(()))
+    model.register_forward_pre_hook(remember)
+    return model
+
+
+def test_checking_and_scoring_private_records_leaves_no_trace_in_the_model(tmp_path):
+    privacy = {"epsilon": 8, "unit": "record", "noise": 4}
+    owner = SmallFederation(model=remembering_net, privacy=privacy).owner
+    terms = owner.terms()
+    terms.job["task"]["model"] = f"{__name__}:remembering_net"
+    take_part(terms, tmp_path, [FinalModel(ticket=1, payload=to_bytes(owner.first_values_N))])
+    assert load(bytes(checkpoint.load(tmp_path).files["model.safetensors"]))["largest"] == 0

@@ -1,0 +1,53 @@
+"""Machines that join a server are told what to answer, or why they may not."""
+
+from __future__ import annotations
+
+import pytest
+
+from coterie.agents.welcome import make_hello, receive_welcome
+from coterie.errors import JobError, JoinError
+from coterie.serving.replicas.joined_replicas import Invitation, ReplicaAdmission
+from coterie.serving.source import Source
+from coterie.transport.control.channel import ControlClient, check_join_key, make_identity
+from coterie.transport.control.keys import CoordinatorKeys
+from coterie.transport.control.messages import Welcome
+
+TIMEOUT_S = 30.0
+
+
+@pytest.fixture
+def admission():
+    keys = CoordinatorKeys.make()
+    welcome, address = Welcome(job={"kind": "serving"}), "127.0.0.1:1#" + "0" * 40
+    opened = ReplicaAdmission("127.0.0.1:0", keys, welcome, address, {"pi"}.__contains__)
+    yield opened.endpoint, keys.join_key
+    opened.close()
+
+
+def join(endpoint, key, name):
+    client = ControlClient(endpoint, key, make_identity(name))
+    try:
+        return receive_welcome(client, make_hello(name, "", "cpu"), endpoint, TIMEOUT_S)
+    finally:
+        client.close()
+
+
+def test_the_holder_of_the_key_is_told_what_to_answer(admission):
+    check_join_key(*admission, "ann", TIMEOUT_S)
+    assert join(*admission, "ann").job == {"kind": "serving"}
+
+
+def test_a_name_is_given_once(admission):
+    with pytest.raises(JoinError, match="has a replica pi already; choose another --name"):
+        join(*admission, "pi")
+
+
+def test_another_key_is_refused(admission):
+    with pytest.raises(JoinError):
+        check_join_key(admission[0], CoordinatorKeys.make().join_key, "eve", TIMEOUT_S)
+
+
+def test_weights_alone_cannot_be_shared(tmp_path):
+    source = Source(tmp_path / "net.safetensors", "net")
+    with pytest.raises(JobError, match="expected the run of a job file"):
+        Invitation("127.0.0.1:0", source, "best", {}, False, print)
