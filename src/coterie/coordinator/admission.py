@@ -96,7 +96,7 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
             f"names and the shapes {ready.shapes!r:.80}"
         )
     mismatch = _find_mismatch(run, ready)
-    if mismatch and not run.is_guest(name):
+    if mismatch and not run.is_remote(name):
         _dismiss_guests(run, mismatch)
         mismatch = _find_mismatch(run, ready)
     if mismatch:
@@ -177,7 +177,7 @@ def _dismiss_guests(run: Run, mismatch: str) -> None:
     """Before training begins, the run's own agents say what the task is, not earlier guests."""
     members = run.membership.members
     ready_names = [name for name, member in members.items() if member.ready]
-    if not run.membership.group.members and all(map(run.is_guest, ready_names)):
+    if not run.membership.group.members and all(map(run.is_remote, ready_names)):
         for name in ready_names:
             run.reject_agent(name, mismatch.format(name=name, differs=""))
         run.layout = run.data_fingerprint = None

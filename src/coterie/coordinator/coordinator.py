@@ -156,7 +156,7 @@ class Coordinator:
             handle_message(run, name, message)
         except CoterieError as error:
             is_only_one = run.has_begun and run.membership.members.keys() <= {name}
-            if isinstance(error, BadMessage) or (run.is_guest(name) and not is_only_one):
+            if isinstance(error, BadMessage) or (run.is_remote(name) and not is_only_one):
                 self.reject(name, str(error), run.now_s)
             else:
                 run.fail(str(error))

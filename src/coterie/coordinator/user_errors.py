@@ -19,7 +19,7 @@ def handle_raised(run: Run, name: str, raised: CodeRaised) -> None:
         return  # it is awaited for its state, or has left
     raised_by: tuple[str, ...] = (name,)
     is_certain = False
-    if not run.is_guest(name):  # whose word would end a run of others
+    if not run.is_remote(name):  # whose word would end a run of others
         number = run.progress.ledger.committed
         raised_by = run.raised_errors.add(name, raised.place, run.now_s, number)
         # Before the first round, an agent that starts again and fails again keeps all waiting.
@@ -37,7 +37,7 @@ def handle_raised(run: Run, name: str, raised: CodeRaised) -> None:
 def _can_others_continue(run: Run, name: str) -> bool:
     """Whether the run goes on without an agent, from a checkpoint if only a guest has the model."""
     membership = run.membership
-    if run.is_guest(name):
+    if run.is_remote(name):
         return len(membership.members) > 1
     if not run.has_begun:
         return run.num_agents > 1

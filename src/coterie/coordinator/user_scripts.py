@@ -42,7 +42,7 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
 def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
     """Trackers use the owner's accounts, so only agents that the run has started may name them."""
     trackers = sorted({*message.trackers})
-    if not run.is_guest(name):
+    if not run.is_remote(name):
         run.outbox.log_event("track", member=name, trackers=trackers)
     elif not run.own_agents and not run.job.track:
         advice = f"start the run with --set track={','.join(trackers)}"
@@ -104,7 +104,7 @@ def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
     """
     progress = run.progress
     if not message.reason:
-        continues = run.has_begun or (run.is_guest(name) and run.own_agents)  # with the others
+        continues = run.has_begun or (run.is_remote(name) and run.own_agents)  # with the others
         if not continues and not progress.script_end_reason:
             log_script_output(run, name, message.output)
             progress.script_end_reason = f"the script of {name} ended"

@@ -84,7 +84,7 @@ class AgentConnections:
     def _is_restart(self, identity: bytes, name: str) -> bool:
         """Whether a new process has the name of a silent one, whose end no engine reports."""
         agent = self._run.membership.members.get(name)
-        if agent is None or identity in self._names or not self._run.is_guest(name):
+        if agent is None or identity in self._names or not self._run.is_remote(name):
             return False
         return agent.detector.liveness(time.monotonic()) is not Liveness.ALIVE
 

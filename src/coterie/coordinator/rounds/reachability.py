@@ -81,7 +81,7 @@ def reject_unreachable(run: Run) -> None:
             f"expected agents that can connect to each other, as {requested} needs, found that "
             f"{a} and {b} cannot; use strategy: auto, or a strategy with a parameter server"
         )
-        guests = [name for name in sorted((a, b)) if run.is_guest(name)]
+        guests = [name for name in sorted((a, b)) if run.is_remote(name)]
         if not (run.has_begun or guests):
             raise StrategyError(reason)
         if not {a, b} <= membership.members.keys():

@@ -36,7 +36,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
     """
     membership = run.membership
     present = [name for name in members if name in membership.members]
-    present.sort(key=run.is_guest)  # the first one prints, scores and saves for all
+    present.sort(key=run.is_remote)  # the first one prints, scores and saves for all
     if not present:
         reason = "expected a member with the trained model, found that all have failed or left"
         fall_back_to_checkpoint(run, run.final_failure or reason)

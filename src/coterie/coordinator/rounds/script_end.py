@@ -39,4 +39,4 @@ def _needs_final_state(run: Run, name: str) -> bool:
         for other in membership.members
         if run.has_final_weights(other) and membership.host_of(other) == membership.host_of(name)
     )
-    return run.is_guest(name) or all(map(run.is_guest, neighbours))
+    return run.is_remote(name) or all(map(run.is_remote, neighbours))

@@ -32,7 +32,7 @@ class BaseRun:
         self.is_ending = False  # all agents were asked to stop
         self.is_done = False
 
-    def is_guest(self, name: str) -> bool:
+    def is_remote(self, name: str) -> bool:
         """Whether an agent was started by somebody else."""
         return name != SERVER and self.own_agents is not None and name not in self.own_agents
 

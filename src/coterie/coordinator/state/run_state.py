@@ -163,7 +163,7 @@ class Run(BaseRun):
         """
         membership = self.membership
         present = membership.members.keys() & set(membership.group.members)
-        return not self.is_guest(name) or all(map(self.is_guest, present))
+        return not self.is_remote(name) or all(map(self.is_remote, present))
 
     def has_work(self, name: str) -> bool:
         """Whether an agent belongs to the group, or has rounds of the one before."""
