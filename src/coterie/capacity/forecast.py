@@ -18,7 +18,7 @@ from coterie.capacity.variants import (
 )
 from coterie.config.cluster import Cluster
 from coterie.coordinator.decisions.preferences import refine_first_decision
-from coterie.coordinator.decisions.quorum import with_reachable_quorum
+from coterie.coordinator.decisions.replanning import with_reachable_quorum
 from coterie.coordinator.state.run_report import decision_to_event
 from coterie.planner import explain
 from coterie.planner.decide import decide

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+
 from coterie.config.user_code import digests
 from coterie.coordinator.owners import check_sources
 from coterie.coordinator.rounds.frozen_weights import files_for_welcome
@@ -39,6 +42,7 @@ CHANGED_DATA_WARNING = (
     "The training data differs from that of the checkpoint: {difference}. If the script splits its "
     "data at random, samples that were held out may now be trained. Give that split a fixed seed."
 )
+QUERY_INTERVAL_S = 1.0
 
 
 def handle_hello(run: Run, hello: messages.Hello) -> None:
@@ -235,3 +239,22 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
         run.outbox.send(name, run.status_message_for(name))
     elif member.has_state:  # else others may have trained on its samples since
         run.progress.commit_reports(message.reports)
+
+
+@dataclass
+class IdentityQueries:
+    """When each unknown sender was last asked for its identity.
+
+    >>> queries = IdentityQueries()
+    >>> [queries.is_due("pi", now_s) for now_s in (5.0, 5.5, 6.0)]
+    [True, False, True]
+    """
+
+    _asked_at_s: dict[Hashable, float] = field(default_factory=dict)
+
+    def is_due(self, sender: Hashable, now_s: float) -> bool:
+        """Whether to ask a sender now; the answer is remembered."""
+        if now_s < self._asked_at_s.get(sender, float("-inf")) + QUERY_INTERVAL_S:
+            return False
+        self._asked_at_s[sender] = now_s
+        return True

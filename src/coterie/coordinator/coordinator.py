@@ -10,11 +10,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from coterie.config.job import Job
-from coterie.coordinator.decisions.silence import is_silence_harmless
 from coterie.coordinator.lifecycle import run_lifecycle
 from coterie.coordinator.message_handlers import handle_message
 from coterie.coordinator.restore import restore_run
-from coterie.coordinator.rounds.regroup import replace_server
+from coterie.coordinator.rounds.regroup import is_silence_harmless, replace_server
 from coterie.coordinator.state.agents import AgentRecord
 from coterie.coordinator.state.failure_detector import (
     MIN_MISSED_HEARTBEATS,

@@ -15,25 +15,26 @@ from coterie.coordinator.decisions.replanning import (
     log_decision_outcome,
     replan_if_better,
 )
-from coterie.coordinator.rounds.epoch_end import end_epoch, take_last_loss
 from coterie.coordinator.rounds.evaluate_and_save import (
+    end_epoch,
     evaluate,
     is_epoch_end_due,
     is_evaluation_due,
     is_save_due,
     request_checkpoint,
     run_comparisons,
+    take_last_loss,
 )
-from coterie.coordinator.rounds.leaving import save_for_leaving_agents
-from coterie.coordinator.rounds.reachability import probe_hosts, reject_unreachable
 from coterie.coordinator.rounds.regroup import (
     admit_newcomers,
     choose_transport,
     form_group,
     match_group_to_plan,
     newcomers,
+    probe_hosts,
     probe_unknown_links,
     recover_group,
+    reject_unreachable,
     replace_server,
     reprobe_links,
 )
@@ -44,13 +45,17 @@ from coterie.coordinator.rounds.schedule import (
     max_epochs,
     wait_for_block,
 )
-from coterie.coordinator.rounds.script_end import stop_scripts
 from coterie.coordinator.rounds.standby import is_copy_due, request_copy
 from coterie.coordinator.rounds.strategy_trials import find_alternative, run_trial
 from coterie.coordinator.state.failure_detector import Liveness
 from coterie.coordinator.state.run_report import log_final, progress_report
 from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.wait_for_agents import wait_for_agents, wait_for_others
+from coterie.coordinator.user_scripts import stop_scripts
+from coterie.coordinator.wait_for_agents import (
+    save_for_leaving_agents,
+    wait_for_agents,
+    wait_for_others,
+)
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import StrategyError, TrainingError
 from coterie.transport.control import messages

@@ -20,7 +20,7 @@ from coterie.coordinator.rounds.frozen_weights import (
     handle_frozen_chunk,
     send_withheld_checkpoint,
 )
-from coterie.coordinator.rounds.reachability import handle_reachability
+from coterie.coordinator.rounds.regroup import handle_reachability
 from coterie.coordinator.state.agents import PROBED_FIELDS
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.outbox import Outbox

@@ -7,7 +7,7 @@ silence.
 from __future__ import annotations
 
 from coterie.coordinator.rounds.evaluate_and_save import request_checkpoint
-from coterie.coordinator.rounds.regroup import newcomers
+from coterie.coordinator.rounds.regroup import fall_back_to_checkpoint, newcomers
 from coterie.coordinator.rounds.schedule import drain_rounds
 from coterie.coordinator.state.failure_detector import EVICT_AFTER_S
 from coterie.coordinator.state.membership import GroupMembership
@@ -101,3 +101,27 @@ def wait_for_others(run: Run) -> Steps:
     yield Wait(can_continue, f"other agents ({reason})", joining, timeout_s=timeout_s)
     if not can_continue():
         raise JobError(reason)
+
+
+def save_for_leaving_agents(run: Run) -> Steps:
+    """Finish the issued rounds and save; an abort or a stop of the whole run takes precedence."""
+    results = run.results
+
+    def wait_until_saved() -> Wait:
+        return Wait(
+            lambda: run.is_interrupted or results.is_saved,
+            "members to send their state",
+            lambda: results.missing_members,
+        )
+
+    yield from drain_rounds(run)
+    yield wait_until_saved()
+    if not run.is_interrupted and run.progress.ledger.next_round - 1 > results.last_saved_round:
+        request_checkpoint(run)
+        yield wait_until_saved()
+    if run.is_interrupted:
+        return
+    for name in run.membership.leaving_names:
+        run.dismiss(name)
+    if not run.membership.members:
+        fall_back_to_checkpoint(run, "All agents have left after SIGTERM")

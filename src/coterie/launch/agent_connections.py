@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from coterie.coordinator.identity_queries import IdentityQueries
+from coterie.coordinator.admission import IdentityQueries
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.failure_detector import Liveness
 from coterie.runs.memory_events import MemoryEvents

@@ -11,12 +11,12 @@ from itertools import pairwise
 import pytest
 
 from coterie.coordinator.decisions.measurements import (
+    MIN_REPORTS,
     awaits_more_jumps,
     has_sudden_change,
     max_step_time_noise,
     update_estimates,
 )
-from coterie.coordinator.decisions.step_times import MIN_REPORTS
 from coterie.coordinator.state.progress import AwaitedBest
 from coterie.planner.partition.batch_shares import exact_shares, step_s
 from tests.support.coordinator_harness import BATCH

@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from coterie.coordinator.decisions.measurements import (
+    MIN_REPORTS,
     has_sudden_change,
     should_probe_links,
     update_estimates,
     update_sync_cost,
 )
-from coterie.coordinator.decisions.step_times import MIN_REPORTS
 from coterie.coordinator.state.checkpoints import AwaitedBest
 from coterie.sync.exchange import P2P_BANDWIDTH_SHARE
 from coterie.types import Layout

@@ -22,9 +22,9 @@ from coterie.coordinator.decisions.preferences import (
     prefer_current,
     refine_first_decision,
 )
-from coterie.coordinator.decisions.quorum import log_quorum, with_reachable_quorum
 from coterie.coordinator.owners import add_owners, assign_owners, log_owners
-from coterie.coordinator.state.planning import Measurements
+from coterie.coordinator.state.outbox import Outbox
+from coterie.coordinator.state.planning import Measurements, PlanningState
 from coterie.coordinator.state.run_report import decision_to_event
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import handover_fraction, report_delay_s
@@ -317,3 +317,32 @@ def _would_gain(run: Run, plan: Option) -> bool:
         best_per_s *= cautious_goodput_per_s(best) / best.goodput_per_s
     best_per_s *= 1 - handover_fraction(run, best.shares)
     return best_per_s >= (1 + min_gain) * current_per_s
+
+
+# -- quorum ---------------------------------------------------------------------------------------
+
+
+def with_reachable_quorum(requested: Strategy, num_members: int) -> Strategy:
+    """A strategy with a quorum of at most so many members.
+
+    >>> from coterie.sync.parser import parse
+    >>> with_reachable_quorum(parse("parameter-server(3)"), 2)
+    chain(Reduce(transport='server', quorum=2))
+    """
+    return requested.waiting_for(max(1, min(requested.exchange.quorum, num_members)))
+
+
+def log_quorum(planning: PlanningState, outbox: Outbox) -> None:
+    """Log the quorum whenever it changes."""
+    if planning.requested_strategy is None or planning.strategy is None:
+        return
+    requested = planning.requested_strategy.exchange.quorum
+    quorum = planning.strategy.exchange.quorum
+    if quorum == (planning.logged_quorum or requested):
+        return
+    planning.logged_quorum = quorum
+    text = f"rounds wait for a quorum of {quorum} members again"
+    if quorum != requested:
+        text = f"rounds wait for {quorum} members instead of the quorum of {requested}: no more "
+        text += "are connected"
+    outbox.log_event("quorum", members=quorum, asked=requested, text=text)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from coterie.coordinator.decisions.replanning import check_plan
@@ -238,3 +239,38 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
         "job": run.job.model_dump(by_alias=True, mode="json"),
         **({"data": run.data_fingerprint.model_dump(mode="json")} if run.data_fingerprint else {}),
     }
+
+
+# -- the end of an epoch --------------------------------------------------------------------------
+
+
+def end_epoch(run: Run) -> Steps:
+    """Wait for the losses of the last epoch, and evaluate the model if its scores are awaited."""
+    ledger, progress = run.progress.ledger, run.progress
+    yield from drain_rounds(run)
+    yield from _await_reports(run)
+    if run.is_interrupted or not run.is_epoch_end_awaited:
+        return  # a lost member has freed samples of this epoch
+    scores = run.results.scores
+    is_scored = scores is not None and scores.round >= ledger.committed
+    if run.schedule_follows == "scores" and not is_scored:
+        yield from evaluate(run)
+    if not run.membership.is_aborted:
+        progress.take_epoch_loss(ledger.next_epoch - 1)
+
+
+def take_last_loss(run: Run) -> Steps:
+    """The same at the end of the run, where everything is drained and evaluated."""
+    if run.is_epoch_end_awaited and not run.is_interrupted:
+        yield from _await_reports(run)
+        run.progress.take_epoch_loss(run.progress.ledger.next_epoch - 1)
+
+
+def _await_reports(run: Run) -> Steps:
+    """Wait until every member that trained has reported its losses."""
+    if run.planning.is_asynchronous:
+        return  # each round is of one member, which has reported it
+    missing = partial(missing_reports, run, run.progress.ledger.committed)
+    yield Wait(
+        lambda: run.is_interrupted or not missing(), "members to report an epoch's losses", missing
+    )

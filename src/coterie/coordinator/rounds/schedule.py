@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Mapping
 
-from coterie.coordinator.decisions.step_times import NUM_AGREEING
+from coterie.coordinator.decisions.measurements import NUM_AGREEING
 from coterie.coordinator.owners import parts_for_shares
 from coterie.coordinator.state.failure_detector import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_ledger

@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from coterie.coordinator.admission import IdentityQueries
 from coterie.coordinator.coordinator import Coordinator
-from coterie.coordinator.identity_queries import IdentityQueries
 from coterie.engines.simulation.agent import SimulatedAgent
 from coterie.engines.simulation.faults import Fault
 from coterie.runs.checkpoint_writer import CheckpointData
