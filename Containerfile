@@ -1,4 +1,4 @@
-# Coterie on processors. docs/containers.md has the arguments, and how to add your code.
+# Coterie on processors. docs/guides/containers.md has the arguments, and how to add your code.
 ARG BASE=debian:bookworm-slim
 
 FROM ${BASE} AS system

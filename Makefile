@@ -52,7 +52,7 @@ $(FLOWER_VENV)/.stamp: pyproject.toml constraints.txt
 	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr[simulation]==1.42.0" pytest hypothesis -e ".[demo,flower]"
 	touch $@
 
-# The image, compose.yaml and generated pods, run with podman; docs/containers.md says what that needs.
+# The image, compose.yaml and generated pods, run with podman; docs/guides/containers.md says what that needs.
 .PHONY: test-containers
 test-containers: export PATH := $(abspath $(BIN)):$(PATH)
 test-containers: export CONTAINERS_CONF := $(CURDIR)/tests/containers/containers.conf

@@ -38,7 +38,7 @@ from coterie.sync.recipes import RECIPE_NAMES
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS, SOURCES = ROOT / "docs", ROOT / "src" / "coterie"
-PAGES = sorted([*DOCS.glob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
+PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
 STORED_RUNS = ROOT / "tests" / "compat" / "version_1"
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
@@ -108,7 +108,7 @@ def test_links_lead_somewhere(page):
         assert not anchor or anchor in anchors(linked), target
 
 
-@pytest.mark.parametrize("name", ["CONTRIBUTING.md", "docs/architecture.md"])
+@pytest.mark.parametrize("name", ["CONTRIBUTING.md", "docs/concepts/architecture.md"])
 def test_paths_in_the_sources_exist(name):
     paths = re.findall(r"`(\w+/[\w./]*)`", (ROOT / name).read_text())
     gone = [path for path in paths if not ((ROOT / path).exists() or (SOURCES / path).exists())]
@@ -155,7 +155,9 @@ def test_shell_commands_can_be_typed(page):
 
 
 def test_the_page_of_commands_has_them_all_with_their_options_and_no_others():
-    sections = re.split(r"^## ", (DOCS / "commands.md").read_text(), flags=re.MULTILINE)[1:]
+    sections = re.split(r"^## ", (DOCS / "reference/commands.md").read_text(), flags=re.MULTILINE)[
+        1:
+    ]
     option = re.compile(r"^\| `(--[\w-]+)`", re.MULTILINE)
     page = {section.split()[0]: set(option.findall(section)) for section in sections}
     shown = {
@@ -224,7 +226,7 @@ def test_files_are_accepted(page, tmp_path):
 
 
 def test_the_page_of_the_job_file_has_every_key_and_every_option_of_train():
-    named = code_words((DOCS / "job-file.md").read_text())
+    named = code_words((DOCS / "guides/job-file.md").read_text())
     tops = {name.split(".")[0] for name in named}
     assert Job.model_fields.keys() - tops - {"name", "task", "batch", "agents"} == set()
     assert {f"agents.{key}" for key in Job.model_fields["agents"].annotation.model_fields} <= named
@@ -247,11 +249,11 @@ def test_python_examples_name_what_there_is(page):
 
 
 def script_of_the_page():
-    return blocks(DOCS / "training-loop.md", "python")[0]
+    return blocks(DOCS / "guides/training-loop.md", "python")[0]
 
 
 def test_a_script_of_another_tool_becomes_ours_by_ten_lines_at_most():
-    ours, diffs = script_of_the_page(), blocks(DOCS / "training-loop.md", "diff")
+    ours, diffs = script_of_the_page(), blocks(DOCS / "guides/training-loop.md", "diff")
     scripts = ROOT / "benchmarks" / "own_loop"
     assert ours == (scripts / "ours.py").read_text()
     before = ["".join(f"{k[1:]}\n" for k in d.splitlines() if k[0] != "+") for d in diffs]
@@ -291,7 +293,7 @@ def test_the_first_task_of_ones_own_is_trained(tmp_path, monkeypatch):
 
 def test_weights_are_loaded_and_events_read_as_the_page_says(monkeypatch):
     monkeypatch.chdir(STORED_RUNS / "digits")
-    weights, events, *_ = blocks(DOCS / "run-folder.md", "python")
+    weights, events, *_ = blocks(DOCS / "guides/runs.md", "python")
     names = {"model": nn.Sequential(nn.Linear(64, 8), nn.ReLU(), nn.Linear(8, 10))}
     exec(weights, names)
     exec(events, names)
@@ -300,7 +302,7 @@ def test_weights_are_loaded_and_events_read_as_the_page_says(monkeypatch):
 
 def test_the_page_of_the_run_folder_has_every_event_and_its_fields():
     fields = {}
-    for cells in rows(DOCS / "run-folder.md", "## Events")[2:]:
+    for cells in rows(DOCS / "guides/runs.md", "## Events")[2:]:
         fields |= dict.fromkeys(code_words(cells[0]), code_words(" ".join(cells)))
     source = "".join(path.read_text() for path in SOURCES.rglob("*.py"))
     written = re.findall(r"(?:log_event|_log\.write)\(\s*\"(\w+)\"", source)
@@ -317,7 +319,7 @@ def test_the_page_of_the_run_folder_has_every_event_and_its_fields():
 
 
 def test_every_recipe_has_a_section_with_its_expression():
-    text = (DOCS / "strategies.md").read_text()
+    text = (DOCS / "concepts/strategies.md").read_text()
     found = re.findall(r"^### ([\w-]+)\n\n    \1(\(.*?\))? = (chain.*)$", text, re.MULTILINE)
     for name, arguments, expression in found:
         values = {key: ARGUMENTS[key] for key in re.findall(r"\w+", arguments)}
@@ -330,7 +332,9 @@ def test_every_recipe_has_a_section_with_its_expression():
 
 
 def test_old_names_are_the_new_ones():
-    pairs = [cells for cells in rows(DOCS / "concepts.md", "## Old names") if "`" in cells[-1]]
+    pairs = [
+        cells for cells in rows(DOCS / "concepts/glossary.md", "## Old names") if "`" in cells[-1]
+    ]
     for place, old, new in ([cell.strip("`| ") for cell in cells] for cells in pairs):
         if place == "recipe":
             assert RECIPES[old] is RECIPES[new]
@@ -360,7 +364,7 @@ def test_the_tasks_of_the_page_are_learned_and_teach_one_another(tmp_path, monke
     monkeypatch.setitem(sys.modules, "nets", nets)
     monkeypatch.setitem(sys.modules, "data", data)
     path, kinds = tmp_path / "job.yaml", []
-    path.write_text(blocks(DOCS / "knowledge-transfer.md", "yaml")[0])
+    path.write_text(blocks(DOCS / "guides/knowledge-transfer.md", "yaml")[0])
     job = load_job(path, ["until.steps=60", "knowledge.groups=all"])
     agents = [f"agent-{number}" for number in range(3)]
     run = SeparateTasksEngine(job, agents, lambda kind, **fields: kinds.append(kind)).run().run

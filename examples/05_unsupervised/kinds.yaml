@@ -4,7 +4,7 @@
 #   coterie audit kinds
 #   coterie explain kinds    # of two agents, perhaps, why one does it alone: it is so little
 #
-# Other kinds, with other optimizers: docs/unsupervised.md, and anomalies.py beside this file.
+# Other kinds, with other optimizers: docs/guides/unsupervised.md, and anomalies.py beside this file.
 
 name: kinds
 

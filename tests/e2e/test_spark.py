@@ -22,7 +22,7 @@ pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(bool(MISSING), reason=f"not installed: {', '.join(MISSING)}"),
 ]
-PAGE = Path(__file__).parents[2] / "docs" / "ray.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guides" / "ray.md"
 CONF = "spark.master local[1]\nspark.ui.enabled false\nspark.driver.host 127.0.0.1\n"
 NUM_EPOCHS = 20
 MODULE = """

@@ -212,7 +212,7 @@ class Every(LocalTransform):
     def progress_cost(self) -> float:
         """What h local steps cost three members: 0.15 + 0.02·log2 h, + 0.05·log2 (h/32) if h > 32.
 
-        Measured in steps to a held-out loss (docs/measurements.md): 2 to 32 local steps took 1.15
+        Measured in steps to a held-out loss (docs/benchmarks.md): 2 to 32 local steps took 1.15
         to 1.3 times as many as synchronous gradients, with little growth in h. Beyond that,
         reported losses rise with log h, by 2.8 % at 25 and 9.4 % at 500 (ft-diloco, 51 M
         parameters), and a higher loss costs several times as much in samples.

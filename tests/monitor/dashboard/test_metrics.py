@@ -45,5 +45,5 @@ def test_a_run_that_has_ended_has_no_speed_and_no_agents_that_are_up():
 def test_the_board_and_the_manual_name_existing_metrics():
     board = json.loads((PAGE_FOLDER / "grafana.json").read_text())
     assert set() < set(re.findall(r"coterie_\w+", str(board))) <= NAMES
-    manual = (Path(__file__).parents[3] / "docs" / "dashboard.md").read_text()
+    manual = (Path(__file__).parents[3] / "docs" / "guides" / "dashboard.md").read_text()
     assert set(re.findall(r"coterie_\w+", manual)) == NAMES

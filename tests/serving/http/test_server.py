@@ -18,7 +18,7 @@ from coterie.serving.model import TensorSpec
 from tests.support.asgi import SumModel
 from tests.support.http_server import BODY, PREDICT, Waiting, serving, status
 
-PAGE = Path(__file__).parents[3] / "docs" / "serving.md"
+PAGE = Path(__file__).parents[3] / "docs" / "guides" / "serving.md"
 
 
 @pytest.fixture(autouse=True)

@@ -281,7 +281,7 @@ def _sparse_efficiency(density: float) -> float:
 
     With feedback, 0.1 % of the values lost nothing in long runs (Lin et al. 2018, Deep Gradient
     Compression). In runs of 100 to 400 steps, 1.6 % took 1.2 to 2.1 times the steps of dense
-    updates (docs/measurements.md).
+    updates (docs/benchmarks.md).
     """
     return 1 / (1 + COST_PER_HALVING * math.log2(1 / density))
 
