@@ -10,9 +10,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie.capacity.allocation_report import describe_allocation
 from coterie.capacity.forecast import JobOutline, forecast_world
-from coterie.capacity.job_allocation import JobRequest, allocate_machines
+from coterie.capacity.job_allocation import JobRequest, allocate_machines, describe_allocation
 from coterie.config.cluster import Cluster, validate_cluster
 from coterie.config.cluster_schema import ClusterLinks, JobStepCost, KnownJob, LinkSpec, MachineSpec
 from coterie.errors import JobError

@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from coterie.capacity.serving_split import best_serving_split
+from coterie.capacity.serving_plan import best_serving_split
 from coterie.world import Layer
 from tests.capacity.test_serving_plan import CHAIN, SECONDS, cluster
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
-from coterie.planner.member_subsets import member_sets
+from coterie.planner.candidates import member_sets
 from coterie.world import Device, Link, World
 
 

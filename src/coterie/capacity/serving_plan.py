@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import pairwise, permutations, product
 from typing import Any
 
 from coterie.capacity.request_placement import (
@@ -13,11 +14,204 @@ from coterie.capacity.request_placement import (
     describe_placement,
     place_requests,
 )
-from coterie.capacity.serving_split import ServingSplit, best_serving_split, capacity_bytes
 from coterie.config.cluster import Cluster
+from coterie.config.cluster_schema import MachineSpec, RequestStream
 from coterie.errors import JobError
+from coterie.machine.resources import MEMORY_FRACTION
 from coterie.runs.event_text import format_duration
-from coterie.world import Layer
+from coterie.world import Device, Layer, Link, World
+
+MAX_MACHINES = 10  # that a split is chosen from
+INPUT, PINNED_BYTES = "", 10**15  # the input as a layer that only the client can hold
+MICRO_BATCH_COUNTS = (1, 4, 16)  # few for short ways, many for short stages
+
+
+@dataclass(frozen=True)
+class ServingStage:
+    """Consecutive layers, and the machines that compute them."""
+
+    kind: str
+    layers: tuple[str, ...]
+    seconds: float
+    num_machines: int  # alike, which share the requests
+
+
+@dataclass(frozen=True)
+class ServingSplit:
+    """The stages of a model, and the predicted time of a request."""
+
+    stages: tuple[ServingStage, ...]
+    transfer_s: float
+    expected_s: float  # infinite if there are more requests than can be answered
+
+    def describe(self) -> str:
+        """Which machines compute which layers.
+
+        >>> stages = ServingStage("camera", ("0", "1"), 0.1, 2), ServingStage("cloud", ("2",), 1, 1)
+        >>> ServingSplit(stages, 0.1, 2.0).describe()
+        "camera before '2', cloud from '2' on"
+        """
+        first, *others = self.stages
+        parts = [f"{first.kind} before {others[0].layers[0]!r}"]
+        return ", ".join(parts + [f"{s.kind} from {s.layers[0]!r} on" for s in others])
+
+
+def capacity_bytes(machine: MachineSpec) -> float:
+    """The memory that a machine has for a model; unknown memory counts as enough."""
+    return math.inf if machine.memory_gb is None else MEMORY_FRACTION * machine.memory_gb * 1e9
+
+
+def best_serving_split(
+    cluster: Cluster, chain: Sequence[Layer], answer_s: Mapping[str, float]
+) -> ServingSplit | None:
+    """The split with the shortest expected time; `answer_s` is the whole model's, by kind.
+
+    None if there is one kind of machine, which answers sooner with the whole model. Raises JobError
+    if the machines cannot hold the model together.
+    """
+    from coterie.planner.partition.pipeline_split import quickest_split  # loads numpy
+
+    world, kind_of, memory_bytes = _world_of_request(cluster, chain, answer_s)
+    splits, is_possible = list(_in_two_stages(cluster, chain, answer_s)), False
+    for num_micro_batches in MICRO_BATCH_COUNTS:
+        world = replace(world, batch=num_micro_batches)
+        try:
+            found = quickest_split(world, num_micro_batches, memory_bytes)
+        except JobError:  # its message is about training
+            break
+        is_possible = True
+        stages = [
+            (kind_of[name], tuple(layer for layer in layers if layer != INPUT))
+            for name, layers in zip(found.devices, found.stages, strict=True)
+        ]
+        computing = [(kind, layers) for kind, layers in stages if layers]
+        if len(computing) > 1:
+            splits.append(_evaluate(cluster, computing, chain, answer_s))
+    if not splits and not is_possible:
+        model_bytes = sum(layer.num_bytes for layer in chain)
+        raise JobError(
+            f"expected machines that hold the model's {model_bytes / 1e9:,.3g} GB together, each "
+            "some of its layers, found none; add memory or machines"
+        )
+    return min(splits, key=lambda split: split.expected_s, default=None)
+
+
+def _in_two_stages(
+    cluster: Cluster, chain: Sequence[Layer], answer_s: Mapping[str, float]
+) -> Iterator[ServingSplit]:
+    """All splits in two: the quickest way of one request may be too narrow for all of them."""
+    kinds = [kind for kind in cluster.machines if kind.name in answer_s]
+    for (a, b), cut in product(permutations(kinds, 2), range(1, len(chain))):
+        parts = [(a, chain[:cut]), (b, chain[cut:])]
+        if all(sum(each.num_bytes for each in part) <= capacity_bytes(k) for k, part in parts):
+            stages = [(kind, tuple(layer.name for layer in part)) for kind, part in parts]
+            yield _evaluate(cluster, stages, chain, answer_s)
+
+
+def _world_of_request(
+    cluster: Cluster, chain: Sequence[Layer], answer_s: Mapping[str, float]
+) -> tuple[World, dict[str, MachineSpec], dict[str, float]]:
+    """The client of one request and all machines, each with its kind and its memory.
+
+    The first layer is the input. It is so large that only the client can hold it, so a split counts
+    the way from there.
+    """
+    from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR
+
+    client, requests = _client_of(cluster), _requests_of(cluster)
+    others = [kind for kind in cluster.machines if kind.name in answer_s and kind is not client]
+    others = sorted(others, key=lambda kind: answer_s[kind.name])[: MAX_MACHINES - 1]
+    num_each = (MAX_MACHINES - 1) // max(1, len(others))
+    kind_of = {client.names[0]: client}
+    kind_of |= {name: kind for kind in others for name in kind.names[:num_each]}
+    slowest_s = max(answer_s.values())
+    devices = tuple(
+        Device(name, 0.0, answer_s.get(kind.name, slowest_s)) for name, kind in kind_of.items()
+    )
+    # Training keeps several values for each parameter, and hands over in both directions.
+    memory_bytes = {
+        name: TRAINING_MEMORY_FACTOR
+        * (
+            min(capacity_bytes(kind), PINNED_BYTES / 2) * (kind.name in answer_s)
+            + PINNED_BYTES * (kind is client)
+        )
+        for name, kind in kind_of.items()
+    }
+    links = tuple(
+        Link(link.a, link.b, link.latency_s / 2, 2 * link.bytes_per_s)
+        for link in cluster.links_among(tuple(kind_of))
+    )
+    layers = (
+        Layer(INPUT, 0.0, PINNED_BYTES, 0.0, requests.in_bytes),
+        *(replace(layer, kept_bytes=0.0) for layer in chain),
+    )
+    return World(devices, links, 1, 1, chain=layers), kind_of, memory_bytes
+
+
+def _evaluate(
+    cluster: Cluster,
+    stages: Sequence[tuple[MachineSpec, tuple[str, ...]]],
+    chain: Sequence[Layer],
+    answer_s: Mapping[str, float],
+) -> ServingSplit:
+    """The expected time of a request through stages on machines of these kinds."""
+    client, requests = _client_of(cluster), _requests_of(cluster)
+    requests_per_s = client.count * requests.per_s
+    order = [kind for kind, _ in stages]
+    layers = {layer.name: layer for layer in chain}
+    work_s = math.fsum(layer.per_sample_s for layer in chain)
+    served = tuple(
+        ServingStage(
+            kind.name,
+            names,
+            answer_s[kind.name] * math.fsum(layers[n].per_sample_s for n in names) / work_s,
+            kind.count // order.count(kind),
+        )
+        for kind, names in stages
+    )
+    sent_bytes = [layers[names[-1]].sent_bytes for _, names in stages[:-1]]
+    ways = pairwise([client, *order, client])
+    transfer_s = [
+        _transfer_s(cluster, a, b, num_bytes, requests_per_s, is_own=client in (a, b))
+        for (a, b), num_bytes in zip(
+            ways, [requests.in_bytes, *sent_bytes, requests.out_bytes], strict=True
+        )
+    ]
+    waits_s = [_stage_s(stage, requests_per_s) for stage in served]
+    return ServingSplit(served, math.fsum(transfer_s), math.fsum([*waits_s, *transfer_s]))
+
+
+def _requests_of(cluster: Cluster) -> RequestStream:
+    assert cluster.requests is not None, "a placement has checked it"
+    return cluster.requests
+
+
+def _client_of(cluster: Cluster) -> MachineSpec:
+    asked_by = _requests_of(cluster).asked_by
+    return next(kind for kind in cluster.machines if kind.name == asked_by)
+
+
+def _stage_s(stage: ServingStage, requests_per_s: float) -> float:
+    spare_per_s = 1 / stage.seconds - requests_per_s / stage.num_machines if stage.seconds else 1e9
+    return 1 / spare_per_s if spare_per_s > 0 else math.inf
+
+
+def _transfer_s(
+    cluster: Cluster,
+    a: MachineSpec,
+    b: MachineSpec,
+    num_bytes: float,
+    requests_per_s: float,
+    is_own: bool,
+) -> float:
+    """Seconds from one machine to the next; infinite if the links cannot carry all requests."""
+    if a is b and is_own:  # a client's own machine
+        return 0.0
+    link, num_links = cluster.link_between(a, b), min(a.count, b.count)
+    bytes_per_s = link.mbit_per_s * 1e6 / 8
+    if requests_per_s * num_bytes >= num_links * bytes_per_s:
+        return math.inf
+    return link.latency_ms / 1e3 + num_bytes / bytes_per_s
 
 
 @dataclass(frozen=True)

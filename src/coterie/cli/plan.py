@@ -89,7 +89,8 @@ def _plan_jobs(
     options: PlanOptions,
     write_output: WriteOutput,
 ) -> None:
-    from coterie.capacity import allocation_report, budget, forecast
+    from coterie.capacity import budget, forecast
+    from coterie.capacity import job_allocation as allocation_report
     from coterie.config.cluster import load_cluster
     from coterie.config.job import load_job
     from coterie.engines.simulation import plan_and_simulate as planning

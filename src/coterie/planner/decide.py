@@ -17,12 +17,11 @@ from coterie.planner.alternatives import (
     highest_throughput,
     rejected_options,
 )
-from coterie.planner.candidates import candidate_strategies
+from coterie.planner.candidates import MAX_ONE_BY_ONE, candidate_strategies, member_sets
 from coterie.planner.cost.communication import Cohort, StrategyProfile, cohort_of, profile_of
 from coterie.planner.cost.goodput import are_shares_even, predict_for_cohort, shares_for
 from coterie.planner.cost.memory import displaced_bytes, with_strategy_memory
 from coterie.planner.listing import format_names
-from coterie.planner.member_subsets import MAX_ONE_BY_ONE, member_sets
 from coterie.planner.partition.batch_shares import batch_capacity, check_capacity, check_devices
 from coterie.planner.partition.pipelines import fits_in_memory, pipeline_candidates
 from coterie.planner.reasons import reasons

@@ -7,13 +7,15 @@ import time
 import pytest
 
 from coterie.errors import JobError
-from coterie.planner.placement.colocation import (
+from coterie.planner.placement.learners import (
     COLOCATION_VALUE,
     Affinities,
+    AgentProfile,
+    LearnerRequest,
     affinities_of,
+    assign_learners,
     describe_colocation,
 )
-from coterie.planner.placement.learners import AgentProfile, LearnerRequest, assign_learners
 
 PAIRS = (("greek", "latin"), ("hira", "kata"))
 NAMES = tuple(name for pair in PAIRS for name in pair)

@@ -4,8 +4,13 @@ from collections import Counter
 
 import pytest
 
-from coterie.planner.placement.colocation import Affinities, affinities_of
-from coterie.planner.placement.learners import AgentProfile, LearnerRequest, assign_learners
+from coterie.planner.placement.learners import (
+    Affinities,
+    AgentProfile,
+    LearnerRequest,
+    affinities_of,
+    assign_learners,
+)
 
 
 def learners(num: int, **about: object) -> list[LearnerRequest]:

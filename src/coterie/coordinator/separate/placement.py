@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from coterie.coordinator.separate.learners import LearnerState, describe_placement
 from coterie.coordinator.separate.run_state import SeparateRun
-from coterie.planner.placement.colocation import describe_colocation
-from coterie.planner.placement.learners import LearnerAssignment, assign_learners
+from coterie.planner.placement.learners import (
+    LearnerAssignment,
+    assign_learners,
+    describe_colocation,
+)
 
 PLACEMENT_INTERVAL_S = 30.0  # between checks whether a move pays
 PLACEMENT_DELAY_S = 2.0  # after a learner is done: others may be done soon

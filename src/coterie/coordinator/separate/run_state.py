@@ -16,8 +16,12 @@ from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.failure_detector import FailureDetector
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.planner.cost.failure_rate import failures_per_s
-from coterie.planner.placement.colocation import Affinities, affinities_of
-from coterie.planner.placement.learners import AgentProfile, LearnerRequest
+from coterie.planner.placement.learners import (
+    Affinities,
+    AgentProfile,
+    LearnerRequest,
+    affinities_of,
+)
 from coterie.runs.best_weights import best_file
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.progress_figures import RecentSpeed, done_fraction

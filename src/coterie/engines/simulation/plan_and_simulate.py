@@ -10,10 +10,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from coterie.capacity.allocation_report import ClusterAllocation
 from coterie.capacity.budget import BudgetPlan, plan_budget
 from coterie.capacity.forecast import Forecast, JobOutline, forecast
-from coterie.capacity.job_allocation import JobRequest, allocate_machines
+from coterie.capacity.job_allocation import ClusterAllocation, JobRequest, allocate_machines
 from coterie.config.cluster import Cluster
 from coterie.config.cluster_schema import JobStepCost, PrioritizedJob
 from coterie.config.job import Job, dump_job, parse_job
