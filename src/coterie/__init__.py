@@ -25,6 +25,7 @@ from coterie.errors import (
     TrainingError,
     UserCodeError,
 )
+from coterie.former_names import add_former_names
 
 if TYPE_CHECKING:
     from coterie.agents.user_loop.api import join
@@ -108,8 +109,7 @@ __all__ = [
     "train",
 ]
 
-# Names of the first release that are still valid.
-LessonError, NotFinite, Torn = KnowledgeUpdateError, NonFiniteError, Aborted
+add_former_names(globals())
 
 try:
     __version__ = metadata.version("coterie")

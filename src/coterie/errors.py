@@ -1,5 +1,7 @@
 """The exceptions. Each message says what was expected, what was found and what to do."""
 
+from coterie.former_names import add_former_names
+
 EXIT_FAILED = 1  # exit code of a process that may be started again
 EXIT_REFUSED = 2  # exit code of one that would be refused again
 EXIT_TERMINATED = 143  # exit code of an agent that has received SIGTERM
@@ -55,5 +57,4 @@ def quoted(error: BaseException) -> str:
     return text if isinstance(error, CoterieError) else f"{type(error).__name__}: {text}"
 
 
-# Names of the first release, still valid.
-Torn, LessonError, NotFinite = Aborted, KnowledgeUpdateError, NonFiniteError
+add_former_names(globals())

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from coterie.errors import JobError
+from coterie.former_names import add_former_names
 
 if TYPE_CHECKING:
     import torch
@@ -131,4 +132,4 @@ class Batch:
     size: int
 
 
-Ctx = StepContext  # its name in the first release
+add_former_names(globals())

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from coterie.config.task_owners import TaskOwners, check_agents
 from coterie.config.task_specs import MultiSpec
 from coterie.errors import JobError
+from coterie.former_names import add_former_names
 from coterie.leases import EpochPart, apportion
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.listing import format_names, format_shares
@@ -238,5 +239,4 @@ def _explain_owners(
     return f"{task} is trained by {names}, {reason}."
 
 
-# Names of the first release, which stay valid.
-Wish, entrust = OwnerPreference, assign_tasks
+add_former_names(globals())

@@ -8,6 +8,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING
 
+from coterie.former_names import NAMES
+
 if TYPE_CHECKING:
     from coterie.knowledge.acceptance import AcceptAll, AcceptanceResult, AcceptanceTest
     from coterie.knowledge.affinity_graph import AffinityGraph, build_affinity_graph
@@ -135,49 +137,10 @@ _MODULES = {
     "build_affinity_graph": "coterie.knowledge.affinity_graph",
     "look_ahead": "coterie.knowledge.task_affinity",
 }
-# Names of the first release, which stay valid.
-_ALIASES = {
-    "Attended": "LossChange",
-    "Board": "UpdateStore",
-    "BoardFailed": "UpdateStoreFailed",
-    "Course": "ToyTask",
-    "Currency": "TransferMethod",
-    "Door": "UpdateValidation",
-    "Episodes": "EpisodicMethod",
-    "Event": "KnowledgeEvent",
-    "Fixed": "FixedAlpha",
-    "Fusion": "ParameterFusion",
-    "Gate": "AcceptanceTest",
-    "Graph": "AffinityGraph",
-    "Heard": "ReceivedUpdates",
-    "Hints": "FeatureDistillation",
-    "Labels": "LabelDistillation",
-    "Learned": "LearnedAlpha",
-    "Lesson": "KnowledgeUpdate",
-    "LessonRefused": "UpdateRejected",
-    "LessonTaken": "UpdateAccepted",
-    "Linear": "LinearMethod",
-    "MemoryBoard": "MemoryUpdateStore",
-    "Moment": "StudentBatch",
-    "Open": "AcceptAll",
-    "Placed": "ParameterChange",
-    "Pool": "SharedInputs",
-    "Prototypes": "PrototypeSharing",
-    "Pupil": "Student",
-    "Rules": "ExchangeSettings",
-    "Samples": "SampleSharing",
-    "Scholar": "ToyStudent",
-    "Study": "KnowledgeExchange",
-    "Term": "AuxiliaryLoss",
-    "Transitions": "TransitionSharing",
-    "Trust": "TeacherTrust",
-    "Verdict": "AcceptanceResult",
-    "gathered": "build_affinity_graph",
-}
 
 
 def __getattr__(name: str) -> object:
-    name = _ALIASES.get(name, name)
+    name = NAMES[__name__].get(name, name)
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module(_MODULES[name]), name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from coterie.former_names import add_former_names
 from coterie.sync.aggregation import AggregationRule
 from coterie.sync.codecs import Codec, ErrorFeedback, Pack, Sketch
 from coterie.sync.exchange import Exchange, Reduce
@@ -33,5 +34,4 @@ __all__ = [
     "parse",
 ]
 
-# Names of the first release, which stay valid.
-Piece, Law, WORDS = Transform, AggregationRule, TRANSFORMS
+add_former_names(globals())

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import NonFiniteError
+from coterie.former_names import add_former_names
 from coterie.tasks.weighing import BalanceState
 
 
@@ -177,5 +178,4 @@ class CrossStitchHead(nn.Module):
         return self.tower(columns_BM[:, self.column])
 
 
-# Names of the first release, which stay valid.
-Gated, Picked = GatedHead, CrossStitchHead
+add_former_names(globals())

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from coterie import combine
 from coterie.errors import JobError
+from coterie.former_names import add_former_names
 
 RULES = {
     rule.__name__: rule
@@ -290,5 +291,4 @@ def resolve_balance(balance: str | Mapping[str, float] | Balance) -> Balance:
     )
 
 
-# Names of the first release, which stay valid: job files use them.
-Weighing, Conflict, Fixed = LossWeighting, GradientConflictRule, FixedWeights
+add_former_names(globals())

@@ -1,0 +1,244 @@
+"""The names of earlier releases, and the helpers that keep them working.
+
+Every table maps former names to current ones. Former names work without a warning, and giving both
+names of one argument or key is an error. The manual's upgrade page is generated from the tables.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import inspect
+from collections.abc import Callable, Mapping, MutableMapping
+from types import MethodType
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+R = TypeVar("R")
+C = TypeVar("C", bound=type)
+Renames = Mapping[str, str]
+
+_ERRORS = {"LessonError": "KnowledgeUpdateError", "NotFinite": "NonFiniteError", "Torn": "Aborted"}
+
+# Classes, functions and constants, by module. The module ends with `add_former_names(globals())`.
+NAMES: Mapping[str, Renames] = {
+    "coterie": _ERRORS,
+    "coterie.coordinator.owners": {"Wish": "OwnerPreference", "entrust": "assign_tasks"},
+    "coterie.errors": _ERRORS,
+    "coterie.knowledge": {
+        "Attended": "LossChange",
+        "Board": "UpdateStore",
+        "BoardFailed": "UpdateStoreFailed",
+        "Course": "ToyTask",
+        "Currency": "TransferMethod",
+        "Door": "UpdateValidation",
+        "Episodes": "EpisodicMethod",
+        "Event": "KnowledgeEvent",
+        "Fixed": "FixedAlpha",
+        "Fusion": "ParameterFusion",
+        "Gate": "AcceptanceTest",
+        "Graph": "AffinityGraph",
+        "Heard": "ReceivedUpdates",
+        "Hints": "FeatureDistillation",
+        "Labels": "LabelDistillation",
+        "Learned": "LearnedAlpha",
+        "Lesson": "KnowledgeUpdate",
+        "LessonRefused": "UpdateRejected",
+        "LessonTaken": "UpdateAccepted",
+        "Linear": "LinearMethod",
+        "MemoryBoard": "MemoryUpdateStore",
+        "Moment": "StudentBatch",
+        "Open": "AcceptAll",
+        "Placed": "ParameterChange",
+        "Pool": "SharedInputs",
+        "Prototypes": "PrototypeSharing",
+        "Pupil": "Student",
+        "Rules": "ExchangeSettings",
+        "Samples": "SampleSharing",
+        "Scholar": "ToyStudent",
+        "Study": "KnowledgeExchange",
+        "Term": "AuxiliaryLoss",
+        "Transitions": "TransitionSharing",
+        "Trust": "TeacherTrust",
+        "Verdict": "AcceptanceResult",
+        "gathered": "build_affinity_graph",
+    },
+    "coterie.sync": {"Law": "AggregationRule", "Piece": "Transform", "WORDS": "TRANSFORMS"},
+    "coterie.tasks.network": {"Gated": "GatedHead", "Picked": "CrossStitchHead"},
+    "coterie.tasks.weighing": {
+        "Conflict": "GradientConflictRule",
+        "Fixed": "FixedWeights",
+        "Weighing": "LossWeighting",
+    },
+    "coterie.types": {"Ctx": "StepContext"},
+}
+
+# Arguments, by the qualified name of a function that has the decorator `with_former_arguments`.
+ARGUMENTS: Mapping[str, Renames] = {}
+
+# Attributes, methods and dataclass fields, by the name of a class that has the decorator
+# `with_former_attributes`. Subclasses inherit them.
+ATTRIBUTES: Mapping[str, Renames] = {}
+
+# Keys of job files, by the path of their section.
+JOB_KEYS: Mapping[str, Renames] = {}
+
+
+def add_former_names(module_globals: MutableMapping[str, Any]) -> None:
+    """Define a module's former names from `NAMES`."""
+    for former, current in NAMES[module_globals["__name__"]].items():
+        module_globals[former] = module_globals[current]
+
+
+def with_current_keys(values: Mapping[str, Any], renames: Renames) -> dict[str, Any]:
+    """Return `values` with the former keys renamed, or raise ValueError if both names are given.
+
+    >>> with_current_keys({"discount": 0.9, "width": 8}, {"discount": "gamma"})
+    {'gamma': 0.9, 'width': 8}
+    """
+    for former, current in renames.items():
+        if former in values and current in values:
+            raise ValueError(_both_given(former, current))
+    return {renames.get(key, key): value for key, value in values.items()}
+
+
+def with_former_arguments(function: Callable[P, R]) -> Callable[P, R]:
+    """Make a function accept its former arguments from `ARGUMENTS` as keywords."""
+    return _accepting(function, ARGUMENTS[function.__qualname__])
+
+
+def with_former_attributes(cls: C) -> C:
+    """Give a class its former attributes, methods and dataclass fields from `ATTRIBUTES`.
+
+    Subclasses may override a method or redeclare a field under either name. The former name of a
+    field also works as a keyword of the constructor and of `dataclasses.replace`. Write this
+    decorator above `@dataclass`.
+    """
+    renames = ATTRIBUTES.get(cls.__name__, {})
+    fields = getattr(cls, "__dataclass_fields__", {})
+    for former, current in renames.items():
+        is_in_instance = current in fields or not hasattr(cls, current)
+        alias = _Forwarded(current) if is_in_instance else inspect.getattr_static(cls, current)
+        setattr(cls, former, alias)
+    if renames:
+        _watch_subclasses(cls, renames)
+    _accept_former_fields(cls)
+    return cls
+
+
+def _accept_former_fields(cls: type) -> None:
+    """Make the constructors of a dataclass and its bases accept the former names of fields.
+
+    `@dataclass` generates a constructor after `__init_subclass__` has run. For a user's subclass,
+    this function is therefore called when the first instance is created.
+    """
+    for owner in cls.__mro__:
+        init = vars(owner).get("__init__")
+        if "__dataclass_fields__" not in vars(owner) or not init or hasattr(init, "__wrapped__"):
+            continue
+        fields = {field.name for field in dataclasses.fields(owner) if field.init}
+        renames = {
+            name: alias.current
+            for base in owner.__mro__
+            for name, alias in vars(base).items()
+            if isinstance(alias, _Forwarded) and alias.current in fields and name not in fields
+        }
+        if renames:
+            setattr(owner, "__init__", _accepting(init, renames, fields))  # noqa: B010
+
+
+class _Forwarded:
+    """A former attribute, which reads and writes the current one."""
+
+    def __init__(self, current: str) -> None:
+        self.current = current
+
+    def __get__(self, instance: object, owner: type) -> Any:
+        return getattr(owner if instance is None else instance, self.current)
+
+    def __set__(self, instance: object, value: object) -> None:
+        object.__setattr__(instance, self.current, value)
+
+
+class _ConstructorSignature:
+    """Makes `inspect.signature` describe a class by its `__init__` rather than its `__new__`."""
+
+    def __get__(self, instance: object, owner: Any) -> inspect.Signature:
+        if instance is not None:
+            raise AttributeError("__signature__")
+        _accept_former_fields(owner)
+        return inspect.signature(MethodType(owner.__init__, owner))
+
+
+def _accepting(
+    function: Callable[P, R], renames: Renames, fields: set[str] | None = None
+) -> Callable[P, R]:
+    signature = inspect.signature(function)
+
+    @functools.wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> R:
+        if not renames.keys().isdisjoint(kwargs):
+            named: dict[str, Any] = kwargs
+            # `dataclasses.replace` passes every field by its current name, besides the changes.
+            is_replace = fields is not None and fields <= named.keys()
+            given = {*named, *signature.bind_partial(*args).arguments}
+            for former in renames.keys() & named.keys():
+                if renames[former] in given and not is_replace:
+                    raise TypeError(_both_given(former, renames[former]))
+                named[renames[former]] = named.pop(former)
+        return function(*args, **kwargs)
+
+    keyword = inspect.Parameter.KEYWORD_ONLY
+    added = [inspect.Parameter(former, keyword, default=...) for former in renames]
+    parameters = sorted([*signature.parameters.values(), *added], key=lambda each: each.kind)
+    setattr(call, "__signature__", signature.replace(parameters=parameters))  # noqa: B010
+    return call
+
+
+def _watch_subclasses(cls: Any, renames: Renames) -> None:
+    own_hook = vars(cls).get("__init_subclass__")
+
+    def init_subclass(subclass: Any, /, **kwargs: Any) -> None:
+        if own_hook is None:
+            super(cls, subclass).__init_subclass__(**kwargs)
+        else:
+            own_hook.__func__(subclass, **kwargs)
+        for former, current in renames.items():
+            if isinstance(vars(cls)[former], _Forwarded):
+                _rename_declaration(subclass, former, current)
+            else:
+                _share_override(subclass, former, current)
+
+    def new(subclass: type, /, *_args: Any, **_kwargs: Any) -> Any:
+        _accept_former_fields(subclass)
+        return object.__new__(subclass)
+
+    cls.__init_subclass__ = classmethod(init_subclass)
+    fields = getattr(cls, "__dataclass_fields__", {})
+    if cls.__new__ is object.__new__ and not fields.keys().isdisjoint(renames.values()):
+        cls.__new__, cls.__signature__ = staticmethod(new), _ConstructorSignature()
+
+
+def _rename_declaration(subclass: type, former: str, current: str) -> None:
+    """Move a field that a subclass declares under its former name to the current name."""
+    annotations = inspect.get_annotations(subclass)
+    if former in annotations:
+        try:
+            subclass.__annotations__ = with_current_keys(annotations, {former: current})
+        except ValueError as error:
+            raise TypeError(f"{subclass.__name__}: {error}") from None
+    if former in vars(subclass):
+        setattr(subclass, current, vars(subclass)[former])
+        delattr(subclass, former)
+
+
+def _share_override(subclass: type, former: str, current: str) -> None:
+    """Bind both names to the nearest override, so that `super()` works with either name."""
+    nearest = next(vars(base) for base in subclass.__mro__ if {former, current} & vars(base).keys())
+    for name, other in ((former, current), (current, former)):
+        if name not in nearest:
+            setattr(subclass, name, nearest[other])
+
+
+def _both_given(former: str, current: str) -> str:
+    return f"`{former}` is the former name of `{current}`, and both are given. Remove `{former}`."
