@@ -581,9 +581,7 @@ class TestJoin:
         monkeypatch.setattr(
             parent_process.ProcessWatchdog, "start", lambda watch: calls.append("tied")
         )
-        monkeypatch.setattr(
-            "coterie.cli.train._check_access", lambda *where: calls.append(where[0])
-        )
+        monkeypatch.setattr("coterie.cli.join._check_access", lambda *where: calls.append(where[0]))
         return calls
 
     def test_the_default_name_is_the_machines(self, calls: list[Any]) -> None:
@@ -643,7 +641,7 @@ class TestKey:
     def place(self, monkeypatch: pytest.MonkeyPatch) -> list[process.JoinSettings]:
         places: list[process.JoinSettings] = []
         monkeypatch.setattr(process, "main", lambda name, place, *_: places.append(place) or 0)
-        monkeypatch.setattr("coterie.cli.train._check_access", lambda *_: None)
+        monkeypatch.setattr("coterie.cli.join._check_access", lambda *_: None)
         return places
 
     def test_is_a_file_or_its_text_or_read_from_the_terminal(

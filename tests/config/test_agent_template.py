@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 
-from coterie.config.agent_template import write_agent_job
 from coterie.config.job import load_job
+from coterie.config.task_template import write_agent_job
 from coterie.tasks.environments import make_environments
 from coterie.tasks.references import resolve
 

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from coterie.agents.welcome import describe_work
-from coterie.config.agent_template import write_agent_job
 from coterie.config.job import parse_job
+from coterie.config.task_template import write_agent_job
 from coterie.errors import JobError
 
 JOB = {"name": "a", "task": {"kind": "reinforcement", "environment": "CartPole-v1"}}

@@ -6,9 +6,8 @@ from typing import Any
 
 from rich.console import Console
 
-from coterie.monitor.screen import render_screen
+from coterie.monitor.screen import MAX_STUDENT_ROWS, render_screen, students_table
 from coterie.monitor.screen_state import ScreenState
-from coterie.monitor.separate_tasks_table import MAX_STUDENT_ROWS, students_table
 
 
 def drawn(what: Any) -> str:

@@ -26,13 +26,13 @@ from coterie.cli import (
     federate,
     init,
     inspect_run,
+    join,
     plan,
     plot,
     predict,
     run,
     runs,
     serve,
-    serve_stages,
     train,
     up,
 )
@@ -91,6 +91,7 @@ def coterie(
 for module in (init, examples, train, evaluate, inspect_run, plot, predict, export, plan):
     for command in module.COMMANDS:
         app.command()(command)
+app.command()(join.join)
 app.command()(federate.federate)
 app.command()(dashboard.dashboard)
 app.command()(serve.serve)
@@ -100,6 +101,6 @@ app.command(context_settings=up.CONTEXT_SETTINGS)(up.up)
 app.command(context_settings=run.CONTEXT_SETTINGS)(run.run)
 app.add_typer(runs.app, name="runs")
 app.add_typer(deploy.app, name="deploy")
-app.command(hidden=True)(train.stand_by)
+app.command(hidden=True)(join.stand_by)
 app.command(hidden=True)(serve.replica)
-app.command(hidden=True)(serve_stages.stage)
+app.command(hidden=True)(serve.stage)

@@ -10,8 +10,7 @@ from typing import Annotated
 
 import typer
 
-from coterie.cli.deploy_kubernetes_options import KubernetesOptions
-from coterie.cli.deploy_options import DeployOptions, OutFolder, ScriptArguments
+from coterie.cli.deploy_options import DeployOptions, KubernetesOptions, OutFolder, ScriptArguments
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import AsJson, command_output
 from coterie.errors import EXIT_FAILED

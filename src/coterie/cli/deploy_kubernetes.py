@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from coterie import __version__
-from coterie.cli.deploy_kubernetes_options import KubernetesOptions
+from coterie.cli.deploy_options import KubernetesOptions
 from coterie.cli.protect_inputs import check_outputs
 from coterie.config.job import Job
 from coterie.config.overrides import with_overrides

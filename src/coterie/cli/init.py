@@ -84,7 +84,7 @@ def _write_supervised(
 
 
 def _write_agent(path: Path, task: str, overrides: Sequence[str], schema: str) -> tuple[Job, str]:
-    from coterie.config.agent_template import write_agent_job
+    from coterie.config.task_template import write_agent_job
 
     job, module_path = write_agent_job(path, task, overrides, schema)
     addition = f", and {module_path}, where your environment goes" if module_path else ""

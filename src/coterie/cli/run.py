@@ -12,7 +12,6 @@ from typing import Annotated
 
 import typer
 
-from coterie.cli.learn_options import LearnOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -24,7 +23,13 @@ from coterie.cli.output import (
     reject_option,
     screen_factory,
 )
-from coterie.cli.train import ResumeFromOption, ResumeOption, find_resume_path, run_job
+from coterie.cli.train import (
+    LearnOptions,
+    ResumeFromOption,
+    ResumeOption,
+    find_resume_path,
+    run_job,
+)
 from coterie.errors import JobError
 
 # Options after the script are its own.

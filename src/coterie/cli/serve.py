@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+import logging
+import shlex
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -12,7 +16,7 @@ import typer
 
 from coterie.cli.containers import wait_until
 from coterie.cli.dashboard import open_dashboard
-from coterie.cli.model_options import Source
+from coterie.cli.model_options import ModelOptions, Source
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -21,17 +25,24 @@ from coterie.cli.output import (
     command_output,
 )
 from coterie.cli.serve_options import ServeOptions, ServeSession
-from coterie.cli.serve_replicas import serve_with_replicas
-from coterie.cli.serve_stages import serve_in_stages
 from coterie.errors import JobError
+from coterie.machine.local_address import LOOPBACK_HOSTS
 from coterie.runs.find_run import is_run
 
 if TYPE_CHECKING:
+    from coterie.cli.serve_options import ServeOptions, ServeSession
     from coterie.serving import source as sources
     from coterie.serving.http.access import Access
     from coterie.serving.http.app import ServingApp
+    from coterie.serving.replicas.joined_replicas import Invitation
+    from coterie.serving.replicas.pool import ReplicaPool
+    from coterie.serving.source import Source
+    from coterie.transport.control.keys import JoinKey
 
 PACKAGES = ("httptools", "orjson", "prometheus_client", "uvicorn")
+
+
+REPLICA_OPTIONS = ("name", "step", "model", "device", "max_batch", "max_body_mb", "max_wait_s")
 
 
 @expand_options(ServeOptions)
@@ -141,3 +152,128 @@ def _application(
     )
     with newer.replacing(model, app.replace_model):
         yield app
+
+
+def serve_with_replicas(session: ServeSession, source: Source) -> None:
+    """Answer requests with several processes, until this one is told to end."""
+    from coterie.serving.serve import ReplicaService
+
+    options = session.options
+    if options.listen and options.use:
+        raise JobError(
+            f"expected no --use beside --listen, found {options.use[0]}; set it under task.use in "
+            "the job.yaml of the run"
+        )
+    command = [sys.executable, "-m", "coterie.cli", "replica", session.source]
+    command += _arguments(options, session.runs)
+    invitation = invite(session, source)
+    service = ReplicaService(command, options.replicas, session.report, session.tell, invitation)
+    run_front(session, options.name or source.name, service.open)
+
+
+def run_front(
+    session: ServeSession,
+    name: str,
+    open_pool: Callable[[], AbstractAsyncContextManager[ReplicaPool]],
+) -> None:
+    """Pass requests to a pool that opens when the server begins; raises why it cannot."""
+    from coterie.serving.http.body import BodyReader
+    from coterie.serving.http.server import Server
+    from coterie.serving.replicas.front import FrontApp
+
+    limits = session.options.limits
+    bodies = BodyReader(limits.max_body_bytes, limits.max_held_bytes)
+    front = FrontApp(name, open_pool, bodies, session.access)
+    # Why it has not begun is told once, by whoever catches it.
+    logging.getLogger("uvicorn.error").addFilter(lambda _: front.pool is not None)
+    try:
+        with session.log.reporting(front.figures, front.replica_figures):
+            Server(front, session.endpoint).run()
+    except SystemExit:
+        if front.failure is None:
+            raise
+        raise front.failure from None
+
+
+def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
+    """The options of a replica."""
+    for name in REPLICA_OPTIONS:
+        if (value := getattr(options, name)) != "":
+            yield f"--{name.replace('_', '-')}={value}"
+    yield from (f"--use={each}" for each in options.use or ())
+    yield f"--runs={runs}"
+
+
+def invite(session: ServeSession, source: Source) -> Invitation | None:
+    """Lets other machines join, and says how; None without --listen."""
+    from coterie.serving.replicas.joined_replicas import Invitation
+
+    options = session.options
+    if not options.listen:
+        return None
+    if options.model:
+        raise JobError(
+            f"expected no --model beside --listen, found {options.model}; other machines build "
+            "what task.model names in the job.yaml of a run"
+        )
+
+    def show(endpoint: str, key: JoinKey) -> None:
+        is_loopback = endpoint.rpartition(":")[0] in LOOPBACK_HOSTS
+        who = "Only processes of this machine" if is_loopback else "Other machines"
+        code_option = " --accept-code" if options.ship else ""
+        lines = [
+            f"{who} can help to answer at any time with:",
+            f"  coterie join {endpoint} --key {shlex.quote(key.text())}{code_option}",
+            "Keep the key secret: it is all that they need to join.",
+        ]
+        session.write_output(None, lines)
+
+    limits, has_stages = asdict(options.limits), options.num_stages != 1
+    return Invitation(options.listen, source, options.step, limits, options.ship, show, has_stages)
+
+
+def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
+    """Answer requests with one process for each stage, until this one is told to end."""
+    from coterie.serving.replacing import NewerModels
+    from coterie.serving.stages.outline import Outline
+    from coterie.serving.stages.serve import StageService
+    from coterie.serving.stages.serve_pipelines import StageSettings
+    from coterie.serving.stages.weights import MappedWeights
+
+    options, invitation = session.options, invite(session, source)
+    named = replace(source, name=options.name or source.name)
+    outline = Outline.open(named, options.model, options.use_keys)
+    outline.check_stages(options.num_stages or 1)
+    num_own = options.replicas * (1 if options.listen else options.num_stages or 1)
+    names = [f"stage-{index}" for index in range(num_own)]
+    settings = StageSettings(outline, options.num_stages, names, bool(invitation), options.limits)
+    command = [sys.executable, "-m", "coterie.cli", "stage", session.source]
+    command += [f"--runs={session.runs}", f"--model={options.model}", f"--device={options.device}"]
+    newer = NewerModels(
+        partial(source.newest_version, options.step),
+        partial(MappedWeights.open, source, options.step, outline.model.module),
+    )
+    service = StageService(command, settings, newer, session.report, session.tell, invitation)
+    run_front(session, named.name, service.open)
+
+
+@expand_options(ModelOptions)
+def stage(
+    source: Source,
+    name: Annotated[str, typer.Argument()],
+    options: ModelOptions,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+) -> None:
+    """Compute some layers for the server that has started this process."""
+    with command_output(as_json=False):
+        import asyncio
+
+        from coterie.serving import source as sources
+        from coterie.serving.replicas.replica import read_parent
+        from coterie.serving.stages.outline import build_untrained
+        from coterie.serving.stages.stage import StageWorker
+        from coterie.transport.data.calls import CallAnswerer
+
+        build = partial(build_untrained, sources.Source.find(source, runs), options.model)
+        worker = StageWorker(build, options.device)
+        asyncio.run(CallAnswerer(*read_parent(), name).run(worker.answer))

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import getpass
-import socket
-import sys
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+import shlex
+from collections.abc import Callable
+from dataclasses import dataclass, fields
 from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from coterie.cli.containers import RestartOptions, is_listening, wait_until
+from coterie.cli.containers import RestartOptions
 from coterie.cli.dashboard import WithDashboard, events_to_dashboard
-from coterie.cli.guest import GuestOptions, join_as_guest
-from coterie.cli.invite import with_join_instructions
-from coterie.cli.learn_options import LearnOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -34,27 +29,71 @@ from coterie.cli.output import (
     parse_overrides,
     screen_factory,
 )
-from coterie.errors import JobError
-from coterie.machine.listen_address import parse_join_address
-from coterie.machine.torch_import import import_torch
+from coterie.errors import CoterieError, JobError
+from coterie.machine.local_address import LOOPBACK_HOSTS
+from coterie.runs.event_text import Event, EventCallback
 from coterie.tracebacks import split_traceback
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
-    from coterie.machine.parent_process import ProcessWatchdog
     from coterie.monitor.screen import Screen
-    from coterie.transport.control.keys import JoinKey
 
-AGENT_MODULE = "coterie.agents.process"
-_NOT_FOR_GUESTS = (
-    "expected neither --accept-code nor --name with --data, found one; leave it out: a guest runs "
-    "its own code, and is named by its key"
-)
 ResumeOption = Annotated[bool, typer.Option("--resume", help="Resume the newest run of this name.")]
 ResumeFromOption = Annotated[
     Path | None,
     typer.Option("--resume-from", metavar="PATH", help="Resume this run or checkpoint."),
 ]
+
+
+KEYS = {"agents": "agents.local", "speeds": "agents.speeds"}  # of options with another name
+
+
+@dataclass(frozen=True)
+class LearnOptions:
+    """Common settings; what is given overrides the job.
+
+    >>> LearnOptions(speeds="4,2,1", seed=7).overrides()
+    ['agents.speeds=[4.0, 2.0, 1.0]', 'agents.local=3', 'seed=7']
+    """
+
+    agents: Annotated[
+        int | None, typer.Option(min=0, help="Agents to start here; by default one per GPU.")
+    ] = None
+    speeds: Annotated[
+        str | None,
+        typer.Option(metavar="4,2,1", help="Slow the agents here to these relative speeds."),
+    ] = None
+    strategy: Annotated[
+        str | None, typer.Option(help="How agents synchronise: a recipe or an expression.")
+    ] = None
+    name: Annotated[str | None, typer.Option(help="The run's name.")] = None
+    seed: Annotated[int | None, typer.Option(help="Of weights and the order of samples.")] = None
+    dashboard: WithDashboard = False
+
+    def overrides(self) -> list[str]:
+        """The given options as overrides of keys."""
+        from coterie.config.yaml_io import write_inline
+
+        values = {f.name: getattr(self, f.name) for f in fields(LearnOptions)}
+        if self.speeds is not None:
+            values["speeds"] = _parse_speeds(self.speeds)
+            if self.agents is None:
+                values["agents"] = len(values["speeds"])
+        order = ("speeds", "agents", "strategy", "name", "seed")
+        return [
+            f"{KEYS.get(name, name)}={write_inline(values[name])}"
+            for name in order
+            if values[name] is not None
+        ]
+
+
+def _parse_speeds(text: str) -> list[float]:
+    try:
+        return [float(part) for part in text.strip("[]").split(",")]
+    except ValueError:
+        raise JobError(
+            f"--speeds: expected numbers such as 4,2,1, found {text!r}; correct them"
+        ) from None
 
 
 def demo(
@@ -124,138 +163,6 @@ def train(
         )
 
 
-@dataclass(frozen=True)
-class LendOptions(GuestOptions):
-    """What of this machine an agent may use."""
-
-    accept_code: Annotated[
-        bool,
-        typer.Option(
-            "--accept-code", help="Run the code that the run sends; it can do anything you can."
-        ),
-    ] = False
-
-
-@expand_options(LendOptions)
-def join(
-    endpoint: Annotated[
-        str, typer.Argument(metavar="HOST:PORT", help="The address that the run printed.")
-    ],
-    key: Annotated[
-        str | None,
-        typer.Option(metavar="KEY", help="The printed key, its file, or - to be asked."),
-    ] = None,
-    name: Annotated[
-        str | None, typer.Option(help="The agent's name; by default the machine's.")
-    ] = None,
-    options: LendOptions = LendOptions(),
-    beside: Annotated[str, typer.Option(metavar="PID@DUTY", hidden=True)] = "0@1",
-) -> None:
-    """Join a run on another machine: as an agent, or with --data as a guest."""
-    with command_output(as_json=False):
-        parse_join_address(endpoint)
-        if options.data is not None or options.edge:
-            if options.accept_code or name:
-                raise JobError(_NOT_FOR_GUESTS)
-            join_as_guest(endpoint, lambda own_key: _read_key(key or own_key), options)
-            return
-        pid, _, duty = beside.partition("@")
-        watch, agent_name = _watch_parent(int(pid)), _choose_name(name)
-        from coterie.machine.throttle import DutyCycle
-
-        rest_s, join_key = DutyCycle(float(duty)).rest_s, _read_key(key)
-        if not int(pid):
-            _check_access(endpoint, join_key, agent_name, options.wait)
-        import_torch(AGENT_MODULE)
-        from coterie.agents import process as agent
-
-        allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # its own run's
-        join_settings = agent.JoinSettings(
-            *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
-            serve=_serve,
-            is_preemptible=True,
-        )
-        raise typer.Exit(agent.main(agent_name, join_settings, options.threads, rest_s))
-
-
-def _serve(offer: Mapping[str, Any], root: Path, key: JoinKey, name: str, forwarder: str) -> str:
-    """Answer requests for the server that this machine has joined."""
-    from coterie.config.installed import require_package
-
-    for package in ("orjson", "prometheus_client"):
-        require_package(package, "a server's replica")
-    from coterie.serving.replicas.joined import run_joined_replica
-
-    return run_joined_replica(offer, root, key, name, forwarder)
-
-
-def stand_by(
-    job: Annotated[Path, typer.Argument(metavar="JOB.yaml")],
-    endpoint: Annotated[str, typer.Argument(metavar="HOST:PORT")],
-    key: Annotated[Path, typer.Option()],
-    root: Annotated[Path, typer.Option()] = Path(),
-    threads: Annotated[int, typer.Option()] = 0,
-    beside: Annotated[int, typer.Option()] = 0,
-) -> None:
-    """Build the task and wait, as a spare, to replace an agent that dies."""
-    with command_output(as_json=False):
-        watch = _watch_parent(beside)
-        import_torch(AGENT_MODULE)
-        from coterie.agents import process as agent
-        from coterie.machine.throttle import DutyCycle
-
-        join_settings = agent.JoinSettings(endpoint, key, root, watch, is_preemptible=True)
-        raise typer.Exit(
-            agent.run_spare(job, join_settings, threads, lambda duty: DutyCycle(duty).rest_s)
-        )
-
-
-def _choose_name(name: str | None) -> str:
-    """The name of an agent: by default its machine's. Raises JoinError if it cannot have it."""
-    from coterie.transport.control.agent_name import check_agent_name, to_agent_name
-
-    if name is None:
-        return to_agent_name(socket.gethostname())
-    check_agent_name(name)
-    return name
-
-
-def _read_key(text_or_path: str | None) -> Path | JoinKey:
-    """The key of --key: its text, its file, or `-` to read it from the terminal."""
-    from coterie.transport.control.keys import JoinKey
-
-    if not text_or_path:
-        raise JobError("expected a key, found none; add --key with the one that the run has given")
-    if text_or_path == "-":
-        return JoinKey.parse(getpass.getpass("join key: ") if sys.stdin.isatty() else input())
-    return (
-        JoinKey.parse(text_or_path) if text_or_path.startswith("coterie:") else Path(text_or_path)
-    )
-
-
-def _check_access(endpoint: str, key: Path | JoinKey, name: str, waits: bool) -> None:
-    """Check the key before torch is loaded, which takes long."""
-    from coterie.machine.local_address import address_towards
-    from coterie.transport.control import channel
-    from coterie.transport.control.keys import JoinKey
-
-    join_key = key if isinstance(key, JoinKey) else JoinKey.read(key)
-    if waits:
-        wait_until(lambda: is_listening(endpoint), f"a run at {endpoint}")
-    address_towards(endpoint)  # an unknown host is reported at once
-    channel.check_join_key(endpoint, join_key, name, channel.CONNECT_TIMEOUT_S)
-
-
-def _watch_parent(parent_pid: int) -> ProcessWatchdog:
-    """Watch the process that started this one, also while torch is loaded."""
-    from coterie.machine.parent_process import ProcessWatchdog
-
-    watch = ProcessWatchdog(parent_pid)
-    if parent_pid:
-        watch.start()
-    return watch
-
-
 def find_resume_path(name: str, runs: Path, resume: bool, resume_from: Path | None) -> Path | None:
     """The run or checkpoint to resume, if any."""
     if resume and resume_from is not None:
@@ -289,4 +196,42 @@ def run_job(
     exit_with_summary(result.summary, result.exit_code, write_output)
 
 
-COMMANDS: tuple[Callable[..., None], ...] = (demo, train, join)
+COMMANDS: tuple[Callable[..., None], ...] = (demo, train)
+
+
+def with_join_instructions(
+    job: Job, show: EventCallback, write_output: WriteOutput
+) -> EventCallback:
+    """Show a run's events and, if it takes remote agents, how they join."""
+
+    def show_instructions(event: dict[str, Any]) -> None:
+        if event["kind"] == "run":
+            write_output(None, _join_instructions(event, job))
+        show(event)
+
+    return show_instructions if job.agents.remote else show
+
+
+def _join_instructions(event: Event, job: Job) -> list[str]:
+    from coterie.transport.control.admission import GUEST_KEY_FILE, RUN_KEY_FILE
+    from coterie.transport.control.keys import JoinKey
+
+    folder, minutes = Path(event["folder"]), job.agents.key_minutes
+    key_file = folder / (RUN_KEY_FILE if minutes is None else GUEST_KEY_FILE)
+    code_option = " --accept-code" if job.agents.ship else ""
+    try:
+        key_text = shlex.quote(JoinKey.read(key_file).text())
+    except CoterieError:  # the run has ended already
+        key_text = key_file.name
+    if job.given_keys and minutes is None:  # they outlive the run, and logs are collected
+        key_text = shlex.quote(str(job.given_keys / RUN_KEY_FILE))
+    is_loopback = event["endpoint"].rpartition(":")[0] in LOOPBACK_HOSTS
+    who_can_join = (
+        "Only agents on this machine (set listen for others)" if is_loopback else "Other machines"
+    )
+    time_limit = "" if minutes is None else f" It is valid for {minutes:g} min."
+    return [
+        f"{who_can_join} can join at any time with:",
+        f"  coterie join {event['endpoint']} --key {key_text}{code_option}",
+        f"Keep the key secret: it is all that an agent needs to join.{time_limit}",
+    ]

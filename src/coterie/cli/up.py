@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from coterie.cli.containers import RestartOptions
-from coterie.cli.learn_options import LearnOptions
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -21,7 +20,13 @@ from coterie.cli.output import (
     reject_option,
     screen_factory,
 )
-from coterie.cli.train import ResumeFromOption, ResumeOption, find_resume_path, run_job
+from coterie.cli.train import (
+    LearnOptions,
+    ResumeFromOption,
+    ResumeOption,
+    find_resume_path,
+    run_job,
+)
 from coterie.errors import JobError
 
 if TYPE_CHECKING:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from typing import IO, Protocol
 
 from rich import box
@@ -17,8 +18,6 @@ from coterie.monitor.screen_state import (
     STYLES,
     ScreenState,
 )
-from coterie.monitor.separate_tasks_table import students_table
-from coterie.monitor.serving_table import describe_serving, serving_view
 from coterie.monitor.summary_table import load_lines, summary_rows
 from coterie.runs.event_text import (
     BLANK,
@@ -38,6 +37,13 @@ MAX_DEVICE_ROWS = 12  # the other devices are counted
 WIDE_COLUMNS = 100  # from this width on, share bars and a third reason are shown
 BUDGET_KEYS = frozenset({"epochs", "steps", "rounds", "minutes"})  # other limits are metrics
 BASELINE_TEXTS = {"solo": "timing each agent alone", "equal": "timing equal shares"}
+
+
+MAX_STUDENT_ROWS = 12  # the other tasks are counted
+LOSS_METRIC = "test_loss"
+
+
+MAX_REPLICA_ROWS = 12  # the others are counted
 
 
 def goals(state: ScreenState) -> list[tuple[str, float]]:
@@ -311,3 +317,105 @@ def choose_screen(console: Console) -> Screen:
 
         return NotebookScreen(render_screen)
     return LiveScreen(console) if console.is_interactive else PlainScreen(console.file)
+
+
+def students_table(rows: Mapping[str, Event]) -> Table:
+    """A table with one row for each task.
+
+    >>> students_table({"greek": {"agent": "pi", "steps": 40, "taken": 3}}).row_count
+    1
+    """
+    table = Table(
+        box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="dim", border_style="dim"
+    )
+    table.add_column("task", no_wrap=True)
+    table.add_column("agent", no_wrap=True)
+    for heading in ("steps", "loss", "score", "accepted", "rejected", "sent"):
+        table.add_column(heading, justify="right", no_wrap=True, min_width=7)
+    for name, row in list(rows.items())[:MAX_STUDENT_ROWS]:
+        sent_bytes = number_of(row, "sent_bytes")
+        table.add_row(
+            Text(name),
+            Text("failed", style="red") if text_of(row, "broken") else Text(text_of(row, "agent")),
+            format_number(number_of(row, "steps")),
+            format_number(number_of(row, "loss")),
+            score_text(row),
+            format_number(number_of(row, "taken") or None),
+            format_number(number_of(row, "refused") or None),
+            f"{sent_bytes / 1e3:,.0f} kB" if sent_bytes else BLANK,
+        )
+    if (num_hidden := len(rows) - MAX_STUDENT_ROWS) > 0:
+        table.add_row(Text(f"and {num_hidden} more", style="dim"))
+    return table
+
+
+def score_text(row: Event) -> str:
+    """A task's first metric, or its test loss if it has none.
+
+    >>> score_text({"metrics": {"accuracy": 0.97, "test_loss": 0.1}})
+    '0.97'
+    """
+    metrics = numbers_of(row, "metrics")
+    others = [value for name, value in metrics.items() if name != LOSS_METRIC]
+    return format_number(next(iter([*others, *metrics.values()]), None))
+
+
+def serving_view(run: Event, serving: Event) -> RenderableType:
+    """The model, its address and the newest figures.
+
+    >>> from rich.console import Console
+    >>> run = {"model": "digits", "version": "40", "url": "http://127.0.0.1:8080"}
+    >>> Console().print(serving_view(run, {}))
+    digits, step 40, at http://127.0.0.1:8080
+    <BLANKLINE>
+    no request yet
+    """
+    version = text_of(serving, "version") or text_of(run, "version")
+    title = f"{text_of(run, 'model')}, step {version}, at {text_of(run, 'url')}"
+    parts: list[RenderableType] = [Text(title, style="bold"), Text()]
+    parts.append(Text(describe_serving(serving) if serving else "no request yet"))
+    if replicas := mapping_of(serving, "replicas"):
+        parts += [Text(), replicas_table(replicas)]
+    return Group(*parts)
+
+
+def describe_serving(event: Event) -> str:
+    """The figures of some seconds as one line.
+
+    >>> describe_serving({"per_s": 412.3, "median_s": 0.0032, "p99_s": 0.012, "refused": 2})
+    '412 requests/s, median 3.2 ms, 99 % within 12.0 ms, 2 refused'
+    """
+    refused, batch = number_of(event, "refused"), number_of(event, "batch")
+    parts = [
+        f"{format_number(number_of(event, 'per_s'))} requests/s",
+        f"median {format_duration(number_of(event, 'median_s'))}",
+        f"99 % within {format_duration(number_of(event, 'p99_s'))}",
+        f"{format_number(batch)} samples a batch" if batch else "",
+        f"{format_number(refused)} refused" if refused else "",
+    ]
+    return ", ".join(part for part in parts if part)
+
+
+def replicas_table(replicas: Event) -> Table:
+    """Each replica with its requests a second, those that it has now, and its time for one.
+
+    >>> replicas_table({"replica-0": {"per_s": 80.0, "open": 4, "answer_s": 0.012}}).row_count
+    1
+    """
+    table = Table(
+        box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="dim", border_style="dim"
+    )
+    table.add_column("replica", no_wrap=True)
+    for heading in ("requests/s", "open", "time each"):
+        table.add_column(heading, justify="right", no_wrap=True, min_width=9)
+    for name in list(replicas)[:MAX_REPLICA_ROWS]:
+        row = mapping_of(replicas, name)
+        table.add_row(
+            Text(text_of({"name": name}, "name")),
+            format_number(number_of(row, "per_s")),
+            format_number(number_of(row, "open")),
+            format_duration(number_of(row, "answer_s")),
+        )
+    if (num_hidden := len(replicas) - MAX_REPLICA_ROWS) > 0:
+        table.add_row(Text(f"and {num_hidden} more", style="dim"), BLANK, BLANK, BLANK)
+    return table

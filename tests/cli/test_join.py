@@ -2,7 +2,7 @@ import socketserver
 import threading
 from contextlib import closing
 
-from coterie.cli.guest import GuestOptions, _find_terms
+from coterie.cli.join import GuestOptions, _find_terms
 from coterie.federation.connection import FederationConnection
 from coterie.federation.edge_terms import AgreedTerms
 from coterie.transport.control.keys import CoordinatorKeys
