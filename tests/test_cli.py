@@ -32,6 +32,7 @@ from coterie.monitor import screen
 from coterie.runs.checkpoint import save
 from coterie.runs.run_lock import exclusive_use
 from coterie.transport.control.keys import CoordinatorKeys
+from tests.support.refusals import refusal
 
 ROOT = Path(__file__).parents[1]
 EXAMPLES = ROOT / "examples"
@@ -476,20 +477,20 @@ class TestRun:
         assert (fake.job.agents.local, fake.job.agents.remote) == (2, 1)
 
     @pytest.mark.parametrize(
-        ("words", "refusal"),
+        ("words", "text"),
         [
-            (("--set", "batch=4"), "a script's own loader to say the batch"),
-            (("--set", "agents.spares=1"), "no spares"),
-            (("--set", "scheduler=m:f"), "expected no scheduler beside a script"),
+            (("--set", "batch=4"), refusal("script/batch")),
+            (("--set", "agents.spares=1"), refusal("script/agents.spares")),
+            (("--set", "scheduler=m:f"), "do not support `scheduler`"),
             (("--set", "until.accuracy=1"), "expected in until one or more of epochs"),
         ],
     )
     def test_settings_that_belong_in_the_script_are_refused(
-        self, script: Path, words: tuple[str, ...], refusal: str
+        self, script: Path, words: tuple[str, ...], text: str
     ) -> None:
         result = coterie("run", *words, script)
         assert result.exit_code == 2
-        assert refusal in result.stderr
+        assert text in " ".join(result.stderr.split())
 
     @pytest.mark.parametrize(
         ("words", "origin"), [(("--resume",), "train"), (("--resume-from", "x"), "x")]

@@ -3,20 +3,22 @@ import shlex
 import pytest
 
 from tests.support.deployments import FEDERATION, JOB, RUN, run_deploy
+from tests.support.refusals import refusal
 
 
 @pytest.mark.parametrize(
     ("source", "options", "said"),
     [
         (JOB, "--using ray", "kuberay or kubeedge"),
-        (JOB, "--using kubeedge", "add federation"),
+        (JOB, "--using kubeedge", refusal("agents/kubeedge")),
+        (JOB, "--serve --weights gs://a/b", refusal("deploy/serve")),
         (JOB, "--replicas 3", "--replicas"),
         (JOB, "--memory 4", "512Mi or 4Gi"),
         (JOB, "--data ./data", "volume:CLAIM"),
         (JOB, "--code volume:a/../b", "--code"),
         (JOB, "--image 'a b'", "--image"),
         (JOB, f"--name {'a' * 40}", "shorter"),
-        (FEDERATION, "--using kuberay", "found guests"),
+        (FEDERATION, "--using kuberay", refusal("federation/cluster")),
         (FEDERATION, "--address host", "HOST:PORT"),
         (RUN, "--replicas 3 --max-replicas 2", "--max-replicas"),
         (RUN, "--step 99999", "a checkpoint of step"),
@@ -28,4 +30,4 @@ def test_what_cannot_work_is_refused_before_anything_is_written(tmp_path, source
         "kubernetes", source, "--out", tmp_path, "--memory=1Gi", *shlex.split(options)
     )
     assert (done.exit_code, list(tmp_path.iterdir())) == (2, [])
-    assert said in done.output
+    assert said in " ".join(done.output.split())

@@ -42,16 +42,3 @@ def test_an_engine_survives_dumping() -> None:
 def test_invalid_values_are_refused(engine: dict[str, Any], words: str) -> None:
     with pytest.raises(JobError, match=words):
         parse_job({**JOB, "engine": engine})
-
-
-@pytest.mark.parametrize(
-    "wish",
-    [
-        {"agents": {"speeds": [1.0, 2.0]}},
-        {"agents": {"local": 2, "spares": 1}},
-        {"drill": {"kill": "agent-1"}},
-    ],
-)
-def test_options_for_local_agents_are_refused_on_ray(wish: Any) -> None:
-    with pytest.raises(JobError, match="found one; remove them"):
-        parse_job({**JOB, **wish, "engine": {"kind": "ray"}})

@@ -16,11 +16,8 @@ from tests.support.federations import small_job
         ({"cohrt": 2}, {}, "did you mean 'cohort'"),
         ({"rule": "krum"}, {}, "at least 5 updates"),
         ({"rule": "fltrust"}, {}, "together with trusted"),
-        ({"algorithm": "scaffold", "buffer": 2}, {}, "no late updates"),
         ({"simulation": {"speeds": {"ann": 2}}}, {}, "found 'ann'"),
-        ({}, {"agents": 2}, "no agents beside federation"),
         ({}, {"until": {"epochs": 2}}, "rounds, minutes, accuracy"),
-        ({"rule": "median"}, {"privacy": {"epsilon": 8}}, "plain mean only"),
     ],
 )
 def test_contradictions_are_refused_when_the_job_is_read(settings, job, text):

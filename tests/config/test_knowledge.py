@@ -41,8 +41,6 @@ def test_metrics_of_all_tasks_or_one_can_end_a_run() -> None:
 @pytest.mark.parametrize(
     ("changes", "complaint"),
     [
-        ({"strategy": "all-reduce"}, "expected separate tasks without strategy"),
-        ({"agents": {"local": 2, "spares": 1}}, "expected separate tasks without agents.spares"),
         ({"knowledge": {"groups": [["hebrew"]]}}, "expected in knowledge.groups names of tasks"),
         ({"knowledge": {"currency": "labels"}}, "expected a pool for labels and hints"),
         ({"knowledge": {"currency": "words"}}, "knowledge"),
@@ -74,5 +72,5 @@ def test_invalid_values_are_refused(changes: dict[str, Any], complaint: str) -> 
 
 
 def test_knowledge_needs_separate_tasks() -> None:
-    with pytest.raises(JobError, match="expected knowledge with a task of kind separate"):
+    with pytest.raises(JobError, match="do not support `knowledge`"):
         job(task=TASK, knowledge={})

@@ -18,16 +18,8 @@ def job_with(privacy, settings=(), **keys):
 @pytest.mark.parametrize(
     ("privacy", "settings", "reason"),
     [
-        (GUEST, {"rule": "median"}, "rule: median with guest-level privacy.*plain mean only"),
+        *((each, {"share_scores": True}, "sent unprotected") for each in (GUEST, RECORD)),
         (SECURE, {"rule": "krum"}, "which the masks hide"),
-        (SECURE, {"max_norm_ratio": 2}, "which the masks hide"),
-        *((each, {"share_scores": True}, "in clear") for each in (GUEST, RECORD, SECURE)),
-        (GUEST, {"algorithm": "scaffold"}, "more than the sum"),
-        (SECURE, {"algorithm": "fednova"}, "more than the sum"),
-        (GUEST, {"buffer": 3}, "round it was drawn for"),
-        (SECURE, {"max_staleness": 1}, "round it was drawn for"),
-        (GUEST, {"quorum": 3}, "how many were drawn"),
-        (GUEST | SECURE, {"cohort": 5}, "has to be secret"),
         (SECURE, {"guests": 2}, "3 to 50"),
         (SECURE, {"guests": 51}, "3 to 50"),
         (GUEST | {"delta": 0.01}, {"guests": 100}, "below one in 100"),
@@ -40,17 +32,9 @@ def test_contradictions_are_refused_with_their_reason(privacy, settings, reason)
         job_with(privacy, settings)
 
 
-@pytest.mark.parametrize(
-    ("keys", "reason"),
-    [
-        ({"deterministic": True}, "can be subtracted"),
-        ({"until": {"minutes": 1}}, "expected until.rounds"),
-        ({"federation": None, "until": {"epochs": 1}}, "no federation"),
-    ],
-)
-def test_other_keys_of_the_job_can_contradict_too(keys, reason):
-    with pytest.raises(JobError, match=reason):
-        job_with(GUEST, **keys)
+def test_a_budget_needs_rounds_to_be_spread_over():
+    with pytest.raises(JobError, match=r"until\.rounds"):
+        job_with(GUEST, until={"minutes": 1})
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from coterie.coordinator.owners import SHARE_SLACK, OwnerPreference, assign_task
 from coterie.errors import JobError, StrategyError
 from coterie.planner.deterministic import check_owner_strategy
 from coterie.sync.parser import parse
+from tests.support.refusals import refusal
 
 SHARES = st.dictionaries(st.sampled_from("abcde"), st.integers(1, 50), min_size=1)
 SIZES = st.lists(st.integers(1, 500), min_size=1, max_size=6)
@@ -108,26 +109,26 @@ def job(**given: Any) -> Job:
 @pytest.mark.parametrize(
     ("sentence", "found"),
     [
-        ("asynchronous(8)", "with asynchronous updates"),
+        ("asynchronous(8)", refusal("place/asynchronous")),
         (
             'chain(Every(2), Only("trunk.*"), Clip(1.0), Noise(1.0), Reduce(weighted=False), '
             "Outer(1.0))",
-            "with noise",
+            refusal("place/noise"),
         ),
         (
             'chain(Every(2), Islands((("a", "b"), ("c",))), Only("trunk.*"), Reduce(), Outer(1.0))',
-            "with fast-link groups",
+            refusal("place/groups"),
         ),
     ],
 )
 def test_a_strategy_that_does_not_send_heads_to_all_is_refused(sentence: str, found: str) -> None:
-    with pytest.raises(StrategyError, match=f"synchronises all owners of tasks.*{found}"):
+    with pytest.raises(StrategyError, match=found):
         check_owner_strategy(job(), parse(sentence))
     check_owner_strategy(job(place="everywhere"), parse(sentence))
 
 
 def test_equal_shares_are_no_baseline_of_tasks_with_owners() -> None:
-    with pytest.raises(JobError, match="no baseline of equal shares with"):
+    with pytest.raises(JobError, match=refusal("place/equal")):
         check_owner_strategy(job(baselines=["equal"]), parse("chain(Reduce())"))
 
 

@@ -36,8 +36,8 @@ def test_the_same_job_twice_leaves_the_same_bytes(desk: Any, strategy: str) -> N
 
 def test_a_strategy_has_to_be_set(desk: Any) -> None:
     for strategy, words in (
-        ("auto", "a strategy with deterministic"),
-        ("dylu(4)", "choose another"),
+        ("auto", "do not support `strategy: auto`"),
+        ("dylu(4)", "Choose another"),
     ):
         finished = desk.train(desk.job(deterministic=True, strategy=strategy))
         assert finished.code == 2

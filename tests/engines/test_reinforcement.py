@@ -15,6 +15,7 @@ from coterie.engines.simulation.simulation import SimulationResult, simulate
 from coterie.runs.audit import audit
 from coterie.training.learner import LearnerSetup
 from coterie.world import Device, Link, World
+from tests.support.refusals import refusal
 
 EPOCH, BATCH = 256, 64
 PACE_S = {"a": 1e-4, "b": 2e-4, "c": 4e-4}  # of a step
@@ -51,7 +52,7 @@ def test_steps_count_once_although_an_agent_is_killed(kind: Any) -> None:
 def test_gradients_alone_cannot_be_shared() -> None:
     task = coterie.PPO("CartPole-v1", steps_per_epoch=EPOCH, test_episodes=2, width=8)
     [text] = [e["text"] for e in run(task, strategy="all-reduce").events if e["kind"] == "error"]
-    assert "expected a strategy with local steps, such as local-sgd(8)" in text
+    assert refusal("closure/strategy") in text
 
 
 def test_a_deterministic_run_does_not_depend_on_speeds() -> None:

@@ -22,6 +22,7 @@ from coterie.tasks.clusters import GaussianMixture, KMeans, PerCentre
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import SampleOrder, epoch_leases
 from tests.engines.conftest import BATCH, INPUTS, NUM_TRAIN, job, world
+from tests.support.refusals import refusal
 
 WIDE = INPUTS.double()
 Task = Autoencoder | Clusters | Contrastive
@@ -146,7 +147,7 @@ def test_an_autoencoder_in_a_pipeline_equals_the_plain_one() -> None:
 
 def test_clusters_are_refused_in_a_pipeline() -> None:
     learner = ModelLearner(LearnerSetup(clusters(KMeans), PerCentre))
-    with pytest.raises(JobError, match="of outputs and targets alone, found Clusters"):
+    with pytest.raises(JobError, match=refusal("pipeline/loss") + ".*Clusters"):
         learner.criterion  # noqa: B018
 
 

@@ -7,6 +7,7 @@ from coterie.errors import JobError
 from coterie.federation.external_client import ExternalClient, ModelMismatch
 from coterie.sync.privacy.ledger import BudgetSpent
 from coterie.tasks import digits
+from tests.support.refusals import refusal
 
 
 @pytest.fixture
@@ -59,5 +60,7 @@ def test_with_privacy_no_figure_leaves_and_new_processes_share_the_budget(make):
 
 
 def test_privacy_that_needs_a_coordinator_is_refused(make):
-    with pytest.raises(JobError, match=r"set privacy\.unit: record"):
+    with pytest.raises(JobError, match=refusal("flower/privacy")):
         make(privacy={"epsilon": 8})
+    with pytest.raises(JobError, match=refusal("flower/algorithm")):
+        make(federation={"algorithm": "fedadam"})

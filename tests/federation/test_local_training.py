@@ -5,6 +5,7 @@ from torch import nn
 from coterie.errors import JobError
 from coterie.federation.local_training import LocalTrainer, quick_step
 from tests.support.federations import SmallFederation, net, samples, small_job, small_task
+from tests.support.refusals import refusal
 
 
 @pytest.mark.parametrize("optimizer", [torch.optim.Adam, torch.optim.Adagrad])
@@ -25,8 +26,8 @@ def test_a_last_batch_of_one_sample_passes_batch_normalisation():
 @pytest.mark.parametrize(
     ("settings", "optimizer", "text"),
     [
-        ({"algorithm": "scaffold"}, torch.optim.Adam, "plain SGD with scaffold"),
-        ({}, torch.optim.LBFGS, "one gradient a step"),
+        ({"algorithm": "scaffold"}, torch.optim.Adam, refusal("gradient-sums/optimizer")),
+        ({}, torch.optim.LBFGS, refusal("federation/closure")),
         ({"personal": ["head.*"]}, None, "the names are 0.weight"),
         ({"personal": ["*"]}, None, "only personal ones"),
     ],

@@ -4,6 +4,7 @@ from coterie.errors import JobError
 from coterie.launch.choose_trainer import launch
 from coterie.launch.federation import launch_federation
 from tests.support.federations import samples, small_job
+from tests.support.refusals import refusal
 
 TASK = {"model": f"{samples.__module__}:net", "test": f"{samples.__module__}:samples"}
 
@@ -26,5 +27,5 @@ def test_the_owners_test_data_are_never_trained_on(tmp_path, is_simulated):
 
 
 def test_train_points_to_federate(tmp_path):
-    with pytest.raises(JobError, match="use coterie federate"):
+    with pytest.raises(JobError, match=refusal("federation/train")):
         launch(small_job({"guests": 2}), tmp_path, None, len)

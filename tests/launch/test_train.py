@@ -19,9 +19,11 @@ from coterie.errors import CoterieError, JobError
 from coterie.launch.choose_trainer import RunResult
 from coterie.launch.train import train
 from coterie.runs.event_log import read
+from coterie.tasks import Autoencoder
 from coterie.tasks.multitask import MultiTask
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.weighing import DWA
+from tests.support.refusals import refusal
 
 INPUTS = torch.randn(20, 3, generator=torch.Generator().manual_seed(1))
 PAIRS = TensorDataset(INPUTS, (INPUTS.sum(1) > 0).long())
@@ -80,8 +82,8 @@ def test_several_tasks_are_trained_separately_and_share_knowledge(tmp_path: Path
         ([], {}, "expected a task, found none"),
         (["a", "a"], {}, "expected tasks with different names, found a twice"),
         (["a", "b"], {"priority": {"c": 1}}, "expected priorities of tasks that are given"),
-        (["a"], {"knowledge": {}}, "expected knowledge with a task of kind separate"),
-        (["a", "b"], {"strategy": "all-reduce"}, "expected separate tasks without strategy"),
+        (["a"], {"knowledge": {}}, "do not support `knowledge`"),
+        (["a", "b"], {"strategy": "all-reduce"}, "Separate tasks do not support `strategy`"),
     ],
 )
 def test_invalid_combinations_of_tasks_are_refused(
@@ -232,3 +234,9 @@ def test_what_a_notebook_defines_is_told_where_to_go(
     assert "write functions for train, test; move" in message
     assert f"{tmp_path / 'my_task.py'} (a cell that begins with %%writefile my_task.py)" in message
     assert message.endswith("from my_task import net, train, test")
+
+
+def test_only_some_kinds_of_task_can_be_trained_separately(tmp_path: Path) -> None:
+    tasks = [Autoencoder(name, nn.Linear(3, 3), PAIRS, PAIRS) for name in "ab"]
+    with pytest.raises(JobError, match=refusal("separate/kind")):
+        train(tasks, SGD, 8, {"steps": 3}, runs=tmp_path)

@@ -10,6 +10,7 @@ from coterie.errors import JobError, StrategyError
 from coterie.planner.deterministic import check_deterministic, check_script_strategy, fixed_shares
 from coterie.sync.parser import parse
 from coterie.transport.control import messages as say
+from tests.support.refusals import refusal
 
 
 @given(st.lists(st.floats(0.01, 100.0), min_size=1, max_size=8), st.integers(8, 500))
@@ -30,11 +31,11 @@ def test_shares_are_equal_where_no_speeds_are_given() -> None:
 @pytest.mark.parametrize(
     ("strategy", "message"),
     [
-        ("asynchronous(2)", "asynchronous updates"),
-        ("parameter-server(2)", "continues without late members"),
-        ("dylu(2)", "depend on the members' speed"),
-        ("streaming-diloco(4, 2, 1)", "overlap with training"),
-        ("private(2, 1.0, 0.01)", "with secret noise"),
+        ("asynchronous(2)", refusal("deterministic/asynchronous")),
+        ("parameter-server(2)", refusal("deterministic/quorum")),
+        ("dylu(2)", refusal("deterministic/dynamic")),
+        ("streaming-diloco(4, 2, 1)", refusal("deterministic/overlap")),
+        ("private(2, 1.0, 0.01)", refusal("deterministic/noise")),
     ],
 )
 def test_strategies_that_cannot_be_repeated_are_refused(strategy: str, message: str) -> None:
@@ -78,7 +79,7 @@ def test_a_loss_shares_anew_and_a_return_shares_as_before(harness):
 
 @pytest.mark.parametrize("text", ["average-by-score(8)", "pipeline(8, ('2',))"])
 def test_strategies_that_a_script_cannot_follow_are_refused(text: str) -> None:
-    with pytest.raises(StrategyError, match="as a script needs, found"):
+    with pytest.raises(StrategyError, match=refusal("script/strategy")):
         check_script_strategy(parse(text))
 
 

@@ -13,7 +13,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from coterie.errors import JobError
-from coterie.training.pipeline_stages import Stage, split_model
+from coterie.tasks import Supervised
+from coterie.training.pipeline_stages import Stage, split_model, split_task_model
+from tests.support.refusals import refusal
 
 
 def named() -> nn.Module:
@@ -246,3 +248,9 @@ def test_the_gradient_through_the_stages_is_the_models() -> None:
     F.cross_entropy(run(stages, inputs), classes).backward()
     for name, parameter in model.named_parameters():
         torch.testing.assert_close(parameter.grad, expected[name], rtol=0, atol=1e-12)
+
+
+def test_batches_without_separate_inputs_are_refused() -> None:
+    task = Supervised("t", named, [{"x": torch.ones(4)}], [{"x": torch.ones(4)}])
+    with pytest.raises(JobError, match=refusal("pipeline/batch")):
+        split_task_model(task, named(), ["body.2"])

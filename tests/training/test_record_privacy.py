@@ -10,6 +10,7 @@ from coterie.sync.privacy.ledger import BudgetSpent
 from coterie.tasks.supervised import Supervised
 from coterie.training import record_privacy
 from coterie.training.record_privacy import RecordPrivacy
+from tests.support.refusals import refusal
 
 PRIVACY = Privacy(epsilon=2, unit="record", clip=0.5, noise=4)  # four steps on all records
 
@@ -78,8 +79,8 @@ def test_neither_a_buffer_nor_a_broken_record_shows():
 @pytest.mark.parametrize(
     ("layer", "reason"),
     [
-        (nn.BatchNorm1d(4), "BatchNorm1d '1'; replace it by GroupNorm"),
-        (nn.Embedding(4, 4, max_norm=1), "no max_norm"),
+        (nn.BatchNorm1d(4), refusal("epsilon/batch-norm") + ".*BatchNorm1d '1'"),
+        (nn.Embedding(4, 4, max_norm=1), refusal("epsilon/max_norm")),
     ],
 )
 def test_layers_that_learn_without_gradients_are_refused(layer, reason):

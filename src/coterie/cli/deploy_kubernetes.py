@@ -12,6 +12,7 @@ from coterie.cli.deploy_options import KubernetesOptions
 from coterie.cli.protect_inputs import check_outputs
 from coterie.config.job import Job
 from coterie.config.overrides import with_overrides
+from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.config.user_code import read_modules, read_sources
 from coterie.deploy.cluster_job import count_agents
@@ -99,13 +100,10 @@ def _training(job: Job, options: KubernetesOptions) -> Training:
     training = partial(Training, job, dashboard=options.dashboard)
     if job.federation is None:
         if options.using == "kubeedge":
-            raise JobError(
-                "expected a federation for KubeEdge, found a job whose agents pause without the "
-                "coordinator; add federation: {guests: [north, south]}, one for each edge node"
-            )
+            raise JobError(unsupported("agents/kubeedge"))
         return training(count_agents(job, options.agents), keep_cluster=options.keep_cluster)
     if options.using == "kuberay":
-        raise JobError("expected a job for agents on KubeRay, found guests; leave out --using")
+        raise JobError(unsupported("federation/cluster"))
     if options.address:
         parse_join_address(options.address)
     from coterie.federation.terms import Terms
@@ -120,10 +118,7 @@ def _training(job: Job, options: KubernetesOptions) -> Training:
 
 def _serving_of_job(job: Job, options: KubernetesOptions) -> Serving:
     if options.weights or options.using == "kubeedge" or isinstance(job.task, SeparateSpec):
-        raise JobError(
-            "expected with --serve one model on the training's volume, found --weights, KubeEdge "
-            "or separate tasks; name a RUN or RUN/TASK in place of the job"
-        )
+        raise JobError(unsupported("deploy/serve"))
     claim = runs_claim(to_name(options.name or job.name))
     serving = Serving(job.name, Origin("volume", claim), RUNS, f"{RUNS}/{job.name}")
     return _with_options(replace(serving, training_claim=claim), options)

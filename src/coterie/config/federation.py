@@ -180,12 +180,6 @@ class Federation(JobSection):
                 "expected rule: fltrust together with trusted, a small data set of the owner, "
                 "found one of them; set both or neither"
             )
-        if self.algorithm == "scaffold" and (self.rule != "mean" or self.staleness_limit):
-            raise JobError(
-                "expected rule: mean and no late updates with scaffold, whose correction is the "
-                "mean of all guests' own, found a robust rule, buffer or max_staleness; remove "
-                "that, or take fedprox"
-            )
         return self
 
 
@@ -195,12 +189,3 @@ def with_owner_data(job: Mapping[str, Any]) -> Mapping[str, Any]:
     if job.get("federation") is None or not isinstance(task, Mapping) or "test" not in task:
         return job
     return {**job, "task": {"train": task["test"], **task}}
-
-
-def check_federated(job: JobSection) -> None:
-    """Raise JobError for what a job with guests cannot have."""
-    for key in ("script", "scheduler", "strategy", "agents", "engine", "baselines", "drill"):
-        if getattr(job, key) != type(job).model_fields[key].get_default(call_default_factory=True):
-            raise JobError(f"expected no {key} beside federation, found it; remove it")
-    if (kind := dict(job)["task"].kind) not in ("supervised", "autoencoder"):
-        raise JobError(f"expected a supervised task or an autoencoder for guests, found {kind}")

@@ -16,7 +16,6 @@ from coterie.config.engine import Engine
 from coterie.config.federation import (
     FEDERATED_BUDGETS,
     Federation,
-    check_federated,
     with_owner_data,
 )
 from coterie.config.fields import SLUG, CallableRef, Flag, JobSection, Positive, with_short_form
@@ -25,6 +24,7 @@ from coterie.config.overrides import with_overrides
 from coterie.config.privacy import Privacy, check_privacy
 from coterie.config.reinforcement_specs import with_learning_defaults
 from coterie.config.script import Script
+from coterie.config.support import check_job
 from coterie.config.task_owners import check_agents, check_task_owners
 from coterie.config.task_specs import BUDGETS, AnySpec, MultiSpec, SeparateSpec, TaskSpec, with_kind
 from coterie.config.trackers import TrackerNames
@@ -265,38 +265,19 @@ class Job(JobSection):
 
     @model_validator(mode="after")
     def _check_task_or_script(self) -> Job:
-        for key in ("task", "optimizer", "scheduler", "baselines"):
-            if self.script is not None and getattr(self, key):
-                raise JobError(f"expected no {key} beside a script, found one; remove it")
         for key in ("task", "optimizer") if self.script is None else ():
             if getattr(self, key) is None:
                 raise JobError(f"expected the key {key}, found none; add it")
-        return self
-
-    @model_validator(mode="after")
-    def _check_separate_tasks(self) -> Job:
-        if isinstance(self.task, SeparateSpec):
-            has_value = {"strategy": self.strategy != "auto", "baselines": bool(self.baselines)}
-            has_value |= {
-                "deterministic": self.deterministic,
-                "agents.spares": self.agents.spares > 0,
-                "agents.use_all": self.agents.use_all,
-            }
-            check_separate(self.task, self.knowledge, [key for key in has_value if has_value[key]])
-            check_zero_priority(self.task, self.until)
-        elif self.knowledge is not None:
-            raise JobError(
-                "expected knowledge with a task of kind separate, found another kind; remove it, "
-                "or set task: {kind: separate, tasks: ...}"
-            )
+        check_job(self)
         return self
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Job:
-        if self.federation is not None:
-            check_federated(self)
-        if self.privacy is not None:
-            check_privacy(self.privacy, self.federation, self.until, self.deterministic)
+        if isinstance(self.task, SeparateSpec):
+            check_separate(self.task, self.knowledge)
+            check_zero_priority(self.task, self.until)
+        if self.privacy is not None and self.federation is not None:
+            check_privacy(self.privacy, self.federation, self.until)
         budgets = FEDERATED_BUDGETS if self.federation else BUDGETS
         possible = (*budgets, *(self.task.scores if self.task else ()))
         unknown = [name for name in self.until if name not in possible]
@@ -307,11 +288,6 @@ class Job(JobSection):
             )
         if self.task is not None:
             check_best_metric(self.best, self.task.scores)
-        if self.engine.kind == "ray" and (self.agents.speeds or self.agents.spares or self.drill):
-            raise JobError(
-                "expected no agents.speeds, agents.spares or drill on a Ray cluster, found one; "
-                "remove them: they are for agents of this machine"
-            )
         if self.script is not None or isinstance(self.task, SeparateSpec):
             return self
         if isinstance(self.task, MultiSpec):
@@ -321,27 +297,6 @@ class Job(JobSection):
             raise JobError(
                 f"expected a batch of at least one sample per agent, found {self.batch} for "
                 f"{self.agents.num_requested} agents; raise batch or use fewer agents"
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _check_deterministic(self) -> Job:
-        if not self.deterministic:
-            return self
-        if self.strategy == "auto" and self.federation is None:
-            raise JobError(
-                "expected a strategy with deterministic: true, found auto, which depends on "
-                "measurements; set one, such as local-sgd(8)"
-            )
-        if self.baselines:
-            raise JobError(
-                "expected no baselines with deterministic: true, found "
-                f"{', '.join(self.baselines)}, whose length depends on measurements; remove them"
-            )
-        if self.scheduler is not None and self.scheduler.call.endswith(":ReduceLROnPlateau"):
-            raise JobError(
-                "expected a fixed schedule with deterministic: true, found ReduceLROnPlateau, "
-                "which depends on reported losses; choose another"
             )
         return self
 

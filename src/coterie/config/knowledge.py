@@ -13,6 +13,7 @@ from pydantic import Field, field_validator, model_validator
 
 from coterie.config.fields import CallableRef, JobSection, Positive
 from coterie.config.reinforcement_specs import ALGORITHMS, ReinforcementSpec
+from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 
@@ -148,15 +149,8 @@ class KnowledgeSettings(JobSection):
         return self
 
 
-def check_separate(
-    spec: SeparateSpec, sharing: KnowledgeSettings | None, unused_keys: Sequence[str]
-) -> None:
-    """Raise JobError for keys that separate tasks do not support, and for unknown tasks."""
-    if unused_keys:
-        raise JobError(
-            f"expected separate tasks without {', '.join(unused_keys)}, as they have no rounds, "
-            "found it; leave it out"
-        )
+def check_separate(spec: SeparateSpec, sharing: KnowledgeSettings | None) -> None:
+    """Raise JobError for knowledge settings that do not suit the tasks."""
     groups = sharing.groups if sharing is not None else "none"
     for name in (name for group in groups for name in group) if isinstance(groups, list) else ():
         if name not in spec.tasks:
@@ -172,9 +166,7 @@ def _check_methods_suit(spec: SeparateSpec, sharing: KnowledgeSettings) -> None:
     """Raise JobError for a transfer method that no task can use, and for settings that harm it."""
     acting = [task for task in spec.tasks.values() if isinstance(task, ReinforcementSpec)]
     if acting and sharing.groups == "auto":
-        raise JobError(
-            "expected tasks with samples for groups: auto, found one that acts; name the groups"
-        )
+        raise JobError(unsupported("reinforcement/groups"))
     for method in sharing.transfer_methods:
         if method in ACTING_METHODS:
             _check_acting_method(method, acting, sharing.codec)
@@ -202,7 +194,7 @@ def _check_acting_method(
             f"{found}; share {' or '.join([*usable, 'parameters'])}"
         )
     if codec:  # error feedback would add what one row lost to another
-        raise JobError(f"expected no codec for {method}, found {codec}; lower max_bytes instead")
+        raise JobError(unsupported("reinforcement/codec", f"{codec} for {method}"))
 
 
 def check_zero_priority(spec: SeparateSpec, until: Collection[str]) -> None:

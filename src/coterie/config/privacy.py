@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
@@ -92,58 +92,13 @@ class Privacy(JobSection):
         return self
 
 
-def check_privacy(
-    privacy: Privacy, federation: Federation | None, until: Mapping[str, float], deterministic: bool
-) -> None:
-    """Raise JobError, with the reason, for the first setting that contradicts privacy."""
-    if federation is None:
-        raise JobError(
-            "expected privacy in a job for guests, found no federation; add federation: "
-            "{guests: 10}, and start it with coterie federate"
-        )
+def check_privacy(privacy: Privacy, federation: Federation, until: Mapping[str, float]) -> None:
+    """Raise JobError if the numbers of rounds and guests do not suit the privacy settings."""
     if privacy.epsilon is not None and privacy.noise is None and "rounds" not in until:
         raise JobError(
             "expected until.rounds, over which privacy.epsilon is spread, found none; add it, or "
             "set privacy.noise: the run then stops at the budget"
         )
-    if privacy.epsilon is not None and deterministic:
-        raise JobError(
-            "expected no deterministic: true with privacy.epsilon, found it; noise that can be "
-            "repeated can be subtracted, so remove it"
-        )
-    for key, mode, reason in _contradictions(privacy, federation):
-        if (found := getattr(federation, key)) != Federation.model_fields[key].default:
-            raise JobError(
-                f"expected no federation.{key}: {str(found).lower()} with {mode}, found it; "
-                f"{reason}"
-            )
-    _check_numbers(privacy, federation)
-
-
-def _contradictions(privacy: Privacy, federation: Federation) -> Iterator[tuple[str, str, str]]:
-    """Keys of the federation that have to keep their default: with what, and why."""
-    if federation.share_scores:
-        yield "share_scores", "privacy", "a guest's loss and scores would leave in clear: remove it"
-    if not privacy.hides_updates:
-        return
-    if privacy.secure_aggregation:
-        mode, remedy = "secure aggregation", "remove one of them"
-        compares = "it compares single updates, which the masks hide"
-    else:
-        mode, remedy = "guest-level privacy", "remove it, or take privacy.unit: record"
-        compares = "the noise hides a guest in a plain mean only, and here one can move more"
-    for key in ("rule", "max_weight_ratio", "max_norm_ratio"):
-        yield key, mode, f"{compares}: {remedy}"
-    if federation.algorithm in ("fednova", "scaffold"):
-        yield "algorithm", mode, "it needs more than the sum of updates: take fedprox or fedadam"
-    for key in ("buffer", "max_staleness"):
-        if getattr(federation, key):
-            yield key, mode, f"an update has to count in the round it was drawn for: {remedy}"
-    if privacy.protects_guests and not privacy.secure_aggregation:
-        yield "quorum", mode, f"a round that fails would show how many were drawn: {remedy}"
-
-
-def _check_numbers(privacy: Privacy, federation: Federation) -> None:
     size, num_guests = federation.cohort_size, federation.num_guests
     if privacy.protects_guests and privacy.delta * num_guests >= 1:
         raise JobError(
@@ -156,10 +111,4 @@ def _check_numbers(privacy: Privacy, federation: Federation) -> None:
         raise JobError(
             f"expected {MIN_SECURE_GUESTS} to {MAX_SECURE_GUESTS} guests a round with secure "
             f"aggregation, found {size:,}; change federation.guests or federation.cohort"
-        )
-    if privacy.protects_guests and size < num_guests:
-        raise JobError(
-            "expected all guests in each round with guest-level privacy and secure aggregation, "
-            f"found cohort: {size}; the draw has to be secret, and guests that mask together know "
-            "each other: remove cohort, or take privacy.unit: record"
         )

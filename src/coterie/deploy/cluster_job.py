@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from coterie.config.job import Job, parse_job
+from coterie.config.support import unsupported
 from coterie.config.task_specs import MultiSpec
 from coterie.errors import JobError
 from coterie.sync.parser import parse
@@ -29,10 +30,7 @@ def min_agents(job: Job) -> int:
 def cluster_job(job: Job, root: str, num_awaited: int, on_ray: bool = False) -> Job:
     """The job without what concerns this machine; it begins once so many agents have come."""
     if isinstance(job.task, MultiSpec) and not isinstance(job.task.place, str):
-        raise JobError(
-            "expected no names of agents in task.place, since a cluster chooses them, found some; "
-            "add --set task.place=auto"
-        )
+        raise JobError(unsupported("deploy/task.place"))
     data = job.model_dump(by_alias=True, mode="json") | {"root": root, "keys_folder": None}
     if job.federation is not None:
         return parse_job(data)

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coterie.config.job import Job, dump_job
+from coterie.config.support import unsupported
 from coterie.deploy.cluster_job import cluster_job, count_agents, min_agents
 from coterie.deploy.needs import Needs
 from coterie.deploy.quantities import MIB
@@ -41,7 +42,7 @@ class Places:
 def slurm_files(job: Job, needs: Needs, allocation: Allocation, places: Places) -> dict[str, str]:
     """The batch script and its job file."""
     if job.federation is not None:
-        raise JobError("expected a job for agents, found guests; start it with coterie federate")
+        raise JobError(unsupported("federation/cluster"))
     per_node = max(1, allocation.gpus)
     wanted = allocation.nodes and allocation.nodes * per_node
     num_nodes = math.ceil(count_agents(job, wanted) / per_node)

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from coterie.config.job import Job, parse_job
 from coterie.config.overrides import with_overrides
 from coterie.config.privacy import MAX_SECURE_GUESTS
+from coterie.config.support import unsupported
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError, NonFiniteError
 from coterie.federation.local_training import LocalTrainer
@@ -119,13 +120,7 @@ def _client_job(path: Path) -> Job:
     job = parse_job(with_overrides(values, [f"federation.guests={MAX_SECURE_GUESTS}"]), str(path))
     assert job.federation is not None
     if job.privacy is not None and job.privacy.hides_updates:
-        raise JobError(
-            f"{path}: expected privacy that a client gives by itself, found one that needs "
-            "Coterie's coordinator; set privacy.unit: record, without secure_aggregation"
-        )
+        raise JobError(f"{path}: {unsupported('flower/privacy')}")
     if job.federation.personal or job.federation.algorithm not in ("fedavg", "fedprox"):
-        raise JobError(
-            f"{path}: expected fedavg or fedprox without personal parameters, found more; remove "
-            "it: the server gets whole models, and decides how they are combined"
-        )
+        raise JobError(f"{path}: {unsupported('flower/algorithm')}")
     return job

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 
 from coterie.config.installed import require_package
 from coterie.config.job import Job
+from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.federation.frozen_weights import fingerprints
 from coterie.federation.shared_values import SharedValues
@@ -130,13 +131,11 @@ class LocalTrainer:
         optimizer, algorithm = self._optimizer, self.settings.algorithm
         name = type(optimizer).__name__
         if needs_closure(optimizer):
-            raise JobError(f"expected an optimizer of one gradient a step, found {name}; take SGD")
+            raise JobError(unsupported("federation/closure", name))
         has_momentum = bool(optimizer.defaults.get("momentum"))
         if algorithm in ("fednova", "scaffold") and (name != "SGD" or has_momentum):
             raise JobError(
-                f"expected plain SGD with {algorithm}, which takes an update for a sum of "
-                f"gradients, found {name}{' with momentum' * has_momentum}; change it, or take "
-                "fedprox"
+                unsupported("gradient-sums/optimizer", name + " with momentum" * has_momentum)
             )
 
 

@@ -12,6 +12,7 @@ from coterie.config.installed import check_installed
 from coterie.config.job import Job, Script, parse_job
 from coterie.config.named_code import check_named_code
 from coterie.config.overrides import with_overrides
+from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.engines.ray.cluster_probe import resolve_ray_job
@@ -48,7 +49,7 @@ def launch(
     Bad input raises a CoterieError and leaves no folder behind.
     """
     if job.federation is not None:
-        raise JobError("expected a job for agents, found one for guests; use coterie federate")
+        raise JobError(unsupported("federation/train"))
     job = _resolve_auto_values(job)
     check_named_code(job)
     check_installed(job)
@@ -106,11 +107,7 @@ def _resolve_auto_values(job: Job) -> Job:
         if job.deterministic:
             check_deterministic(strategy)
     if job.script is not None and (job.batch != 1 or job.agents.spares):
-        found = f"batch {job.batch}" if job.batch != 1 else f"{job.agents.spares} spares"
-        raise JobError(
-            "expected a script's own loader to say the batch, and no spares, which would build a "
-            f"task, found {found}; leave that out"
-        )
+        raise JobError(unsupported("script/batch" if job.batch != 1 else "script/agents.spares"))
     if job.engine.kind == "ray":
         return resolve_ray_job(job)
     num_local = max(1, len(visible_gpus())) if job.agents.local == "auto" else job.agents.local

@@ -19,6 +19,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.config.job import Job, parse_job
 from coterie.config.named_code import THIS_PROCESS
+from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
 from coterie.launch.choose_trainer import is_in_process, launch
@@ -165,13 +166,10 @@ def _check_tasks(task: NamedTask | Sequence[NamedTask]) -> list[NamedTask]:
         raise JobError(
             f"expected tasks with different names, found {duplicates[0]} twice; rename one"
         )
-    if unsupported := [
+    if others := [
         each for each in tasks if len(tasks) > 1 and not isinstance(each, SEPARATE_TASK_TYPES)
     ]:
-        raise JobError(
-            "expected supervised tasks, prototypes or tasks that act as separate tasks, found "
-            f"{type(unsupported[0]).__name__} among several; give it alone, or a MultiTask of them"
-        )
+        raise JobError(unsupported("separate/kind", type(others[0]).__name__))
     return tasks
 
 

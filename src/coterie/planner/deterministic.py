@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from coterie.config.support import unsupported
 from coterie.config.task_specs import MultiSpec
 from coterie.errors import JobError, StrategyError
 from coterie.planner.cost.goodput import predict
@@ -23,46 +24,24 @@ if TYPE_CHECKING:
 
 
 def check_script_strategy(strategy: Strategy) -> None:
-    """Raise StrategyError for a strategy that a user's own training loop cannot follow.
-
-    >>> from coterie.sync.parser import parse
-    >>> check_script_strategy(parse("average-by-score(8)"))
-    Traceback (most recent call last):
-    coterie.errors.StrategyError: expected a strategy for whole models weighted by samples, as a \
-script needs, found chain(Every(8), Reduce(weighted='score'), Outer(1.0)); choose another \
-strategy, such as diloco(32)
-    """
+    """Raise StrategyError for a strategy that a user's own training loop cannot follow."""
     is_scored = strategy.exchange.weighted == "score"  # a script need not report losses
     if is_scored or isinstance(strategy.worker_grouping, Pipeline):
-        raise StrategyError(
-            "expected a strategy for whole models weighted by samples, as a script needs, found "
-            f"{strategy}; choose another strategy, such as diloco(32)"
-        )
+        raise StrategyError(unsupported("script/strategy", str(strategy)))
 
 
 def check_deterministic(strategy: Strategy) -> None:
-    """Raise JobError for a strategy whose result depends on timing or on secret random numbers.
-
-    >>> from coterie.sync import recipes
-    >>> check_deterministic(recipes.local_sgd(8))
-    >>> check_deterministic(recipes.dylu(8))
-    Traceback (most recent call last):
-    coterie.errors.JobError: expected a repeatable strategy with deterministic: true, found one \
-whose local steps depend on the members' speed; choose another, such as local-sgd(8)
-    """
-    reasons = {
-        "with asynchronous updates": strategy.exchange.asynchronous,
-        "that continues without late members": bool(strategy.exchange.quorum),
-        "whose local steps depend on the members' speed": strategy.has_dynamic_steps,
-        "whose updates overlap with training": bool(strategy.overlap),
-        "with secret noise": strategy.has_secret_noise,
+    """Raise JobError for a strategy whose result depends on timing or on secret random numbers."""
+    features = {
+        "asynchronous": strategy.exchange.asynchronous,
+        "quorum": bool(strategy.exchange.quorum),
+        "dynamic": strategy.has_dynamic_steps,
+        "overlap": bool(strategy.overlap),
+        "noise": strategy.has_secret_noise,
     }
-    for reason, applies in reasons.items():
-        if applies:
-            raise JobError(
-                "expected a repeatable strategy with deterministic: true, found one "
-                f"{reason}; choose another, such as local-sgd(8)"
-            )
+    for feature, is_used in features.items():
+        if is_used:
+            raise JobError(unsupported(f"deterministic/{feature}"))
 
 
 def check_owner_strategy(job: Job, strategy: Strategy) -> None:
@@ -70,23 +49,16 @@ def check_owner_strategy(job: Job, strategy: Strategy) -> None:
     if not isinstance(job.task, MultiSpec) or job.task.place == "everywhere":
         return
     shares_some = any(isinstance(transform, Only) for transform in strategy.pieces)
-    reasons = {
-        "with asynchronous updates": strategy.exchange.asynchronous,
-        "with noise, which would not cover the heads": shares_some and strategy.has_secret_noise,
-        "with fast-link groups or pipeline stages": shares_some
-        and isinstance(strategy.worker_grouping, WorkerGrouping),
+    features = {
+        "asynchronous": strategy.exchange.asynchronous,
+        "noise": shares_some and strategy.has_secret_noise,
+        "groups": shares_some and isinstance(strategy.worker_grouping, WorkerGrouping),
     }
-    for reason, applies in reasons.items():
-        if applies:
-            raise StrategyError(
-                "expected a strategy that synchronises all owners of tasks, found one "
-                f"{reason}: {strategy}; choose another, or set task.place to everywhere"
-            )
+    for feature, is_used in features.items():
+        if is_used:
+            raise StrategyError(unsupported(f"place/{feature}", str(strategy)))
     if "equal" in job.baselines:
-        raise JobError(
-            "expected no baseline of equal shares with task.place, found one: a task is trained by "
-            "its owner whatever the shares; remove equal from baselines"
-        )
+        raise JobError(unsupported("place/equal"))
 
 
 def fixed_shares(

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, fx, nn
 
+from coterie.config.support import unsupported
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.base import IndexedTask, StagedTask
@@ -58,19 +59,13 @@ def split_task_model(task: IndexedTask, model: nn.Module, cuts: Sequence[str]) -
     data = task.fetch([0]).data
     if isinstance(data, tuple | list) and len(data) == 2:
         return split_model(model, cuts, data[0])
-    raise JobError(
-        f"expected in a pipeline batches of (inputs, targets), found {type(data).__name__}; choose "
-        "a strategy without Pipeline(...)"
-    )
+    raise JobError(unsupported("pipeline/batch", f"found {type(data).__name__}"))
 
 
 def criterion_on(device: torch.device, task: IndexedTask) -> Callable[[Any, Any], Tensor]:
     """A task's loss of outputs and targets on a device; JobError if it needs more than these."""
     if not isinstance(task, StagedTask):
-        raise JobError(
-            "expected in a pipeline a task whose loss is of outputs and targets alone, found "
-            f"{type(task).__name__}; choose a strategy without Pipeline(...)"
-        )
+        raise JobError(unsupported("pipeline/loss", type(task).__name__))
     criterion = task.criterion
     return criterion.to(device) if isinstance(criterion, nn.Module) else criterion
 

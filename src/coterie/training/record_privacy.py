@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 from coterie.config.privacy import Privacy
+from coterie.config.support import unsupported
 from coterie.errors import JobError, UserCodeError, quoted
 from coterie.sync.privacy.accountant import Releases, budget_of, noise_of
 from coterie.sync.privacy.ledger import LedgerFile
@@ -110,12 +111,6 @@ def check_private_model(model: nn.Module) -> None:
     for name, module in model.named_modules():
         is_batch_norm = isinstance(module, nn.modules.batchnorm._BatchNorm)
         if module.training and (is_batch_norm or getattr(module, "track_running_stats", False)):
-            raise JobError(
-                f"expected no statistics of batches with privacy.epsilon, found the "
-                f"{type(module).__name__} '{name}'; replace it by GroupNorm or LayerNorm"
-            )
+            raise JobError(unsupported("epsilon/batch-norm", f"{type(module).__name__} {name!r}"))
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
-            raise JobError(
-                f"expected no max_norm with privacy.epsilon, found it in '{name}'; it shortens "
-                "the rows that are looked up, which shows them: remove it"
-            )
+            raise JobError(unsupported("epsilon/max_norm", repr(name)))

@@ -25,6 +25,7 @@ from coterie.sync import recipes
 from coterie.transport.control import messages
 from coterie.types import Layout
 from coterie.world import Device, Link, World
+from tests.support.refusals import refusal
 
 LAYOUT = Layout(("w",), ((1_000, 1_000),))
 ENDLESS = {"epochs": 1e4}
@@ -197,7 +198,7 @@ def test_an_optimizer_with_a_closure_refuses_shared_gradients(harness):
     h = harness(1)
     h.send_hello("a")
     h.send("a", h.task_ready(needs_closure=True))
-    with pytest.raises(AssertionError, match="expected a strategy with local steps"):
+    with pytest.raises(AssertionError, match=refusal("closure/strategy")):
         h.run_until_sent(messages.Block)
 
 
@@ -217,7 +218,7 @@ def test_a_falling_learning_rate_refuses_outer_momentum(harness, strategy):
     h = harness(1, strategy=strategy)
     h.send_hello("a")
     h.send("a", h.task_ready().model_copy(update={"rates_fall": True}))
-    with pytest.raises(AssertionError, match="expected a strategy without outer momentum"):
+    with pytest.raises(AssertionError, match=refusal("falling-rate/strategy")):
         h.run_until_sent(messages.Block)
 
 

@@ -30,6 +30,7 @@ from coterie.transport.control import messages as messages
 from coterie.transport.data.in_memory import MemoryTransport, PendingCollective
 from coterie.world import Device, Link, World
 from tests.engines.conftest import finished_epochs
+from tests.support.refusals import refusal
 
 NUM_TRAIN, BATCH = 60, 8
 UNDER_WAY_S = 2.3  # the first round is over by then, four epochs are not
@@ -511,7 +512,7 @@ def test_an_optimizer_with_a_closure_takes_local_steps(batch: int) -> None:
     assert "Every" in outcome.summary["strategy"]
     assert all_equal(vectors(outcome))
     (error,) = of_kind(simulate(job(), setup(lbfgs), world()), "error")
-    assert "expected a strategy with local steps" in error["text"]
+    assert refusal("closure/strategy") in error["text"]
 
 
 # Sentences

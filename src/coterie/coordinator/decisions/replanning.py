@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from coterie.config.support import unsupported
 from coterie.config.task_specs import MultiSpec
 from coterie.coordinator.decisions.measurements import (
     awaits_more_jumps,
@@ -169,18 +170,9 @@ def _optimizer_needs(run: Run) -> tuple[bool, bool]:
 def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
     if needs_local_steps and not steps_on_own_gradients(requested):
-        raise StrategyError(
-            "expected a strategy with local steps, such as local-sgd(8), found "
-            f"{run.job.strategy}: this optimizer or task evaluates the loss repeatedly, and cannot "
-            "step on a shared gradient, also not within a fast-link group or a pipeline"
-        )
+        raise StrategyError(unsupported("closure/strategy", run.job.strategy))
     if forbids_momentum and requested.momentum:
-        raise StrategyError(
-            "expected a strategy without outer momentum, such as local-sgd(8), found "
-            f"{run.job.strategy}: the learning rate of this optimizer falls, so that it cannot "
-            "correct early overshoots; choose another strategy, or an optimizer such as "
-            "torch.optim:SGD"
-        )
+        raise StrategyError(unsupported("falling-rate/strategy", run.job.strategy))
 
 
 def adopt_decision(run: Run, decision: Decision) -> None:

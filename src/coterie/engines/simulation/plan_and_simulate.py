@@ -16,6 +16,7 @@ from coterie.capacity.job_allocation import ClusterAllocation, JobRequest, alloc
 from coterie.config.cluster import Cluster
 from coterie.config.cluster_schema import JobStepCost, PrioritizedJob
 from coterie.config.job import Job, dump_job, parse_job
+from coterie.config.support import unsupported
 from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import EXIT_FAILED, JobError
@@ -295,7 +296,7 @@ def on_all_machines(job: Job, cluster: Cluster) -> Job:
 
 def _check_has_agents(job: Job) -> None:
     if job.federation is not None:
-        raise JobError("expected a job for agents, found guests; use coterie federate --simulate")
+        raise JobError(unsupported("federation/train"))
 
 
 def _check_names(cluster: Cluster) -> None:

@@ -9,6 +9,7 @@ import pytest
 import coterie
 from coterie.errors import JobError
 from coterie.knowledge import MemoryUpdateStore
+from tests.support.refusals import refusal
 from tests.support.small_games import Signs
 
 
@@ -49,8 +50,8 @@ def test_games_share_parameters_and_report_their_crashes(tmp_path):
     [
         ({"currency": "tables"}, "found ppo; share policies or parameters"),
         ({"currency": "prototypes"}, "for tasks that act, found prototypes"),
-        ({"currency": "policies", "codec": "int8"}, "lower max_bytes"),
-        ({"groups": "auto"}, "name the groups"),
+        ({"currency": "policies", "codec": "int8"}, refusal("reinforcement/codec")),
+        ({"groups": "auto"}, refusal("reinforcement/groups")),
     ],
 )
 def test_settings_that_do_not_suit_are_refused(learner, knowledge, message):

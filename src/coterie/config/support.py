@@ -1,0 +1,533 @@
+"""The table of features that cannot be combined: what is refused or ignored, why, and what to do.
+
+`check_job` and `ignored_settings` apply the rows that depend only on the job. A check that needs
+more, such as the built model or the parsed strategy, lives next to that code and takes its text
+from `unsupported`. The manual's page "What works with what" is generated from `RESTRICTIONS`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING, Any
+
+from coterie.errors import JobError
+
+if TYPE_CHECKING:
+    from coterie.config.job import Job
+
+Condition = Callable[["Job"], object]
+
+_REMOVE = "Remove it from the job file."
+
+
+@dataclass(frozen=True)
+class Restriction:
+    """A feature that one kind of job does not support."""
+
+    key: str
+    feature: str
+    reason: str
+    remedy: str = _REMOVE
+    kind: str = ""  # a plural noun phrase, such as "Federated jobs"
+    is_ignored: bool = False  # such jobs ran in earlier releases, so they only get a warning
+    applies: Condition | None = None  # None if the job alone does not tell
+
+    def message(self, detail: str = "") -> str:
+        """Return the error or warning. `detail` names the value that was found."""
+        verb = "ignore" if self.is_ignored else "do not support"
+        found = f" ({detail})" if detail else ""
+        return f"{self.kind} {verb} {self.feature}{found}. {self.reason} {self.remedy}"
+
+
+def _value(job: Job, path: str) -> Any:
+    """Return the value of a dotted key, or None if it is absent or has its default."""
+    value: Any = job
+    for key in path.split("."):
+        field = getattr(type(value), "model_fields", {}).get(key)
+        if field is None:
+            return None
+        value = getattr(value, key)
+    return None if value == field.get_default(call_default_factory=True) else value
+
+
+def _setting(
+    path: str, reason: str, remedy: str = _REMOVE, is_ignored: bool = False
+) -> Restriction:
+    """Return the row for a key that has to keep its default."""
+    return Restriction(
+        path, f"`{path}`", reason, remedy, "", is_ignored, lambda job: _value(job, path)
+    )
+
+
+def _group(name: str, kind: str, is_kind: Condition, *rows: Restriction) -> list[Restriction]:
+    """Return the rows of one kind of job, with keys of the form `name/key`."""
+
+    def both(has_feature: Condition | None) -> Condition | None:
+        return None if has_feature is None else lambda job: is_kind(job) and has_feature(job)
+
+    return [
+        replace(row, key=f"{name}/{row.key}", kind=kind, applies=both(row.applies)) for row in rows
+    ]
+
+
+def _task_kind(job: Job) -> str | None:
+    return job.task.kind if job.task else None
+
+
+def _algorithm(job: Job) -> str:
+    return job.federation.algorithm if job.federation else ""
+
+
+def _follows_losses(job: Job) -> bool:
+    return job.scheduler is not None and job.scheduler.call.endswith(":ReduceLROnPlateau")
+
+
+def _sum_only(compares: str, remedy: str) -> list[Restriction]:
+    """Return the rows that hold whenever only the sum of a round's updates may be used."""
+    return [
+        *(
+            _setting(f"federation.{key}", compares, remedy)
+            for key in ("rule", "max_weight_ratio", "max_norm_ratio")
+        ),
+        Restriction(
+            "algorithm",
+            "the algorithms `fednova` and `scaffold`",
+            "They need more than the sum of the updates.",
+            "Use `fedprox` or `fedadam`.",
+            applies=lambda job: _algorithm(job) in ("fednova", "scaffold"),
+        ),
+        *(
+            _setting(key, "An update has to count in the round it was drawn for.", remedy)
+            for key in ("federation.buffer", "federation.max_staleness")
+        ),
+    ]
+
+
+_OTHER_STRATEGY = "Choose another strategy, such as `local-sgd(8)`."
+_OTHER_PLACE = "Choose another strategy, or set `task.place: everywhere`."
+_NO_PIPELINE = "Choose a strategy without `Pipeline(...)`."
+_RECORD_LEVEL = "Remove it, or set `privacy.unit: record`."
+_MORE_AGENTS = "Remove it, or train with at least two agents."
+_TIMING = "The result would depend on timing."
+_NO_ROUNDS = "Each task trains its own model, so there are no synchronised rounds."
+_OWN_LOOP = "A script builds its own model, optimizer and training loop."
+
+_SCRIPTS = _group(
+    "script",
+    "Jobs that run a script",
+    lambda job: job.script,
+    *(_setting(key, _OWN_LOOP) for key in ("task", "optimizer", "scheduler")),
+    _setting("baselines", "Coterie cannot repeat a script's loop with other shares."),
+    Restriction("batch", "`batch`", "The script's own `DataLoader` sets the batch size."),
+    Restriction("agents.spares", "`agents.spares`", "A spare needs a task to build in advance."),
+    Restriction(
+        "strategy",
+        "pipelines or averaging by score",
+        "A script trains the whole model, and need not report its loss.",
+        "Choose another strategy, such as `diloco(32)`.",
+    ),
+    _setting("score_every", "The script decides when to evaluate.", is_ignored=True),
+)
+
+_SINGLE_AGENT = _group(
+    "single",
+    "Jobs with a single local agent",
+    lambda job: (
+        (job.agents.local, job.agents.remote, job.engine.kind) == (1, 0, "local") and not job.script
+    ),
+    Restriction(
+        "strategy",
+        "`strategy`",
+        "Nothing is synchronised, compressed, clipped or given noise.",
+        _MORE_AGENTS,
+        is_ignored=True,
+        applies=lambda job: job.strategy != "auto" and not job.deterministic,
+    ),
+    _setting("baselines", "There is nothing to compare the agent with.", _MORE_AGENTS, True),
+    *(
+        _setting(key, "The agent trains in the process that you started.", _MORE_AGENTS, True)
+        for key in ("drill", "agents.spares")
+    ),
+)
+
+_SEPARATE_TASKS = _group(
+    "separate",
+    "Separate tasks",
+    lambda job: _task_kind(job) == "separate",
+    *(
+        _setting(key, _NO_ROUNDS)
+        for key in ("strategy", "baselines", "deterministic", "agents.spares", "agents.use_all")
+    ),
+    Restriction(
+        "kind",
+        "this type of task",
+        "Only supervised, prototype and reinforcement learning tasks can exchange knowledge.",
+        "Train it alone, or as part of a `MultiTask`.",
+    ),
+)
+
+_REINFORCEMENT = _group(
+    "reinforcement",
+    "Separate reinforcement learning tasks",
+    lambda job: False,
+    Restriction(
+        "groups",
+        "`knowledge.groups: auto`",
+        "Groups are found by comparing tasks on their samples.",
+        "List the groups by name.",
+    ),
+    Restriction(
+        "codec",
+        "`knowledge.codec` for transitions, tables or policies",
+        "Error feedback would add the error of one row to another.",
+        "Remove it, and lower `knowledge.max_bytes` instead.",
+    ),
+)
+
+_ONE_MODEL = _group(
+    "one-model",
+    "Jobs that train one model",
+    lambda job: _task_kind(job) != "separate",
+    _setting(
+        "knowledge",
+        "Knowledge is exchanged between separate tasks.",
+        "Remove it, or set `task: {kind: separate, tasks: ...}`.",
+    ),
+)
+
+_PLACED_TASKS = _group(
+    "place",
+    "Multi-task jobs with `task.place`",
+    lambda job: _value(job, "task.place"),
+    Restriction(
+        "asynchronous",
+        "asynchronous strategies",
+        "All agents that own a task have to synchronise in the same round.",
+        _OTHER_PLACE,
+    ),
+    Restriction(
+        "noise", "noise together with `Only(...)`", "It would not cover the heads.", _OTHER_PLACE
+    ),
+    Restriction(
+        "groups",
+        "fast-link groups or pipelines together with `Only(...)`",
+        "The heads would not be synchronised among their owners.",
+        _OTHER_PLACE,
+    ),
+    Restriction(
+        "equal",
+        "the baseline `equal`",
+        "A task is trained by its owners whatever the shares are.",
+        "Remove `equal` from `baselines`.",
+    ),
+)
+
+_FEDERATIONS = _group(
+    "federation",
+    "Federated jobs",
+    lambda job: job.federation,
+    _setting("script", "Guests run a task, and are never sent a script."),
+    _setting("scheduler", "Guests start every round with a new optimizer."),
+    _setting("strategy", "The keys `federation.algorithm` and `federation.rule` replace it."),
+    *(
+        _setting(key, "It concerns agents, and a federation has guests instead.")
+        for key in ("agents", "engine", "baselines", "drill")
+    ),
+    Restriction(
+        "task.kind",
+        "this kind of task",
+        "Guests train supervised tasks and autoencoders only.",
+        "Change `task.kind`, or remove `federation`.",
+        applies=lambda job: _task_kind(job) not in ("supervised", "autoencoder"),
+    ),
+    Restriction(
+        "closure",
+        "optimizers that need a closure",
+        "A guest computes one gradient for each step.",
+        "Use an optimizer such as `torch.optim:SGD`.",
+    ),
+    Restriction(
+        "train",
+        "`coterie train`, `coterie plan` or `coterie simulate`",
+        "These commands are for agents.",
+        "Use `coterie federate`, with `--simulate` to try the job on this machine.",
+    ),
+    Restriction(
+        "cluster",
+        "Slurm or KubeRay",
+        "These start agents, whereas guests connect from their own machines.",
+        "Use `coterie federate`, or `coterie deploy kubernetes` without `--using kuberay`.",
+    ),
+    Restriction(
+        "proximal_mu",
+        "`federation.proximal_mu` without FedProx",
+        "No other algorithm has a proximal term.",
+        "Remove it, or set `federation.algorithm: fedprox`.",
+        is_ignored=True,
+        applies=lambda job: _value(job, "federation.proximal_mu") and _algorithm(job) != "fedprox",
+    ),
+    Restriction(
+        "local_epochs",
+        "`federation.local_epochs` together with `federation.local_steps`",
+        "The number of steps takes precedence.",
+        "Remove one of them.",
+        is_ignored=True,
+        applies=lambda job: all(_value(job, f"federation.local_{x}") for x in ("epochs", "steps")),
+    ),
+    Restriction(
+        "masked_norm",
+        "`federation.masked_norm` without secure aggregation or with guest-level privacy",
+        "Updates are then limited by `federation.max_norm_ratio` or `privacy.clip`.",
+        is_ignored=True,
+        applies=lambda job: (
+            _value(job, "federation.masked_norm")
+            and not (job.privacy and job.privacy.secure_aggregation > job.privacy.protects_guests)
+        ),
+    ),
+)
+
+_GRADIENT_SUMS = _group(
+    "gradient-sums",
+    "The algorithms `fednova` and `scaffold`",
+    lambda job: _algorithm(job) in ("fednova", "scaffold"),
+    Restriction(
+        "optimizer",
+        "optimizers other than SGD without momentum",
+        "They treat an update as a sum of gradients.",
+        "Use plain `torch.optim:SGD`, or the algorithm `fedprox`.",
+    ),
+)
+
+_SCAFFOLD = _group(
+    "scaffold",
+    "Federations with the algorithm `scaffold`",
+    lambda job: _algorithm(job) == "scaffold",
+    *(
+        _setting(
+            f"federation.{key}",
+            "The server's control variate has to be the plain mean of the guests' current ones.",
+            "Remove it, or use the algorithm `fedprox`.",
+        )
+        for key in ("rule", "max_staleness")
+    ),
+    Restriction(
+        "federation.buffer",
+        "`federation.buffer` with late updates",
+        "The server's control variate has to be the plain mean of the guests' current ones.",
+        "Remove it, or use the algorithm `fedprox`.",
+        applies=lambda job: job.federation and job.federation.staleness_limit,
+    ),
+)
+
+_NO_FEDERATION = _group(
+    "agents",
+    "Jobs without `federation`",
+    lambda job: not job.federation,
+    _setting(
+        "privacy",
+        "It protects the guests of a federation.",
+        "Add `federation: {guests: 10}`, and start the job with `coterie federate`.",
+    ),
+    Restriction(
+        "kubeedge",
+        "KubeEdge",
+        "Agents pause whenever they cannot reach the coordinator.",
+        "Add `federation: {guests: [north, south]}`, with one guest for each edge node.",
+    ),
+)
+
+_PRIVACY = _group(
+    "privacy",
+    "Federations with `privacy`",
+    lambda job: job.privacy,
+    _setting("federation.share_scores", "A guest's loss and metrics would be sent unprotected."),
+)
+
+_DIFFERENTIAL_PRIVACY = _group(
+    "epsilon",
+    "Federations with `privacy.epsilon`",
+    lambda job: _value(job, "privacy.epsilon"),
+    _setting("deterministic", "Noise that can be reproduced can be subtracted."),
+    Restriction(
+        "batch-norm",
+        "layers that use batch statistics",
+        "They learn from records without passing through the clipped gradient.",
+        "Replace the layer with GroupNorm or LayerNorm.",
+    ),
+    Restriction(
+        "max_norm",
+        "embeddings with `max_norm`",
+        "It rescales the rows that are looked up, which reveals them.",
+        "Remove `max_norm` from the layer.",
+    ),
+)
+
+_SECURE_AGGREGATION = _group(
+    "secure",
+    "Federations with secure aggregation",
+    lambda job: _value(job, "privacy.secure_aggregation"),
+    *_sum_only("It compares single updates, which the masks hide.", "Remove one of the two."),
+    Restriction(
+        "cohort",
+        "`federation.cohort` together with guest-level privacy",
+        "The draw has to be secret, but guests that mask their updates together know each other.",
+        _RECORD_LEVEL,
+        applies=lambda job: (
+            job.privacy
+            and job.federation
+            and job.privacy.protects_guests
+            and job.federation.cohort_size < job.federation.num_guests
+        ),
+    ),
+)
+
+_GUEST_PRIVACY = _group(
+    "guest-privacy",
+    "Federations with guest-level privacy",
+    lambda job: job.privacy and job.privacy.protects_guests and not job.privacy.secure_aggregation,
+    *_sum_only("The noise hides a guest in a plain mean only.", _RECORD_LEVEL),
+    _setting("federation.quorum", "A failed round would show how many were drawn.", _RECORD_LEVEL),
+)
+
+_FLOWER = _group(
+    "flower",
+    "Clients of a Flower server",
+    lambda job: False,
+    Restriction(
+        "privacy",
+        "guest-level privacy or secure aggregation",
+        "Both need Coterie's own coordinator.",
+        "Set `privacy.unit: record`, without `secure_aggregation`.",
+    ),
+    Restriction(
+        "algorithm",
+        "personal parameters, or algorithms other than `fedavg` and `fedprox`",
+        "The server receives whole models and decides how to combine them.",
+    ),
+)
+
+_DETERMINISTIC = _group(
+    "deterministic",
+    "Jobs with `deterministic: true`",
+    lambda job: job.deterministic,
+    Restriction(
+        "auto",
+        "`strategy: auto`",
+        "Its choice depends on measurements.",
+        "Name a strategy, such as `local-sgd(8)`.",
+        applies=lambda job: job.strategy == "auto" and not job.federation,
+    ),
+    _setting("baselines", "Their length depends on measurements."),
+    Restriction(
+        "plateau",
+        "`ReduceLROnPlateau`",
+        "It depends on when losses are reported.",
+        "Choose a scheduler with a fixed schedule.",
+        applies=_follows_losses,
+    ),
+    Restriction("asynchronous", "asynchronous updates", _TIMING, _OTHER_STRATEGY),
+    Restriction("quorum", "rounds that continue without late agents", _TIMING, _OTHER_STRATEGY),
+    Restriction("dynamic", "local steps that follow the agents' speed", _TIMING, _OTHER_STRATEGY),
+    Restriction("overlap", "updates that overlap with training", _TIMING, _OTHER_STRATEGY),
+    Restriction("noise", "secret noise", "It differs in every run.", _OTHER_STRATEGY),
+)
+
+_OPTIMIZERS = _group(
+    "closure",
+    "Optimizers and tasks that compute the loss several times in a step",
+    lambda job: False,
+    Restriction(
+        "strategy",
+        "strategies that share gradients",
+        "They cannot step on a shared gradient, even within a fast-link group or a pipeline.",
+        "Choose a strategy with local steps, such as `local-sgd(8)`.",
+    ),
+) + _group(
+    "falling-rate",
+    "Optimizers whose learning rate falls by itself",
+    lambda job: False,
+    Restriction(
+        "strategy",
+        "strategies with outer momentum",
+        "They cannot correct an early overshoot.",
+        "Choose a strategy such as `local-sgd(8)`, or an optimizer such as `torch.optim:SGD`.",
+    ),
+)
+
+_PIPELINES = _group(
+    "pipeline",
+    "Pipelines",
+    lambda job: False,
+    Restriction(
+        "batch",
+        "batches other than `(inputs, targets)`",
+        "The first stage needs the inputs, and the last stage the targets.",
+        _NO_PIPELINE,
+    ),
+    Restriction(
+        "loss",
+        "losses that need more than the outputs and targets",
+        "The last stage has nothing else.",
+        _NO_PIPELINE,
+    ),
+)
+
+_CLUSTERS = _group(
+    "ray",
+    "Jobs on a Ray cluster",
+    lambda job: job.engine.kind == "ray",
+    *(
+        _setting(key, "It concerns agents that are started on this machine.")
+        for key in ("agents.speeds", "agents.spares", "drill")
+    ),
+) + _group(
+    "deploy",
+    "Jobs on Kubernetes or Slurm",
+    lambda job: False,
+    Restriction(
+        "task.place",
+        "agent names in `task.place`",
+        "The cluster chooses the names.",
+        "Add `--set task.place=auto`.",
+    ),
+    Restriction(
+        "serve",
+        "`--serve` together with `--weights`, KubeEdge or separate tasks",
+        "It serves the one model on the training volume.",
+        "Deploy a finished run instead, by naming RUN or RUN/TASK in place of the job.",
+    ),
+)
+
+RESTRICTIONS: dict[str, Restriction] = {
+    row.key: row
+    for row in (
+        *(*_SCRIPTS, *_SINGLE_AGENT, *_SEPARATE_TASKS, *_REINFORCEMENT, *_ONE_MODEL),
+        *(*_FEDERATIONS, *_GRADIENT_SUMS, *_SCAFFOLD, *_NO_FEDERATION, *_PRIVACY),
+        *(*_DIFFERENTIAL_PRIVACY, *_SECURE_AGGREGATION, *_GUEST_PRIVACY, *_FLOWER),
+        *(*_PLACED_TASKS, *_DETERMINISTIC, *_OPTIMIZERS, *_PIPELINES, *_CLUSTERS),
+    )
+}
+
+
+def unsupported(key: str, detail: str = "") -> str:
+    """Return the message of a row, for a check that is made elsewhere.
+
+    >>> unsupported("script/batch", "found 4")
+    "Jobs that run a script do not support `batch` (found 4). The script's own `DataLoader` sets \
+the batch size. Remove it from the job file."
+    """
+    return RESTRICTIONS[key].message(detail)
+
+
+def check_job(job: Job) -> None:
+    """Raise JobError for the first unsupported combination in a job."""
+    for row in RESTRICTIONS.values():
+        if not row.is_ignored and row.applies and row.applies(job):
+            raise JobError(row.message())
+
+
+def ignored_settings(job: Job) -> list[str]:
+    """Return a warning for each setting that has no effect on a job."""
+    rows = RESTRICTIONS.values()
+    return [row.message() for row in rows if row.is_ignored and row.applies and row.applies(job)]

@@ -1,0 +1,98 @@
+"""Every row of the table of unsupported combinations is really refused, or reported."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from coterie.config.job import parse_job
+from coterie.config.support import RESTRICTIONS, ignored_settings
+from coterie.deploy.cluster_job import cluster_job
+from coterie.errors import JobError
+from tests.support.refusals import refusal
+
+TASK = {"model": "m:net", "train": "m:train", "test": "m:test"}
+PLAIN = {"name": "j", "task": TASK, "optimizer": "m:sgd", "batch": 8, "until": {"minutes": 1}}
+SCRIPT = {"path": "s.py", "digest": "0"}
+GUESTS = {"guests": 9}
+NOISE = {"epsilon": 8, "noise": 1.0}
+# A valid job of each kind, and the values with which it gets each feature.
+KINDS = {
+    "script": {"script": SCRIPT, "task": None, "optimizer": None},
+    "single": {"agents": {"local": 1}},
+    "separate": {"task": {"kind": "separate", "tasks": {"a": TASK}}},
+    "federation": {"federation": GUESTS},
+    "scaffold": {"federation": {**GUESTS, "algorithm": "scaffold"}},
+    "privacy": {"federation": GUESTS, "privacy": {"secure_aggregation": True}},
+    "epsilon": {"federation": GUESTS, "privacy": NOISE},
+    "secure": {"federation": GUESTS, "privacy": {**NOISE, "secure_aggregation": True}},
+    "guest-privacy": {"federation": GUESTS, "privacy": NOISE},
+    "deterministic": {"deterministic": True, "strategy": "all-reduce"},
+    "ray": {"engine": {"kind": "ray"}},
+}
+FEATURES = {
+    "task": {"task": TASK},
+    "task.kind": {"task": {"kind": "clusters"}},
+    "optimizer": {"optimizer": "m:sgd"},
+    "scheduler": {"scheduler": "m:schedule"},
+    "plateau": {"scheduler": "torch.optim.lr_scheduler:ReduceLROnPlateau"},
+    "script": KINDS["script"],
+    "baselines": {"baselines": ["solo"]},
+    "score_every": {"score_every": 2},
+    "strategy": {"strategy": "all-reduce"},
+    "auto": {"strategy": "auto"},
+    "deterministic": {"deterministic": True},
+    "drill": {"drill": {"kill": "agent-0"}},
+    "engine": KINDS["ray"],
+    "agents": {"agents": 2},
+    "agents.spares": {"agents": {"spares": 1}},
+    "agents.speeds": {"agents": {"speeds": [1]}},
+    "agents.use_all": {"agents": {"use_all": True}},
+    "knowledge": {"knowledge": {}},
+    "privacy": {"privacy": NOISE},
+    **{
+        name: {"federation": settings}
+        for name, settings in {
+            "algorithm": {"algorithm": "fednova"},
+            "cohort": {"cohort": 5},
+            "proximal_mu": {"proximal_mu": 0.5},
+            "masked_norm": {"masked_norm": 2},
+            "local_epochs": {"local_epochs": 2, "local_steps": 3},
+            "federation.rule": {"rule": "median"},
+            "federation.buffer": {"buffer": 3},
+            "federation.quorum": {"quorum": 3},
+            "federation.max_staleness": {"max_staleness": 1},
+            "federation.max_norm_ratio": {"max_norm_ratio": 2},
+            "federation.max_weight_ratio": {"max_weight_ratio": 2},
+            "federation.share_scores": {"share_scores": True},
+        }.items()
+    },
+}
+
+
+@pytest.mark.parametrize("key", [key for key, row in RESTRICTIONS.items() if row.applies])
+def test_a_row_about_the_job_alone_is_refused_or_reported(key):
+    row, (kind, _, feature) = RESTRICTIONS[key], key.partition("/")
+    values = {**PLAIN, **KINDS.get(kind, {})}
+    assert ignored_settings(parse_job(values)) == []
+    for name, value in FEATURES[feature].items():
+        is_section = isinstance(value, dict) and values.get(name)
+        values[name] = {**values[name], **value} if is_section else value
+    if row.is_ignored:
+        assert ignored_settings(parse_job(values)) == [row.message()]
+    else:
+        with pytest.raises(JobError, match=re.escape(row.message())):
+            parse_job(values)
+
+
+def test_each_other_row_is_provoked_by_the_test_of_the_code_that_checks_it():
+    """These tests need a model, a strategy or a run, and expect `refusal(KEY)`."""
+    tests = "".join(path.read_text() for path in Path(__file__).parents[1].rglob("test_*.py"))
+    provoked = set(re.findall(r'refusal\("([a-z-]+/[^"]+)"\)', tests))
+    assert provoked == {key for key, row in RESTRICTIONS.items() if not row.applies}
+
+
+def test_a_cluster_chooses_the_names_of_agents():
+    task = {"trunk": "m:trunk", "tasks": {"a": TASK}, "place": {"a": ["agent-0"]}}
+    with pytest.raises(JobError, match=refusal("deploy/task.place")):
+        cluster_job(parse_job({**PLAIN, "task": task}), ".", 2)
