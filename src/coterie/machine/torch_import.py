@@ -17,7 +17,7 @@ def import_torch(*users: str) -> None:
         return
     gc.disable()
     try:
-        from coterie.machine.compiler_free_optimizers import defer_compiler
+        from coterie.machine.torch_internals import defer_compiler
 
         defer_compiler()
         for name in users:

@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch.optim import Optimizer
 
-from coterie.machine import compiler_free_optimizers
-from coterie.machine.compiler_free_optimizers import defer_compiler
+from coterie.machine import torch_internals as compiler_free_optimizers
+from coterie.machine.torch_internals import defer_compiler
 
 CLASSES = [c for c in vars(torch.optim).values() if inspect.isclass(c) and issubclass(c, Optimizer)]
 DENSE = [cls for cls in CLASSES if cls not in (Optimizer, torch.optim.SparseAdam)]
