@@ -3,7 +3,7 @@ import torch
 from torch import nn
 
 from coterie.errors import JobError
-from coterie.federation.local_training import LocalTrainer, quick_step
+from coterie.federation.local_training import LocalTrainer
 from tests.support.federations import SmallFederation, net, samples, small_job, small_task
 from tests.support.refusals import refusal
 
@@ -35,15 +35,3 @@ def test_a_last_batch_of_one_sample_passes_batch_normalisation():
 def test_what_cannot_work_is_refused(settings, optimizer, text):
     with pytest.raises(JobError, match=text):
         LocalTrainer(small_job({"guests": 2, **settings}), small_task(), optimizer)
-
-
-@pytest.mark.parametrize("options", [{}, {"momentum": 0.5}, {"weight_decay": 0.1}])
-def test_the_quick_step_is_the_optimizers_own(options):
-    results = []
-    for step_of in (quick_step, lambda optimizer: optimizer.step):
-        used, unused = nn.Parameter(torch.arange(9.0)), nn.Parameter(torch.ones(1))
-        step, used.grad = step_of(torch.optim.SGD([used, unused], 0.3, **options)), torch.ones(9)
-        step()
-        step()
-        results.append(torch.cat([used, unused]))
-    assert torch.equal(*results)

@@ -1,17 +1,21 @@
-"""Optimizers give the same results without torch's compiler, and use it once it is loaded."""
+"""Each private name of torch still does what Coterie relies on, and no other module uses one."""
 
 from __future__ import annotations
 
 import copy
 import inspect
+import re
 import subprocess
 import sys
+from datetime import timedelta
+from pathlib import Path
 
 import pytest
 import torch
+from torch import nn
 from torch.optim import Optimizer
 
-from coterie.machine import torch_internals as compiler_free_optimizers
+from coterie.machine import torch_internals as internals
 from coterie.machine.torch_internals import defer_compiler
 
 CLASSES = [c for c in vars(torch.optim).values() if inspect.isclass(c) and issubclass(c, Optimizer)]
@@ -48,7 +52,7 @@ def test_steps_are_the_same_to_the_bit(cls, monkeypatch, restored_classes):
     step = cls.step.__wrapped__ if getattr(cls.step, "hooked", False) else cls.step
     expected = trained(cls)
     cls.step = step  # as it is before the first optimizer of a process
-    monkeypatch.setattr(compiler_free_optimizers, "COMPILER", "never.loaded")
+    monkeypatch.setattr(internals, "COMPILER", "never.loaded")
     defer_compiler()
     assert torch.equal(trained(cls), expected)
 
@@ -78,3 +82,104 @@ assert graphs and weight.item() == before - 0.5
 @pytest.mark.processes
 def test_an_agent_loads_the_compiler_only_for_who_compiles():
     subprocess.run([sys.executable, "-c", PROGRAM], check=True)
+
+
+def test_no_other_module_uses_a_private_name_of_torch():
+    private = re.compile(
+        r"\btorch[\w.]*\._[a-zA-Z]|from torch\S* import .*\b_[a-zA-Z]|\b_BatchNorm|\b_orig_mod"
+        r"|[.\"]_saved_(self|other|dim|reduction)|(?<!self)\._(buffers|parameters|modules|version)\b"
+    )
+    own = Path(internals.__file__)
+    users = [p for p in own.parents[1].rglob("*.py") if private.search(p.read_text("utf-8"))]
+    assert set(users) <= {own, own.parents[1] / "tasks" / "allowed_calls.py"}  # it imports no torch
+
+
+def test_batch_norm_is_the_base_of_all_batch_norm_layers():
+    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+    assert [issubclass(kind, internals.BatchNorm) for kind in kinds] == [True] * 4
+    assert not issubclass(nn.InstanceNorm1d, internals.BatchNorm)
+
+
+def test_foreach_functions_change_every_tensor():
+    tensors = [torch.zeros(4), torch.zeros(1)]
+    internals.foreach_copy_(tensors, [torch.ones(4), torch.ones(1)])
+    internals.foreach_mul_(tensors, 4.0)
+    internals.foreach_lerp_(tensors, [torch.zeros(4), torch.zeros(1)], 0.25)
+    norms = internals.foreach_norm(tensors, 2, torch.float64)
+    assert [(norm.item(), norm.dtype) for norm in norms] == [(6, torch.float64), (3, torch.float64)]
+
+
+def test_tree_functions_walk_nested_containers():
+    tree = {"a": [1, (2,)], "b": 3}
+    assert internals.tree_leaves(tree) == [1, 2, 3]
+    assert internals.tree_map(str, tree) == {"a": ["1", ("2",)], "b": "3"}
+    assert internals.tree_unflatten(*internals.tree_flatten(tree)) == tree
+
+
+def test_a_scaler_unscales_for_the_mixin_even_if_the_optimizer_is_fused():
+    seen = []
+
+    class Recording(torch.optim.SGD):
+        def step(self):
+            seen.append(self.param_groups[0]["params"][0].grad.item())
+
+    class Unscaled(internals.NeedsUnscaledGradients):  # forwards like OptimizerProxy
+        def __init__(self, inner):
+            self.inner = inner
+
+        def __getattr__(self, name):
+            return getattr(self.inner, name)
+
+    for wrap in (lambda optimizer: optimizer, Unscaled):
+        weight, scaler = nn.Parameter(torch.ones(1)), torch.amp.GradScaler("cpu", init_scale=8.0)
+        scaler.scale(weight.sum()).backward()
+        scaler.step(wrap(Recording([weight], fused=True)))
+    assert seen == [8.0, 1.0]
+
+
+def test_a_compiled_module_is_unwrapped():
+    module = nn.Linear(1, 1)
+    compiled = torch.compile(module, backend="eager")
+    assert internals.uncompiled(compiled) is internals.uncompiled(module) is module
+    assert internals.COMPILED_PREFIX + "weight" in compiled.state_dict()
+
+
+def test_a_view_knows_its_base_and_counts_writes_to_it():
+    whole = torch.zeros(3)
+    assert internals.view_base(whole[1:]) is internals.view_base(whole) is whole
+    before = internals.write_count(whole)
+    whole[1:].add_(1)
+    assert internals.write_count(whole) > before
+
+
+@pytest.mark.parametrize("register", ["register_hook", "register_post_accumulate_grad_hook"])
+def test_gradient_hooks_are_found(register):
+    weight = nn.Parameter(torch.ones(1))
+    assert not internals.has_gradient_hooks(weight)
+    getattr(weight, register)(print)
+    assert internals.has_gradient_hooks(weight)
+
+
+def test_autograd_nodes_show_what_they_saved():
+    values, saved_by = torch.ones(2, 3, requires_grad=True), internals.saved_by
+    assert saved_by(values.sum(1).grad_fn, "dim") == (1,)
+    assert saved_by(values.sum(1).grad_fn, "self_sym_sizes") == (2, 3)
+    assert saved_by((values * torch.tensor(5.0)).grad_fn, "other") == 5
+    loss = nn.functional.mse_loss(values, torch.zeros(2, 3), reduction="sum")
+    assert saved_by(loss.grad_fn, "reduction") == 2
+    assert saved_by(loss.grad_fn, "self").shape == (2, 3)
+    assert saved_by(loss.grad_fn, "other", None) is None
+
+
+def test_memory_is_tracked_without_being_allocated():
+    module, mode = internals.fake_copy(nn.Linear(1, 1))
+    with mode, internals.memory_tracker() as tracker:
+        module(torch.empty(10**12, 1))
+    assert tracker.get_tracker_snapshot("peak")[torch.device("cpu")]["Total"] >= 8 * 10**12
+
+
+def test_a_gloo_group_takes_its_options():
+    kind, hour = torch.distributed.ProcessGroupGloo, timedelta(hours=1)
+    device, store = kind.create_device(hostname="127.0.0.1"), torch.distributed.HashStore()
+    group = internals.gloo_group(kind, store, 0, 1, device, timedelta(seconds=5), hour)
+    assert (group.options._timeout, group.options._threads) == (hour, 1)

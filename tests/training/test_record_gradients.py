@@ -130,7 +130,7 @@ def weighted_by_hand(logits, labels):
     ],
 )
 def test_class_weights_scale_each_gradient_once(monkeypatch, options, in_loop):
-    monkeypatch.setattr(record_gradients, "_has_hooks", lambda parameter: in_loop)
+    monkeypatch.setattr(record_gradients, "has_gradient_hooks", lambda parameter: in_loop)
     model = nn.Linear(3, 2)
     task = task_of(model, **options)
     expected = by_hand(task, model) * WEIGHTS[torch.arange(7) % 2, None]

@@ -60,7 +60,6 @@ class LocalTrainer:
         self._first_state = dict(self._optimizer.state)  # Adagrad has one from the start
         self._keras_parts = KerasParts(self.model, self._optimizer)
         self._check_optimizer()
-        self._step = quick_step(self._optimizer)
 
     def gradients(self, task: IndexedTask, *seed: object) -> Iterator[float]:
         """The loss of each local step of a round; its gradient is left in the parameters."""
@@ -95,7 +94,7 @@ class LocalTrainer:
                 if parameter.grad is not None:
                     pull = (parameter.detach() - centre) * self.settings.proximal_mu
                     parameter.grad = pull.add_(parameter.grad)
-            self._step()
+            self._optimizer.step()
             for parameter, correction in zip(parameters, corrections, strict=False):
                 parameter.detach().sub_(correction)
             if isinstance(loss, float):
@@ -108,7 +107,7 @@ class LocalTrainer:
         for _ in gradients:
             for parameter in self.values.parameters:
                 parameter.grad = None
-            self._step()
+            self._optimizer.step()
         self.values.load(values_N)  # the statistics have moved
 
     def weights(self) -> dict[str, Tensor]:
@@ -137,23 +136,6 @@ class LocalTrainer:
             raise JobError(
                 unsupported("gradient-sums/optimizer", name + " with momentum" * has_momentum)
             )
-
-
-def quick_step(optimizer: Optimizer) -> Callable[[], object]:
-    """The optimizer's step; of plain SGD without its wrappers, a fifth of a small model's step."""
-    group, *others = optimizer.param_groups
-    has_options = any(group.get(key) for key in ("momentum", "weight_decay", "maximize"))
-    has_hooks = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    if type(optimizer) is not torch.optim.SGD or others or has_options or has_hooks:
-        return optimizer.step
-    pairs = [(parameter.detach(), parameter) for parameter in group["params"]]
-
-    def step() -> None:
-        for values, parameter in pairs:
-            if parameter.grad is not None:
-                values.add_(parameter.grad, alpha=-group["lr"])
-
-    return step
 
 
 def _batches(num_samples: int, batch: int) -> Iterator[list[int]]:

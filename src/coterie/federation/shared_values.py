@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
+from coterie.machine.torch_internals import foreach_copy_
 from coterie.types import Layout
 
 VARIANCE, STATISTICS = "running_var", ("running_mean", "running_var")
@@ -76,13 +77,13 @@ class SharedValues:
 
     def read(self) -> Tensor:
         """A copy of the shared values, on the CPU."""
-        torch._foreach_copy_(self._views, self._shared)
+        foreach_copy_(self._views, self._shared)
         return self._flat_N.to("cpu", copy=True)
 
     def load(self, values_N: Tensor) -> None:
         """Set the shared values."""
         self._flat_N.copy_(values_N)
-        torch._foreach_copy_(self._shared, self._views)
+        foreach_copy_(self._shared, self._views)
 
     def like_parameters(self, values_N: Tensor) -> list[Tensor]:
         """The start of a vector in the shapes of the shared parameters, on their device."""

@@ -1,28 +1,122 @@
-"""Lets torch's optimizers work without torch's compiler, which takes as long to load as torch.
+"""Every private name of torch that Coterie uses.
 
-Their methods are wrapped in functions that import the compiler only to tell it what to leave alone.
-Until somebody else has imported it, there is nobody to tell. These wrappers are private to torch,
-and used in this module only; one that is not recognised stays, and loads the compiler.
+A new release of torch may change these names without notice, so no other module uses them, and each
+one has a test in `tests/machine/test_torch_internals.py`.
 """
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 import sys
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Any, cast
 
 import torch
+from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.utils import _pytree
 
 COMPILER = "torch._dynamo"
+COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the keys of a state dict
 
 Method = Callable[..., Any]
 
+BatchNorm = nn.modules.batchnorm._BatchNorm  # the base class of all batch normalisation layers
+
+# One call for a list of tensors is several times faster than a loop over small tensors.
+foreach_copy_ = torch._foreach_copy_
+foreach_lerp_ = torch._foreach_lerp_
+foreach_mul_ = torch._foreach_mul_
+foreach_norm = torch._foreach_norm
+
+tree_flatten = _pytree.tree_flatten
+tree_leaves = _pytree.tree_leaves
+tree_map = _pytree.tree_map
+tree_unflatten = _pytree.tree_unflatten
+
+
+class NeedsUnscaledGradients:
+    """An optimizer mixin that makes `GradScaler` unscale the gradients before it calls `step`."""
+
+    _step_supports_amp_scaling = False
+
+
+def uncompiled(module: nn.Module) -> nn.Module:
+    """Return the module inside a `torch.compile` wrapper, or the module itself."""
+    return getattr(module, "_orig_mod", module)
+
+
+def view_base(tensor: Tensor) -> Tensor:
+    """Return the tensor that a view was taken from, or the tensor itself if it is not a view."""
+    base: Tensor | None = getattr(tensor, "_base", None)
+    return tensor if base is None else base
+
+
+def write_count(tensor: Tensor) -> int:
+    """Return a counter that increases whenever the tensor is modified in place."""
+    return tensor._version
+
+
+def has_gradient_hooks(parameter: Tensor) -> bool:
+    """Return whether a parameter has gradient hooks, or True if torch does not expose them."""
+    names = ("_backward_hooks", "_post_accumulate_grad_hooks")
+    return any(getattr(parameter, name, True) for name in names)
+
+
+def saved_by(node: Any, name: str, *default: Any) -> Any:
+    """Return a value that an autograd node saved for the backward pass, as `getattr` would."""
+    return getattr(node, f"_saved_{name}", *default)
+
+
+def fake_copy(module: nn.Module) -> tuple[nn.Module, Any]:
+    """Copy a module with tensors that have shapes but no values.
+
+    Returns:
+        The copy, and the context manager within which it can compute.
+    """
+    from torch._subclasses.fake_tensor import FakeCopyMode, FakeTensorMode
+
+    mode = FakeTensorMode(allow_non_fake_inputs=True)  # such as class weights in a loss
+    with FakeCopyMode(mode):
+        return copy.deepcopy(module), mode
+
+
+def memory_tracker() -> Any:
+    """Create a `MemTracker`, a context manager that records the peak memory of tensors."""
+    from torch.distributed._tools.mem_tracker import MemTracker
+
+    return MemTracker()
+
+
+def gloo_group(
+    group_class: Any,
+    store: Any,
+    rank: int,
+    size: int,
+    device: Any,
+    connect_timeout: timedelta,
+    call_timeout: timedelta,
+) -> Any:
+    """Create a `ProcessGroupGloo` on one network device, with separate time-outs."""
+    options = group_class._Options()
+    options._timeout = connect_timeout
+    options._threads = 1  # one thread keeps all calls in order
+    options._devices = [device]
+    group = group_class(store, rank, size, options)
+    group._set_default_timeout(call_timeout)
+    return group
+
 
 def defer_compiler() -> None:
-    """Have the optimizers of `torch.optim` skip their wrappers while the compiler is not loaded."""
+    """Stop torch's optimizers from importing the compiler, which takes as long as importing torch.
+
+    Their methods are wrapped in functions that import the compiler only to tell it what to skip.
+    These wrappers are bypassed until other code imports the compiler. A wrapper that is not
+    recognised stays in place.
+    """
     for cls in vars(torch.optim).values():
         if inspect.isclass(cls) and issubclass(cls, Optimizer):
             for name, method in list(vars(cls).items()):
@@ -31,7 +125,7 @@ def defer_compiler() -> None:
 
 
 def _without_compiler(method: Any) -> Method | None:
-    """What a wrapper does beside calling the compiler; None for any other method."""
+    """Return a wrapped method without its calls to the compiler, or None for other methods."""
     match method.__globals__["__name__"], method.__code__.co_name:
         case "torch._compile", "inner":
             return cast("Method", method.__wrapped__)

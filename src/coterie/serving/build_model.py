@@ -19,6 +19,7 @@ from coterie.config.task_specs import (
 )
 from coterie.errors import CheckpointError, JobError
 from coterie.machine.torch_device import fork_random_state
+from coterie.machine.torch_internals import COMPILED_PREFIX
 from coterie.runs.signature import Signature
 from coterie.tasks.kinds import model_source
 from coterie.tasks.lightning.task import set_up_module
@@ -28,7 +29,7 @@ from coterie.tasks.samples import built
 from coterie.training.serialization import find_difference
 
 Weights = Mapping[str, Tensor]
-WRAPPER_PREFIXES = ("module.", "_orig_mod.", "model.")  # of DataParallel, compile and trainers
+WRAPPER_PREFIXES = ("module.", COMPILED_PREFIX, "model.")  # of DataParallel, compile and trainers
 
 
 def read_weights(path: Any) -> dict[str, Tensor]:

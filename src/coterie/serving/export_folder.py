@@ -13,6 +13,7 @@ import torch
 
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import fork_random_state
+from coterie.machine.torch_internals import uncompiled
 from coterie.serving import huggingface
 from coterie.serving.answers import writing
 from coterie.serving.load import TrainedModel
@@ -26,7 +27,7 @@ def export_folder(trained: TrainedModel, folder: Path, tokenizer: str | None = N
     The folder is opened again before it is kept; JobError if that gives other weights. An export
     that fails leaves earlier files as they were.
     """
-    module: Any = getattr(trained.module, "_orig_mod", trained.module)
+    module: Any = uncompiled(trained.module)
     if not hasattr(module, "save_pretrained"):
         raise JobError(
             f"expected a model of transformers or peft, found {type(module).__name__}; export it "

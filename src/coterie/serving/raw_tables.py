@@ -19,6 +19,7 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from coterie.config.job import Job
 from coterie.errors import UserCodeError, quoted
+from coterie.machine.torch_internals import view_base
 from coterie.serving.choose_preprocessing import make_transform
 from coterie.tasks.base import NamedTask
 from coterie.tasks.kinds import from_spec
@@ -28,7 +29,7 @@ Transform = Callable[[Any], Any]
 
 def mark_raw(inputs: Tensor) -> None:
     """Note that a tensor holds the rows of a file."""
-    vars(_whole(inputs))["raw_checksum"] = _checksum(_whole(inputs))
+    vars(view_base(inputs))["raw_checksum"] = _checksum(view_base(inputs))
 
 
 def transform_rows(inputs: Tensor, transform: Transform) -> Tensor:
@@ -97,13 +98,8 @@ def federated_task(job: Job) -> NamedTask:
 
 def _is_raw(inputs: Tensor) -> bool:
     """Whether a tensor, or the one of which it is a slice, is as it was read."""
-    whole = _whole(inputs)
+    whole = view_base(inputs)
     return "raw_checksum" in vars(whole) and vars(whole)["raw_checksum"] == _checksum(whole)
-
-
-def _whole(values: Tensor) -> Tensor:
-    base: Tensor | None = getattr(values, "_base", None)
-    return values if base is None else base
 
 
 def _checksum(values: Tensor) -> int:

@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import default_collate
 
 from coterie.errors import JobError
+from coterie.machine.torch_internals import uncompiled
 
 LABELS = "labels"  # the targets in batches that are mappings
 
@@ -48,7 +49,7 @@ def base_model(model: nn.Module) -> nn.Module:
     >>> base_model(nn.Identity())
     Identity()
     """
-    model = getattr(model, "_orig_mod", model)
+    model = uncompiled(model)
     parts = (part for part in model.modules() if not type(part).__module__.startswith("peft."))
     return next(parts, model)
 

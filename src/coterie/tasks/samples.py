@@ -11,11 +11,10 @@ from typing import Any, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import IterableDataset, TensorDataset, default_collate
 
 from coterie.errors import JobError
+from coterie.machine.torch_internals import BatchNorm, tree_leaves
 from coterie.tasks.columns import Columnar, ColumnDataset
 from coterie.tasks.keras import keep_mask, wrap_keras_model
 
@@ -247,7 +246,7 @@ def accept_single_sample(module: nn.Module) -> Iterator[None]:
     >>> norm.training
     True
     """
-    norms = [each for each in module.modules() if isinstance(each, _BatchNorm) and each.training]
+    norms = [each for each in module.modules() if isinstance(each, BatchNorm) and each.training]
 
     def choose_mode(norm: nn.Module, inputs: tuple[Tensor]) -> None:
         norm.train(inputs[0].numel() > inputs[0].shape[1])

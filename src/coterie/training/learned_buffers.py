@@ -8,6 +8,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
+from coterie.machine.torch_internals import foreach_norm
+
 
 class LearnedBuffers:
     """The floating-point buffers of a model, and which of them training changes."""
@@ -61,8 +63,7 @@ class LearnedBuffers:
 
     def _tensor(self, index: int) -> Tensor:
         module, name = self._places[index]
-        buffer = module._buffers[name]  # by name, since a model may replace it
-        assert buffer is not None
+        buffer: Tensor = getattr(module, name)  # by name, since a model may replace it
         return buffer
 
     def _measure(self) -> Tensor:
@@ -70,4 +71,4 @@ class LearnedBuffers:
         if not self._places:
             return torch.empty(0)
         buffers = [self._tensor(index).detach() for index in range(len(self))]
-        return torch.stack(torch._foreach_norm(buffers, 2, torch.float64)).cpu()
+        return torch.stack(foreach_norm(buffers, 2, torch.float64)).cpu()

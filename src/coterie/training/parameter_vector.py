@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from coterie.machine.torch_internals import foreach_copy_
 from coterie.sync.codecs.slices import is_large
 from coterie.training.freed_memory import FreedGradients
 from coterie.types import Layout
@@ -189,7 +190,7 @@ class ParameterVector:
                 gradients.append(gradient)
         if present and not self._has_special_gradients:
             try:  # one call for all, into memory that need not be cleared first
-                torch._foreach_copy_(targets, gradients)
+                foreach_copy_(targets, gradients)
             except RuntimeError:  # one of them is sparse
                 self._has_special_gradients = True
         if self._has_special_gradients:

@@ -21,8 +21,8 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
-from torch.utils._pytree import tree_flatten, tree_unflatten
 
+from coterie.machine.torch_internals import has_gradient_hooks, tree_flatten, tree_unflatten
 from coterie.tasks.base import IndexedTask, as_weighted
 from coterie.tasks.keras import KerasParts
 from coterie.tasks.keras_losses import mean_weight
@@ -116,7 +116,8 @@ class RecordGradients:
 
     def _vectorized(self, model: nn.Module, records: Sequence[_Record]) -> Tensor | None:
         """Compute per-sample gradients with `vmap`, or return None if the loop is needed."""
-        if any(map(_has_hooks, trained_parameters(model))) or KerasParts(model).generator_states:
+        has_hooks = any(map(has_gradient_hooks, trained_parameters(model)))
+        if has_hooks or KerasParts(model).generator_states:
             return None
         caller, device = _Caller(model, self._summed_loss), device_of(model)
         values = {name: p.detach() for name, p in caller.named_parameters() if p.requires_grad}
@@ -215,12 +216,6 @@ def _group_by_shape(records: Iterator[_Record]) -> list[list[_Record]]:
         shapes = ((x.shape, x.dtype) if type(x) is Tensor else object() for x in record.leaves)
         groups.setdefault((len(structures), *shapes), []).append(record)
     return list(groups.values())
-
-
-def _has_hooks(parameter: Tensor) -> bool:
-    """Return whether a parameter has gradient hooks, or True if PyTorch does not expose them."""
-    names = ("_backward_hooks", "_post_accumulate_grad_hooks")
-    return any(getattr(parameter, name, True) for name in names)
 
 
 def _seed_secretly(device: torch.device) -> None:

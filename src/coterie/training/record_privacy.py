@@ -16,6 +16,7 @@ from torch import nn
 from coterie.config.privacy import Privacy
 from coterie.config.support import unsupported
 from coterie.errors import JobError, UserCodeError, quoted
+from coterie.machine.torch_internals import BatchNorm
 from coterie.sync.privacy.accountant import Releases, budget_of, noise_of
 from coterie.sync.privacy.ledger import LedgerFile
 from coterie.sync.privacy.mechanism import clip_to_grid, noisy_sum
@@ -109,7 +110,7 @@ def batch_dependence_warning(task: IndexedTask, model: nn.Module, batch: int) ->
 def check_private_model(model: nn.Module) -> None:
     """Raise JobError for a layer that learns from records otherwise than by gradients."""
     for name, module in model.named_modules():
-        is_batch_norm = isinstance(module, nn.modules.batchnorm._BatchNorm)
+        is_batch_norm = isinstance(module, BatchNorm)
         if module.training and (is_batch_norm or getattr(module, "track_running_stats", False)):
             raise JobError(unsupported("epsilon/batch-norm", f"{type(module).__name__} {name!r}"))
         if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:

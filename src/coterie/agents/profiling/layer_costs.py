@@ -12,10 +12,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 
 from coterie.agents.profiling.tensors import num_bytes, saved_bytes
 from coterie.agents.runtime import effects
+from coterie.machine.torch_internals import BatchNorm
 from coterie.tasks.base import StagedTask
 from coterie.training.learner import ModelLearner
 from coterie.training.pipeline_stages import Stage
@@ -115,7 +115,7 @@ def _is_worth_cutting(learner: ModelLearner) -> bool:
         and isinstance(learner.task, StagedTask)
         and learner.task.is_pipeline_safe
         and not learner.needs_closure
-        and not any(isinstance(each, _BatchNorm) for each in learner.model.modules())
+        and not any(isinstance(each, BatchNorm) for each in learner.model.modules())
     )
 
 

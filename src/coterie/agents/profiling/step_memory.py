@@ -3,22 +3,19 @@
 A copy of the model steps on tensors that have shapes but no values (torch's FakeTensorMode), while
 torch's MemTracker adds up what is allocated at once: parameters, gradients, optimizer state, saved
 and temporary tensors. The peak is the maximum of several functions that are affine in the batch
-size, so it is taken between two batches about as large as fit. The tracker is private to torch,
-and used in this module only.
+size, so it is taken between two batches about as large as fit.
 """
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import Tensor
-from torch._subclasses.fake_tensor import FakeCopyMode, FakeTensorMode
-from torch.distributed._tools.mem_tracker import MemTracker
 
 from coterie.agents.profiling.tensors import tensors_in
+from coterie.machine.torch_internals import fake_copy, memory_tracker
 from coterie.training.learner import ModelLearner
 from coterie.types import Batch
 
@@ -63,14 +60,12 @@ def failure_text(error: Exception) -> str:
 
 
 def _peak_bytes(learner: ModelLearner, examples: Any, size: int) -> int:
-    fake_mode = FakeTensorMode(allow_non_fake_inputs=True)  # such as class weights in a loss
-    with FakeCopyMode(fake_mode):
-        model = copy.deepcopy(learner.model)
+    model, fake_mode = fake_copy(learner.model)
     parameters = [p for p in model.parameters() if p.requires_grad]
     with fake_mode, torch.random.fork_rng(devices=[]):
         batch = Batch(_resized(examples, size), size)
         optimizer = learner.setup.optimizer(parameters)
-        tracker = MemTracker()
+        tracker = memory_tracker()
         tracker.track_external(model, optimizer, *tensors_in(batch.data))
         with tracker:
             for _ in range(NUM_STEPS):
@@ -78,7 +73,7 @@ def _peak_bytes(learner: ModelLearner, examples: Any, size: int) -> int:
                 learner.task.loss(model, batch).backward()  # type: ignore[no-untyped-call]
                 optimizer.step()
                 tracker.reset_mod_stats()
-    peaks = cast("Any", tracker.get_tracker_snapshot("peak"))
+    peaks = tracker.get_tracker_snapshot("peak")
     return int(peaks[parameters[0].device]["Total"])
 
 

@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
 from coterie.agents.user_loop.gradient_clipping import Clip, clip_norm
@@ -35,6 +34,7 @@ from coterie.agents.user_loop.optimizer_proxy import (
 from coterie.agents.user_loop.script_calls import SeenLoss
 from coterie.agents.user_loop.summed_loss import SummedLosses
 from coterie.errors import NonFiniteError, TrainingError
+from coterie.machine.torch_internals import BatchNorm
 from coterie.training.parameter_vector import named_parameters
 from coterie.training.user_loop import LoopEnded, ScriptRaised, StepSkipped, UpcomingBatches
 from coterie.transport.control.messages import UserLoopEnded, WireMessage
@@ -60,7 +60,7 @@ class ScriptLoop:
     ) -> None:
         self.model, self.optimizer = model, optimizer
         self.accumulate, self.batch_size = accumulate, batch_size * accumulate
-        has_norm = any(isinstance(part, _BatchNorm) for part in model.modules())
+        has_norm = any(isinstance(part, BatchNorm) for part in model.modules())
         self._min_samples = 2 if has_norm else 1  # one sample has no variance
         self.handoff = ThreadHandoff()
         self.num_epochs = 0  # that the loop has begun

@@ -1,7 +1,7 @@
 """Finds the terms of a loss that add up samples, by reading its autograd graph.
 
-This module alone reads the `_saved_*` attributes of autograd nodes. A node that lacks one, or that
-is unknown, such as that of a compiled function, counts as a mean.
+A node counts as a mean if it did not save the values that are needed here, or if its kind is
+unknown, as in a compiled function.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
+
+from coterie.machine.torch_internals import saved_by
 
 SUM_REDUCTION = 2  # of torch's loss functions
 MAX_VISITED_NODES = 4096
@@ -85,7 +87,7 @@ def _terms(waiting: list[SummedTerm], num_samples: int) -> Iterator[SummedTerm |
             continue
         if kind in ("Sum", "Mean") and not _reduces_batch(node, num_samples):
             waiting += _inputs(term)
-        elif kind == "Sum" or getattr(node, "_saved_reduction", None) == SUM_REDUCTION:
+        elif kind == "Sum" or saved_by(node, "reduction", None) == SUM_REDUCTION:
             if _depends_on_samples(node):
                 yield _with_inner_scale(replace(term, shape=_input_shape(node)))
         elif kind in _LINEAR or _is_scaling(node):
@@ -109,8 +111,8 @@ def _inputs(term: SummedTerm) -> list[SummedTerm]:
 
 
 def _input_shape(node: Any) -> tuple[int, ...]:
-    sizes = getattr(node, "_saved_self_sym_sizes", None)
-    return tuple(node._saved_self.shape if sizes is None else sizes)
+    sizes = saved_by(node, "self_sym_sizes", None)
+    return tuple(saved_by(node, "self").shape if sizes is None else sizes)
 
 
 def _reduces_batch(node: Any, num_samples: int) -> bool:
@@ -118,7 +120,7 @@ def _reduces_batch(node: Any, num_samples: int) -> bool:
     shape = _input_shape(node)
     if _kind(next(iter(_children(node)), None)) == "Stack" and len(shape) == 1:
         return shape[0] == num_samples  # the losses of single samples, or a few whole terms
-    axes = [axis - 2**64 if axis >= 2**63 else axis for axis in getattr(node, "_saved_dim", ())]
+    axes = [axis - 2**64 if axis >= 2**63 else axis for axis in saved_by(node, "dim", ())]
     reduced = {axis % len(shape) for axis in axes} if axes and shape else set(range(len(shape)))
     below = next((n for n in _elementwise_chain(node) if _kind(n) not in _ELEMENTWISE), None)
     if _kind(below) in ("Sum", "Mean") and _reduces_batch(below, num_samples):
@@ -147,7 +149,7 @@ def _is_scaling(node: Any) -> bool:
 
 
 def _constant_of(node: Any) -> Any:
-    return node._saved_self if node.next_functions[0][0] is None else node._saved_other
+    return saved_by(node, "self") if node.next_functions[0][0] is None else saved_by(node, "other")
 
 
 def _scaled(term: SummedTerm, node: Any) -> SummedTerm:
@@ -218,5 +220,5 @@ def _depends_on_samples(node: Any) -> bool:
     # Samples that only multiply parameters elementwise show in the number of values.
     if num_constants > num_parameters and not has_products:
         return True
-    is_reduction = _kind(node) == "Sum" or hasattr(node, "_saved_reduction")
+    is_reduction = _kind(node) == "Sum" or saved_by(node, "reduction", None) is not None
     return is_reduction and not has_products and math.prod(_input_shape(node)) > num_parameters

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from itertools import pairwise
 
-import torch
 from torch import Tensor
+
+from coterie.machine.torch_internals import foreach_mul_
 
 MIN_WEIGHT = 1e-9  # of a batch that its loss has nothing of
 
@@ -76,4 +77,4 @@ class MicroBatchWeights:
 
     def _scale(self, factor: float) -> None:
         if factor != 1.0 and not self.is_summed and (gradients := self._get_gradients()):
-            torch._foreach_mul_(gradients, factor)
+            foreach_mul_(gradients, factor)

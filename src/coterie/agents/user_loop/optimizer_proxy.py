@@ -8,18 +8,18 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from coterie.machine.torch_internals import NeedsUnscaledGradients, write_count
+
 GradientVersions = list[tuple[int, int]]  # of each gradient: its identity, how often it was written
 
 
 def gradient_versions(parameters: Iterable[Tensor]) -> GradientVersions:
     """Equal as long as no gradient changes."""
-    return [(id(p.grad), p.grad._version) for p in parameters if p.grad is not None]
+    return [(id(p.grad), write_count(p.grad)) for p in parameters if p.grad is not None]
 
 
-class OptimizerProxy(Optimizer):
+class OptimizerProxy(NeedsUnscaledGradients, Optimizer):
     """Looks like the optimizer behind it to schedulers, gradient scalers and progress bars."""
-
-    _step_supports_amp_scaling = False  # a scaler has to unscale gradients that others receive
 
     def __init__(self, inner: Optimizer) -> None:
         self._inner = inner  # which has all state: the base class is not initialized

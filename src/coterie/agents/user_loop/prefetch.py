@@ -19,10 +19,10 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map
 from torch.utils.data import DataLoader
 
 from coterie.machine.parent_process import die_with_parent
+from coterie.machine.torch_internals import tree_map
 from coterie.tasks.passes import Streamed
 from coterie.tasks.samples import MapStyle
 

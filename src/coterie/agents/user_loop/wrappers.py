@@ -28,6 +28,7 @@ from coterie.agents.user_loop.multi_optimizer import (
 from coterie.agents.user_loop.schedules import find_schedulers
 from coterie.agents.user_loop.summed_loss import Reduction
 from coterie.errors import JobError
+from coterie.machine.torch_internals import uncompiled
 from coterie.tasks.passes import Streamed, as_map_style
 from coterie.tasks.samples import MapStyle, to_device
 
@@ -72,7 +73,7 @@ class PreparedObjects:
     @property
     def uncompiled_model(self) -> nn.Module:
         """The model without the wrapper of `torch.compile`; both share parameters."""
-        return getattr(self.model, "_orig_mod", self.model)
+        return uncompiled(self.model)
 
     @cached_property
     def samples(self) -> MapStyle:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
+from coterie.machine.torch_internals import foreach_mul_, foreach_norm
 from coterie.tasks.hooks import TrainingHooks
 
 
@@ -26,6 +27,6 @@ class GradientClipping(TrainingHooks):
         """The gradient is in the parameters."""
         # As clip_grad_norm_, which spends most of its time on sorting tensors by their device.
         if gradients := [p.grad for p in self._parameters if p.grad is not None]:
-            norm = float(torch.linalg.vector_norm(torch.stack(torch._foreach_norm(gradients))))
+            norm = float(torch.linalg.vector_norm(torch.stack(foreach_norm(gradients))))
             if norm > self._max_norm:
-                torch._foreach_mul_(gradients, gradients[0].new_full((), self._max_norm / norm))
+                foreach_mul_(gradients, gradients[0].new_full((), self._max_norm / norm))

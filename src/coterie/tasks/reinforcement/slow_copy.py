@@ -7,6 +7,8 @@ import copy
 import torch
 from torch import Tensor, nn
 
+from coterie.machine.torch_internals import foreach_lerp_
+
 
 class SlowCopy(nn.Module):
     """Starts equal to a network, and moves towards it when asked to.
@@ -28,7 +30,7 @@ class SlowCopy(nn.Module):
     def follow(self, network: nn.Module, rate: float) -> None:
         """Move each parameter by this part of the way; buffers are copied."""
         own, other = list[Tensor](self.network.parameters()), list[Tensor](network.parameters())
-        torch._foreach_lerp_(own, other, rate)
+        foreach_lerp_(own, other, rate)
         if not self._has_buffers:
             return
         for buffer, value in zip(self.network.buffers(), network.buffers(), strict=True):

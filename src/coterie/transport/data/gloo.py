@@ -14,6 +14,7 @@ from typing import Any
 import torch.distributed as dist
 
 from coterie.errors import Aborted
+from coterie.machine.torch_internals import gloo_group
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data.address_store import AddressStore
 from coterie.transport.data.silent_connections import closed_when_silent
@@ -93,13 +94,8 @@ class GroupBuilder:
         self._stores[endpoint] = store
 
     def _make_group(self, store: Any, rank: int, size: int) -> Any:
-        options = c10d.ProcessGroupGloo._Options()
-        options._timeout = timedelta(seconds=CONNECT_TIMEOUT_S)
-        options._threads = 1  # one thread keeps the order of all calls
-        options._devices = [self._device]
-        group = c10d.ProcessGroupGloo(store, rank, size, options)
-        group._set_default_timeout(NO_LIMIT)
-        return group
+        timeout = timedelta(seconds=CONNECT_TIMEOUT_S)
+        return gloo_group(c10d.ProcessGroupGloo, store, rank, size, self._device, timeout, NO_LIMIT)
 
 
 def _are_present(store: Any, members: tuple[str, ...]) -> bool:
