@@ -10,8 +10,11 @@ from dataclasses import dataclass, replace
 
 import pytest
 
+import coterie
 from coterie import former_names
-from coterie.former_names import NAMES, with_former_arguments, with_former_attributes
+from coterie.config.job import parse_job
+from coterie.config.overrides import with_overrides
+from coterie.former_names import JOB_KEYS, NAMES, with_former_arguments, with_former_attributes
 
 
 @pytest.fixture
@@ -110,3 +113,50 @@ def test_the_former_name_implements_an_abstract_method(monkeypatch):
             return "old"
 
     assert Old().synchronize() == "old"
+
+
+@pytest.mark.parametrize("kind", ["PPO", "DQN", "SAC", "IPPO", "SelfPlay", "QLearning"])
+def test_algorithms_accept_their_former_settings(kind):
+    algorithm = getattr(coterie, kind)
+    renames = JOB_KEYS["task.algorithm.with"]
+    fields = algorithm.__dataclass_fields__
+    for former, current in {old: new for old, new in renames.items() if new in fields}.items():
+        for task in (algorithm("E", **{former: 1}), replace(algorithm("E"), **{former: 1})):
+            assert getattr(task, current) == getattr(task, former) == 1
+    assert "gamma" in fields
+
+
+def acting_job(settings, knowledge):
+    algorithm = {"call": "dqn", "with": settings}
+    task = {"kind": "reinforcement", "environment": "CartPole-v1", "algorithm": algorithm}
+    separate = {"kind": "separate", "tasks": {"a": task, "b": task}}
+    return {"name": "x", "task": separate, "knowledge": knowledge, "until": {"steps": 1}}
+
+
+def test_a_job_with_former_keys_equals_one_with_current_keys():
+    old = parse_job(acting_job({"discount": 0.5}, {"currency": "policies", "gate": "open"}))
+    assert old == parse_job(
+        acting_job({"gamma": 0.5}, {"method": "policies", "acceptance": "open"})
+    )
+    assert (old.knowledge.currency, old.knowledge.board) == ("policies", "")
+    assert old.knowledge.model_copy(update={"gate": "held-out"}).acceptance == "held-out"
+
+
+@pytest.mark.parametrize(
+    ("settings", "knowledge", "expected"),
+    [
+        ({"discount": 0.5, "gamma": 0.5}, {}, "`discount` is the former name of `gamma`"),
+        ({}, {"gate": "open", "acceptance": "open"}, "`gate` is the former name of `acceptance`"),
+        ({}, {"gate": "ajar"}, r"knowledge\.gate"),
+    ],
+)
+def test_errors_name_the_key_of_the_file(settings, knowledge, expected):
+    with pytest.raises(coterie.JobError, match=expected):
+        parse_job(acting_job(settings, knowledge))
+
+
+def test_an_override_replaces_the_key_under_either_name():
+    changes = ["knowledge.acceptance=held-out", "task.tasks.a.algorithm.with.discount=0.25"]
+    job = parse_job(with_overrides(acting_job({"gamma": 0.5}, {"gate": "open"}), changes))
+    assert job.knowledge.acceptance == "held-out"
+    assert job.task.tasks["a"].algorithm.kwargs == {"gamma": 0.25}

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from types import MethodType
 from typing import Any, ParamSpec, TypeVar
 
@@ -19,6 +19,23 @@ C = TypeVar("C", bound=type)
 Renames = Mapping[str, str]
 
 _ERRORS = {"LessonError": "KnowledgeUpdateError", "NotFinite": "NonFiniteError", "Torn": "Aborted"}
+_DISCOUNT = {"discount": "gamma"}
+_GRADIENT_NORM = {"max_gradient_norm": "max_grad_norm"}
+_PPO = {
+    "clip": "clip_range",
+    "entropy": "ent_coef",
+    "passes": "n_epochs",
+    "trace": "gae_lambda",
+    "value_weight": "vf_coef",
+    **_GRADIENT_NORM,
+}
+_REPLAY = {
+    "lookahead": "n_step",
+    "replay_size": "buffer_size",
+    "target_rate": "tau",
+    "warmup": "learning_starts",
+}
+_KNOWLEDGE = {"board": "store", "currency": "method", "gate": "acceptance"}
 
 # Classes, functions and constants, by module. The module ends with `add_former_names(globals())`.
 NAMES: Mapping[str, Renames] = {
@@ -74,14 +91,28 @@ NAMES: Mapping[str, Renames] = {
 }
 
 # Arguments, by the qualified name of a function that has the decorator `with_former_arguments`.
-ARGUMENTS: Mapping[str, Renames] = {}
+ARGUMENTS: Mapping[str, Renames] = {
+    "Steps.returns": _DISCOUNT,
+    "learn_table": _DISCOUNT,
+    "policy_iteration": _DISCOUNT,
+    "value_iteration": _DISCOUNT,
+}
 
 # Attributes, methods and dataclass fields, by the name of a class that has the decorator
 # `with_former_attributes`. Subclasses inherit them.
-ATTRIBUTES: Mapping[str, Renames] = {}
+ATTRIBUTES: Mapping[str, Renames] = {
+    "DQN": _GRADIENT_NORM,
+    "KnowledgeSettings": _KNOWLEDGE,
+    "PPO": _PPO,
+    "ReinforcementTask": _DISCOUNT,
+    "ReplayTask": _REPLAY,
+}
 
 # Keys of job files, by the path of their section.
-JOB_KEYS: Mapping[str, Renames] = {}
+JOB_KEYS: Mapping[str, Renames] = {
+    "knowledge": _KNOWLEDGE,
+    "task.algorithm.with": {**_DISCOUNT, **_PPO, **_REPLAY},
+}
 
 
 def add_former_names(module_globals: MutableMapping[str, Any]) -> None:
@@ -100,6 +131,20 @@ def with_current_keys(values: Mapping[str, Any], renames: Renames) -> dict[str, 
         if former in values and current in values:
             raise ValueError(_both_given(former, current))
     return {renames.get(key, key): value for key, value in values.items()}
+
+
+def other_name(path: Sequence[str]) -> str | None:
+    """Return the former name of a job key if `path` has its current one, and vice versa.
+
+    >>> other_name(["knowledge", "gate"]), other_name(["task", "algorithm", "with", "gamma"])
+    ('acceptance', 'discount')
+    """
+    for section, renames in JOB_KEYS.items():
+        # Each of several separate tasks has a section of its own below `task.tasks`.
+        if f".{'.'.join(path[:-1])}".endswith(f".{section.removeprefix('task.')}"):
+            formers = {current: former for former, current in renames.items()}
+            return renames.get(path[-1]) or formers.get(path[-1])
+    return None
 
 
 def with_former_arguments(function: Callable[P, R]) -> Callable[P, R]:

@@ -25,7 +25,7 @@ def job(tasks: dict[str, Any] | None = None, **changes: Any) -> Job:
 
 def test_a_job_of_separate_tasks_survives_dumping() -> None:
     separate = job(
-        knowledge={"currency": ["parameters", "prototypes"], "groups": [["greek", "latin"]]}
+        knowledge={"method": ["parameters", "prototypes"], "groups": [["greek", "latin"]]}
     )
     assert parse_job(read_yaml(dump_job(separate), "job.yaml")) == separate
 
@@ -42,19 +42,19 @@ def test_metrics_of_all_tasks_or_one_can_end_a_run() -> None:
     ("changes", "complaint"),
     [
         ({"knowledge": {"groups": [["hebrew"]]}}, "expected in knowledge.groups names of tasks"),
-        ({"knowledge": {"currency": "labels"}}, "expected a pool for labels and hints"),
-        ({"knowledge": {"currency": "words"}}, "knowledge"),
+        ({"knowledge": {"method": "labels"}}, "expected a pool for labels and hints"),
+        ({"knowledge": {"method": "words"}}, "knowledge"),
         (
-            {"knowledge": {"currency": "transitions"}},
+            {"knowledge": {"method": "transitions"}},
             "which is for reinforcement learning; use",
         ),
         ({"knowledge": {"strength": {"trunk.0.*": 2}}}, "from 0 to 1 for trunk.0.*, found 2"),
-        ({"knowledge": {"strength": "learned", "gate": "open"}}, "expected held-out samples"),
+        ({"knowledge": {"strength": "learned", "acceptance": "open"}}, "needs held-out samples"),
         (
-            {"knowledge": {"strength": "learned", "currency": "samples"}},
+            {"knowledge": {"strength": "learned", "method": "samples"}},
             "expected a number as the strength of samples",
         ),
-        ({"knowledge": {"board": "amqp://x"}}, "expected kafka://HOST:PORT/TOPIC, found 'amqp"),
+        ({"knowledge": {"store": "amqp://x"}}, "expected kafka://HOST:PORT/TOPIC, found 'amqp"),
         ({"knowledge": {"held_out": 1.0}}, "knowledge.held_out"),
         ({"tasks": {"../up": TASK}}, "expected letters, digits, '-' and '_'"),
         ({"tasks": {"a": {**TASK, "agents": 2}, "a-2": TASK}}, "found a-2 twice"),

@@ -19,9 +19,9 @@ def parse(task: dict[str, Any], **job: Any) -> Any:
 
 
 def test_an_algorithm_brings_its_batch_and_optimizer() -> None:
-    job = parse({"algorithm": {"call": "ppo", "with": {"passes": 4}}})
+    job = parse({"algorithm": {"call": "ppo", "with": {"n_epochs": 4}}})
     assert (job.batch, job.optimizer.kwargs["eps"], job.task.algorithm.kwargs) == (
-        *(2048, 1e-5, {"passes": 4}),
+        *(2048, 1e-5, {"n_epochs": 4}),
     )
     assert parse({"algorithm": "sac"}, batch=8).batch == 8
     assert parse({"algorithm": "coterie.tasks.reinforcement.dqn:DQN"}).batch == 256

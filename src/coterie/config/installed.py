@@ -81,8 +81,8 @@ def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:
     """Packages, and what needs each."""
     if any(call.startswith("coterie.tasks.digits:") for call in called_names(job)):
         yield "sklearn", "coterie.tasks.digits"
-    if job.knowledge is not None and job.knowledge.board and job.agents.num_requested != 1:
-        yield "confluent_kafka", "knowledge.board"
+    if job.knowledge is not None and job.knowledge.store and job.agents.num_requested != 1:
+        yield "confluent_kafka", "knowledge.store"
     if changes_imports(job):
         return
     for file, text in read_sources(job).items():

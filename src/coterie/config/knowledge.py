@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import ConfigDict, Field, field_validator, model_validator
 
 from coterie.config.fields import CallableRef, JobSection, Positive
 from coterie.config.reinforcement_specs import ALGORITHMS, ReinforcementSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
+from coterie.former_names import JOB_KEYS, with_current_keys, with_former_attributes
 
 AUTO_EVERY_STEPS = 10
 CODECS = ("fp16", "bf16", "int8", "int4", "topk")
@@ -31,6 +32,15 @@ TransferMethodName = Literal[
 StrengthByPattern = Annotated[dict[str, Annotated[float, Field(strict=True)]], Field(min_length=1)]
 
 
+def _add_former_keys(schema: dict[str, Any]) -> None:
+    """List the former keys in the JSON schema, so that editors accept older job files."""
+    keys = schema["properties"]
+    for former, current in JOB_KEYS["knowledge"].items():
+        about = {"title": former.title(), "description": f"The former name of `{current}`."}
+        keys[former] = {**keys[current], **about, "deprecated": True}
+
+
+@with_former_attributes
 class KnowledgeSettings(JobSection):
     """What knowledge updates contain, who exchanges them, how often, and which are accepted.
 
@@ -38,7 +48,9 @@ class KnowledgeSettings(JobSection):
     (('parameters',), 5)
     """
 
-    currency: TransferMethodName | Annotated[list[TransferMethodName], Field(min_length=1)] = (
+    model_config = ConfigDict(json_schema_extra=_add_former_keys)
+
+    method: TransferMethodName | Annotated[list[TransferMethodName], Field(min_length=1)] = (
         "parameters"
     )
     """The transfer method: parameters for equal models; prototypes, labels or hints for different
@@ -52,7 +64,7 @@ class KnowledgeSettings(JobSection):
     groups: Literal["auto", "all", "none"] | list[list[str]] = "all"
     """Which tasks exchange updates: all, none, lists of tasks, or auto, which groups tasks whose
     models do well on each other's samples."""
-    gate: Literal["held-out", "open"] = "held-out"
+    acceptance: Literal["held-out", "open"] = "held-out"
     """The acceptance test: held-out accepts only updates that do no harm on held-out samples or
     to the returns of test episodes, open accepts all."""
     held_out: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
@@ -74,7 +86,7 @@ class KnowledgeSettings(JobSection):
     """Seconds after which an update expires."""
     pool: CallableRef | None = None
     """() -> unlabelled Dataset that all agents have, for which labels and hints are exchanged."""
-    board: str = ""
+    store: str = ""
     """Where updates are stored: by default in the run, or kafka://HOST:PORT/TOPIC."""
 
     @property
@@ -84,8 +96,8 @@ class KnowledgeSettings(JobSection):
 
     @property
     def transfer_methods(self) -> tuple[str, ...]:
-        """The transfer methods of `currency`, as a tuple."""
-        return tuple([self.currency] if isinstance(self.currency, str) else self.currency)
+        """The transfer methods of `method`, as a tuple."""
+        return tuple([self.method] if isinstance(self.method, str) else self.method)
 
     @property
     def loss_weight(self) -> float:
@@ -103,6 +115,18 @@ class KnowledgeSettings(JobSection):
             return (tuple(students),) if self.groups == "all" else ()
         return tuple(tuple(n for n, task in students.items() if task in g) for g in self.groups)
 
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Return a copy with changed keys, which may have their former names."""
+        update = with_current_keys(update or {}, JOB_KEYS["knowledge"])
+        return super().model_copy(update=update, deep=deep)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _rename_keys(cls, found: object) -> object:
+        if isinstance(found, Mapping):
+            return with_current_keys(found, JOB_KEYS["knowledge"])
+        return found
+
     @field_validator("strength")
     @classmethod
     def _check_strength(cls, strength: float | str | Mapping[str, float]) -> Any:
@@ -113,13 +137,13 @@ class KnowledgeSettings(JobSection):
                 )
         return strength
 
-    @field_validator("board")
+    @field_validator("store")
     @classmethod
-    def _check_store_url(cls, board: str) -> str:
-        if not board or re.fullmatch(r"kafka://[^/\s]+:\d+(,[^/\s]+:\d+)*/[A-Za-z0-9._-]+", board):
-            return board
+    def _check_store_url(cls, store: str) -> str:
+        if not store or re.fullmatch(r"kafka://[^/\s]+:\d+(,[^/\s]+:\d+)*/[A-Za-z0-9._-]+", store):
+            return store
         raise JobError(
-            f"expected kafka://HOST:PORT/TOPIC, found {board!r}; leave it out to store "
+            f"expected kafka://HOST:PORT/TOPIC, found {store!r}; leave it out to store "
             "updates in the run"
         )
 
@@ -139,12 +163,12 @@ class KnowledgeSettings(JobSection):
         if "parameters" not in self.transfer_methods:
             raise JobError(
                 f"expected a number as the strength of {' and '.join(self.transfer_methods)}, "
-                "found a strength for parameters; give a number, or add parameters to currency"
+                "found a strength for parameters; give a number, or add parameters to method"
             )
-        if self.strength == "learned" and self.gate == "open":
+        if self.strength == "learned" and self.acceptance == "open":
             raise JobError(
-                "expected held-out samples to learn the strength, found gate: open, which holds "
-                "out none; set gate: held-out, or give a number"
+                "`strength: learned` needs held-out samples, but `acceptance: open` holds out "
+                "none. Set `acceptance: held-out`, or give a number as the strength."
             )
         return self
 

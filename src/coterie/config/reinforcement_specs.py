@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 
-from pydantic import field_validator, model_validator
+from pydantic import ValidationInfo, field_validator, model_validator
 
 from coterie.config.fields import CallableRef, JobSection, with_short_form
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
 from coterie.errors import JobError
+from coterie.former_names import JOB_KEYS, with_current_keys
 
 ALGORITHMS = {  # the short names, in place of module:class
     "ppo": "coterie.tasks.reinforcement:PPO",
@@ -51,7 +52,7 @@ _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # of the job's other keys, by al
 class AlgorithmRef(CallableRef):
     """An algorithm by its short name or as module:class, with its settings.
 
-    >>> AlgorithmRef.model_validate({"call": "ppo", "with": {"passes": 4}}).call
+    >>> AlgorithmRef.model_validate({"call": "ppo", "with": {"n_epochs": 4}}).call
     'coterie.tasks.reinforcement:PPO'
     """
 
@@ -66,6 +67,13 @@ class AlgorithmRef(CallableRef):
         if isinstance(section, Mapping) and isinstance(name := section.get("call"), str):
             return {**section, "call": _full_name(name)}
         return section
+
+    @field_validator("kwargs")
+    @classmethod
+    def _rename_settings(cls, kwargs: dict[str, Any], info: ValidationInfo) -> dict[str, Any]:
+        if info.data.get("call") not in ALGORITHMS.values():
+            return kwargs  # The user's own callable decides what its arguments are called.
+        return with_current_keys(kwargs, JOB_KEYS["task.algorithm.with"])
 
 
 def _full_name(call: str) -> str:
@@ -99,7 +107,7 @@ class ReinforcementSpec(JobSection):
     """A name of Gymnasium's such as CartPole-v1, or () -> gymnasium.Env."""
     algorithm: AlgorithmRef = AlgorithmRef(call=ALGORITHMS["ppo"])
     """ppo, dqn, sac, q-learning, sarsa; for games ippo, mappo, self-play; or
-    {call: ppo, with: {discount: 0.98}} with its settings."""
+    {call: ppo, with: {gamma: 0.98}} with its settings."""
     model: CallableRef | None = None
     """() -> torch.nn.Module from observations to features, one row each; by default chosen by the
     shape of observations."""

@@ -27,7 +27,7 @@ LEARNING_RATE = 0.002
 SEEDS = (2, 3, 4)  # the settings were chosen with 0 and 1
 STEP_S = 0.05  # on the agents' clocks
 # No acceptance test: it would hold out samples, and both arms must learn from the same ones.
-SHARING = {"every": SHARE_EVERY_STEPS, "share": "all", "gate": "open"}
+SHARING = {"every": SHARE_EVERY_STEPS, "share": "all", "acceptance": "open"}
 ARMS = {"alone": None, "sharing": SHARING}
 
 

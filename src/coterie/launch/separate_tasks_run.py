@@ -72,11 +72,11 @@ class SeparateTasksRun:
         self._log_event(
             "run", **run_fields, batch=job.batch, until=job.until, **self._resume_fields
         )
-        if job.knowledge is not None and job.knowledge.board:
+        if job.knowledge is not None and job.knowledge.store:
             text = (
-                f"one agent shares knowledge within its process, not through {job.knowledge.board}"
+                f"one agent shares knowledge within its process, not through {job.knowledge.store}"
             )
-            self._log_event("warning", text=f"{text}; leave out knowledge.board, or use two agents")
+            self._log_event("warning", text=f"{text}; leave out knowledge.store, or use two agents")
         coordinator = self._engine.run()
         self._log_checkpoints(self._writer.close())
         failure, saved = coordinator.run.failure, checkpoint.newest_checkpoint(self._run_folder)

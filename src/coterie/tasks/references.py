@@ -140,7 +140,7 @@ def _check_arguments(
         signature.bind(*args, **ref.kwargs)
         _check_numbers(ref, signature)
     except TypeError as error:
-        names = ", ".join(signature.parameters)
+        names = ", ".join(n for n, each in signature.parameters.items() if each.default is not ...)
         raise JobError(
             f"expected arguments that fit {ref.call}({names}), found: {error}; "
             "correct the arguments under 'with'"

@@ -31,7 +31,7 @@ def test_the_moves_of_earlier_versions_are_not_learned_from():
 
 
 def test_an_estimate_follows_a_time_limit_but_not_an_end():
-    task = IPPO(Signs, policies="independent", normalise=False, discount=0.5, trace=0.0)
+    task = IPPO(Signs, policies="independent", normalise=False, gamma=0.5, gae_lambda=0.0)
     cut, ended, _ = experiences(task, 32, value=100.0)
     assert (len(cut.returns_N), len(ended.returns_N)) == (32, 16)
     assert set(cut.returns_N.tolist()) <= {50, 51}
@@ -39,7 +39,7 @@ def test_an_estimate_follows_a_time_limit_but_not_an_end():
 
 
 def test_the_loser_earns_what_the_winners_move_brought():
-    settings = {"normalise": False, "discount": 0.0, "num_environments": 1}
+    settings = {"normalise": False, "gamma": 0.0, "num_environments": 1}
     one, other = (
         e.returns_N for e in experiences(IPPO(Nim, policies="independent", **settings), 50)
     )

@@ -44,10 +44,10 @@ class Approach(Choose):
 @pytest.mark.parametrize(
     ("task", "num_steps", "least"),
     [
-        (coterie.PPO(Choose, passes=8, minibatches=2), 1_500, 0.95),
-        (coterie.PPO(Approach, passes=8, minibatches=2), 3_000, -0.3),
-        (coterie.DQN(Choose, warmup=100, exploration_steps=200), 400, 0.95),
-        (coterie.SAC(Approach, warmup=100, width=32, replay_batch=64), 400, -0.2),
+        (coterie.PPO(Choose, n_epochs=8, minibatches=2), 1_500, 0.95),
+        (coterie.PPO(Approach, n_epochs=8, minibatches=2), 3_000, -0.3),
+        (coterie.DQN(Choose, learning_starts=100, exploration_steps=200), 400, 0.95),
+        (coterie.SAC(Approach, learning_starts=100, width=32, replay_batch=64), 400, -0.2),
     ],
     ids=["ppo-choices", "ppo-numbers", "dqn", "sac"],
 )

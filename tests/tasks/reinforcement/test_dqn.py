@@ -32,5 +32,5 @@ def test_dqn_aims_at_the_targets_estimate(double: bool, promised: float) -> None
         torch.zeros(2, 1), torch.tensor([0, 1]), torch.tensor([0.5, 0.5]), torch.zeros(2, 1),
         torch.tensor([1.0, 0.0]), torch.ones(2), zeros,
     )  # fmt: skip
-    coterie.DQN("CartPole-v1", double=double, discount=0.9).loss(network, Batch(data, 2))
+    coterie.DQN("CartPole-v1", double=double, gamma=0.9).loss(network, Batch(data, 2))
     assert data.errors_N.tolist() == pytest.approx([1.0 - (0.5 + 0.9 * promised), 2.0 - 0.5])

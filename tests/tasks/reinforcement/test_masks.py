@@ -19,11 +19,11 @@ from tests.support import small_worlds
 from tests.support.small_worlds import Doors, World
 
 TASKS = {
-    "ppo": partial(coterie.PPO, passes=1, minibatches=1),
+    "ppo": partial(coterie.PPO, n_epochs=1, minibatches=1),
     "recurrent": lambda world, **settings: coterie.PPO(
         world, lambda: nn.GRU(5 if world.keywords["place"] != "info" else 2, 4), **settings
     ),
-    "dqn": partial(coterie.DQN, warmup=8, exploration_steps=16),
+    "dqn": partial(coterie.DQN, learning_starts=8, exploration_steps=16),
     "table": coterie.QLearning,
     "sarsa": coterie.SARSA,
 }
@@ -64,7 +64,7 @@ def test_ppo_learns_from_the_masked_distribution():
 
 @pytest.mark.parametrize("double", [True, False])
 def test_the_target_of_dqn_leaves_forbidden_actions_out(double):
-    task = coterie.DQN(Doors, duelling=False, double=double, lookahead=1, discount=1.0)
+    task = coterie.DQN(Doors, duelling=False, double=double, n_step=1, gamma=1.0)
     model = task.build()
     for network in (model.values, model.target.network):
         nn.init.zeros_(network.advantages.weight)
@@ -82,7 +82,7 @@ def test_the_target_of_a_table_leaves_forbidden_actions_out(rule):
             observation, reward, *rest = super().step(action)
             return observation, reward - 3, *rest
 
-    table = tabular.learn_table(Toll(), 200, rule, rate=1.0, discount=1.0, exploration=0.5)
+    table = tabular.learn_table(Toll(), 200, rule, rate=1.0, gamma=1.0, exploration=0.5)
     assert table.tolist() == [[-6, -5, -np.inf], [-3, -np.inf, -np.inf]]
 
 

@@ -101,7 +101,7 @@ def test_the_parts_of_a_dict_are_scaled_separately() -> None:
     ids=["grey", "frames", "nested"],
 )
 def test_images_of_every_form_get_convolutions(space: Any, algorithm: Any, actions: str) -> None:
-    settings = {} if algorithm is coterie.PPO else {"replay_size": 16, "replay_batch": 2}
+    settings = {} if algorithm is coterie.PPO else {"buffer_size": 16, "replay_batch": 2}
     task = algorithm(lambda: World(actions, space), width=4, num_environments=2, **settings)
     model = task.build()
     assert any(isinstance(layer, nn.Conv2d) for layer in model.modules())

@@ -13,7 +13,7 @@ import coterie
 from coterie.errors import JobError
 from coterie.runs.event_log import read
 
-QUICK = {"num_environments": 16, "passes": 8, "minibatches": 4, "discount": 0.98, "trace": 0.8}
+QUICK = {"num_environments": 16, "n_epochs": 8, "minibatches": 4, "gamma": 0.98, "gae_lambda": 0.8}
 
 
 def train(folder: Path, until: dict[str, float], task: Any = None, **options: Any) -> Any:
@@ -73,10 +73,10 @@ def test_failures_of_an_environment_are_in_the_log(tmp_path: Path) -> None:
     ("arguments", "message"),
     [
         ({"environment": 3}, "expected environment to be a name"),
-        ({"passes": 0}, "expected passes of 1 or more, found 0"),
-        ({"passes": 2.5}, "expected a whole number as passes, found 2.5"),
-        ({"trace": "0,9"}, "expected a trace from 0 to 1, found '0,9'"),
-        ({"discount": 1.5}, "expected a discount from 0 to 1, found 1.5"),
+        ({"n_epochs": 0}, "expected n_epochs of 1 or more, found 0"),
+        ({"n_epochs": 2.5}, "expected a whole number as n_epochs, found 2.5"),
+        ({"gae_lambda": "0,9"}, "expected a gae_lambda from 0 to 1, found '0,9'"),
+        ({"gamma": 1.5}, "expected a gamma from 0 to 1, found 1.5"),
     ],
 )
 def test_faults_are_found_early(arguments: dict[str, Any], message: str) -> None:

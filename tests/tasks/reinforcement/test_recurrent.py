@@ -55,8 +55,10 @@ def cell() -> nn.Module:
 @pytest.mark.parametrize(
     "task",
     [
-        coterie.PPO(Recall, cell, passes=4, minibatches=1, sequence_length=4, num_environments=16),
-        coterie.DQN(stacked, cell, warmup=128, updates_per_step=0.2),
+        coterie.PPO(
+            Recall, cell, n_epochs=4, minibatches=1, sequence_length=4, num_environments=16
+        ),
+        coterie.DQN(stacked, cell, learning_starts=128, updates_per_step=0.2),
     ],
     ids=["ppo", "dqn"],
 )
@@ -72,7 +74,7 @@ def test_sequences_give_the_probabilities_that_were_played_with(model: Any) -> N
     def cut() -> Any:
         return gymnasium.wrappers.TimeLimit(Recall(), 2)
 
-    task = coterie.PPO(cut, model, num_environments=3, passes=1, minibatches=1, sequence_length=4)
+    task = coterie.PPO(cut, model, num_environments=3, n_epochs=1, minibatches=1, sequence_length=4)
     network = task.build()
     nn.init.normal_(network.policy.head.weight, std=5.0)
     collector = task.collector(network)
@@ -89,7 +91,7 @@ def test_single_steps_equal_the_modules_own_sequence() -> None:
 
 
 def test_a_resumed_run_remembers(tmp_path: Any) -> None:
-    task = coterie.PPO(Recall, cell, passes=1, minibatches=1, test_episodes=1)
+    task = coterie.PPO(Recall, cell, n_epochs=1, minibatches=1, test_episodes=1)
     options = {"runs": tmp_path, "show": lambda event: None, "batch": 32}
     whole = coterie.train(task, until={"steps": 2}, **options)
     half = coterie.train(task, until={"steps": 1}, **options)

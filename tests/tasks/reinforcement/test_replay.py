@@ -53,14 +53,14 @@ class TestReplay:
 
 @pytest.mark.parametrize("size", [6, 9])
 def test_lookahead_stays_within_episodes_also_after_a_resume(size: int) -> None:
-    replay = Replay(6, priority=0.0, lookahead=3, discount=0.5)
+    replay = Replay(6, priority=0.0, n_step=3, gamma=0.5)
     for step in range(4):  # of two environments; an episode of the second one ends in step 2
         row = np.array([step, 10 + step], dtype=np.float32)
         replay.add(row, row, np.ones(2, np.float32), row + 1, np.array([False, step == 2]))
         replay.link([0, 1])
         if step == 2:
             replay.end_episodes([1])
-            state, replay = replay.state(), Replay(size, 0.0, lookahead=3, discount=0.5)
+            state, replay = replay.state(), Replay(size, 0.0, n_step=3, gamma=0.5)
             replay.restore(state)
     found = {row[0]: row[2:] for row in torch.stack(replay.draw(300)[1][:5], dim=1).tolist()}
     # The sum of rewards, the last observation, and the further discount of its estimate.

@@ -15,7 +15,12 @@ from coterie.errors import JobError
 def test_a_resumed_run_has_its_replay(kind: Any, tmp_path: Any) -> None:
     environment = "CartPole-v1" if kind is coterie.DQN else "Pendulum-v1"
     task = kind(
-        environment, warmup=32, replay_size=40, replay_batch=8, test_episodes=1, num_environments=4
+        environment,
+        learning_starts=32,
+        buffer_size=40,
+        replay_batch=8,
+        test_episodes=1,
+        num_environments=4,
     )
     options = {"runs": tmp_path, "show": lambda event: None, "batch": 16}
     whole = coterie.train(task, until={"steps": 5}, **options).weights()
@@ -31,7 +36,10 @@ def test_a_resumed_run_has_its_replay(kind: Any, tmp_path: Any) -> None:
         (lambda: coterie.DQN("Pendulum-v1").build(), "found numbers in Pendulum-v1; use sac or"),
         (lambda: coterie.SAC("CartPole-v1").build(), "found choices in CartPole-v1; use dqn or"),
         (lambda: coterie.DQN("CartPole-v1", priority=2), "expected a priority from 0 to 1"),
-        (lambda: coterie.SAC("Pendulum-v1", warmup=0), "expected warmup of 1 or more, found 0"),
+        (
+            lambda: coterie.SAC("Pendulum-v1", learning_starts=0),
+            "expected learning_starts of 1 or more, found 0",
+        ),
     ],
 )
 def test_what_does_not_fit_is_refused(make: Any, message: str) -> None:

@@ -24,7 +24,7 @@ def test_densities_of_squashed_actions_are_exact() -> None:
 
 
 def test_each_loss_moves_its_own_parameters() -> None:
-    task = coterie.SAC("Pendulum-v1", warmup=1, replay_batch=4)
+    task = coterie.SAC("Pendulum-v1", learning_starts=1, replay_batch=4)
     model = task.build()
     data = task.collector(model).example().data
     with torch.no_grad():  # the policy then promises nothing that depends on its actions

@@ -12,7 +12,7 @@ from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.segment_collector import SegmentCollector
 from coterie.tasks.reinforcement.segments import Horizon, Segment
 
-HORIZON = Horizon(discount=0.9, trace=0.8)
+HORIZON = Horizon(gamma=0.9, gae_lambda=0.8)
 
 
 def test_only_steps_that_were_taken_are_learned_from() -> None:

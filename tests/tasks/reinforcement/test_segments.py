@@ -7,7 +7,7 @@ import pytest
 
 from coterie.tasks.reinforcement.segments import Horizon, Segment, advantages
 
-HORIZON = Horizon(discount=0.9, trace=0.8)
+HORIZON = Horizon(gamma=0.9, gae_lambda=0.8)
 
 
 def by_definition(segment: Segment, values: np.ndarray, next_value: float) -> list[float]:
@@ -16,7 +16,7 @@ def by_definition(segment: Segment, values: np.ndarray, next_value: float) -> li
     after = [*values[1:], next_value]
     goes_on = ~segment.has_ended_TV[:, 0]
     surprises = [
-        segment.rewards_TV[t, 0] + HORIZON.discount * goes_on[t] * after[t] - values[t]
+        segment.rewards_TV[t, 0] + HORIZON.gamma * goes_on[t] * after[t] - values[t]
         for t in range(num)
     ]
     found = []
@@ -26,7 +26,7 @@ def by_definition(segment: Segment, values: np.ndarray, next_value: float) -> li
             total += factor * surprises[t]
             if not goes_on[t]:
                 break
-            factor *= HORIZON.discount * HORIZON.trace
+            factor *= HORIZON.gamma * HORIZON.gae_lambda
         found.append(total)
     return found
 

@@ -26,7 +26,7 @@ def test_both_ways_of_planning_agree(lake: gymnasium.Env) -> None:
 def test_sarsa_keeps_away_from_the_cliff(rule: str, expected: int) -> None:
     """Sutton and Barto's example 6.6: it expects to explore beside it."""
     cliff = gymnasium.make("CliffWalking-v1", max_episode_steps=200)
-    table = learn_table(cliff, 20_000, rule, discount=1.0, rate=0.3)
+    table = learn_table(cliff, 20_000, rule, gamma=1.0, rate=0.3)
     state, _ = cliff.reset(seed=0)
     total, is_over = 0, False
     while not is_over and total > -200:
@@ -45,5 +45,5 @@ def test_the_seed_alone_decides_what_is_learned() -> None:
 def test_other_environments_are_refused() -> None:
     with pytest.raises(JobError, match=r"found Box.*; use coterie\.DQN"):
         learn_table(gymnasium.make("CartPole-v1"), 10)
-    with pytest.raises(JobError, match="expected a discount from 0 to below 1, found 1"):
-        value_iteration({0: {0: []}}, discount=1)
+    with pytest.raises(JobError, match="expected a gamma from 0 to below 1, found 1"):
+        value_iteration({0: {0: []}}, gamma=1)

@@ -23,7 +23,7 @@ def make_student(
     """An untrained learner of a job, ready for the tests that `sharing` asks for."""
     assert isinstance(job.task, SeparateSpec)
     task = job.task.students[name]
-    held_out = sharing.held_out if sharing and sharing.gate == "held-out" else 0.0
+    held_out = sharing.held_out if sharing and sharing.acceptance == "held-out" else 0.0
     num_recent = sharing.every_steps * job.batch if sharing else 0
     test_steps = sharing.test_steps if sharing else 0
     settings = StudentSettings(

@@ -28,7 +28,7 @@ class UpdateStoreConnection:
         self._transport: ServerTransport | None = None
         sharing = sharing or KnowledgeSettings(groups="none")
         self._remote_store = RemoteUpdateStore(max_age_s=sharing.max_age_s)
-        self._topic_store = _open_topic_store(sharing, own_name) if sharing.board else None
+        self._topic_store = _open_topic_store(sharing, own_name) if sharing.store else None
         self._address = ""
 
     @property
@@ -69,4 +69,4 @@ def run_separate_agent(
 
 
 def _open_topic_store(sharing: KnowledgeSettings, own_name: str) -> TopicUpdateStore:
-    return TopicUpdateStore(KafkaTopic(sharing.board, own_name), sharing.max_age_s)
+    return TopicUpdateStore(KafkaTopic(sharing.store, own_name), sharing.max_age_s)

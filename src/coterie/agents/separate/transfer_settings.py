@@ -38,7 +38,7 @@ CODECS: Mapping[str, Callable[[], Codec]] = {
 def make_transfer_methods(sharing: KnowledgeSettings, root: str) -> list[TransferMethod]:
     """Transfer methods, in the order in which updates are applied.
 
-    >>> sharing = KnowledgeSettings(currency=["prototypes", "parameters"])
+    >>> sharing = KnowledgeSettings(method=["prototypes", "parameters"])
     >>> [each.name for each in make_transfer_methods(sharing, ".")]
     ['prototypes', 'parameters']
     """
@@ -92,7 +92,7 @@ def make_exchange_rules(sharing: KnowledgeSettings) -> ExchangeSettings:
     """
     packing = Packing.of(CODECS[sharing.codec]()) if sharing.codec else None
     return ExchangeSettings(
-        gate=AcceptanceTest() if sharing.gate == "held-out" else AcceptAll(),
+        gate=AcceptanceTest() if sharing.acceptance == "held-out" else AcceptAll(),
         packing=packing,
         packings=(packing,) if packing else (),
         max_lag_steps=sharing.every_steps,  # of a learner that resumed elsewhere, a little behind

@@ -30,7 +30,7 @@ def record_affinity(run: SeparateRun, message: AffinityReport) -> None:
         text = (
             f"it is unknown whether {student} is related to {', '.join(unknown)}: their models "
             "cannot be compared, or no transfer method suits both; if they are to exchange "
-            "knowledge, name them in knowledge.groups, with a currency for different models"
+            "knowledge, name them in knowledge.groups, with a method for different models"
         )
     if text:
         run.outbox.log_event("warning", text=text, pupil=student)

@@ -50,9 +50,9 @@ class IPPO(PPO):
     """
 
     policies: Sharing = "kind"  # who shares one: kind, shared, independent, or patterns of names
-    passes: int = 4
+    n_epochs: int = 4
     minibatches: int = 8
-    entropy: float = 0.01
+    ent_coef: float = 0.01
     normalise: bool | None = True
 
     @functools.cached_property
@@ -88,8 +88,8 @@ class IPPO(PPO):
         return GameCollector(
             policies,
             OngoingEpisodes(Game(self.environment_source), self.num_environments),
-            Horizon(self.discount, self.trace),
-            lambda experience: minibatches(experience, self.passes, self.minibatches),
+            Horizon(self.gamma, self.gae_lambda),
+            lambda experience: minibatches(experience, self.n_epochs, self.minibatches),
             self._opponents(policies),
         )
 
@@ -152,7 +152,7 @@ class SelfPlay(IPPO):
 
     against_past: float = 0.5  # the part of games in which one side is an earlier version
     num_versions: int = 20  # that each agent keeps
-    entropy: float = 0.05
+    ent_coef: float = 0.05
 
     def __post_init__(self) -> None:
         super().__post_init__()

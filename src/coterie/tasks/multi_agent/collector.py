@@ -136,7 +136,7 @@ class GameCollector:
         steps.is_valid_TV[:] = played.is_valid_TV.repeat(size, axis=1)
         if team.returns.is_normalised:
             sums_C = self._sums_VP[:, team.rows].ravel()
-            sums_TC = discounted_sums(steps, sums_C, self._horizon.discount)
+            sums_TC = discounted_sums(steps, sums_C, self._horizon.gamma)
             self._sums_VP[:, team.rows] = sums_C.reshape(-1, size)
             team.returns.update(self._tensor(sums_TC[:-1].ravel()))
             steps.rewards_TV /= float(team.returns.variance.sqrt()) + 1e-8
@@ -145,7 +145,7 @@ class GameCollector:
             has_cut_TV = is_cut_TVM.any(2)
             last_N = team.values(self._model.inputs(team, self._tensor(after_TVPW[has_cut_TV])))
             estimates = last_N.cpu().numpy()[is_cut_TVM[has_cut_TV].ravel()]
-            steps.rewards_TV[is_cut_TC] += self._horizon.discount * estimates
+            steps.rewards_TV[is_cut_TC] += self._horizon.gamma * estimates
         return steps
 
     def _tensor(self, values: NDArray[Any]) -> Tensor:

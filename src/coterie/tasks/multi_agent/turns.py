@@ -18,7 +18,7 @@ def turn_advantages(
 ) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
     """The advantage of each decision, and where there is one.
 
-    A decision earns all rewards up to the player's next one, and the discount counts decisions.
+    A decision earns all rewards up to the player's next one, and the gamma counts decisions.
     The last step must be one that does not count: it holds what players see after the segment.
 
     >>> steps = Segment(num_steps=3, num_environments=1)

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError
+from coterie.former_names import with_former_arguments
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import Act, as_tensor, best_allowed, call_policy, join_masks
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
@@ -37,7 +38,8 @@ class Steps(NamedTuple):
     terminated: Tensor  # nothing can follow
     successors: Tensor  # the row of the episode's next step; -1 if it is not among these
 
-    def returns(self, discount: float, next_values: Tensor | None = None) -> Tensor:
+    @with_former_arguments
+    def returns(self, gamma: float, next_values: Tensor | None = None) -> Tensor:
         """The discounted sum of rewards from each step on.
 
         `next_values`, estimates for `next_observations`, stand for the rest of unfinished episodes.
@@ -49,7 +51,7 @@ class Steps(NamedTuple):
         rests = (~self.terminated * (0 if next_values is None else next_values.flatten())).tolist()
         sums, successors = self.rewards.tolist(), self.successors.tolist()
         for row in reversed(range(len(sums))):
-            sums[row] += discount * (rests[row] if successors[row] < 0 else sums[successors[row]])
+            sums[row] += gamma * (rests[row] if successors[row] < 0 else sums[successors[row]])
         return self.rewards.new_tensor(sums)
 
 

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from coterie.config.fields import SLUG
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
+from coterie.former_names import with_former_attributes
 from coterie.tasks.collecting import Collector
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
 from coterie.tasks.environments.make import Versioned, describe
@@ -45,6 +46,7 @@ class Agent(Protocol):
         """The actions that it prefers for observations as the environment returns them."""
 
 
+@with_former_attributes
 @dataclass(frozen=True, eq=False)
 class ReinforcementTask(abc.ABC):
     """Learning from what one's own actions in an environment bring.
@@ -61,7 +63,7 @@ class ReinforcementTask(abc.ABC):
     num_environments: int = 8  # of each agent, side by side
     steps_per_epoch: int = 10_000  # of the environment, after which the policy is tested
     test_episodes: int = 20
-    discount: float = 0.99  # of a reward for each step that it lies ahead
+    gamma: float = 0.99  # of a reward for each step that it lies ahead
     width: int = 64  # of hidden layers
     space_version: int = SPACE_VERSION  # the rules by which observations and actions are scaled
 
@@ -72,7 +74,7 @@ class ReinforcementTask(abc.ABC):
                 f"returns one, found a {type(self.environment).__name__}; give its class"
             )
         self._check_counts("num_environments", "steps_per_epoch", "test_episodes", "width")
-        self._check_fractions("discount")
+        self._check_fractions("gamma")
         self._check(["space_version"], lambda value: value in (1, 2), "1 or 2 as {}")
         object.__setattr__(self, "name", self.name or _default_name(self.environment))
 

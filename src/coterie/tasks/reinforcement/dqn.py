@@ -13,6 +13,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from coterie.errors import JobError
+from coterie.former_names import with_former_attributes
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.make import describe
 from coterie.tasks.hooks import Progress, TrainingHooks
@@ -87,6 +88,7 @@ class QNetwork(nn.Module):
         self.target.follow(self.values, rate)
 
 
+@with_former_attributes
 @dataclass(frozen=True, eq=False)
 class DQN(ReplayTask):
     """Learns the value of each choice from all steps so far.
@@ -99,14 +101,14 @@ class DQN(ReplayTask):
 
     width: int = 128
     updates_per_step: float = 0.125
-    lookahead: int = 5
-    target_rate: float = 0.05
+    n_step: int = 5
+    tau: float = 0.05
     exploration_steps: int = 5_000  # of each agent, in which random actions become rare
     exploration: float = 0.05  # the part of random actions after these
     double: bool = True  # the network itself chooses what its target estimates
     duelling: bool = True  # state and choice have values of their own
     priority: float = 0.6  # how much more often surprising steps are drawn; 0 for all alike
-    max_gradient_norm: float = 10.0
+    max_grad_norm: float = 10.0
 
     def build(self) -> QNetwork:
         """A new network."""
@@ -119,11 +121,11 @@ class DQN(ReplayTask):
 
     def schedule(self) -> Exploration:
         """Random actions at first, then rarely."""
-        return Exploration(self.warmup, self.exploration_steps, self.exploration)
+        return Exploration(self.learning_starts, self.exploration_steps, self.exploration)
 
     def hooks(self, model: nn.Module, _progress: Progress) -> TrainingHooks:
         """Clips the norm of the whole gradient."""
-        return GradientClipping(model, self.max_gradient_norm)
+        return GradientClipping(model, self.max_grad_norm)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """How far the values are from the reward and the target's estimate of what follows."""
@@ -133,7 +135,7 @@ class DQN(ReplayTask):
             chooser_NA = network(data.next_observations_N) if self.double else next_NA
             chosen_N = best_allowed(chooser_NA, data.next_masks_NA)
             next_N = next_NA.gather(1, chosen_N[:, None])[:, 0]
-            wanted_N = data.rewards_N + self.discount * data.goes_on_N * next_N
+            wanted_N = data.rewards_N + self.gamma * data.goes_on_N * next_N
         values_N = network(data.observations_N).gather(1, data.actions_N[:, None])[:, 0]
         data.errors_N.copy_((values_N - wanted_N).detach())
         return (data.weights_N * F.smooth_l1_loss(values_N, wanted_N, reduction="none")).mean()

@@ -13,6 +13,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from coterie.former_names import with_former_attributes
 from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.hooks import Progress, TrainingHooks
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
@@ -29,6 +30,7 @@ from coterie.tasks.samples import built
 from coterie.types import Batch
 
 
+@with_former_attributes
 @dataclass(frozen=True, eq=False)
 class PPO(ReinforcementTask):
     """Learns several times from each segment, but stays near the policy that played it.
@@ -40,21 +42,21 @@ class PPO(ReinforcementTask):
     ('CartPole-v1', torch.Size([1, 2]))
     """
 
-    passes: int = 10  # over each segment
+    n_epochs: int = 10  # over each segment
     minibatches: int = 32  # of each pass
-    trace: float = 0.95  # λ: how far rewards count, rather than estimates
-    clip: float = 0.2  # how far the probability of an action may move, as a ratio
-    entropy: float = 0.0  # weight of a bonus for undecided policies
-    value_weight: float = 0.5  # of the loss of the estimates
-    max_gradient_norm: float = 0.5
+    gae_lambda: float = 0.95  # λ: how far rewards count, rather than estimates
+    clip_range: float = 0.2  # how far the probability of an action may move, as a ratio
+    ent_coef: float = 0.0  # weight of a bonus for undecided policies
+    vf_coef: float = 0.5  # of the loss of the estimates
+    max_grad_norm: float = 0.5
     normalise: bool | None = None  # observations and rewards; by default with continuous actions
     sequence_length: int = 16  # steps through which the gradient of a recurrent model goes back
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        self._check_counts("passes", "minibatches", "sequence_length")
-        self._check_fractions("trace")
-        self._check_positive("clip", "max_gradient_norm")
+        self._check_counts("n_epochs", "minibatches", "sequence_length")
+        self._check_fractions("gae_lambda")
+        self._check_positive("clip_range", "max_grad_norm")
 
     @functools.cached_property
     def is_recurrent(self) -> bool:
@@ -73,13 +75,13 @@ class PPO(ReinforcementTask):
     def collector(self, model: nn.Module) -> SegmentCollector:
         """A new one, with environments of its own."""
         episodes = OngoingEpisodes(self.environment_source, self.num_environments)
-        horizon = Horizon(self.discount, self.trace)
+        horizon = Horizon(self.gamma, self.gae_lambda)
         if isinstance(model, RecurrentActorCritic):
             return SequenceCollector(
-                model, episodes, horizon, self.passes, self.minibatches, self.sequence_length
+                model, episodes, horizon, self.n_epochs, self.minibatches, self.sequence_length
             )
         return SegmentCollector(
-            cast("ActorCritic", model), episodes, horizon, self.passes, self.minibatches
+            cast("ActorCritic", model), episodes, horizon, self.n_epochs, self.minibatches
         )
 
     def policy(self, model: nn.Module) -> Act:
@@ -96,7 +98,7 @@ class PPO(ReinforcementTask):
 
     def hooks(self, model: nn.Module, _progress: Progress) -> TrainingHooks:
         """Clips the norm of the whole gradient."""
-        return GradientClipping(model, self.max_gradient_norm)
+        return GradientClipping(model, self.max_grad_norm)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """The clipped objective, with that of the estimates and the bonus."""
@@ -105,8 +107,8 @@ class PPO(ReinforcementTask):
             data.observations_N, data.actions_N, data.masks_NA
         )
         ratios_N = (logs_N - data.log_probabilities_N).exp()
-        clipped_N = ratios_N.clamp(1 - self.clip, 1 + self.clip)
+        clipped_N = ratios_N.clamp(1 - self.clip_range, 1 + self.clip_range)
         gains_N = torch.minimum(ratios_N * data.advantages_N, clipped_N * data.advantages_N)
         values_N = policy.values(data.observations_N)
-        loss = self.value_weight * F.mse_loss(values_N, data.returns_N) - gains_N.mean()
-        return loss - self.entropy * entropy if self.entropy else loss
+        loss = self.vf_coef * F.mse_loss(values_N, data.returns_N) - gains_N.mean()
+        return loss - self.ent_coef * entropy if self.ent_coef else loss

@@ -24,7 +24,7 @@ class Transitions(NamedTuple):
     actions_N: Tensor
     rewards_N: Tensor
     next_observations_N: Tensor  # of the same episode, also where it ended
-    goes_on_N: Tensor  # 0.0 where nothing can follow, else the discount of further steps
+    goes_on_N: Tensor  # 0.0 where nothing can follow, else the gamma of further steps
     weights_N: Tensor  # of each sample in the loss
     errors_N: Tensor  # the loss writes here how wrong the estimates were
     next_masks_NA: Tensor | None = None  # the actions that the next observations allow
@@ -48,7 +48,7 @@ class Replay:
 
     This is prioritised replay (Schaul et al. 2016): the probability of a step is proportional to
     its error to the power of `priority`, and 0 draws all alike. A step is drawn together with those
-    that followed it, `lookahead` in all, so that rewards reach earlier estimates sooner.
+    that followed it, `n_step` in all, so that rewards reach earlier estimates sooner.
 
     >>> replay = Replay(size=2, priority=0.0)
     >>> for reward in range(3):
@@ -58,10 +58,8 @@ class Replay:
     (2, [1.0, 2.0])
     """
 
-    def __init__(
-        self, size: int, priority: float, lookahead: int = 1, discount: float = 1.0
-    ) -> None:
-        self._lookahead, self._discount = lookahead, discount
+    def __init__(self, size: int, priority: float, n_step: int = 1, gamma: float = 1.0) -> None:
+        self._n_step, self._gamma = n_step, gamma
         self._size, self._priority = size, priority
         self._columns: list[NDArray[Any]] = []  # made by the first step, whose shapes it has
         self._num_added = 0
@@ -132,10 +130,10 @@ class Replay:
         """These steps and the following ones as one, with the discounted sum of their rewards."""
         observations, actions, rewards, next_observations, goes_on, *masks = self._columns
         last_N, sums_N, factors_N = first_N, rewards[first_N], np.ones(len(first_N), np.float32)
-        for _ in range(self._lookahead - 1):
+        for _ in range(self._n_step - 1):
             gaps_N = self._gaps[last_N]
             last_N, has_next_N = (last_N + gaps_N) % self._size, gaps_N > 0
-            factors_N[has_next_N] *= self._discount
+            factors_N[has_next_N] *= self._gamma
             sums_N += has_next_N * factors_N * rewards[last_N]
         ends = next_observations[last_N], factors_N * goes_on[last_N]
         return (

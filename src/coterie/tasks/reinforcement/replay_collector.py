@@ -39,20 +39,20 @@ class Explorer(Protocol):
 class Exploration:
     """The part of random actions: all of them at first, then fewer.
 
-    >>> exploration = Exploration(warmup=10, falls_for=20, last=0.1)
+    >>> exploration = Exploration(learning_starts=10, falls_for=20, last=0.1)
     >>> [round(exploration.at(step), 2) for step in (9, 20, 40)]
     [1.0, 0.55, 0.1]
     """
 
-    warmup: int  # steps before anything is learned
+    learning_starts: int  # steps before anything is learned
     falls_for: int  # steps after these, until only the last part is random
     last: float
 
     def at(self, num_steps: int) -> float:
         """The part after some steps."""
-        if num_steps < self.warmup:
+        if num_steps < self.learning_starts:
             return 1.0
-        done = min(1.0, (num_steps - self.warmup) / max(1, self.falls_for))
+        done = min(1.0, (num_steps - self.learning_starts) / max(1, self.falls_for))
         return 1.0 + done * (self.last - 1.0) if self.falls_for else self.last
 
 
@@ -62,7 +62,7 @@ class Updates:
 
     per_step: float
     num_samples: int  # of each update
-    target_rate: float  # by which the slow copy of the estimates follows
+    tau: float  # by which the slow copy of the estimates follows
 
 
 class ReplayCollector:
@@ -91,7 +91,7 @@ class ReplayCollector:
                 num_acting = min(num_samples, self._episodes.num)
                 self._step(num_acting)
                 num_samples -= num_acting
-                if self._num_steps < self._exploration.warmup or not self.replay:
+                if self._num_steps < self._exploration.learning_starts or not self.replay:
                     continue
                 self._num_due += num_acting * self._updates.per_step
                 while self._num_due >= 1:
@@ -125,7 +125,7 @@ class ReplayCollector:
         data = drawn.to(device)
         yield Batch(data, num)
         self.replay.set_errors(positions, data.errors_N)
-        self._explorer.follow(self._updates.target_rate)
+        self._explorer.follow(self._updates.tau)
 
     def example(self) -> Batch:
         """A few steps, to try the loss on."""

@@ -147,7 +147,7 @@ class SAC(ReplayTask):
     width: int = 256
     updates_per_step: float = 1.0
     replay_batch: int = 256
-    target_rate: float = 0.005
+    tau: float = 0.005
 
     def build(self) -> SoftActorCritic:
         """New networks."""
@@ -166,7 +166,7 @@ class SAC(ReplayTask):
 
     def schedule(self) -> Exploration:
         """Random actions at first; then the policy's own noise explores."""
-        return Exploration(self.warmup, falls_for=0, last=0.0)
+        return Exploration(self.learning_starts, falls_for=0, last=0.0)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         """The losses of critics, policy and temperature; none moves the others' parameters."""
@@ -176,7 +176,7 @@ class SAC(ReplayTask):
             next_NA, next_logs_N = agent.policy.draw(data.next_observations_N)
             next_N = torch.minimum(*agent.target.network(data.next_observations_N, next_NA))
             next_N = next_N - temperature * next_logs_N
-            wanted_N = data.rewards_N + self.discount * data.goes_on_N * next_N
+            wanted_N = data.rewards_N + self.gamma * data.goes_on_N * next_N
         estimates = agent.critics(data.observations_N, data.actions_N)
         first_N, second_N = (values_N - wanted_N for values_N in estimates)
         data.errors_N.copy_(first_N.detach())

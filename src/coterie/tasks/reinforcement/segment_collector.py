@@ -126,7 +126,7 @@ class SegmentCollector:
         """Divide rewards by the deviation of their discounted sums, so that losses are alike."""
         returns = self._model.returns
         if returns.is_normalised:
-            sums_TV = discounted_sums(segment, self._sums_V, self._horizon.discount)
+            sums_TV = discounted_sums(segment, self._sums_V, self._horizon.gamma)
             returns.update(_tensor(sums_TV.reshape(-1), returns.mean))
             segment.rewards_TV /= float(returns.variance.sqrt()) + 1e-8
 
@@ -138,7 +138,7 @@ class SegmentCollector:
         before = (segment.observations[each.step][each.environment] for each in cut)
         last_K = self._last_inputs(last_K, before)
         for each, value in zip(cut, self._model.values(last_K).tolist(), strict=True):
-            segment.rewards_TV[each.step, each.environment] += self._horizon.discount * value
+            segment.rewards_TV[each.step, each.environment] += self._horizon.gamma * value
 
     def state(self) -> dict[str, Any]:
         """The episodes under way."""

@@ -89,8 +89,8 @@ class Segment:
 class Horizon:
     """How far ahead rewards count."""
 
-    discount: float  # of a reward for each step that it lies ahead
-    trace: float  # λ of generalised advantages (Schulman et al. 2016): 0 trusts the estimates alone
+    gamma: float  # of a reward for each step that it lies ahead
+    gae_lambda: float
 
 
 @torch.no_grad()
@@ -139,17 +139,17 @@ def advantages(
     """
     advantages_TV = np.zeros_like(segment.rewards_TV)
     running_V = np.zeros_like(next_values_V)
-    goes_on_TV = horizon.discount * ~segment.has_ended_TV
+    goes_on_TV = horizon.gamma * ~segment.has_ended_TV
     for step in reversed(range(len(advantages_TV))):
         surprise_V = segment.rewards_TV[step] + goes_on_TV[step] * next_values_V - values_TV[step]
-        running_V = surprise_V + horizon.trace * goes_on_TV[step] * running_V
+        running_V = surprise_V + horizon.gae_lambda * goes_on_TV[step] * running_V
         running_V = running_V * segment.is_valid_TV[step]
         advantages_TV[step], next_values_V = running_V, values_TV[step]
     return advantages_TV
 
 
 def discounted_sums(
-    segment: Segment, sums_V: NDArray[np.float32], discount: float
+    segment: Segment, sums_V: NDArray[np.float32], gamma: float
 ) -> NDArray[np.float32]:
     """The discounted sum of rewards so far, after each step; `sums_V` goes on from the last one.
 
@@ -160,7 +160,7 @@ def discounted_sums(
     """
     sums_TV = np.empty_like(segment.rewards_TV)
     for step, rewards_V in enumerate(segment.rewards_TV):
-        sums_V *= discount
+        sums_V *= gamma
         sums_V += rewards_V
         sums_TV[step] = sums_V
         sums_V[segment.has_ended_TV[step]] = 0.0

@@ -46,7 +46,7 @@ class TableRule:
     """How a table is corrected."""
 
     rate: float
-    discount: float
+    gamma: float
     exploration: float
     is_on_policy: bool  # whether later choices are expected to explore
 
@@ -102,7 +102,7 @@ class TableLearner:
             promised = max(next_A)
             if rule.is_on_policy:
                 promised += rule.exploration * (sum(next_A) / len(next_A) - promised)
-            error = (reward if is_over else reward + rule.discount * promised) - values_E[at]
+            error = (reward if is_over else reward + rule.gamma * promised) - values_E[at]
             values_E[at] += rule.rate * error
             visits_E[at] += 1
             errors.append(error)

@@ -60,7 +60,7 @@ class QLearning(ReinforcementTask):
         """A new one, with one environment of its own."""
         grids = as_grids(self.environment, 1, seed=0)
         walk = GridWalk(grids) if grids else Walk(self.environment_source)
-        rule = TableRule(self.rate, self.discount, self.exploration, self.is_on_policy)
+        rule = TableRule(self.rate, self.gamma, self.exploration, self.is_on_policy)
         return TableCollector(cast("Table", model), walk, rule)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:

@@ -14,6 +14,7 @@ import torch
 from numpy.typing import NDArray
 
 from coterie.errors import JobError
+from coterie.former_names import with_former_arguments
 from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.reinforcement.table_collector import Table, TableLearner, TableRule
 from coterie.tasks.reinforcement.walks import GivenWalk
@@ -35,36 +36,38 @@ class Plan:
     values_S: Floats
 
 
-def value_iteration(model: Model, discount: float = 0.99, tolerance: float = 1e-9) -> Plan:
+@with_former_arguments
+def value_iteration(model: Model, gamma: float = 0.99, tolerance: float = 1e-9) -> Plan:
     """Improve the values until none changes by more than the tolerance (Bellman 1957).
 
     >>> model = {0: {0: [(1.0, 0, 0.0, False)], 1: [(1.0, 0, 5.0, True)]}}
     >>> value_iteration(model)
     Plan(choices_S=array([1]), values_S=array([5.]))
     """
-    _check_discount(discount)
+    _check_discount(gamma)
     rewards_SA, moves_SAS = _arrays(model)
     values_S = np.zeros(len(rewards_SA))
     while True:
-        returns_SA = rewards_SA + discount * moves_SAS @ values_S
+        returns_SA = rewards_SA + gamma * moves_SAS @ values_S
         change = np.abs(returns_SA.max(1) - values_S).max()
         values_S = returns_SA.max(1)
         if change <= tolerance:
             return Plan(returns_SA.argmax(1), values_S)
 
 
-def policy_iteration(model: Model, discount: float = 0.99) -> Plan:
+@with_former_arguments
+def policy_iteration(model: Model, gamma: float = 0.99) -> Plan:
     """Value the choices exactly, then improve them, until none changes (Howard 1960)."""
-    _check_discount(discount)
+    _check_discount(gamma)
     rewards_SA, moves_SAS = _arrays(model)
     states = np.arange(len(rewards_SA))
     choices_S = np.zeros(len(states), dtype=np.intp)
     while True:
         moves_SS = moves_SAS[states, choices_S]
         values_S = np.linalg.solve(
-            np.eye(len(states)) - discount * moves_SS, rewards_SA[states, choices_S]
+            np.eye(len(states)) - gamma * moves_SS, rewards_SA[states, choices_S]
         )
-        returns_SA = rewards_SA + discount * moves_SAS @ values_S
+        returns_SA = rewards_SA + gamma * moves_SAS @ values_S
         # A choice that is as good as the best one stays: otherwise two could take turns for ever.
         is_improvable_S = returns_SA.max(1) > returns_SA[states, choices_S] + 1e-9
         if not is_improvable_S.any():
@@ -72,13 +75,14 @@ def policy_iteration(model: Model, discount: float = 0.99) -> Plan:
         choices_S = np.where(is_improvable_S, returns_SA.argmax(1), choices_S)
 
 
+@with_former_arguments
 def learn_table(
     environment: Any,
     num_steps: int,
     rule: Literal["q-learning", "sarsa"] = "q-learning",
     *,
     rate: float = 0.2,
-    discount: float = 0.99,
+    gamma: float = 0.99,
     exploration: float = 0.1,
     seed: int = 0,
 ) -> Floats:
@@ -90,7 +94,7 @@ def learn_table(
     """
     if rule not in ("q-learning", "sarsa"):
         raise JobError(f"expected the rule q-learning or sarsa, found {rule!r}")
-    table, how = _empty_table(environment), TableRule(rate, discount, exploration, rule == "sarsa")
+    table, how = _empty_table(environment), TableRule(rate, gamma, exploration, rule == "sarsa")
     walk = GivenWalk(environment, seed)
     learner = TableLearner(table, walk, how)
     with fork_random_state():
@@ -126,6 +130,6 @@ def _arrays(model: Model) -> tuple[Floats, Floats]:
     return rewards_SA, moves_SAS
 
 
-def _check_discount(discount: float) -> None:
-    if not 0 <= discount < 1:
-        raise JobError(f"expected a discount from 0 to below 1, found {discount}")
+def _check_discount(gamma: float) -> None:
+    if not 0 <= gamma < 1:
+        raise JobError(f"expected a gamma from 0 to below 1, found {gamma}")

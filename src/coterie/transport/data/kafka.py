@@ -56,7 +56,7 @@ class KafkaTopic:
         if self._unreported_error:
             self._unreported_error = ""  # the next call tries again
             raise JoinError(
-                f"expected a Kafka broker, found none: {self._last_error}; check knowledge.board"
+                f"expected a Kafka broker, found none: {self._last_error}; check knowledge.store"
             )
         try:
             self._producer.produce(
@@ -112,6 +112,6 @@ def _import_kafka() -> Any:
     except ImportError:
         raise JobError(
             "expected confluent-kafka, found none; pip install 'coterie[kafka]', or leave out "
-            "knowledge.board"
+            "knowledge.store"
         ) from None
     return confluent_kafka
