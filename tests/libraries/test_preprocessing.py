@@ -18,7 +18,7 @@ from coterie.errors import JobError
 from coterie.serving.export import export_model
 from coterie.serving.export_folder import export_folder
 from coterie.serving.http.app import ServingApp
-from coterie.serving.input_files import read_files
+from coterie.serving.input_forms import read_files
 from coterie.serving.load import load_trained
 from coterie.serving.longest_input import longest_input
 from coterie.serving.open import open_model

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from coterie.data.arrays import TensorSpec
 from coterie.data.csv_table import parse_csv
+from coterie.data.sample_files import FileReader
 from coterie.errors import JobError
-from coterie.serving.input_files import FileReader
-from coterie.serving.model import TensorSpec
 
 NAMES = ["a", "b", "c"]
 TEXT_READER = FileReader([TensorSpec("input", "BYTES", (-1,), "text")])

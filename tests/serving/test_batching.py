@@ -8,10 +8,10 @@ import threading
 import numpy as np
 import pytest
 
+from coterie.data.arrays import TensorSpec
 from coterie.serving import batching
 from coterie.serving.batching import Batcher, Overloaded
 from coterie.serving.figures import ServingFigures
-from coterie.serving.model import TensorSpec
 from tests.support.asgi import SumModel
 
 

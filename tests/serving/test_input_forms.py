@@ -12,7 +12,7 @@ from coterie.serving.http.open_inference import OpenInference
 from coterie.serving.http.refusal import Refusal
 from coterie.serving.http.tf_serving import read_predict
 from coterie.serving.huggingface_inputs import NAMED_PAIRS, PAIRS, TEXTS
-from coterie.serving.input_files import read_files
+from coterie.serving.input_forms import read_files
 
 MODEL = SimpleNamespace(
     name="ranker",

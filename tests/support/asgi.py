@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from coterie.serving.model import TensorSpec
+from coterie.data.arrays import TensorSpec
 
 
 @dataclass

@@ -64,10 +64,10 @@ def _predict(
     is_table: bool,
 ) -> tuple[OpenedModel, list[Answer]]:
     """Return the model and its predictions; raise JobError if `out` is one of their inputs."""
-    from coterie.data.image_folders import list_images
+    from coterie.data.images import list_images
     from coterie.serving.answers import answer_files
     from coterie.serving.held_out import answer_test_samples
-    from coterie.serving.input_files import read_files
+    from coterie.serving.input_forms import read_files
     from coterie.serving.source import Source as ModelSource
 
     outputs = [out] if out is not None else []

@@ -5,8 +5,9 @@ from __future__ import annotations
 import base64
 import io
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,11 +15,15 @@ from numpy.typing import NDArray
 
 from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
+from coterie.runs.event_text import join_some
 
 RawImage = str | bytes | NDArray[Any]
 
 DEEP_MODES = ("I", "I;16", "I;16L", "I;16B", "I;16N", "F")  # grey, with more than 8 bits a pixel
 COMMON_MODES = ("RGB", "L", "RGBA")
+
+IMAGES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".tif", ".tiff", ".webp")
+_SYSTEM_NAMES = {"__macosx", "thumbs.db", "desktop.ini", "@eadir", "$recycle.bin", "icon\r"}
 
 
 def decode_image(raw: RawImage) -> Any:
@@ -127,3 +132,34 @@ def _has_shape(sample: Any, wanted: Sequence[int]) -> bool:
     if len(shape) == len(wanted):
         return all(size in (-1, found) for size, found in zip(wanted, shape, strict=True))
     return -1 not in wanted and math.prod(shape) == math.prod(wanted)  # The model flattens it.
+
+
+def list_images(folder: Path, recursive: bool) -> tuple[list[Path], list[str]]:
+    """Return the images in order of their paths, and a warning about anything else."""
+    try:
+        entries = sorted(_entries(folder, recursive, frozenset()))
+    except OSError as error:
+        raise JobError(f"Cannot read the folder {folder}: {quoted(error)}. Check it.") from None
+    is_image = {path: path.suffix.lower() in IMAGES and not path.is_dir() for path in entries}
+    images = [path for path in entries if is_image[path]]
+    others = [str(path.relative_to(folder)) for path in entries if not is_image[path]]
+    if not images:
+        found = f", only {join_some(others, ', ')}" if others else ""
+        raise JobError(
+            f"The folder {folder} has no images{found}. Name a folder that holds files ending in "
+            f"{', '.join(IMAGES)}."
+        )
+    note = f"Skipped because only image files are read: {join_some(others, ', ')}."
+    return images, [note] if others else []
+
+
+def _entries(folder: Path, recursive: bool, parents: frozenset[Path]) -> Iterator[Path]:
+    if (real := folder.resolve()) in parents:  # a link that leads back up
+        return
+    for path in folder.iterdir():
+        if path.name.startswith(".") or path.name.lower() in _SYSTEM_NAMES:
+            continue
+        if recursive and path.is_dir():
+            yield from _entries(path, recursive, parents | {real})
+        else:
+            yield path

@@ -15,9 +15,9 @@ from torch.utils.data import TensorDataset
 from coterie.config.fields import CallableRef
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import Job
+from coterie.data.datasets import ImageFiles, class_number, find_images, pixels, read_table
 from coterie.data.images import DEEP_MODES, ImageTransform
 from coterie.errors import JobError, quoted
-from coterie.federation.data_files import ImageFiles, class_number, find_images, pixels, read_table
 from coterie.federation.owner import on_data
 from coterie.federation.splits import GuestData, hold_out
 from coterie.federation.terms import Terms

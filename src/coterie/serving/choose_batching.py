@@ -10,8 +10,9 @@ import torch
 from numpy.typing import NDArray
 from torch import nn
 
+from coterie.data.arrays import TensorSpec
 from coterie.serving.huggingface import TextGenerator
-from coterie.serving.model import Arrays, Batching, ServedModel, TensorSpec
+from coterie.serving.model import Arrays, Batching, ServedModel
 from coterie.serving.preprocessing import read_tensors
 from coterie.serving.row_independence import Trial, establish_batching
 from coterie.serving.torch_model import TorchModel, as_array

@@ -15,9 +15,10 @@ from numpy.typing import NDArray
 from torch import nn
 
 from coterie.config.installed import require_package
+from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import InputTensor, Signature
-from coterie.serving.model import Arrays, Batching, TensorSpec
+from coterie.serving.model import Arrays, Batching
 from coterie.serving.preprocessing import as_text
 from coterie.serving.sentence_embeddings import SentenceEncoder
 from coterie.tasks.data_signature import INPUT

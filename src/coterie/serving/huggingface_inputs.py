@@ -10,13 +10,14 @@ import torch
 from torch import Tensor, nn
 
 from coterie.config.use_spec import UseSpec
+from coterie.data.arrays import TensorSpec
 from coterie.data.images import convert_image, decode_image
 from coterie.errors import JobError
 from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
 from coterie.serving import huggingface
 from coterie.serving.huggingface import MASK, SEGMENTS, TOKENS
-from coterie.serving.model import Arrays, TensorSpec
+from coterie.serving.model import Arrays
 from coterie.serving.preprocessing import Preprocessing, as_text, read_tensors
 from coterie.serving.sentence_embeddings import SentenceEncoder, TextSettings
 from coterie.serving.source import Source

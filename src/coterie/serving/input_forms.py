@@ -9,8 +9,12 @@ from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import TypeVar
 
+import numpy as np
+
+from coterie.data.arrays import TensorSpec
+from coterie.data.sample_files import FileReader, Samples, expand_folder
 from coterie.errors import JobError
-from coterie.serving.model import ServedModel, TensorSpec
+from coterie.serving.model import ServedModel
 
 Form = tuple[TensorSpec, ...]
 T = TypeVar("T")
@@ -63,3 +67,23 @@ def _mentions(file: Path, name: str) -> bool:
     except OSError:  # The reader reports it.
         return False
     return name.encode() in content.replace(b"\0", b"").lower()  # UTF-16 has zeros in between.
+
+
+def read_files(paths: Sequence[Path], model: ServedModel) -> tuple[Samples, list[str]]:
+    """Return the samples of all files in order, and the file of each unless one file was named."""
+    columns = getattr(model, "columns", ())
+    files = [file for path in paths for file in expand_folder(path)]
+    parts = read_in_any_form(
+        model, files, lambda form: [FileReader(form, columns).read(file) for file in files]
+    )
+    for file, part in zip(files, parts, strict=True):
+        for name, values in part.items():
+            if values.shape[1:] != (first := parts[0][name].shape[1:]):
+                raise JobError(
+                    f"The samples of {file} have the shape {list(values.shape[1:])}, but those of "
+                    f"{files[0]} have {list(first)}. Give these files in separate commands."
+                )
+    joined = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
+    sizes = [len(next(iter(part.values()))) for part in parts]
+    origins = [str(file) for file, size in zip(files, sizes, strict=True) for _ in range(size)]
+    return joined, origins if len(paths) > 1 or paths[0].is_dir() else []

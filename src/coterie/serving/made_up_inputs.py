@@ -9,9 +9,9 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from coterie.data.arrays import OutputKind, TensorSpec
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import InputTensor, Signature
-from coterie.serving.model import OutputKind, TensorSpec
 from coterie.serving.preprocessing import arrange_inputs
 from coterie.serving.torch_model import (
     PLAIN_DTYPES,

@@ -4,52 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Literal, Protocol
+from typing import Any, Protocol
 
-import numpy as np
 from numpy.typing import NDArray
 
+from coterie.data.arrays import TensorSpec
+
 Arrays = Mapping[str, NDArray[Any]]
-# How a model returns an output. A "number" is a Python number or a NumPy array.
-OutputKind = Literal["tensor", "nested", "number"]
-
-# Datatypes of the Open Inference Protocol; texts are BYTES.
-DATATYPES = {
-    "BOOL": np.dtype(np.bool_),
-    "UINT8": np.dtype(np.uint8),
-    "UINT16": np.dtype(np.uint16),
-    "UINT32": np.dtype(np.uint32),
-    "UINT64": np.dtype(np.uint64),
-    "INT8": np.dtype(np.int8),
-    "INT16": np.dtype(np.int16),
-    "INT32": np.dtype(np.int32),
-    "INT64": np.dtype(np.int64),
-    "FP16": np.dtype(np.float16),
-    "FP32": np.dtype(np.float32),
-    "FP64": np.dtype(np.float64),
-    "BYTES": np.dtype(np.object_),
-}
-
-
-@dataclass(frozen=True)
-class TensorSpec:
-    """The name, datatype and shape of an input or output; −1 is any size, as for the batch.
-
-    >>> TensorSpec("input", "FP32", (-1, 784)).dtype
-    dtype('float32')
-    """
-
-    name: str
-    datatype: str
-    shape: tuple[int, ...]
-    content: Literal["", "text", "image"] = ""  # of BYTES; an image is the bytes of its file
-    batch_axis: int | None = 0  # None for an output that has none
-    kind: OutputKind = "tensor"
-
-    @property
-    def dtype(self) -> np.dtype[Any]:
-        """The numpy type of its values."""
-        return DATATYPES[self.datatype]
 
 
 @dataclass(frozen=True)

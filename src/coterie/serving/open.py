@@ -14,6 +14,7 @@ from torch import nn
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateTask, TaskSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
+from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError
 from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
@@ -25,7 +26,6 @@ from coterie.serving.choose_preprocessing import choose_preprocessing
 from coterie.serving.guess_input import guess_signature
 from coterie.serving.load import ModelSource, TrainedModel, load_trained, with_served_actions
 from coterie.serving.made_up_inputs import find_outputs
-from coterie.serving.model import TensorSpec
 from coterie.serving.sentence_embeddings import EMBEDDING, SentenceEncoder, with_pooling
 from coterie.serving.source import Source
 from coterie.serving.torch_model import TorchModel

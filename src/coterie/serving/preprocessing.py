@@ -15,10 +15,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import default_collate
 
+from coterie.data.arrays import TensorSpec
 from coterie.data.images import decode_image
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
-from coterie.serving.model import Arrays, TensorSpec
+from coterie.serving.model import Arrays
 from coterie.tasks.data_signature import INPUT
 
 Content = Literal["numbers", "text", "image"]

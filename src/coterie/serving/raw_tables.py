@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import functools
 import operator
-import zlib
 from collections.abc import Callable, Sized
 from typing import Any
 
@@ -18,18 +17,13 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from coterie.config.job import Job
+from coterie.data.datasets import is_raw
 from coterie.errors import UserCodeError, quoted
-from coterie.machine.torch_internals import view_base
 from coterie.serving.choose_preprocessing import make_transform
 from coterie.tasks.base import NamedTask
 from coterie.tasks.kinds import from_spec
 
 Transform = Callable[[Any], Any]
-
-
-def mark_raw(inputs: Tensor) -> None:
-    """Note that a tensor holds the rows of a file."""
-    vars(view_base(inputs))["raw_checksum"] = _checksum(view_base(inputs))
 
 
 def transform_rows(inputs: Tensor, transform: Transform) -> Tensor:
@@ -48,7 +42,7 @@ def transformed(dataset: Any, transform: Transform | None) -> Any:
     if transform is None:
         return dataset
     changes: dict[str, Any] = {}
-    if type(dataset) is TensorDataset and _is_raw(dataset.tensors[0]):
+    if type(dataset) is TensorDataset and is_raw(dataset.tensors[0]):
         inputs = transform_rows(raw := dataset.tensors[0], transform)
         if inputs.dtype == torch.float64 and raw.is_floating_point():  # from NumPy constants
             inputs = inputs.to(raw.dtype)
@@ -94,13 +88,3 @@ def federated_task(job: Job) -> NamedTask:
     assert job.task is not None
     adapt = functools.partial(with_transformed_tables, transform=transform_of(job))
     return from_spec(job.name, job.task, job.root, adapt)
-
-
-def _is_raw(inputs: Tensor) -> bool:
-    """Whether a tensor, or the one of which it is a slice, is as it was read."""
-    whole = view_base(inputs)
-    return "raw_checksum" in vars(whole) and vars(whole)["raw_checksum"] == _checksum(whole)
-
-
-def _checksum(values: Tensor) -> int:
-    return zlib.crc32(values.detach().contiguous().view(torch.uint8).numpy().data)

@@ -17,8 +17,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.data.arrays import TensorSpec
 from coterie.errors import quoted
-from coterie.serving.model import Arrays, Batching, ServedModel, TensorSpec
+from coterie.serving.model import Arrays, Batching, ServedModel
 
 NUM_ROWS = 4
 KEPT, REPLACED = [1, 2], [0, 3]  # rows of the batch

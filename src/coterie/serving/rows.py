@@ -9,8 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError
-from coterie.serving.model import Arrays, ServedModel, TensorSpec, batching_of
+from coterie.serving.model import Arrays, ServedModel, batching_of
 
 Outputs = dict[str, NDArray[Any]]
 

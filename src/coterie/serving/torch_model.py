@@ -14,9 +14,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
+from coterie.data.arrays import DATATYPES, OutputKind, TensorSpec
 from coterie.errors import JobError
 from coterie.runs.signature import Signature
-from coterie.serving.model import DATATYPES, Arrays, Batching, OutputKind, TensorSpec
+from coterie.serving.model import Arrays, Batching
 from coterie.serving.preprocessing import Preprocessing
 from coterie.serving.rows import fit_outputs
 from coterie.tasks.outputs import extract_predictions

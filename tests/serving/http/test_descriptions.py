@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from coterie.data.arrays import TensorSpec
 from coterie.serving.http.descriptions import (
     describe_configuration,
     describe_model,
     describe_signature,
 )
-from coterie.serving.model import TensorSpec
 from tests.support.asgi import SumModel
 
 MODEL = SumModel(inputs=(TensorSpec("input", "BYTES", (-1,), "text"),), class_names=("a", "b"))

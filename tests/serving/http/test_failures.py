@@ -12,6 +12,7 @@ import time
 import numpy as np
 import pytest
 
+from coterie.data.arrays import TensorSpec
 from coterie.errors import CoterieError
 from coterie.serving import batching
 from coterie.serving.http import server as server_module
@@ -19,7 +20,6 @@ from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.http.endpoint import Endpoint
 from coterie.serving.http.loading import answering_probes
 from coterie.serving.http.open_inference import highest_classes
-from coterie.serving.model import TensorSpec
 from coterie.serving.replicas import replica
 from tests.support.asgi import SumModel, answer_of, ask
 from tests.support.http_server import BODY, PREDICT, Waiting, serving, status

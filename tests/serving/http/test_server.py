@@ -11,10 +11,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from coterie.data.arrays import TensorSpec
 from coterie.serving.http import connections
 from coterie.serving.http import server as server_module
 from coterie.serving.http.app import Limits
-from coterie.serving.model import TensorSpec
 from tests.support.asgi import SumModel
 from tests.support.http_server import BODY, PREDICT, Waiting, serving, status
 

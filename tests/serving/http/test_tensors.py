@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
+from coterie.data.arrays import DATATYPES
 from coterie.serving.http.refusal import Refusal
 from coterie.serving.http.tensors import (
     array_from_binary,
@@ -17,7 +18,6 @@ from coterie.serving.http.tensors import (
     datatype_of,
     json_from_array,
 )
-from coterie.serving.model import DATATYPES
 
 NUMBERS = [dtype for name, dtype in DATATYPES.items() if name != "BYTES"]
 SHAPES = arrays.array_shapes(max_dims=3, max_side=4)

@@ -7,9 +7,9 @@ import json
 import numpy as np
 import pytest
 
+from coterie.data.arrays import TensorSpec
 from coterie.serving.http.refusal import Refusal
 from coterie.serving.http.tf_serving import read_predict, write_predictions
-from coterie.serving.model import TensorSpec
 from tests.support.asgi import SumModel
 
 MODEL = SumModel(

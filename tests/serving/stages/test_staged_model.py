@@ -9,7 +9,8 @@ from types import SimpleNamespace
 import numpy as np
 import torch
 
-from coterie.serving.model import Batching, TensorSpec
+from coterie.data.arrays import TensorSpec
+from coterie.serving.model import Batching
 from coterie.serving.stages.staged_model import StagedModel
 from coterie.serving.stages.tensors import pack_tensors, unpack_tensors
 

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from coterie import __version__
+from coterie.data.arrays import TensorSpec
 from coterie.serving.http.tf_serving import DEFAULT_SIGNATURE, FULL_SIGNATURE, signature_outputs
-from coterie.serving.model import ServedModel, TensorSpec, batching_of
+from coterie.serving.model import ServedModel, batching_of
 
 PLATFORM = "pytorch_coterie"
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration")

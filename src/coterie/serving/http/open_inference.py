@@ -17,6 +17,7 @@ from pydantic import Field, TypeAdapter, ValidationError, with_config
 from typing_extensions import TypedDict
 
 from coterie.config.validation import quoted_value
+from coterie.data.arrays import TensorSpec
 from coterie.serving.http.body import Body
 from coterie.serving.http.json_body import STRICT, explain, parse_json
 from coterie.serving.http.refusal import Refusal
@@ -29,7 +30,7 @@ from coterie.serving.http.tensors import (
     json_from_array,
 )
 from coterie.serving.input_forms import Form, forms_named, input_forms, read_first
-from coterie.serving.model import Arrays, ServedModel, TensorSpec
+from coterie.serving.model import Arrays, ServedModel
 
 MAX_CACHED_BYTES = 4096  # of a JSON part: clients that send binary tensors repeat it
 NUM_CACHED = 256

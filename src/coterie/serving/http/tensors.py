@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.config.validation import quoted_value
+from coterie.data.arrays import DATATYPES
 from coterie.serving.http.refusal import Refusal
-from coterie.serving.model import DATATYPES
 
 Array = NDArray[Any]
 

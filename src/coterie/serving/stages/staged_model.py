@@ -9,7 +9,8 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from coterie.serving.model import Arrays, Batching, TensorSpec
+from coterie.data.arrays import TensorSpec
+from coterie.serving.model import Arrays, Batching
 from coterie.serving.rows import batch_axes, fit_outputs, join_outputs
 from coterie.serving.stages.tensors import pack_tensors, unpack_tensors
 from coterie.serving.torch_model import TorchModel, as_array

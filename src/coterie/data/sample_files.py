@@ -16,15 +16,13 @@ from numpy.typing import NDArray
 
 from coterie.config.installed import require_package
 from coterie.config.text_encoding import parse_legacy_text, parse_text
+from coterie.data.arrays import TensorSpec, fit_array
 from coterie.data.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note_lines, parse_csv
-from coterie.data.image_folders import IMAGES, list_images
+from coterie.data.images import IMAGES, list_images
+from coterie.data.json_samples import parse_json
 from coterie.errors import JobError, quoted
 from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.event_text import join_some, printable
-from coterie.serving.fit_array import fit_array
-from coterie.serving.input_forms import read_in_any_form
-from coterie.serving.json_samples import parse_json
-from coterie.serving.model import ServedModel, TensorSpec
 
 Samples = dict[str, NDArray[Any]]
 
@@ -169,26 +167,6 @@ class FileReader:
             )
 
 
-def read_files(paths: Sequence[Path], model: ServedModel) -> tuple[Samples, list[str]]:
-    """Return the samples of all files in order, and the file of each unless one file was named."""
-    columns = getattr(model, "columns", ())
-    files = [file for path in paths for file in _expand_folder(path)]
-    parts = read_in_any_form(
-        model, files, lambda form: [FileReader(form, columns).read(file) for file in files]
-    )
-    for file, part in zip(files, parts, strict=True):
-        for name, values in part.items():
-            if values.shape[1:] != (first := parts[0][name].shape[1:]):
-                raise JobError(
-                    f"The samples of {file} have the shape {list(values.shape[1:])}, but those of "
-                    f"{files[0]} have {list(first)}. Give these files in separate commands."
-                )
-    joined = {name: np.concatenate([part[name] for part in parts]) for name in parts[0]}
-    sizes = [len(next(iter(part.values()))) for part in parts]
-    origins = [str(file) for file, size in zip(files, sizes, strict=True) for _ in range(size)]
-    return joined, origins if len(paths) > 1 or paths[0].is_dir() else []
-
-
 @contextmanager
 def reading(path: Path) -> Iterator[None]:
     """Name the file in every error that occurs while it is read."""
@@ -231,7 +209,7 @@ def _has_frames(path: Path) -> bool:
         return False
 
 
-def _expand_folder(path: Path) -> list[Path]:
+def expand_folder(path: Path) -> list[Path]:
     if not path.is_dir():
         return [path]
     images, notes = list_images(path, recursive=False)

@@ -1,8 +1,8 @@
 import pytest
 import torch
 
+from coterie.data.datasets import find_images, read_table
 from coterie.errors import JobError
-from coterie.federation.data_files import find_images, read_table
 
 EXPECTED = [[[31.0, 1.5], [40.0, 2.0]], [1, 0]]
 

@@ -10,10 +10,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from coterie.data.arrays import TensorSpec
 from coterie.data.csv_table import TEXT_COLUMN, find_columns
 from coterie.data.table_numbers import readings
 from coterie.errors import JobError
-from coterie.serving.model import TensorSpec
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
 _LINE_END = re.compile(r"\r\n|\r|\n")

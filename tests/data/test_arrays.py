@@ -5,9 +5,8 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from coterie.data.arrays import TensorSpec, fit_array
 from coterie.errors import JobError
-from coterie.serving.fit_array import fit_array
-from coterie.serving.model import TensorSpec
 
 IMAGE = TensorSpec("input", "FP32", (-1, 3, 4, 4))
 

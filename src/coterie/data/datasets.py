@@ -1,0 +1,199 @@
+"""Labelled samples from CSV files, Parquet files and folders of images.
+
+Legend: S samples, C columns.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+import zlib
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+from torch.utils.data import TensorDataset
+
+from coterie.config.installed import require_package
+from coterie.config.text_encoding import parse_legacy_text
+from coterie.data.arrays import convert_numbers
+from coterie.data.csv_table import CsvTable, find_columns, parse_csv
+from coterie.data.images import convert_image, decode_image, list_images
+from coterie.data.sample_files import reading, warn
+from coterie.errors import JobError, quoted
+from coterie.machine.torch_internals import view_base
+from coterie.runs.event_text import join_some
+
+
+def read_table(
+    path: str | Path,
+    columns: Sequence[str],
+    label: str | None = None,
+    classes: Sequence[str] = (),
+    *,
+    dtype: torch.dtype = torch.float32,
+) -> TensorDataset:
+    """Read `columns` as inputs of `dtype`, and a label: one of `classes`, or else a number.
+
+    Other columns are ignored. Skipped rows are reported on stderr. Raises JobError with the line
+    and column of the first wrong cell.
+    """
+    path, wanted = Path(path), [*columns, *filter(None, [label])]
+    # Numbers are parsed in one call, since only together do they show the decimal mark.
+    numeric = columns if classes else wanted
+
+    def as_tensors(numbers_SC: NDArray[Any], table: CsvTable) -> list[Tensor]:
+        tensors = [_convert(numbers_SC[:, : len(columns)], dtype, columns, table)]
+        if label and classes:
+            tensors.append(_classes_in(table.select([label]), classes))
+        elif label:
+            tensors.append(_convert(numbers_SC[:, -1:], torch.float32, [label], table)[:, 0])
+        return tensors
+
+    def parse(text: str) -> list[Tensor]:
+        table = parse_csv(text, wanted, classes=classes).select(wanted)
+        warn(path, table.notes)
+        numbers = table.select(numeric)
+        numbers_SC = numbers.numbers()
+        warn(path, numbers.number_notes())
+        return as_tensors(numbers_SC, table)
+
+    with reading(path):
+        if path.suffix.lower() == ".parquet":
+            tensors = as_tensors(*_read_parquet(path, numeric, wanted[len(numeric) :]))
+        else:
+            tensors = parse_legacy_text(path.read_bytes(), parse)
+    dataset = TensorDataset(*tensors)
+    vars(dataset).update(columns=tuple(columns), classes=tuple(classes))  # for the signature
+    mark_raw(tensors[0])
+    return dataset
+
+
+def _convert(
+    numbers_SC: NDArray[Any], dtype: torch.dtype, names: Sequence[str], table: CsvTable
+) -> Tensor:
+    def locate(index: tuple[int, ...]) -> str:
+        return f"{table.row_word} {table.line_numbers[index[0]]}, column {names[index[1]]}"
+
+    like = torch.empty(0, dtype=torch.float32 if dtype == torch.bfloat16 else dtype)
+    converted_SC = convert_numbers(numbers_SC, like.numpy().dtype, locate)
+    return torch.from_numpy(np.ascontiguousarray(converted_SC)).to(dtype)
+
+
+def _read_parquet(
+    path: Path, numeric: Sequence[str], texts: Sequence[str]
+) -> tuple[NDArray[Any], CsvTable]:
+    """Return the numeric columns as an array, and the others as a table."""
+    require_package("pyarrow", "a Parquet file")
+    from pyarrow import ArrowException, parquet
+
+    try:
+        names = parquet.read_schema(path).names
+        own_names = [names[place] for place in find_columns(names, [*numeric, *texts])]
+        table = parquet.read_table(path, columns=list(dict.fromkeys(own_names)))
+    except ArrowException as error:
+        raise JobError(f"expected a Parquet file, found {quoted(error)}; save it again") from None
+    if not table.num_rows:
+        raise JobError("The table has no rows. Add the samples.")
+    row_numbers = tuple(range(1, table.num_rows + 1))
+
+    def cells(names: Sequence[str]) -> CsvTable:
+        columns = (["" if v is None else str(v) for v in table[n].to_pylist()] for n in names)
+        return CsvTable(
+            tuple(names), tuple(zip(*columns, strict=True)), row_numbers, row_word="row"
+        )
+
+    def numbers(name: str) -> Any:
+        values_S = table[name].to_numpy()
+        if values_S.dtype.kind in "biuf" and np.isfinite(values_S).all():
+            return values_S
+        return cells([name]).numbers()[:, 0]  # decimals and texts, or the error for a gap
+
+    numbers_SC = np.stack([numbers(name) for name in own_names[: len(numeric)]], axis=1)
+    return numbers_SC, replace(cells(own_names[len(numeric) :]), names=tuple(texts))
+
+
+def _classes_in(labels: CsvTable, classes: Sequence[str]) -> Tensor:
+    numbers: dict[str, int] = {}
+    for line, (cell,) in zip(labels.line_numbers, labels.rows, strict=True):
+        if cell not in numbers:
+            place = f"{labels.row_word} {line}, column {labels.names[0]}"
+            numbers[cell] = class_number(cell, classes, place)
+    return torch.tensor([numbers[cell] for (cell,) in labels.rows])
+
+
+def class_number(name: str, classes: Sequence[str], place: str) -> int:
+    """The position of a class, however it is spelled. A number is never taken for a position.
+
+    >>> class_number(" Dog", ["cat", "dog"], "line 2"), class_number("7,0", ["7", "9"], "line 3")
+    (1, 0)
+    """
+    if name in classes:
+        return classes.index(name)
+    known = [_spelling(each) for each in classes]
+    if known.count(_spelling(name)) != 1:
+        raise JobError(
+            f"expected one of the classes {join_some(classes, ', ')}, found {name!r:.60} in "
+            f"{place}; rename it, or leave it out"
+        )
+    return known.index(_spelling(name))
+
+
+def _spelling(name: str) -> str:
+    with suppress(ValueError):
+        return repr(float(name.replace(",", ".")))
+    return unicodedata.normalize("NFC", " ".join(name.split()).casefold())
+
+
+@dataclass(frozen=True)
+class ImageFiles:
+    """Images that are read when they are needed, each with its target if there are any."""
+
+    paths: Sequence[Path]
+    targets: Tensor | None
+    transform: Callable[[Any], Any]
+
+    def __len__(self) -> int:
+        return len(self.paths)
+
+    def __getitem__(self, index: int) -> Any:
+        try:
+            sample = self.transform(decode_image(self.paths[index].read_bytes()))
+        except (JobError, OSError) as error:
+            raise JobError(f"{self.paths[index]}: {quoted(error)}") from None
+        return (sample,) if self.targets is None else (sample, self.targets[index])
+
+
+def find_images(folder: Path) -> list[Path]:
+    """Return the images below a folder, and warn about other files."""
+    images, notes = list_images(folder, recursive=True)
+    warn(folder, notes)
+    return images
+
+
+def pixels(image: Any, shape: Sequence[int]) -> Tensor:
+    """An image in values of 0..1, as (channels, height, width), with one channel or three."""
+    image = convert_image(image, "L" if shape[0] == 1 else "RGB")
+    if min(shape) > 0:
+        image = image.resize((shape[2], shape[1]))
+    return torch.from_numpy(np.atleast_3d(np.array(image, np.float32)) / 255).permute(2, 0, 1)
+
+
+def mark_raw(inputs: Tensor) -> None:
+    """Note that a tensor holds the rows of a file."""
+    vars(view_base(inputs))["raw_checksum"] = _checksum(view_base(inputs))
+
+
+def is_raw(inputs: Tensor) -> bool:
+    """Whether a tensor, or the one of which it is a slice, is as it was read."""
+    whole = view_base(inputs)
+    return "raw_checksum" in vars(whole) and vars(whole)["raw_checksum"] == _checksum(whole)
+
+
+def _checksum(values: Tensor) -> int:
+    return zlib.crc32(values.detach().contiguous().view(torch.uint8).numpy().data)
