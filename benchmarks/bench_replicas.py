@@ -28,8 +28,8 @@ from coterie.machine.throttle import CgroupThrottle
 from coterie.serving.figures import quantile
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.routing import Routing
-from coterie.serving.replicas.wire import Request, answer_from_frames
-from coterie.serving.serve import ReplicaService
+from coterie.serving.replicas.service import ReplicaService
+from coterie.serving.replicas.wire import Request, response_from_frames
 
 CORES = {"replica-0": 0.2, "replica-1": 0.05}
 NUM_CLIENTS = 32
@@ -82,7 +82,7 @@ async def ask_for(pool: ReplicaPool, seconds: float) -> tuple[float, float]:
 
     async def client() -> None:
         while (asked_s := time.monotonic()) < start_s + seconds:
-            answer = answer_from_frames(await pool.ask(request))
+            answer = response_from_frames(await pool.forward(request))
             assert answer.status == 200, answer
             if asked_s > start_s + WARM_UP_S and time.monotonic() < start_s + seconds:
                 latencies_s.append(time.monotonic() - asked_s)

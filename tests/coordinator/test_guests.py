@@ -8,7 +8,7 @@ import pytest
 
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
-from coterie.transport.control.script_messages import ScriptEndedEarly
+from coterie.transport.control.messages import ScriptEndedEarly
 from tests.support.coordinator_harness import PER_SAMPLE_S, SCRIPT_JOB
 
 GUEST = "c"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from coterie.transport.control import messages
-from coterie.transport.control.error_messages import OUT_OF_MEMORY, CodeRaised
+from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised
 from tests.support.coordinator_harness import SCRIPT_JOB
 
 RAISED = CodeRaised(

@@ -7,7 +7,7 @@ import pytest
 from coterie.coordinator.rounds.schedule import issue_block
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
-from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
+from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
 from tests.support.coordinator_harness import SCRIPT_JOB
 
 RAISED = ScriptEndedEarly(reason="the script raised NameError", output="Traceback\nNameError")

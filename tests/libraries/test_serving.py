@@ -8,10 +8,10 @@ import numpy as np
 import pytest
 
 from coterie.errors import JobError
-from coterie.serving.answers import answer_all
 from coterie.serving.choose_batching import generator_batching
 from coterie.serving.export import export_model
 from coterie.serving.open import open_model
+from coterie.serving.predictions import predict_all
 
 transformers = pytest.importorskip("transformers")
 WORDS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "good", "bad", "film"]
@@ -49,7 +49,7 @@ def test_a_token_classifier_does_not_share_batches(tmp_path):
     save(tmp_path, transformers.BertForTokenClassification(config))
     model = open_model(tmp_path, device="cpu")
     assert "padded" in model.batching.obstacle
-    answers = answer_all(model, texts("good", "bad bad film"))
+    answers = predict_all(model, texts("good", "bad bad film"))
     assert [len(answer["output"]) for answer in answers] == [3, 5]
 
 

@@ -12,8 +12,7 @@ from safetensors.torch import load_file
 
 from coterie.errors import JobError
 from coterie.runs.signature import InputTensor, Signature
-from coterie.serving.export import export_model
-from coterie.serving.export_check import check_export
+from coterie.serving.export import check_export, export_model
 from coterie.serving.export_inputs import Cases
 from coterie.serving.open import open_model
 

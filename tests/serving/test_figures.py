@@ -11,7 +11,7 @@ def test_a_report_has_what_happened_since_the_last_one():
     assert report.fields(10.0) is None
     for latency_s in (0.002, 0.004, 0.2):
         figures.num_waiting_rows += 2
-        figures.add_answer(latency_s)
+        figures.add_response(latency_s)
         figures.add_batch(2, 0.001)
     figures.num_by_status[503] += 1
     assert report.fields(10.0) == {

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from coterie.errors import JobError
-from coterie.serving import held_out
+from coterie.serving import predictions as held_out
 
 
 def test_a_task_without_test_samples_needs_a_file(monkeypatch, tmp_path):
@@ -20,7 +20,7 @@ def test_a_task_without_test_samples_needs_a_file(monkeypatch, tmp_path):
     monkeypatch.setattr(held_out, "TorchModel", SimpleNamespace)
     monkeypatch.setattr(held_out, "from_spec", lambda name, spec, root: object())
     with pytest.raises(JobError, match="expected a file with samples, found none"):
-        next(held_out.answer_test_samples(SimpleNamespace(), "pole", tmp_path))
+        next(held_out.predict_test_samples(SimpleNamespace(), "pole", tmp_path))
 
 
 def test_targets_come_from_any_mapping_and_unlabelled_rows_get_no_class():

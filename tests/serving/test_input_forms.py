@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from coterie.errors import JobError
+from coterie.serving.choose_preprocessing import NAMED_PAIRS, PAIRS, TEXTS
 from coterie.serving.http.open_inference import OpenInference
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 from coterie.serving.http.tf_serving import read_predict
-from coterie.serving.huggingface_inputs import NAMED_PAIRS, PAIRS, TEXTS
 from coterie.serving.input_forms import read_files
 
 MODEL = SimpleNamespace(

@@ -13,8 +13,8 @@ from coterie.federation.data_files import read_table
 from coterie.federation.external_client import ExternalClient
 from coterie.federation.own_data import OwnData
 from coterie.federation.owner import OwnerAgent
-from coterie.serving.held_out import answer_test_samples
 from coterie.serving.open import open_model
+from coterie.serving.predictions import predict_test_samples
 from coterie.serving.raw_tables import federated_task, transformed
 from coterie.tasks.supervised import Supervised
 from tests.support.federations import small_job
@@ -97,7 +97,7 @@ def test_predict_transforms_the_test_table_of_a_federated_run(path, tmp_path):
     task, sgd = Supervised("t", model, table(path), table(path)), torch.optim.SGD
     folder = coterie.federate(task, sgd, 2, {"rounds": 1}, 1, runs=tmp_path, show=len).folder
     (folder / "job.yaml").write_text(dump_job(job))
-    found = answer_test_samples(open_model(folder, device="cpu"), str(folder), tmp_path)
+    found = predict_test_samples(open_model(folder, device="cpu"), str(folder), tmp_path)
     expected = coterie.load(folder, device="cpu")(torch.tensor(SCALED)).softmax(1).amax(1)
     assert [each["probability"] for each in found] == pytest.approx(expected.tolist(), abs=1e-4)
 
@@ -106,4 +106,4 @@ def test_predict_asks_for_a_file_if_the_test_data_had_no_name(path, tmp_path):
     task, sgd = Supervised("t", model, table(path), table(path)), torch.optim.SGD
     folder = coterie.federate(task, sgd, 2, {"rounds": 1}, 1, runs=tmp_path, show=len).folder
     with pytest.raises(JobError, match="a file with samples"):
-        next(answer_test_samples(open_model(folder, device="cpu"), str(folder), tmp_path))
+        next(predict_test_samples(open_model(folder, device="cpu"), str(folder), tmp_path))

@@ -12,14 +12,13 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
 from coterie.runs.signature import InputTensor, Signature
-from coterie.serving import answers
+from coterie.serving import predictions
 from coterie.serving.choose_batching import model_batching
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.made_up_inputs import find_outputs
 from coterie.serving.preprocessing import read_tensors, transform_samples
-from coterie.serving.stages.pipeline import with_batching
-from coterie.serving.stages.staged_model import StagedModel
-from coterie.serving.stages.tensors import pack_tensors, unpack_tensors
+from coterie.serving.stages.pipeline import StagedModel, with_batching
+from coterie.serving.stages.stage import pack_tensors, unpack_tensors
 from coterie.serving.torch_model import TorchModel, name_outputs
 from tests.support.asgi import answer_of, ask
 
@@ -210,9 +209,9 @@ def test_a_list_with_an_entry_for_each_sample_loses_none():
     ],
 )
 def test_predictions_for_a_file_do_not_depend_on_where_batches_end(function, expected, monkeypatch):
-    monkeypatch.setattr(answers, "BATCH_SIZE", 2)
+    monkeypatch.setattr(predictions, "BATCH_SIZE", 2)
     rows = np.arange(6, dtype=np.float32).reshape(3, 2)
-    assert [*answers.answer_all(opened(function, (2,)), {"input": rows})] == expected
+    assert [*predictions.predict_all(opened(function, (2,)), {"input": rows})] == expected
 
 
 @pytest.mark.parametrize("name", ["gru", "batch statistics"])

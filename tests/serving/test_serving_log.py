@@ -42,7 +42,7 @@ def test_figures_are_written_while_requests_come(tmp_path, monkeypatch):
     monkeypatch.setattr(serving_log, "REPORT_S", 0.01)
     figures, path = ServingFigures(), tmp_path / "serve-digits" / "events.jsonl"
     with ServingLog.open(tmp_path, "digits") as log, log.reporting(figures):
-        figures.add_answer(0.02)
+        figures.add_response(0.02)
         while "serving" not in path.read_text():
             pass
     (event,) = [event for event in read(path) if event.get("answered")]
@@ -57,10 +57,10 @@ def test_the_speed_of_replicas_is_that_since_the_last_event():
 
     report = ServingReport(FiguresReport(figures), replicas)
     assert report.fields(2.0) is None
-    figures.add_answer(0.02)
+    figures.add_response(0.02)
     assert report.fields(2.0)["replicas"]["a"]["per_s"] == 5
     answered |= {"a": 16}
-    figures.add_answer(0.02)
+    figures.add_response(0.02)
     fields = report.fields(2.0)
     assert {name: each["per_s"] for name, each in fields["replicas"].items()} == {"a": 3, "b": 0}
     assert fields["waiting"] == pytest.approx(4)
@@ -78,7 +78,7 @@ def test_a_request_to_stop_ends_the_server_as_sigterm_does(tmp_path, monkeypatch
 def test_one_event_says_that_requests_have_stopped():
     figures = ServingFigures(version="40")
     report = ServingReport(FiguresReport(figures), dict)
-    figures.add_answer(0.02)
+    figures.add_response(0.02)
     busy, idle, later = (report.fields(2.0) for _ in range(3))
     assert (busy["per_s"], busy["version"], idle["per_s"], later) == (0.5, "40", 0, None)
     merged = serving_log.merge_reports({"a": [busy, idle], "b": [busy]})

@@ -14,8 +14,8 @@ from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_
 from coterie.cli.protect_inputs import check_outputs, recording_reads
 
 if TYPE_CHECKING:
-    from coterie.serving.answers import Answer
     from coterie.serving.open import OpenedModel
+    from coterie.serving.predictions import Prediction
 
 
 @expand_options(ModelOptions)
@@ -39,14 +39,19 @@ def predict(
 ) -> None:
     """Answer the samples of files with a trained model, as a table."""
     with command_output(as_json) as write_output:
-        from coterie.serving.answers import as_csv, as_json_values, check_suffix, write_answers
+        from coterie.serving.predictions import (
+            as_csv,
+            as_json_values,
+            check_suffix,
+            write_predictions,
+        )
 
         if out is not None:
             check_suffix(out)
         is_table = not as_json if out is None else out.suffix.lower() == ".csv"
         model, answers = _predict(source, files or [], options, out, runs, is_table)
         if out is not None:
-            num_answers = write_answers(answers, out)
+            num_answers = write_predictions(answers, out)
             write_output({"path": str(out), "samples": num_answers}, [f"Wrote {out}."])
         elif as_json:
             found = as_json_values(answers)
@@ -62,12 +67,11 @@ def _predict(
     out: Path | None,
     runs: Path,
     is_table: bool,
-) -> tuple[OpenedModel, list[Answer]]:
+) -> tuple[OpenedModel, list[Prediction]]:
     """Return the model and its predictions; raise JobError if `out` is one of their inputs."""
     from coterie.data.images import list_images
-    from coterie.serving.answers import answer_files
-    from coterie.serving.held_out import answer_test_samples
     from coterie.serving.input_forms import read_files
+    from coterie.serving.predictions import predict_files, predict_test_samples
     from coterie.serving.source import Source as ModelSource
 
     outputs = [out] if out is not None else []
@@ -80,9 +84,9 @@ def _predict(
         if is_table:  # A table has no fixed columns for the embeddings of tokens.
             model = getattr(model, "pooled", None) or model
         if files:
-            answers = answer_files(model, *read_files(files, model), files[0])
+            answers = predict_files(model, *read_files(files, model), files[0])
         else:
-            answers = list(answer_test_samples(model, source, runs))
+            answers = list(predict_test_samples(model, source, runs))
     check_outputs(outputs, read)
     return model, answers
 

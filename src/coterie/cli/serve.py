@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from coterie.serving import source as sources
     from coterie.serving.http.access import Access
     from coterie.serving.http.app import ServingApp
-    from coterie.serving.replicas.joined_replicas import Invitation
+    from coterie.serving.replicas.invitation import Invitation
     from coterie.serving.replicas.pool import ReplicaPool
     from coterie.serving.source import Source
     from coterie.transport.control.keys import JoinKey
@@ -62,12 +62,12 @@ def serve(
         from coterie.serving import source as sources
         from coterie.serving.http.access import Access
         from coterie.serving.http.endpoint import Endpoint
-        from coterie.serving.http.loading import answering_probes
+        from coterie.serving.http.server import serving_health_checks
         from coterie.serving.serving_log import ServingLog
 
         access = Access.choose(options.host, options.token_file)
         endpoint = Endpoint.open(options.host, options.port, options.tls_cert, options.tls_key)
-        with answering_probes(endpoint) if options.wait else nullcontext():
+        with serving_health_checks(endpoint) if options.wait else nullcontext():
             if options.wait:
                 wait_until(lambda: _has_weights(source, options.step, runs), f"weights in {source}")
             found = sources.Source.find(source, runs)
@@ -156,7 +156,7 @@ def _application(
 
 def serve_with_replicas(session: ServeSession, source: Source) -> None:
     """Answer requests with several processes, until this one is told to end."""
-    from coterie.serving.serve import ReplicaService
+    from coterie.serving.replicas.service import ReplicaService
 
     options = session.options
     if options.listen and options.use:
@@ -206,7 +206,7 @@ def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
 
 def invite(session: ServeSession, source: Source) -> Invitation | None:
     """Lets other machines join, and says how; None without --listen."""
-    from coterie.serving.replicas.joined_replicas import Invitation
+    from coterie.serving.replicas.invitation import Invitation
 
     options = session.options
     if not options.listen:
@@ -235,9 +235,9 @@ def invite(session: ServeSession, source: Source) -> Invitation | None:
 def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     """Answer requests with one process for each stage, until this one is told to end."""
     from coterie.serving.replacing import NewerModels
+    from coterie.serving.stages.keeper import StageSettings
     from coterie.serving.stages.outline import Outline
-    from coterie.serving.stages.serve import StageService
-    from coterie.serving.stages.serve_pipelines import StageSettings
+    from coterie.serving.stages.service import StageService
     from coterie.serving.stages.weights import MappedWeights
 
     options, invitation = session.options, invite(session, source)
@@ -276,4 +276,4 @@ def stage(
 
         build = partial(build_untrained, sources.Source.find(source, runs), options.model)
         worker = StageWorker(build, options.device)
-        asyncio.run(CallAnswerer(*read_parent(), name).run(worker.answer))
+        asyncio.run(CallAnswerer(*read_parent(), name).run(worker.respond))

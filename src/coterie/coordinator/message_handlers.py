@@ -35,9 +35,13 @@ from coterie.planner.cost.throughput import Throughput
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
-from coterie.transport.control.error_messages import CodeRaised
-from coterie.transport.control.messages import SERVER
-from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
+from coterie.transport.control.messages import (
+    SERVER,
+    CodeRaised,
+    ScriptEndedEarly,
+    SharedValue,
+    TrackersWanted,
+)
 from coterie.world import Device, Layer, Link
 
 MAX_SKIPPED_ROUNDS = 3  # in a row

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from coterie.config.task_specs import BUDGETS
 from coterie.coordinator.state.run_state import Run
-from coterie.transport.control.state_messages import CHUNK_BYTES, MAX_CHUNK_BYTES
+from coterie.transport.control.messages import CHUNK_BYTES, MAX_CHUNK_BYTES
 
 LARGE_STATE_BYTES = 32 << 20
 BYTES_PER_PARAMETER = 16  # weights, agreed parameters, and two moments of an optimizer

@@ -9,8 +9,7 @@ from __future__ import annotations
 from coterie.config.job import Job
 from coterie.coordinator.rounds.standby import find_successor
 from coterie.coordinator.state.run_state import Run
-from coterie.transport.control.error_messages import OUT_OF_MEMORY, CodeRaised
-from coterie.transport.control.messages import Stop
+from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised, Stop
 
 
 def handle_raised(run: Run, name: str, raised: CodeRaised) -> None:

@@ -7,7 +7,7 @@ from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
 from coterie.tracebacks import split_traceback
 from coterie.transport.control import messages
-from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
+from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
 
 ScriptMessage = (
     messages.UserEpochStarted

@@ -65,7 +65,7 @@ class _Request:
     inputs: Arrays
     num_rows: int
     batch_key: Hashable  # requests with the same one can share a batch; None runs alone
-    answer: asyncio.Future[Outputs]
+    future: asyncio.Future[Outputs]
     result: Outputs | Exception | None = None
 
 
@@ -119,13 +119,13 @@ class Batcher:
         if not self._is_gathering:
             self._is_gathering = True
             self._loop.call_soon(self._gather, 0)
-        return request.answer
+        return request.future
 
     def drop_abandoned(self) -> None:
         """Forget the waiting requests whose futures are done, such as by being cancelled."""
         with self._taking:
-            num_rows = sum(each.num_rows for each in self._waiting if each.answer.done())
-            self._waiting = deque(each for each in self._waiting if not each.answer.done())
+            num_rows = sum(each.num_rows for each in self._waiting if each.future.done())
+            self._waiting = deque(each for each in self._waiting if not each.future.done())
         self._rows_added -= num_rows
         self._figures.num_waiting_rows -= num_rows
 
@@ -160,8 +160,8 @@ class Batcher:
             with self._taking:
                 stalled = [*self._taken, *self._waiting]
             for request in stalled:
-                if not request.answer.done():
-                    request.answer.set_exception(Stalled())
+                if not request.future.done():
+                    request.future.set_exception(Stalled())
             self.drop_abandoned()
         self._on_hang(not was_hung)
 
@@ -198,7 +198,7 @@ class Batcher:
         requests = self._take_batch()
         start_s = time.perf_counter()
         for group in _groups(requests):
-            self._answer(group)
+            self._predict_group(group)
         return requests, time.perf_counter() - start_s
 
     def _take_batch(self) -> list[_Request]:
@@ -219,7 +219,7 @@ class Batcher:
             self._rows_taken += num_rows
         return requests
 
-    def _answer(self, requests: Sequence[_Request]) -> None:
+    def _predict_group(self, requests: Sequence[_Request]) -> None:
         """Set the results of requests that share a batch."""
         first = requests[0]
         try:
@@ -240,7 +240,7 @@ class Batcher:
                 first.result = error
                 return
             for request in requests:  # one of them may be at fault; the others get their answers
-                self._answer([request])
+                self._predict_group([request])
 
     def _predict_request(self, request: _Request, inputs: Outputs) -> Outputs:
         """The outputs for all rows, predicted a batch at a time where that is possible."""
@@ -249,7 +249,7 @@ class Batcher:
             return self._call(model, inputs)
         parts = []
         for start in range(0, request.num_rows, self._max_rows):
-            if request.answer.done():
+            if request.future.done():
                 raise Unavailable("The client has left.")
             rows = {name: array[start : start + self._max_rows] for name, array in inputs.items()}
             parts.append(self._call(model, rows))
@@ -280,12 +280,12 @@ class Batcher:
         self._recent_s = SPEED_DECAY * self._recent_s + seconds
         self._note_speed(requests, num_rows, seconds)
         for request in requests:
-            if request.answer.done():  # its client has left
+            if request.future.done():  # its client has left
                 continue
             if isinstance(request.result, Exception):
-                request.answer.set_exception(request.result)
+                request.future.set_exception(request.result)
             elif request.result is not None:
-                request.answer.set_result(request.result)
+                request.future.set_result(request.result)
 
     def _note_speed(self, requests: Sequence[_Request], num_rows: int, seconds: float) -> None:
         """Remember which batches are quick."""

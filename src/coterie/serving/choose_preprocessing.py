@@ -4,28 +4,49 @@ from __future__ import annotations
 
 import functools
 import inspect
+import sys
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
 from coterie.config.use_spec import UseSpec
-from coterie.data.images import ImageTransform
+from coterie.data.arrays import TensorSpec
+from coterie.data.images import ImageTransform, convert_image, decode_image
 from coterie.errors import JobError, quoted
+from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
-from coterie.serving.huggingface import IMAGES, TOKENS, load_tokenizer, tokenizer_name
-from coterie.serving.huggingface_inputs import choose_image_inputs, tokenize_texts
+from coterie.serving import huggingface
+from coterie.serving.huggingface import (
+    IMAGES,
+    MASK,
+    SEGMENTS,
+    TOKENS,
+    load_tokenizer,
+    tokenizer_name,
+)
+from coterie.serving.model import Arrays
 from coterie.serving.preprocessing import (
     Preprocessing,
     SampleTransform,
+    as_text,
     read_tensors,
     transform_samples,
 )
+from coterie.serving.sentence_embeddings import SentenceEncoder, TextSettings
 from coterie.serving.source import Source
-from coterie.tasks.data_signature import find_image_modes, find_transform
+from coterie.tasks.data_signature import INPUT, find_image_modes, find_transform
 from coterie.tasks.kinds import from_spec
 from coterie.tasks.references import instantiate, resolve
+
+TEXT, TEXT_PAIR = "text", "text_pair"  # as in the pipelines of transformers
+TEXTS = (TensorSpec(INPUT, "BYTES", (-1,), "text"),)
+PAIRS = (TensorSpec(INPUT, "BYTES", (-1, 2), "text"),)
+NAMED_PAIRS = tuple(TensorSpec(name, "BYTES", (-1,), "text") for name in (TEXT, TEXT_PAIR))
+IMAGE_FILES = (TensorSpec(INPUT, "BYTES", (-1,), "image"),)
 
 
 def choose_preprocessing(
@@ -82,3 +103,88 @@ def _transform_of_data(source: Source) -> tuple[SampleTransform, tuple[str, ...]
     if found is None:
         raise JobError(f"expected test data with a transform, found none; {remedy}")
     return found, modes
+
+
+def tokenize_texts(
+    tokenizer: Any, module: nn.Module, signature: Signature, columns: Sequence[str] | None = None
+) -> Preprocessing:
+    """Texts or text pairs, which a tokenizer turns into a batch. Two `columns` are a pair."""
+    if len(columns or ()) > 2:
+        raise JobError(
+            f"A tokenizer reads one text or a pair, but {len(columns or ())} columns are named. "
+            "Name one or two columns."
+        )
+    is_encoder = isinstance(module, SentenceEncoder)
+    settings = module.settings if isinstance(module, SentenceEncoder) else TextSettings()
+    max_tokens = settings.max_tokens or huggingface.max_tokens(module, tokenizer)
+    names = {each.name for each in signature.inputs}
+    if huggingface.accepts(module, MASK):  # Padding needs a mask, even if training had none.
+        names.add(MASK)
+    options = {"return_token_type_ids": SEGMENTS in names} if TOKENS in names else {}
+
+    def prepare(inputs: Arrays) -> Mapping[str, Tensor]:
+        first, *second = ([as_text(raw) for raw in each] for each in _text_columns(inputs))
+        encoded = tokenizer(
+            [settings.apply(text) for text in first],
+            *second,
+            padding=len(first) > 1,
+            truncation=max_tokens is not None,
+            max_length=max_tokens,
+            return_tensors="pt",
+            **options,
+        )
+        return {name: ids for name, ids in encoded.items() if name in names or TOKENS not in names}
+
+    if len(columns or ()) == 2:
+        return Preprocessing(PAIRS, prepare, (NAMED_PAIRS,), max_tokens)
+    return Preprocessing(TEXTS, prepare, () if is_encoder else (PAIRS, NAMED_PAIRS), max_tokens)
+
+
+def _text_columns(inputs: Arrays) -> list[Any]:
+    if INPUT not in inputs:
+        return [inputs[TEXT], inputs[TEXT_PAIR]]
+    return [inputs[INPUT]] if inputs[INPUT].ndim == 1 else [*inputs[INPUT].T]
+
+
+def choose_image_inputs(
+    source: Source, module: nn.Module, signature: Signature, use: UseSpec
+) -> Preprocessing:
+    """Image files for a model that has an image processor. Pixel values are always accepted.
+
+    A run may have been trained with other preprocessing than that of its pretrained model, so it
+    uses that model's processor only if `use.content` asks for images.
+    """
+    tensors = read_tensors(signature)
+    has_processor = source.is_huggingface and any(source.path.glob("*processor_config.json"))
+    if use.content != "image" and (use.content or not has_processor):
+        return tensors
+    try:
+        name = huggingface.tokenizer_name(module) or str(source.path)
+        processor = huggingface.load_image_processor(name, source.root)
+    except JobError as error:
+        if use.content == "image":
+            raise
+        print(f"{WARNING_PREFIX}The model accepts only pixel_values. {error}", file=sys.stderr)
+        return tensors
+    is_grey = signature.inputs[0].shape[:1] == (1,)
+    mode = use.image_mode or ("L" if is_grey else "RGB")
+
+    def process(raw: Any) -> Mapping[str, Tensor]:
+        image = convert_image(decode_image(raw), mode)
+        # The processor would take the height of a tiny image for its channels.
+        layout = {"input_data_format": "channels_last"} if image.height in (1, 3) else {}
+        return dict(processor(images=image, return_tensors="pt", **layout))
+
+    def prepare(inputs: Arrays) -> Any:
+        if INPUT not in inputs:
+            return tensors.prepare(inputs)
+        # A processor pads a batch to its largest image, which would change the other predictions.
+        samples = [process(raw) for raw in inputs[INPUT]]
+        if len({sample[huggingface.IMAGES].shape for sample in samples}) > 1:
+            raise JobError(
+                "The model's image processor gives these images different sizes, so they cannot "
+                "share a batch. Send them one at a time."
+            )
+        return {name: torch.cat([sample[name] for sample in samples]) for name in samples[0]}
+
+    return Preprocessing(IMAGE_FILES, prepare, (tensors.inputs,))

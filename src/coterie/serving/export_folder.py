@@ -15,8 +15,8 @@ from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import fork_random_state
 from coterie.machine.torch_internals import uncompiled
 from coterie.serving import huggingface
-from coterie.serving.answers import writing
 from coterie.serving.load import TrainedModel
+from coterie.serving.predictions import writing
 from coterie.serving.sentence_embeddings import sentence_files
 from coterie.tasks.huggingface import base_model
 

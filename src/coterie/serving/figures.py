@@ -27,7 +27,7 @@ class ServingFigures:
     num_waiting_rows: int = 0
     version: str = ""  # of the weights that answer, where it is known
 
-    def add_answer(self, latency_s: float) -> None:
+    def add_response(self, latency_s: float) -> None:
         """Count an answered request, from its last byte to its answer."""
         self.num_by_status[200] += 1
         self.latency_counts[bisect_left(LATENCY_LIMITS_S, latency_s)] += 1

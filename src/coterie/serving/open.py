@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,18 +18,17 @@ from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError
 from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
-from coterie.runs.signature import Signature
+from coterie.runs.signature import InputTensor, Signature
 from coterie.runs.stored_weights import BEST
 from coterie.serving import huggingface
 from coterie.serving.choose_batching import generator_batching, model_batching
 from coterie.serving.choose_preprocessing import choose_preprocessing
-from coterie.serving.guess_input import guess_signature
 from coterie.serving.load import ModelSource, TrainedModel, load_trained, with_served_actions
 from coterie.serving.made_up_inputs import find_outputs
 from coterie.serving.sentence_embeddings import EMBEDDING, SentenceEncoder, with_pooling
 from coterie.serving.source import Source
 from coterie.serving.torch_model import TorchModel
-from coterie.tasks.data_signature import describe_data
+from coterie.tasks.data_signature import INPUT, describe_data
 from coterie.tasks.kinds import from_spec
 
 OpenedModel = TorchModel | huggingface.TextGenerator
@@ -163,3 +162,39 @@ def _logits(trained: TrainedModel, outputs: tuple[TensorSpec, ...]) -> frozenset
         case TaskSpec() | SeparateTask() as spec if spec.loss.call in CLASS_LOSSES:
             return frozenset(classes)
     return frozenset(classes if huggingface.is_classifier(trained.module) else ())
+
+
+def guess_signature(module: nn.Module, shape: Sequence[int] | None = None) -> Signature:
+    """One input, of the given shape or that of the first layer with weights.
+
+    >>> guess_signature(nn.Sequential(nn.Flatten(), nn.Linear(784, 10))).inputs[0].shape
+    (784,)
+    >>> guess_signature(nn.Conv2d(3, 8, 3)).inputs[0].shape
+    (3, -1, -1)
+    """
+    first = next((part for part in module.modules() if _input_shape(part) is not None), None)
+    datatype = "INT64" if isinstance(first, nn.Embedding) else "FP32"
+    found = tuple(shape) if shape is not None else first and _input_shape(first)
+    if not found:
+        raise JobError(
+            f"expected to see from its first layer what {type(module).__name__} reads, found none "
+            "that tells it; give the shape of one input, as --use shape=[3,32,32]"
+        )
+    return Signature(inputs=(InputTensor(name=INPUT, datatype=datatype, shape=found),))
+
+
+def _input_shape(part: nn.Module) -> tuple[int, ...] | None:
+    match part:
+        case nn.Linear():
+            return (part.in_features,)
+        case nn.Conv1d():
+            return (part.in_channels, -1)
+        case nn.Conv2d():
+            return (part.in_channels, -1, -1)
+        case nn.Conv3d():
+            return (part.in_channels, -1, -1, -1)
+        case nn.RNNBase():
+            return (-1, part.input_size)
+        case nn.Embedding():
+            return (-1,)
+    return None

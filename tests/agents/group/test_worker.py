@@ -15,8 +15,8 @@ from coterie.training.learner import LearnerSetup
 from coterie.training.sample_order import SampleOrder
 from coterie.training.snapshot import MODEL_FILE
 from coterie.transport.control import messages
-from coterie.transport.control.error_messages import OUT_OF_MEMORY, CodeRaised
 from coterie.transport.control.file_chunks import FileAssembler
+from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised
 
 
 def test_a_block_is_learned_together_and_reported(env: Any) -> None:

@@ -28,9 +28,8 @@ from coterie.launch.choose_trainer import script_job
 from coterie.machine.cpu_quota import CpuGrant
 from coterie.runs.best_weights import BEST_FILE, known_value
 from coterie.transport.control import messages
-from coterie.transport.control.error_messages import OUT_OF_MEMORY, CodeRaised
 from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.script_messages import ScriptEndedEarly
+from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised, ScriptEndedEarly
 
 HEAD = """
 import sys

@@ -6,7 +6,7 @@ import pytest
 
 from coterie.errors import JobError
 from coterie.serving.http.access import Access
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 
 
 def test_a_missing_token_file_is_made_once_for_its_owner_only(tmp_path):

@@ -8,8 +8,8 @@ import zlib
 
 import pytest
 
-from coterie.serving.http.body import BodyReader, ClientLeft
-from coterie.serving.http.refusal import EarlyRefusal, Refusal
+from coterie.serving.http.body import BodyReader
+from coterie.serving.http.response import ClientLeft, EarlyRefusal, Refusal
 
 
 def read(reader, chunks, headers=(), is_whole=True):

@@ -18,8 +18,8 @@ from coterie.serving import batching
 from coterie.serving.http import server as server_module
 from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.http.endpoint import Endpoint
-from coterie.serving.http.loading import answering_probes
 from coterie.serving.http.open_inference import highest_classes
+from coterie.serving.http.server import serving_health_checks
 from coterie.serving.replicas import replica
 from tests.support.asgi import SumModel, answer_of, ask
 from tests.support.http_server import BODY, PREDICT, Waiting, serving, status
@@ -146,14 +146,14 @@ def test_a_replica_ends_when_its_model_hangs(monkeypatch):
             on_hang(True)
             await asyncio.sleep(60)
 
-    monkeypatch.setattr(replica, "LAST_ANSWERS_S", 0)
+    monkeypatch.setattr(replica, "LAST_RESPONSES_S", 0)
     with pytest.raises(CoterieError, match="hangs"):
         asyncio.run(hang())
 
 
 def test_a_server_without_a_model_is_live_and_becomes_ready_with_one():
     endpoint, has_started = Endpoint.open("127.0.0.1", 0), threading.Event()
-    with answering_probes(endpoint):
+    with serving_health_checks(endpoint):
         assert [status(endpoint.port, path) for path in ("/livez", "/readyz")] == [200, 503]
         assert "waiting" in json.load(post(endpoint.port).getresponse())["error"]
         server = server_module.Server(ServingApp(SumModel()), endpoint, has_started.set)

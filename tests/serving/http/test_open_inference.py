@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from coterie.serving.http.open_inference import OpenInference
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 from tests.support.asgi import SumModel
 
 

@@ -9,7 +9,7 @@ import shutil
 
 import pytest
 
-from coterie.serving.http.page import page_answer
+from coterie.serving.http.routes import page_response
 from tests.support.asgi import SumModel
 from tests.support.http_server import serving
 
@@ -17,7 +17,7 @@ CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
 
 
 def test_only_the_script_of_the_page_may_run():
-    page = page_answer()
+    page = page_response()
     (script,) = re.findall(rb"<script>(.*?)</script>", page.body, re.DOTALL)
     digest = base64.b64encode(hashlib.sha256(script).digest())
     policy = dict(page.headers)[b"content-security-policy"]

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
 from coterie.data.arrays import DATATYPES
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import (
     array_from_binary,
     array_from_json,

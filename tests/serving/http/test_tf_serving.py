@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from coterie.data.arrays import TensorSpec
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 from coterie.serving.http.tf_serving import read_predict, write_predictions
 from tests.support.asgi import SumModel
 

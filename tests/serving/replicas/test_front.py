@@ -11,12 +11,12 @@ import pytest
 
 from coterie.errors import JobError
 from coterie.serving.http.access import Access
-from coterie.serving.http.answer import CLIENT_LEFT, WATCH
 from coterie.serving.http.app import ServingApp
 from coterie.serving.http.body import BodyReader
+from coterie.serving.http.response import CLIENT_LEFT, WATCH
 from coterie.serving.replicas.front import FrontApp
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.replica import answer
+from coterie.serving.replicas.replica import respond
 from coterie.transport.data.calls import CallLost
 from tests.support.asgi import SumModel, ask
 
@@ -37,7 +37,7 @@ class Replicas:
         if name in self.losses:
             self.losses.remove(name)
             raise CallLost(name, self.was_sent)
-        return await answer(self.app, frames)
+        return await respond(self.app, frames)
 
     @asynccontextmanager
     async def open(self):

@@ -8,7 +8,7 @@ from dataclasses import replace
 from coterie.serving.http.app import Limits
 from coterie.serving.replicas.joined import JoinedReplica
 from coterie.serving.replicas.model_files import ModelFiles
-from coterie.serving.replicas.wire import Request, answer_from_frames
+from coterie.serving.replicas.wire import Request, response_from_frames
 from tests.support.asgi import SumModel
 
 
@@ -19,8 +19,8 @@ def test_a_newer_model_replaces_the_one_before():
     async def run():
         for version in ("1", "2"):
             frames = ModelFiles(version, "", {"best.safetensors": b"..."}).frames()
-            assert await replica.answer(frames) == [version.encode()]
-            answer = answer_from_frames(await replica.answer(described.frames()))
+            assert await replica.respond(frames) == [version.encode()]
+            answer = response_from_frames(await replica.respond(described.frames()))
             assert f'"versions":["{version}"]'.encode() in answer.body
 
     asyncio.run(run())

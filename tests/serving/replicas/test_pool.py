@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.transport.data.calls import CallLost
 
@@ -28,7 +28,7 @@ def ask(names, losses, was_sent=True):
         for name in names:
             pool.join(name)
         try:
-            return await pool.ask(["?"])
+            return await pool.forward(["?"])
         finally:
             assert [each["open"] for each in pool.figures().values()] == [0] * len(names)
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 
 from coterie.serving.http.app import ServingApp
-from coterie.serving.replicas.replica import answer
-from coterie.serving.replicas.wire import Request, answer_from_frames
+from coterie.serving.replicas.replica import respond
+from coterie.serving.replicas.wire import Request, response_from_frames
 from tests.support.asgi import SumModel
 
 
 def answered(*request):
-    return answer_from_frames(
-        asyncio.run(answer(ServingApp(SumModel()), Request(*request).frames()))
+    return response_from_frames(
+        asyncio.run(respond(ServingApp(SumModel()), Request(*request).frames()))
     )
 
 

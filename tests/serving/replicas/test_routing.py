@@ -51,7 +51,7 @@ def answers_per_s(machines, choose, num_clients=32, seconds=20.0, warm_s=2.0, ro
         answered, machine.batch = machine.batch, []
         num_answers += len(answered) * (now_s > warm_s)
         for _ in answered:
-            routing.loads[name].end(now_s, was_answered=True)
+            routing.loads[name].end(now_s, has_response=True)
         if machine.waiting:
             heapq.heappush(ends, (now_s + machine.next_batch_s(), name))
         for _ in answered:
@@ -100,12 +100,12 @@ def test_an_idle_replica_that_was_slow_once_is_tried_again():
     routing.join("b")
     for name, seconds in {"a": 1.0, "b": 0.1}.items():
         routing.loads[name].begin(0.0)
-        routing.loads[name].end(seconds, was_answered=True)
+        routing.loads[name].end(seconds, has_response=True)
     chosen = []
     for now_s in range(2, 60):
         chosen.append(routing.choose())
         routing.loads[chosen[-1]].begin(now_s)
-        routing.loads[chosen[-1]].end(now_s + 0.1, was_answered=True)
+        routing.loads[chosen[-1]].end(now_s + 0.1, has_response=True)
     assert chosen[0] == "b"
     assert "a" in chosen
 
@@ -130,7 +130,7 @@ def test_a_single_client_reaches_a_faster_machine_that_joins_later():
         chosen.append(name := routing.choose())
         routing.loads[name].begin(now_s)
         now_s += {"device": 0.9, "cloud": 0.1}[name]
-        routing.loads[name].end(now_s, was_answered=True)
+        routing.loads[name].end(now_s, has_response=True)
     assert set(chosen[5:]) == {"cloud"}
 
 
@@ -144,7 +144,7 @@ def mean_time_s(sites, per_s, choose):
         now_s += chance.expovariate(per_s)
         while ends and ends[0][0] < now_s:
             end_s, name = heapq.heappop(ends)
-            routing.loads[name].end(end_s, was_answered=True)
+            routing.loads[name].end(end_s, has_response=True)
         site = by_name[name := choose(routing, now_s)]
         routing.loads[name].begin(now_s)
         free_s[name] = max(free_s[name], now_s) + chance.uniform(0.8, 1.2) / site.served_per_s

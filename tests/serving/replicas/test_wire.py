@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.serving.http.answer import Answer
-from coterie.serving.replicas.wire import Request, answer_frames, answer_from_frames
+from coterie.serving.http.response import Response
+from coterie.serving.replicas.wire import Request, response_frames, response_from_frames
 
 
 @pytest.mark.parametrize("path", ["/", "/v2/models/a b/infer", "/line\nbreak", "/é"])
@@ -16,5 +16,5 @@ def test_requests_are_the_same_after_the_way(path, headers):
 
 
 def test_answers_are_the_same_after_the_way():
-    answer = Answer(b"{}", b"text/html", [(b"retry-after", b"1")], 503)
-    assert answer_from_frames([memoryview(frame) for frame in answer_frames(answer)]) == answer
+    answer = Response(b"{}", b"text/html", [(b"retry-after", b"1")], 503)
+    assert response_from_frames([memoryview(frame) for frame in response_frames(answer)]) == answer

@@ -15,9 +15,9 @@ from safetensors.torch import save_file
 from coterie.serving.open import open_model
 from coterie.serving.source import Source
 from coterie.serving.stages.outline import Outline, build_untrained
+from coterie.serving.stages.pipeline import StagedModel
 from coterie.serving.stages.remote_stage import RemoteStage
 from coterie.serving.stages.stage import StageWorker
-from coterie.serving.stages.staged_model import StagedModel
 from coterie.serving.stages.weights import MappedWeights
 
 NETS = """
@@ -80,7 +80,7 @@ def saved_run(tmp_path, monkeypatch):
 async def answer_in_stages(source, outline, workers, inputs):
     weights = MappedWeights.open(source, "best", outline.model.module)
     names = [layer.name for layer in outline.chain]
-    stages = [RemoteStage(name, lambda name, f: workers[name].answer(f)) for name in workers]
+    stages = [RemoteStage(name, lambda name, f: workers[name].respond(f)) for name in workers]
     for index, (stage, layers) in enumerate(zip(stages, [names[:1], names[1:]], strict=True)):
         *_, layers_s = await stage.measure_layers(outline)
         assert [seconds > 0 for seconds in layers_s] == [True] * len(names)

@@ -11,8 +11,8 @@ import torch
 
 from coterie.data.arrays import TensorSpec
 from coterie.serving.model import Batching
-from coterie.serving.stages.staged_model import StagedModel
-from coterie.serving.stages.tensors import pack_tensors, unpack_tensors
+from coterie.serving.stages.pipeline import StagedModel
+from coterie.serving.stages.stage import pack_tensors, unpack_tensors
 
 
 def test_parts_follow_one_another_and_come_back_in_order():

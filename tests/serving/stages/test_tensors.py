@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from coterie.serving.stages.tensors import pack_tensors, unpack_tensors
+from coterie.serving.stages.stage import pack_tensors, unpack_tensors
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.int64, torch.bool])

@@ -29,12 +29,12 @@ from coterie.transport.control.messages import (
     Goodbye,
     Heartbeat,
     RunFailed,
+    SharedValue,
     StateChunk,
     Stop,
     WhoAreYou,
 )
-from coterie.transport.control.script_messages import SharedValue
-from coterie.transport.control.unsent_limit import MAX_UNSENT_BYTES
+from coterie.transport.control.sockets import MAX_UNSENT_BYTES
 from coterie.transport.data.relay import RelayServer, ServerTransport
 
 DEADLINE_S = 20.0  # bounds a test that hangs; none waits for it otherwise

@@ -24,6 +24,7 @@ from coterie.transport.control.encoding import (
 from coterie.transport.control.messages import (
     AgentMessage,
     Block,
+    CodeRaised,
     CoordinatorMessage,
     DataWarning,
     Dismissal,
@@ -50,20 +51,22 @@ from coterie.transport.control.messages import (
     RoundSkipped,
     RunFailed,
     Scores,
+    ScriptEndedEarly,
     ScriptOutput,
     SendState,
+    SharedValue,
     StateChunk,
     StateCopied,
     StepProfile,
     Stop,
     TaskReady,
+    TrackersWanted,
     UserEpochStarted,
     UserLoopEnded,
     Welcome,
     WhoAreYou,
     WireMessage,
 )
-from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue
 
 Decode = Callable[[list[bytes]], Any]
 
@@ -113,6 +116,9 @@ FROM_AGENT: list[WireMessage] = [
     DataWarning(text="ink is left out"),
     Goodbye(),
     LeaveRequest(),
+    SharedValue(key="seed", value="7"),
+    TrackersWanted(trackers=["tensorboard"]),
+    CodeRaised(reason="ValueError: no", place="task.py:3"),
 ]
 BLOCK = Block(
     term=2,
@@ -144,6 +150,7 @@ FROM_COORDINATOR: list[WireMessage] = [
     Dismissal(),
     STATE,
     Heartbeat(),
+    SharedValue(key="seed", value="7"),
 ]
 ENCODED = [(decode_from_agent, m) for m in FROM_AGENT]
 ENCODED += [(decode_from_coordinator, m) for m in FROM_COORDINATOR]
@@ -161,11 +168,6 @@ def messages_of(side: Any) -> set[type]:
     return set(get_args(union))
 
 
-def agent_messages() -> set[type]:
-    """All that an agent of this test sends; those of scripts have a module of their own."""
-    return messages_of(AgentMessage) | {ScriptEndedEarly}
-
-
 def with_fields(message: WireMessage, **fields: Any) -> list[bytes]:
     """The frames of a message with some fields replaced, as another program could."""
     head, *rest = encode(message)
@@ -180,7 +182,7 @@ def test_messages_survive_encoding(decode: Decode, message: WireMessage) -> None
 
 
 def test_every_kind_of_message_is_tested() -> None:
-    assert {type(m) for m in FROM_AGENT} == agent_messages()
+    assert {type(m) for m in FROM_AGENT} == messages_of(AgentMessage)
     assert {type(m) for m in FROM_COORDINATOR} == messages_of(CoordinatorMessage)
 
 
@@ -285,7 +287,7 @@ def test_values_of_similar_types_are_rejected(fields: dict[str, Any]) -> None:
 
 def test_each_side_accepts_only_messages_of_the_other() -> None:
     both = messages_of(AgentMessage) & messages_of(CoordinatorMessage)
-    assert both == {StateChunk, Heartbeat}
+    assert both == {StateChunk, Heartbeat, SharedValue}
     for decode, messages in (
         (decode_from_agent, FROM_COORDINATOR),
         (decode_from_coordinator, FROM_AGENT),
@@ -337,7 +339,7 @@ def test_damaged_messages_raise_only_bad_message(
         decoded = decode_from_agent([damaged, *rest])
     except BadMessage:
         return
-    assert type(decoded) in agent_messages()
+    assert type(decoded) in messages_of(AgentMessage)
 
 
 class Trap:

@@ -11,8 +11,7 @@ from coterie.runs.best_weights import BEST_FILE, BestScore
 from coterie.runs.file_data import FileData, copy_parts
 from coterie.training.serialization import tensor_parts
 from coterie.transport.control.file_chunks import split_file
-from coterie.transport.control.messages import StateChunk
-from coterie.transport.control.state_messages import CHUNK_BYTES
+from coterie.transport.control.messages import CHUNK_BYTES, StateChunk
 
 MAX_WAIT_S = 600.0  # at the end of a script, for a slow link
 

@@ -21,9 +21,9 @@ from coterie.transport.control.messages import (
     Membership,
     RoundReport,
     RunFailed,
+    SharedValue,
     WireMessage,
 )
-from coterie.transport.control.script_messages import SharedValue
 from coterie.transport.data.pipeline import PipelineTransport, WaitContext
 from coterie.transport.data.process_group import PeerToPeerTransport
 from coterie.transport.data.relay import ServerTransport

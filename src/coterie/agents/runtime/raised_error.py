@@ -16,7 +16,7 @@ from coterie.tasks.remedies import remedy_for
 from coterie.tracebacks import root_of, traceback_of
 from coterie.training.learner import ModelLearner
 from coterie.training.user_loop import ScriptRaised
-from coterie.transport.control.error_messages import OUT_OF_MEMORY, CodeRaised
+from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised
 
 MAX_REASON_CHARS, MAX_TRACEBACK_CHARS = 500, 20_000
 

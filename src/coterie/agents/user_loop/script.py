@@ -58,10 +58,11 @@ from coterie.transport.control.messages import (
     Hello,
     JobRefused,
     RunFailed,
+    ScriptEndedEarly,
     ScriptOutput,
+    TrackersWanted,
     WireMessage,
 )
-from coterie.transport.control.script_messages import ScriptEndedEarly, TrackersWanted
 
 MAX_LINE_CHARS = 2000
 MAX_OUTPUT_CHARS = 8000  # of a script that ended, to report

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from coterie.config.text_encoding import decode_text
 from coterie.errors import JobError
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 from coterie.transport.control.keys import write_secret
 
 # Names that only this machine or its network gives; others belong to whoever owns the domain.

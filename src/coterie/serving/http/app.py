@@ -18,21 +18,23 @@ from coterie.serving.batching import Batcher, Unavailable
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http import tf_serving
 from coterie.serving.http.access import Access
-from coterie.serving.http.answer import (
-    OCTETS,
-    Answer,
-    Send,
-)
-from coterie.serving.http.body import BodyReader, Message, Receive
-from coterie.serving.http.exchange import send_or_refuse
+from coterie.serving.http.body import BodyReader
 from coterie.serving.http.metrics import render_metrics
 from coterie.serving.http.open_inference import InferPlan, OpenInference
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import (
+    OCTETS,
+    Message,
+    Receive,
+    Refusal,
+    Response,
+    Send,
+    send_or_refuse,
+)
 from coterie.serving.http.routes import (
     OPEN_PATHS,
     RequestHeaders,
     Routes,
-    health_answer,
+    health_response,
     model_routes,
     server_routes,
     unknown_path,
@@ -95,9 +97,9 @@ class ServingApp:
         if scope["type"] != "http":
             await self._live(receive, send)
             return
-        await send_or_refuse(self._answer(scope, receive), scope, self.figures, receive, send)
+        await send_or_refuse(self._respond(scope, receive), scope, self.figures, receive, send)
 
-    async def _answer(self, scope: Message, receive: Receive) -> Answer:
+    async def _respond(self, scope: Message, receive: Receive) -> Response:
         path, headers = scope["path"], dict(scope["headers"])
         if prefix := scope.get("root_path"):  # under which a proxy serves the application
             path = path.removeprefix(prefix.rstrip("/")) or "/"
@@ -142,7 +144,7 @@ class ServingApp:
 
     async def _infer(
         self, protocol: OpenInference, model: ServedModel, headers: RequestHeaders, receive: Receive
-    ) -> Answer:
+    ) -> Response:
         """Answer a request of the Open Inference Protocol."""
         body = await self._bodies.read(headers, receive)
         start_s = time.perf_counter()
@@ -151,15 +153,17 @@ class ServingApp:
             outputs = await self._predict(_model_for(plan, model), inputs)
         finally:
             self._bodies.release(body)
-        answer, json_bytes = protocol.write(plan, outputs)
-        self.figures.add_answer(time.perf_counter() - start_s)
+        response, json_bytes = protocol.write(plan, outputs)
+        self.figures.add_response(time.perf_counter() - start_s)
         if json_bytes is None:
-            return Answer(answer)
-        return Answer(answer, OCTETS, ((b"inference-header-content-length", b"%d" % json_bytes),))
+            return Response(response)
+        return Response(
+            response, OCTETS, ((b"inference-header-content-length", b"%d" % json_bytes),)
+        )
 
     async def _predict_rows(
         self, model: ServedModel, headers: RequestHeaders, receive: Receive
-    ) -> Answer:
+    ) -> Response:
         """Answer a request as TensorFlow Serving does."""
         body = await self._bodies.read(headers, receive)
         start_s = time.perf_counter()
@@ -168,11 +172,11 @@ class ServingApp:
             outputs = await self._predict(model, request.inputs)
         finally:
             self._bodies.release(body)
-        answer = tf_serving.write_predictions(
+        response = tf_serving.write_predictions(
             outputs, model, request.is_by_row, request.num_rows, request.signature
         )
-        self.figures.add_answer(time.perf_counter() - start_s)
-        return Answer(answer)
+        self.figures.add_response(time.perf_counter() - start_s)
+        return Response(response)
 
     def _all_routes(self, model: ServedModel) -> Routes:
         infer = partial(self._infer, OpenInference(model), model)
@@ -186,11 +190,11 @@ class ServingApp:
     def _is_live(self) -> bool:
         return not self.is_hung
 
-    def _readiness(self) -> Answer:
-        return health_answer("ready", self.is_ready and not self.is_hung)
+    def _readiness(self) -> Response:
+        return health_response("ready", self.is_ready and not self.is_hung)
 
-    def _metrics(self) -> Answer:
-        return Answer(*render_metrics(self.figures, self.model))
+    def _metrics(self) -> Response:
+        return Response(*render_metrics(self.figures, self.model))
 
     async def _live(self, receive: Receive, send: Send) -> None:
         """Begin and end with the server."""

@@ -4,23 +4,16 @@ from __future__ import annotations
 
 import tempfile
 import zlib
-from collections.abc import Awaitable, Callable, Mapping, MutableMapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any
 
-from coterie.serving.http.refusal import EarlyRefusal, Refusal
+from coterie.serving.http.response import ClientLeft, EarlyRefusal, Receive, Refusal
 
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
 Body = bytes | bytearray
 
 MAX_UNSTATED_BYTES = 1 << 20  # in memory, of a body without a length; more waits on disk
 COMPRESSIONS = (b"gzip", b"deflate")
 ANY_HEADER = 32 + zlib.MAX_WBITS  # of gzip or zlib, as the first bytes say
-
-
-class ClientLeft(Exception):
-    """The client closed the connection before its request was whole."""
 
 
 @dataclass

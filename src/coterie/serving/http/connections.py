@@ -21,16 +21,17 @@ from uvicorn.protocols.http.httptools_impl import (
     HttpToolsProtocol,
 )
 
-from coterie.serving.http.answer import (
+from coterie.serving.http.response import (
     CLIENT_LEFT,
     WATCH,
     WRITE_AT_ONCE,
-    Answer,
-    answer_headers,
-    refusal_answer,
+    Headers,
+    Message,
+    Refusal,
+    Response,
+    error_response,
+    response_headers,
 )
-from coterie.serving.http.body import Message
-from coterie.serving.http.refusal import Headers, Refusal
 
 MAX_TURNS = 256  # requests in progress, once there are more connections than that
 MAX_TURN_WAIT_S = 2.0  # after which a request is refused
@@ -93,10 +94,12 @@ class Connection(HttpToolsProtocol):
         self._head_without_upgrade = b"\r\n".join([first, *lines, b"", b""])
 
     def _refuse_invalid(self) -> None:
-        answer = refusal_answer(Refusal(400, "The request is not valid HTTP/1.1."))
-        headers = answer_headers(answer.content_type, len(answer.body), [(b"connection", b"close")])
+        response = error_response(Refusal(400, "The request is not valid HTTP/1.1."))
+        headers = response_headers(
+            response.content_type, len(response.body), [(b"connection", b"close")]
+        )
         lines = [b"%b: %b\r\n" % header for header in headers]
-        self.transport.write(b"".join([STATUS_LINE[400], *lines, b"\r\n", answer.body]))
+        self.transport.write(b"".join([STATUS_LINE[400], *lines, b"\r\n", response.body]))
         self.transport.close()
 
     def _watch(self, is_watching: bool) -> None:
@@ -108,16 +111,16 @@ class Connection(HttpToolsProtocol):
         self.scope[WRITE_AT_ONCE] = self.write_at_once  # type: ignore[literal-required]
         self.scope[WATCH] = self._watch  # type: ignore[literal-required]
 
-    def write_at_once(self, scope: Message, answer: Answer) -> bool:
+    def write_at_once(self, scope: Message, response: Response) -> bool:
         """Write a prediction as one packet, with a head that is kept; False if it is no usual one.
 
         Two packets, and a check of each header each time, cost more than a small model.
         """
         cycle = self.cycle
-        is_usual = answer.status == 200 and scope["method"] == "POST" and not self.pipeline
+        is_usual = response.status == 200 and scope["method"] == "POST" and not self.pipeline
         if not is_usual or not cycle.keep_alive or cycle.disconnected or self.flow.write_paused:
             return False
-        body, content_type, headers, _ = answer
+        body, content_type, headers, _ = response
         head = _head(tuple(cycle.default_headers), content_type, tuple(headers), len(body))
         if head is None:
             return False
@@ -176,7 +179,7 @@ def _head(
     server_headers: Headers, content_type: bytes, headers: Headers, num_bytes: int
 ) -> bytes | None:
     """The head of a successful answer; None if uvicorn would refuse a header."""
-    lines = [*server_headers, *answer_headers(content_type, num_bytes, headers)]
+    lines = [*server_headers, *response_headers(content_type, num_bytes, headers)]
     if any(HEADER_RE.search(name) or HEADER_VALUE_RE.search(value) for name, value in lines):
         return None
     return b"".join([STATUS_LINE[200], *(b"%b: %b\r\n" % line for line in lines), b"\r\n"])
@@ -190,7 +193,7 @@ class _Parked(asyncio.BufferedProtocol):
     transport: asyncio.Transport
     since_s: float  # its last answer, or the first byte of its request
     first: bytearray = field(default_factory=lambda: bytearray(1))
-    is_asking: bool = False
+    has_request: bool = False
 
     data_received = None  # or uvloop keeps that of the protocol before, and so the protocol
 
@@ -199,8 +202,8 @@ class _Parked(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         self.transport.pause_reading()
-        self.is_asking, self.since_s = True, asyncio.get_running_loop().time()
-        self.turns.ask(self)
+        self.has_request, self.since_s = True, asyncio.get_running_loop().time()
+        self.turns.request_turn(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.turns.parked.discard(self)
@@ -215,10 +218,10 @@ class Turns:
     parked: set[_Parked] = field(default_factory=set)
     has_ended: bool = False
     _waiting: deque[_Parked] = field(default_factory=deque)
-    _asking: set[Connection] = field(default_factory=set)
+    _active: set[Connection] = field(default_factory=set)
     _refused: set[Connection] = field(default_factory=set)
 
-    def ask(self, parked: _Parked) -> None:
+    def request_turn(self, parked: _Parked) -> None:
         """A request has begun."""
         if parked.first in ONLY_READING:
             asyncio.get_running_loop().call_soon(self._wake, parked)
@@ -229,15 +232,15 @@ class Turns:
 
     def end_turn(self, connection: Connection) -> None:
         """Pass on the turn of a connection, if it has one."""
-        if connection in self._asking or connection in self._refused:
-            self._asking.discard(connection)
+        if connection in self._active or connection in self._refused:
+            self._active.discard(connection)
             self._refused.discard(connection)
             self._give_turns()
 
     def check_silence(self, max_silence_s: float) -> None:
         """Close connections that were silent for so long, and refuse requests that are overdue."""
         since_s = asyncio.get_running_loop().time() - max_silence_s
-        for parked in [p for p in self.parked if p.since_s < since_s and not p.is_asking]:
+        for parked in [p for p in self.parked if p.since_s < since_s and not p.has_request]:
             parked.transport.close()
         self._give_turns()
 
@@ -249,12 +252,12 @@ class Turns:
 
     def _give_turns(self) -> None:
         overdue_s = asyncio.get_running_loop().time() - MAX_TURN_WAIT_S
-        while self._waiting and len(self._asking) + len(self._refused) < 2 * MAX_TURNS:
-            has_room = len(self._asking) < MAX_TURNS
+        while self._waiting and len(self._active) + len(self._refused) < 2 * MAX_TURNS:
+            has_room = len(self._active) < MAX_TURNS
             if not has_room and self._waiting[0].since_s > overdue_s:
                 return
             if (connection := self._wake(self._waiting.popleft())) is not None:
-                (self._asking if has_room else self._refused).add(connection)
+                (self._active if has_room else self._refused).add(connection)
                 if not has_room:
                     connection.app = self.refuse
 
@@ -263,10 +266,10 @@ class Turns:
             return None
         self.parked.remove(parked)
         connection = self.make_connection()
-        connection.is_reading = parked.is_asking
+        connection.is_reading = parked.has_request
         connection.connection_made(parked.transport)
         _switch(parked.transport, connection)
-        if parked.is_asking:
+        if parked.has_request:
             connection.data_received(bytes(parked.first))
         return connection
 

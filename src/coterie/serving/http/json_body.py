@@ -10,7 +10,7 @@ from pydantic_core import from_json
 
 from coterie.config.validation import quoted_value
 from coterie.serving.http.body import Body
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 
 STRICT = ConfigDict(strict=True)  # a number in quotes is no number
 

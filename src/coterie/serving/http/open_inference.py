@@ -20,7 +20,7 @@ from coterie.config.validation import quoted_value
 from coterie.data.arrays import TensorSpec
 from coterie.serving.http.body import Body
 from coterie.serving.http.json_body import STRICT, explain, parse_json
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import (
     Array,
     array_from_binary,
@@ -186,10 +186,10 @@ class OpenInference:
             else:
                 tensor["data"] = json_from_array(array.reshape(-1))
             described.append(tensor)
-        answer = {**self._head, "outputs": described}
+        response = {**self._head, "outputs": described}
         if plan.id:
-            answer["id"] = plan.id
-        text = orjson.dumps(answer, option=orjson.OPT_SERIALIZE_NUMPY)
+            response["id"] = plan.id
+        text = orjson.dumps(response, option=orjson.OPT_SERIALIZE_NUMPY)
         return (b"".join((text, *binary)), len(text)) if binary else (text, None)
 
     def _write_binary(self, plan: InferPlan, outputs: Arrays) -> tuple[bytes, int]:

@@ -23,7 +23,7 @@ _TENSOR = {
     },
     "required": ["name", "datatype", "shape"],
 }
-_INFER_ANSWER = {
+_INFER_RESPONSE = {
     "type": "object",
     "properties": {
         "model_name": {"type": "string"},
@@ -63,10 +63,10 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
             "description": f"Bodies have at most {max_body_bytes:,} bytes.",
         },
         "paths": {
-            f"{v2}/infer": {"post": infer | _answers(_INFER_ANSWER, "400", "413", "503")},
+            f"{v2}/infer": {"post": infer | _responses(_INFER_RESPONSE, "400", "413", "503")},
             f"{v1}:predict": {
                 "post": _request("Predict, as TensorFlow Serving does", _ROWS)
-                | _answers({"type": "object"}, "400", "413", "503")
+                | _responses({"type": "object"}, "400", "413", "503")
             },
             v2: _read("Inputs and outputs of the model"),
             f"{v2}/ready": _read("Whether the model can answer"),
@@ -92,10 +92,10 @@ def _request(summary: str, schema: dict[str, Any]) -> dict[str, Any]:
 
 
 def _read(summary: str, content_type: str = "application/json") -> dict[str, Any]:
-    return {"get": {"summary": summary, **_answers({}, content_type=content_type)}}
+    return {"get": {"summary": summary, **_responses({}, content_type=content_type)}}
 
 
-def _answers(
+def _responses(
     schema: dict[str, Any], *refusals: str, content_type: str = "application/json"
 ) -> dict[str, Any]:
     error = {"application/json": {"schema": {"$ref": f"{SCHEMAS}Error"}}}

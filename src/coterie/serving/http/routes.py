@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from importlib.resources import files
 from typing import Any
 
 import orjson
 
 from coterie.serving.http import descriptions
-from coterie.serving.http.answer import Answer, json_answer
-from coterie.serving.http.body import Receive
 from coterie.serving.http.openapi import describe_api
-from coterie.serving.http.page import page_answer
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Receive, Refusal, Response, json_response
 from coterie.serving.model import ServedModel
 
 RequestHeaders = Mapping[bytes, bytes]
-Handler = Callable[[RequestHeaders, Receive], Awaitable[Answer]]
+Handler = Callable[[RequestHeaders, Receive], Awaitable[Response]]
 Routes = dict[str, dict[str, Handler]]  # by path, then by method
 
 LIVE_PATHS = ("/v2/health/live", "/livez", "/healthz")
@@ -25,23 +25,25 @@ READY_PATHS = ("/v2/health/ready", "/readyz")
 # Probes have no token, and the page asks for it.
 OPEN_PATHS = frozenset({"/", *LIVE_PATHS, *READY_PATHS})
 
+HTML = b"text/html; charset=utf-8"
 
-def reading(answer: Callable[[], Answer]) -> dict[str, Handler]:
+
+def reading(response: Callable[[], Response]) -> dict[str, Handler]:
     """The methods of a path that is only read."""
 
-    async def handle(headers: RequestHeaders, receive: Receive) -> Answer:
-        return answer()
+    async def handle(headers: RequestHeaders, receive: Receive) -> Response:
+        return response()
 
     return {"GET": handle, "HEAD": handle}
 
 
-def health_answer(key: str, is_healthy: bool, **more: str) -> Answer:
+def health_response(key: str, is_healthy: bool, **more: str) -> Response:
     """The answer to a health check.
 
-    >>> health_answer("ready", False)[::3]
+    >>> health_response("ready", False)[::3]
     (b'{"ready":false}', 503)
     """
-    return json_answer({**more, key: is_healthy}, 200 if is_healthy else 503)
+    return json_response({**more, key: is_healthy}, 200 if is_healthy else 503)
 
 
 def model_routes(
@@ -54,8 +56,8 @@ def model_routes(
     """The paths of a model in both protocols, each also with its version."""
 
     def described(value: Mapping[str, Any]) -> dict[str, Handler]:
-        answer = json_answer(value)
-        return reading(lambda: answer)
+        response = json_response(value)
+        return reading(lambda: response)
 
     routes: Routes = {}
     for version in ("", f"/versions/{model.version}"):
@@ -63,7 +65,7 @@ def model_routes(
         routes |= {
             f"{v2}/infer": {"POST": infer},
             f"{v2}": described(descriptions.describe_model(model)),
-            f"{v2}/ready": reading(lambda: health_answer("ready", is_live(), name=model.name)),
+            f"{v2}/ready": reading(lambda: health_response("ready", is_live(), name=model.name)),
             f"{v2}/config": described(descriptions.describe_configuration(model, max_batch)),
             f"{v1}:predict": {"POST": predict},
             f"{v1}": described(descriptions.describe_status(model)),
@@ -75,16 +77,16 @@ def model_routes(
 def server_routes(
     model: ServedModel,
     max_body_bytes: int,
-    readiness: Callable[[], Answer],
-    metrics: Callable[[], Answer],
+    readiness: Callable[[], Response],
+    metrics: Callable[[], Response],
     is_live: Callable[[], bool] = lambda: True,
 ) -> Routes:
     """The paths that any server has."""
     index = [{"name": model.name, "version": model.version, "state": "READY"}]
-    listed = reading(lambda: Answer(orjson.dumps(index)))
-    alive = reading(lambda: health_answer("live", is_live()))
-    server = json_answer(descriptions.describe_server())
-    page, api = page_answer(), json_answer(describe_api(model, max_body_bytes))
+    listed = reading(lambda: Response(orjson.dumps(index)))
+    alive = reading(lambda: health_response("live", is_live()))
+    server = json_response(descriptions.describe_server())
+    page, api = page_response(), json_response(describe_api(model, max_body_bytes))
     return {
         "/": reading(lambda: page),
         "/openapi.json": reading(lambda: api),
@@ -117,3 +119,21 @@ def unknown_path(path: str, model: ServedModel) -> Refusal:
         f"expected a path such as /v2/models/{model.name}/infer, found {path!r:.80}; all are in "
         "/openapi.json",
     )
+
+
+def page_response() -> Response:
+    """The page; nothing runs or loads on it except what it holds itself."""
+    page = files("coterie.serving.http").joinpath("page.html").read_bytes()
+    (script,) = re.findall(rb"<script>(.*?)</script>", page, re.DOTALL)
+    digest = base64.b64encode(hashlib.sha256(script).digest()).decode()
+    policy = (
+        f"default-src 'none'; script-src 'sha256-{digest}'; style-src 'unsafe-inline'; "
+        "img-src blob: data:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
+        "frame-ancestors 'none'"
+    )
+    headers = [
+        (b"content-security-policy", policy.encode()),
+        (b"referrer-policy", b"no-referrer"),
+        (b"x-content-type-options", b"nosniff"),
+    ]
+    return Response(page, HTML, headers)

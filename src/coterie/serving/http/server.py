@@ -17,11 +17,17 @@ from uvicorn.server import HANDLED_SIGNALS
 
 from coterie.runs.liveness import mark_alive
 from coterie.serving.figures import ServingFigures
-from coterie.serving.http.answer import Send, refusal_answer, send_answer
-from coterie.serving.http.body import Message, Receive
 from coterie.serving.http.connections import MAX_TURN_WAIT_S, Connection, Turns
 from coterie.serving.http.endpoint import Endpoint
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import (
+    Message,
+    Receive,
+    Refusal,
+    Send,
+    error_response,
+    send_response,
+)
+from coterie.serving.http.routes import LIVE_PATHS, READY_PATHS, health_response
 
 # Longer than proxies keep idle connections (60 s), so that they never use one that is closed.
 MAX_SILENCE_S = 65
@@ -30,6 +36,8 @@ CHECK_S = 1.0
 HAND_OVER_S = 1  # in which clients learn that the server ends, while it still answers them
 MIN_NEW_OBJECTS = 20_000  # before the garbage collector looks at them
 BACKLOG = 1 << 14  # the system may allow less
+
+NO_MODEL = "The server is waiting for its model. Try again when /readyz answers with 200."
 
 
 class Application(Protocol):
@@ -132,7 +140,7 @@ class Server(uvicorn.Server):
         """Answer a request that has not had its turn in time."""
         self._app.figures.num_by_status[503] += 1
         text = f"expected a turn within {MAX_TURN_WAIT_S:g} s, found too many requests; try again"
-        await send_answer(refusal_answer(Refusal(503, text, [(b"retry-after", b"1")])), send)
+        await send_response(error_response(Refusal(503, text, [(b"retry-after", b"1")])), send)
 
     def _serve_client(self, client: socket.socket) -> None:
         """Answer a client that the listener has not taken any more."""
@@ -181,3 +189,42 @@ def _signals_end_only_the_server() -> Iterator[None]:
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)
+
+
+async def respond_without_model(scope: Message, receive: Receive, send: Send) -> None:
+    """The ASGI application of a server that waits."""
+    if scope["path"] in LIVE_PATHS:
+        response = health_response("live", True)
+    elif scope["path"] in READY_PATHS:
+        response = health_response("ready", False)
+    else:
+        response = error_response(Refusal(503, NO_MODEL, [(b"retry-after", b"1")]))
+    # A connection that stayed open would be cut when the real server takes over.
+    await send_response(
+        response._replace(headers=(*response.headers, (b"connection", b"close"))), send
+    )
+
+
+@contextmanager
+def serving_health_checks(endpoint: Endpoint) -> Iterator[None]:
+    """Answer in a thread, until the context ends or a server takes the endpoint over."""
+    config = uvicorn.Config(
+        respond_without_model,
+        ws="none",
+        lifespan="off",
+        log_config=None,
+        log_level="error",
+        access_log=False,
+        server_header=False,
+        timeout_graceful_shutdown=1,
+        ssl_certfile=endpoint.certificate,
+        ssl_keyfile=endpoint.key,
+    )
+    server = uvicorn.Server(config)
+    endpoint.sock.listen()
+    thread = threading.Thread(target=server.run, args=([endpoint.sock.dup()],), daemon=True)
+    thread.start()
+    with endpoint.stand_in:
+        endpoint.stand_in.callback(thread.join)
+        endpoint.stand_in.callback(setattr, server, "should_exit", True)
+        yield

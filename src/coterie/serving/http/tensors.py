@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from coterie.config.validation import quoted_value
 from coterie.data.arrays import DATATYPES
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 
 Array = NDArray[Any]
 

@@ -18,7 +18,7 @@ from coterie.config.validation import quoted_value
 from coterie.data.arrays import TensorSpec
 from coterie.serving.http.json_body import parse_json
 from coterie.serving.http.open_inference import check_shape
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import Array, array_from_json, json_from_array
 from coterie.serving.input_forms import forms_named, input_forms, read_first
 from coterie.serving.model import Arrays, ServedModel
@@ -129,8 +129,8 @@ def _write(arrays: Arrays, is_by_row: bool, as_json: Callable[[Array], Any]) -> 
         ]
     else:
         values = {name: as_json(array) for name, array in arrays.items()}
-    answer = {"predictions" if is_by_row else "outputs": values}
-    return orjson.dumps(answer, option=orjson.OPT_SERIALIZE_NUMPY)
+    response = {"predictions" if is_by_row else "outputs": values}
+    return orjson.dumps(response, option=orjson.OPT_SERIALIZE_NUMPY)
 
 
 def _json_with_tokens(array: Array) -> Any:

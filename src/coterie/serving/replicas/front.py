@@ -14,16 +14,18 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.access import Access
-from coterie.serving.http.answer import (
-    Answer,
-    Send,
-)
-from coterie.serving.http.body import BodyReader, Message, Receive
-from coterie.serving.http.exchange import send_or_refuse
+from coterie.serving.http.body import BodyReader
 from coterie.serving.http.metrics import render_page, request_metrics
-from coterie.serving.http.routes import LIVE_PATHS, OPEN_PATHS, READY_PATHS, health_answer
+from coterie.serving.http.response import (
+    Message,
+    Receive,
+    Response,
+    Send,
+    send_or_refuse,
+)
+from coterie.serving.http.routes import LIVE_PATHS, OPEN_PATHS, READY_PATHS, health_response
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.wire import Request, answer_from_frames
+from coterie.serving.replicas.wire import Request, response_from_frames
 
 # What replicas need not know: the front has checked it.
 DROPPED_HEADERS = frozenset({b"host", b"authorization", b"content-length", b"connection"})
@@ -55,19 +57,19 @@ class FrontApp:
         if scope["type"] != "http":
             await self._live(receive, send)
             return
-        await send_or_refuse(self._answer(scope, receive), scope, self.figures, receive, send)
+        await send_or_refuse(self._respond(scope, receive), scope, self.figures, receive, send)
 
-    async def _answer(self, scope: Message, receive: Receive) -> Answer:
+    async def _respond(self, scope: Message, receive: Receive) -> Response:
         path, headers = scope["path"], dict(scope["headers"])
         assert self.pool is not None, "a server begins before it answers"
         if path in LIVE_PATHS:
-            return health_answer("live", bool(self.pool.routing.loads) or not self.pool.hung)
+            return health_response("live", bool(self.pool.routing.loads) or not self.pool.hung)
         if path in READY_PATHS:
-            return health_answer("ready", self.is_ready and bool(self.pool.routing.loads))
+            return health_response("ready", self.is_ready and bool(self.pool.routing.loads))
         if path not in OPEN_PATHS:
             self._access.check(headers)
         if path == "/metrics":
-            return Answer(*render_page(self._metrics))
+            return Response(*render_page(self._metrics))
         compression = headers.pop(b"content-encoding", None)  # undone by the replica
         body = await self._bodies.read(headers, receive)
         start_s = time.perf_counter()
@@ -76,15 +78,15 @@ class FrontApp:
             kept.append((b"content-encoding", compression))
         try:
             request = Request(scope["method"], path, kept, body)
-            *frames, version = await self.pool.ask(request.frames(), request.was_predicted)
+            *frames, version = await self.pool.forward(request.frames(), request.was_predicted)
         finally:
             self._bodies.release(body)
-        answer, self.figures.version = answer_from_frames(frames), bytes(version).decode()
-        if answer.status != 200:
-            self.figures.num_by_status[answer.status] += 1
+        response, self.figures.version = response_from_frames(frames), bytes(version).decode()
+        if response.status != 200:
+            self.figures.num_by_status[response.status] += 1
         elif scope["method"] == "POST":
-            self.figures.add_answer(time.perf_counter() - start_s)
-        return answer
+            self.figures.add_response(time.perf_counter() - start_s)
+        return response
 
     def _metrics(self) -> Iterator[Metric]:
         yield from request_metrics(self.figures, self._model)
@@ -94,16 +96,16 @@ class FrontApp:
         )
         retries.add_metric([self._model], self.pool.num_retries)
         yield retries
-        answers = CounterMetricFamily(
+        responses = CounterMetricFamily(
             "coterie_replica_answers", "Answers of each replica.", labels=["model", "replica"]
         )
         waiting = GaugeMetricFamily(
             "coterie_replica_open", "Requests that a replica has now.", labels=["model", "replica"]
         )
         for name, figures in self.replica_figures().items():
-            answers.add_metric([self._model, name], figures["answered"])
+            responses.add_metric([self._model, name], figures["answered"])
             waiting.add_metric([self._model, name], figures["open"])
-        yield answers
+        yield responses
         yield waiting
 
     async def _live(self, receive: Receive, send: Send) -> None:

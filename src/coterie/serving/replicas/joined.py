@@ -18,7 +18,7 @@ from coterie.serving.http.app import Limits, ServingApp
 from coterie.serving.model import ServedModel
 from coterie.serving.open import open_model
 from coterie.serving.replicas.model_files import LOAD, ModelFiles
-from coterie.serving.replicas.replica import answer, ending_on_hang
+from coterie.serving.replicas.replica import ending_on_hang, respond
 from coterie.serving.source import Source
 from coterie.serving.stages.outline import build_untrained
 from coterie.serving.stages.stage import StageWorker
@@ -37,11 +37,11 @@ class JoinedReplica:
     on_hang: Callable[[bool], object] = lambda is_hung: None
     _app: ServingApp | None = field(default=None, init=False)
 
-    async def answer(self, frames: Sequence[Any]) -> Sequence[Any]:
+    async def respond(self, frames: Sequence[Any]) -> Sequence[Any]:
         """Open the model in some frames, or answer a forwarded request."""
         if bytes(frames[0]) != LOAD:
             assert self._app is not None, "the server asks only who has a model"
-            return await answer(self._app, frames)
+            return await respond(self._app, frames)
         model = await asyncio.to_thread(self.open_model, ModelFiles.from_frames(frames))
         if self._app is None:
             self._app = ServingApp(model, self.limits)
@@ -70,7 +70,7 @@ def run_joined_replica(
         async with ending_on_hang() as on_hang:
             if isinstance(worker, JoinedReplica):
                 worker.on_hang = on_hang
-            await CallAnswerer(offer["address"], key, name, [ABOUT], forwarder).run(worker.answer)
+            await CallAnswerer(offer["address"], key, name, [ABOUT], forwarder).run(worker.respond)
 
     asyncio.run(run())
     return "the server has ended"

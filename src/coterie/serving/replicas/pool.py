@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from coterie.serving.batching import Stalled
-from coterie.serving.http.refusal import Refusal
+from coterie.serving.http.response import Refusal
 from coterie.serving.replicas.routing import Routing
 from coterie.serving.replicas.wire import Frames
 from coterie.transport.data.calls import CallLost
@@ -63,7 +63,7 @@ class ReplicaPool:
             for name, load in list(self.routing.loads.items())
         }
 
-    async def ask(self, request: Frames, is_timed: Callable[[Frames], bool] = bool) -> Frames:
+    async def forward(self, request: Frames, is_timed: Callable[[Frames], bool] = bool) -> Frames:
         """The answer of the replica that is expected to be first; Refusal if there is none.
 
         `is_timed` tells whether an answer shows the speed of its replica.
@@ -71,17 +71,17 @@ class ReplicaPool:
         lost: list[str] = []
         while len(lost) < MAX_LOST:
             name = await self._choose(lost)
-            load, was_answered = self.routing.loads[name], False
+            load, has_response = self.routing.loads[name], False
             load.begin(time.monotonic())
             try:
-                answer = await self._call(name, request)
-                was_answered = is_timed(answer)
-                return answer
+                response = await self._call(name, request)
+                has_response = is_timed(response)
+                return response
             except CallLost as error:
                 if error.was_sent:
                     lost.append(name)
             finally:
-                load.end(time.monotonic(), was_answered)
+                load.end(time.monotonic(), has_response)
             self.num_retries += 1
         raise Refusal(
             502, f"expected an answer, found that {' and '.join(lost)} ended while computing it"

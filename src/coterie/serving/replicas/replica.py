@@ -14,14 +14,13 @@ from uvicorn.loops.auto import auto_loop_factory
 
 from coterie.errors import CoterieError
 from coterie.machine.parent_process import die_with_parent
-from coterie.serving.http.answer import JSON, Answer
 from coterie.serving.http.app import ServingApp
-from coterie.serving.http.body import Message
-from coterie.serving.replicas.wire import Frames, Request, answer_frames
+from coterie.serving.http.response import JSON, Message, Response
+from coterie.serving.replicas.wire import Frames, Request, response_frames
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.data.calls import CallAnswerer
 
-LAST_ANSWERS_S = 0.5  # in which a replica whose model hangs sends its refusals
+LAST_RESPONSES_S = 0.5  # in which a replica whose model hangs sends its refusals
 
 
 def run_replica(
@@ -32,7 +31,7 @@ def run_replica(
 
     async def run() -> None:
         async with ending_on_hang() as app.on_hang:
-            await CallAnswerer(address, key, name, [about], forwarder).run(partial(answer, app))
+            await CallAnswerer(address, key, name, [about], forwarder).run(partial(respond, app))
 
     with asyncio.Runner(loop_factory=auto_loop_factory()) as runner:  # the quickest there is
         runner.run(run())
@@ -43,7 +42,9 @@ async def ending_on_hang() -> AsyncIterator[Callable[[bool], None]]:
     """A callback for `on_hang` that ends the context, since only a new process cures a hang."""
 
     def on_hang(is_hung: bool) -> None:
-        deadline.reschedule(asyncio.get_running_loop().time() + LAST_ANSWERS_S if is_hung else None)
+        deadline.reschedule(
+            asyncio.get_running_loop().time() + LAST_RESPONSES_S if is_hung else None
+        )
 
     try:
         async with asyncio.timeout(None) as deadline:
@@ -70,7 +71,7 @@ def read_parent() -> tuple[str, JoinKey]:
     return address, JoinKey.parse(key)
 
 
-async def answer(app: ServingApp, frames: Frames) -> Frames:
+async def respond(app: ServingApp, frames: Frames) -> Frames:
     """The application's answer to a forwarded request, and the version of its model."""
     request = Request.from_frames(frames)
     start: Message = {}
@@ -90,5 +91,5 @@ async def answer(app: ServingApp, frames: Frames) -> Frames:
     headers = dict(start["headers"])
     content_type = headers.pop(b"content-type", JSON)
     headers.pop(b"content-length", None)
-    answered = Answer(b"".join(parts), content_type, [*headers.items()], start["status"])
-    return *answer_frames(answered), app.model.version.encode()
+    response = Response(b"".join(parts), content_type, [*headers.items()], start["status"])
+    return *response_frames(response), app.model.version.encode()

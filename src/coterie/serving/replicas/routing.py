@@ -28,7 +28,7 @@ class ReplicaLoad:
     sent_s: deque[tuple[float, bool]] = field(default_factory=deque)  # and whether it was alone
     alone_s: float = math.inf  # of a request that waits for no other, with its way there and back
     busy_s: float = 0.0  # with open requests, until the last answer; both decay alike
-    recent_answers: float = 0.0
+    recent_responses: float = 0.0
     since_s: float = 0.0  # the last answer, or the first request after a pause
     num_answered: int = 0  # in all
     slowdown: float = 1.0  # of recent requests, against one alone
@@ -43,7 +43,7 @@ class ReplicaLoad:
     @property
     def answer_s(self) -> float | None:
         """The measured time for each answer under its load; None before the first."""
-        return self.busy_s / self.recent_answers if self.recent_answers else None
+        return self.busy_s / self.recent_responses if self.recent_responses else None
 
     def begin(self, now_s: float) -> None:
         """A request was sent to it."""
@@ -51,9 +51,9 @@ class ReplicaLoad:
             self.since_s = now_s
         self.sent_s.append((now_s, not self.sent_s))
 
-    def end(self, now_s: float, was_answered: bool) -> None:
+    def end(self, now_s: float, has_response: bool) -> None:
         """A prediction was answered, about in order; or a request says nothing of its speed."""
-        if not was_answered:
+        if not has_response:
             self.sent_s.pop()
             return
         sent_s, was_alone = self.sent_s.popleft()
@@ -61,7 +61,7 @@ class ReplicaLoad:
         self.alone_s = min(seconds, (self.alone_s + seconds) / 2 if was_alone else self.alone_s)
         self.slowdown += 0.1 * (seconds / self.alone_s - self.slowdown)
         self.busy_s = DECAY * self.busy_s + now_s - self.since_s
-        self.recent_answers = DECAY * self.recent_answers + 1
+        self.recent_responses = DECAY * self.recent_responses + 1
         self.since_s = now_s
         self.num_answered += 1
 
@@ -74,7 +74,7 @@ class ReplicaLoad:
     def try_again(self) -> None:
         """Let its next answer count far more than all before."""
         self.patience = min(2 * self.patience, MAX_PATIENCE)
-        self.busy_s, self.recent_answers = 0.1 * (self.answer_s or 0.0), 0.1
+        self.busy_s, self.recent_responses = 0.1 * (self.answer_s or 0.0), 0.1
 
 
 @dataclass
@@ -86,7 +86,7 @@ class Routing:
     (None, None)
     >>> for name, seconds in {"fast": 1.0, "slow": 4.0}.items():
     ...     routing.loads[name].begin(0.0)
-    ...     routing.loads[name].end(seconds, was_answered=True)
+    ...     routing.loads[name].end(seconds, has_response=True)
     >>> chosen = []
     >>> for _ in range(5):
     ...     chosen.append(routing.choose())

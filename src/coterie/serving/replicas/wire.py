@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from coterie.serving.http.answer import Answer
+from coterie.serving.http.response import Response
 
 Frames = Sequence[Any]  # bytes, or what has a buffer
 Headers = Sequence[tuple[bytes, bytes]]
@@ -30,14 +30,14 @@ class Request(NamedTuple):
         """
         return _packed([self.method.encode()], self.headers), self.path.encode(), self.body
 
-    def was_predicted(self, answer: Frames) -> bool:
+    def was_predicted(self, response: Frames) -> bool:
         """Whether the model has computed an answer: descriptions and refusals take no time.
 
         >>> request = Request("POST", "/v2/models/digits/infer", [])
-        >>> [request.was_predicted(answer_frames(Answer(b"", status=s))) for s in (200, 400)]
+        >>> [request.was_predicted(response_frames(Response(b"", status=s))) for s in (200, 400)]
         [True, False]
         """
-        return self.path.endswith(("/infer", ":predict")) and bytes(answer[0][:3]) == b"200"
+        return self.path.endswith(("/infer", ":predict")) and bytes(response[0][:3]) == b"200"
 
     @classmethod
     def from_frames(cls, frames: Frames) -> Request:
@@ -46,19 +46,22 @@ class Request(NamedTuple):
         return cls(method.decode(), bytes(frames[1]).decode(), _pairs(headers), bytes(frames[2]))
 
 
-def answer_frames(answer: Answer) -> Frames:
+def response_frames(response: Response) -> Frames:
     """What travels back.
 
-    >>> answer_from_frames(answer_frames(Answer(b"{}", headers=[(b"allow", b"GET")], status=405)))
-    Answer(body=b'{}', content_type=b'application/json', headers=[(b'allow', b'GET')], status=405)
+    >>> response = Response(b"{}", headers=[(b"allow", b"GET")], status=405)
+    >>> response_from_frames(response_frames(response)) == response
+    True
     """
-    return _packed([b"%d" % answer.status, answer.content_type], answer.headers), answer.body
+    return _packed(
+        [b"%d" % response.status, response.content_type], response.headers
+    ), response.body
 
 
-def answer_from_frames(frames: Frames) -> Answer:
+def response_from_frames(frames: Frames) -> Response:
     """The answer in what has come."""
     status, content_type, *headers = bytes(frames[0]).split(SEPARATOR)
-    return Answer(bytes(frames[1]), content_type, _pairs(headers), int(status))
+    return Response(bytes(frames[1]), content_type, _pairs(headers), int(status))
 
 
 def _packed(first: Sequence[bytes], headers: Headers) -> bytes:

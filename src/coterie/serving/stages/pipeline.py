@@ -3,24 +3,93 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
 
+from numpy.typing import NDArray
+
+from coterie.data.arrays import TensorSpec
 from coterie.serving.choose_batching import model_batching
 from coterie.serving.http.app import Limits, ServingApp
-from coterie.serving.replicas.replica import answer
+from coterie.serving.model import Arrays, Batching
+from coterie.serving.replicas.replica import respond
 from coterie.serving.replicas.wire import Frames
+from coterie.serving.rows import batch_axes, fit_outputs, join_outputs
 from coterie.serving.stages.remote_stage import RemoteStage
-from coterie.serving.stages.staged_model import StagedModel
-from coterie.serving.torch_model import TorchModel
+from coterie.serving.stages.stage import pack_tensors, unpack_tensors
+from coterie.serving.torch_model import TorchModel, as_array
 from coterie.transport.data.calls import CallLost
+
+StageCall = Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
+
+
+@dataclass(frozen=True)
+class StagedModel:
+    """Prepares inputs here, and asks the stages; `outline` has no weights."""
+
+    name: str
+    outline: TorchModel
+    stages: tuple[StageCall, ...]
+    loop: asyncio.AbstractEventLoop  # in which the stages are asked
+
+    @property
+    def version(self) -> str:
+        """The step of the weights."""
+        return self.outline.version
+
+    @property
+    def inputs(self) -> tuple[TensorSpec, ...]:
+        """What people send."""
+        return self.outline.inputs
+
+    @property
+    def outputs(self) -> tuple[TensorSpec, ...]:
+        """What they get."""
+        return self.outline.outputs
+
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        """The names of the classes that the first output scores."""
+        return self.outline.class_names
+
+    @property
+    def logits(self) -> frozenset[str]:
+        """The outputs whose softmax is the probabilities of classes."""
+        return self.outline.logits
+
+    @property
+    def batching(self) -> Batching:
+        """Whether requests can share a batch, and whether a batch can be divided."""
+        return self.outline.batching
+
+    def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
+        """The outputs for a batch; while a stage has one part of it, another has the next."""
+        data = self.outline.preprocessing.prepare(inputs)
+        parts = data.tensor_split(1 if self.batching.obstacle else min(len(self.stages), len(data)))
+        future = asyncio.run_coroutine_threadsafe(self._run_parts(parts), self.loop)
+        results = []
+        for part, frames in zip(parts, future.result(), strict=True):
+            outputs = {name: as_array(each) for name, each in unpack_tensors(frames).items()}
+            results.append(fit_outputs(outputs, self.outputs, len(part)))
+        return join_outputs(results, batch_axes(self))
+
+    async def _run_parts(self, parts: Sequence[Any]) -> list[Sequence[Any]]:
+        return await asyncio.gather(
+            *(self._run_stages(pack_tensors({"0": part})) for part in parts)
+        )
+
+    async def _run_stages(self, frames: Sequence[Any]) -> Sequence[Any]:
+        for call in self.stages:
+            frames = await call(frames)
+        return frames
 
 
 async def with_batching(outline: TorchModel, stages: Sequence[RemoteStage]) -> TorchModel:
     """The outline, with what trying its loaded stages has established about batches."""
-    asks, loop = tuple(stage.run for stage in stages), asyncio.get_running_loop()
+    calls, loop = tuple(stage.run for stage in stages), asyncio.get_running_loop()
     batching = await asyncio.to_thread(
-        model_batching, outline, lambda model: StagedModel(model.name, model, asks, loop)
+        model_batching, outline, lambda model: StagedModel(model.name, model, calls, loop)
     )
     return replace(outline, batching=batching)
 
@@ -36,10 +105,10 @@ class Pipeline:
         on_hang: Callable[[bool], object] = lambda is_hung: None,
     ) -> None:
         self.version, self.stages = outline.version, tuple(stages)
-        asks, loop = tuple(stage.run for stage in stages), asyncio.get_running_loop()
-        self._app = ServingApp(StagedModel(outline.name, outline, asks, loop), limits)
+        calls, loop = tuple(stage.run for stage in stages), asyncio.get_running_loop()
+        self._app = ServingApp(StagedModel(outline.name, outline, calls, loop), limits)
         self._app.on_hang = on_hang
-        self._num_open, self._has_answered = 0, asyncio.Event()
+        self._num_open, self._has_responded = 0, asyncio.Event()
 
     @property
     def lost(self) -> str:
@@ -50,17 +119,17 @@ class Pipeline:
         """The answer to a request; CallLost if a stage has gone meanwhile."""
         self._num_open += 1
         try:
-            answered = await answer(self._app, request)
+            response = await respond(self._app, request)
         finally:
             self._num_open -= 1
-            self._has_answered.set()
+            self._has_responded.set()
         if self.lost:
             raise CallLost(self.lost, was_sent=True)
-        return answered
+        return response
 
     async def finish(self) -> None:
         """Wait for the last answer; then the stages can take other weights."""
         while self._num_open:
-            self._has_answered.clear()
-            await self._has_answered.wait()
+            self._has_responded.clear()
+            await self._has_responded.wait()
         self._app.close()

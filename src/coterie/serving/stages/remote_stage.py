@@ -38,7 +38,7 @@ class RemoteStage:
     async def measure_layers(self, outline: Outline) -> tuple[str, int, tuple[float, ...]]:
         """Its device, the free bytes there, and its seconds for each layer that it can hold."""
         cuts = [layer.name for layer in outline.chain[1:]]
-        (found,) = await self._ask(MEASURE, write_order(outline.model.signature, cuts))
+        (found,) = await self._request(MEASURE, write_order(outline.model.signature, cuts))
         device, free_bytes, layers_s = json.loads(bytes(found))
         return device, free_bytes, tuple(layers_s)
 
@@ -52,24 +52,24 @@ class RemoteStage:
 
     async def store(self, parts: Iterator[bytes]) -> None:
         """Send weights, while it goes on answering with those that it has."""
-        await self._ask(CLEAR)
+        await self._request(CLEAR)
         while part := await asyncio.to_thread(next, parts, b""):
-            await self._ask(STORE, part)
+            await self._request(STORE, part)
 
     async def load(self, outline: Outline, cuts: Sequence[str], index: int) -> None:
         """Let it become a stage, with the weights that were sent."""
-        await self._ask(LOAD, write_order(outline.model.signature, cuts, index))
+        await self._request(LOAD, write_order(outline.model.signature, cuts, index))
 
     async def run(self, tensors: Frames) -> Frames:
         """The outputs of its layers."""
-        return await self._ask(RUN, *tensors)
+        return await self._request(RUN, *tensors)
 
     async def _ping_s(self, num_bytes: int) -> float:
         start_s = time.perf_counter()
-        await self._ask(PING, bytes(num_bytes))
+        await self._request(PING, bytes(num_bytes))
         return time.perf_counter() - start_s
 
-    async def _ask(self, *frames: Any) -> Frames:
+    async def _request(self, *frames: Any) -> Frames:
         if self.is_lost:
             raise CallLost(self.name, was_sent=False)
         failure, *results = await self.call(self.name, frames)

@@ -6,7 +6,7 @@ import asyncio
 import gc
 import json
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -27,7 +27,6 @@ from coterie.serving.stages.outline import (
     named_tensors,
     pass_sample,
 )
-from coterie.serving.stages.tensors import pack_tensors, unpack_tensors
 from coterie.serving.torch_model import name_outputs
 
 PING, MEASURE, CLEAR, STORE, LOAD, RUN = b"PING", b"MEASURE", b"CLEAR", b"STORE", b"LOAD", b"RUN"
@@ -55,7 +54,7 @@ class StageWorker:
             RUN: self._run,
         }
 
-    async def answer(self, frames: Frames) -> Frames:
+    async def respond(self, frames: Frames) -> Frames:
         """For a command and its arguments: why it failed, or an empty frame and its results."""
         command, loop = self._commands[bytes(frames[0])], asyncio.get_running_loop()
         try:
@@ -138,3 +137,28 @@ def _time_layer(layer: nn.Module, inputs: Sequence[Tensor], device: str, seconds
             torch.func.functional_call(layer, weights, given)
             num += 1
     return (device_time_s() - start_s) / num
+
+
+def pack_tensors(tensors: Mapping[str, Tensor]) -> Sequence[Any]:
+    """Named tensors as frames.
+
+    >>> frames = pack_tensors({"x": torch.tensor([[1.5]], dtype=torch.bfloat16)})
+    >>> unpack_tensors(frames)
+    {'x': tensor([[1.5000]], dtype=torch.bfloat16)}
+    """
+    kept = {name: each.detach().cpu().contiguous() for name, each in tensors.items()}
+    head = [
+        [name, str(each.dtype).removeprefix("torch."), list(each.shape)]
+        for name, each in kept.items()
+    ]
+    data = [each.reshape(-1).view(torch.uint8).numpy() for each in kept.values()]
+    return json.dumps(head).encode(), *data
+
+
+def unpack_tensors(frames: Sequence[Any]) -> dict[str, Tensor]:
+    """The tensors in what has come."""
+    tensors = {}
+    for (name, dtype, shape), data in zip(json.loads(bytes(frames[0])), frames[1:], strict=True):
+        raw = torch.frombuffer(bytearray(data), dtype=torch.uint8) if len(data) else torch.empty(0)
+        tensors[name] = raw.view(getattr(torch, dtype)).reshape(shape)
+    return tensors

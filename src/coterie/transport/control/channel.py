@@ -41,12 +41,12 @@ from coterie.transport.control.messages import (
     Hello,
     Membership,
     Reconnected,
+    SharedValue,
     Stop,
     WireMessage,
 )
 from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
-from coterie.transport.control.script_messages import SharedValue
-from coterie.transport.control.unsent_limit import limit_unsent_bytes
+from coterie.transport.control.sockets import limit_unsent_bytes
 
 # ZeroMQ pings idle connections and reconnects without an answer: TCP alone would wait for minutes.
 PING_INTERVAL_MS, PING_TIMEOUT_MS, CONNECT_TIMEOUT_MS, RECONNECT_MS = 2000, 8000, 1000, 200

@@ -8,7 +8,6 @@ from typing import Annotated, Any
 from pydantic import Field, TypeAdapter, ValidationError
 
 from coterie.errors import CoterieError, TrainingError
-from coterie.transport.control.error_messages import CodeRaised
 from coterie.transport.control.messages import (
     AgentMessage,
     CoordinatorMessage,
@@ -16,23 +15,12 @@ from coterie.transport.control.messages import (
     Stop,
     WireMessage,
 )
-from coterie.transport.control.script_messages import ScriptEndedEarly, SharedValue, TrackersWanted
 from coterie.transport.control.task_messages import AssignLearners, LearnerMessage
 
 _BY_KIND = Field(discriminator="kind")
-_AGENT_MESSAGE: TypeAdapter[Any] = TypeAdapter(
-    Annotated[
-        AgentMessage
-        | LearnerMessage
-        | SharedValue
-        | ScriptEndedEarly
-        | TrackersWanted
-        | CodeRaised,
-        _BY_KIND,
-    ]
-)
+_AGENT_MESSAGE: TypeAdapter[Any] = TypeAdapter(Annotated[AgentMessage | LearnerMessage, _BY_KIND])
 _COORDINATOR_MESSAGE: TypeAdapter[Any] = TypeAdapter(
-    Annotated[CoordinatorMessage | AssignLearners | SharedValue, _BY_KIND]
+    Annotated[CoordinatorMessage | AssignLearners, _BY_KIND]
 )
 
 

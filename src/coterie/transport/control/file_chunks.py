@@ -7,8 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 from coterie.runs.file_data import FileData, blocks_of
-from coterie.transport.control.messages import StateChunk
-from coterie.transport.control.state_messages import CHUNK_BYTES
+from coterie.transport.control.messages import CHUNK_BYTES, StateChunk
 
 
 def split_file(

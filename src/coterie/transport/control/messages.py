@@ -8,29 +8,76 @@ from collections.abc import Sequence
 from functools import cached_property
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field
+from pydantic import Field, model_validator
 
 from coterie.config.best_metric import WantedWeights
+from coterie.config.trackers import TrackerName
 from coterie.leases import MIN_MEMBER_SAMPLES, EpochPart, Lease, Span, cut_block
 from coterie.runs.signature import Signature
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.message_base import (
     Count,
     Endpoint,
+    FilePath,
     LayerFields,
     NonNegative,
     Positive,
     PositiveCount,
 )
 from coterie.transport.control.message_base import WireMessage as WireMessage
-from coterie.transport.control.state_messages import CHUNK_BYTES, ChunkBytes
-from coterie.transport.control.state_messages import SendState as SendState
-from coterie.transport.control.state_messages import StateChunk as StateChunk
-from coterie.transport.control.state_messages import StateCopied as StateCopied
+
+CHUNK_BYTES = 1 << 16  # a slow link sends it between two heartbeats
+MAX_CHUNK_BYTES = 1 << 20
+ChunkBytes = Annotated[int, Field(gt=0, le=MAX_CHUNK_BYTES)]
 
 SERVER = "hub"  # the parameter server's name, as stored in event logs
 
 HEARTBEAT_S = 0.5  # between an agent's heartbeats
+
+
+OUT_OF_MEMORY = "out of memory"
+
+
+# -- state files -----------------------------------------------------------------------------------
+
+
+class StateChunk(WireMessage):
+    """Chunk `index` of `total` of a state file; both sides send it."""
+
+    kind: Literal["state-chunk"] = "state-chunk"
+    ticket: int  # the round of the request; -1 for a checkpoint that a run resumes from
+    file: FilePath
+    index: int = Field(ge=0)
+    total: int
+    blob: bytes = Field(default=b"", exclude=True, repr=False)
+
+    @model_validator(mode="after")
+    def _check_index(self) -> StateChunk:
+        if self.index >= self.total:
+            raise ValueError(f"expected an index below {self.total}, found {self.index}")
+        return self
+
+
+class StateCopied(WireMessage):
+    """The state is copied, which paused training for `pause_s`; its chunks follow."""
+
+    kind: Literal["state-copied"] = "state-copied"
+    ticket: int
+    pause_s: NonNegative
+
+
+class SendState(WireMessage):
+    """Send the member's state."""
+
+    kind: Literal["send-state"] = "send-state"
+    group_version: int
+    ticket: int
+    includes_model: bool
+    next_epoch: int | None = None  # where training is over; then these are as in `Block`
+    epoch_loss: float | None = None
+    epoch_scores: dict[str, float] = Field(default_factory=dict)
+    held_frozen: str = ""  # digest of the frozen weights that need not be sent
+    chunk_bytes: ChunkBytes = CHUNK_BYTES
 
 
 # -- agent to coordinator ------------------------------------------------------------------------
@@ -243,6 +290,9 @@ class LeaveRequest(WireMessage):
     kind: Literal["leave-request"] = "leave-request"
 
 
+# -- coordinator to agent --------------------------------------------------------------------------
+
+
 class Dismissal(WireMessage):
     """The run no longer needs an agent that has asked to leave."""
 
@@ -379,16 +429,60 @@ class Stop(WireMessage):
     should_rejoin: bool = False  # as a new agent: the run continues from its checkpoint
 
 
+# -- user scripts and user errors ------------------------------------------------------------------
+
+
+class SharedValue(WireMessage):
+    """A value of one script for the others; the coordinator answers with that of the first.
+
+    Repeated until the answer comes, since the first agent may have left.
+    """
+
+    kind: Literal["shared-value"] = "shared-value"
+    key: str  # the same on all agents
+    value: str  # as JSON
+
+
+class TrackersWanted(WireMessage):
+    """The script has named experiment trackers in `coterie.join`."""
+
+    kind: Literal["trackers-wanted"] = "trackers-wanted"
+    trackers: list[TrackerName]
+
+
+class ScriptEndedEarly(WireMessage):
+    """The user's script ended before it received a batch."""
+
+    kind: Literal["script-ended-early"] = "script-ended-early"
+    reason: str = ""  # the exception; empty if it ended normally
+    output: str = ""  # its traceback, or what it printed
+
+
+class CodeRaised(WireMessage):
+    """The user's own code raised an exception. The agent keeps its state, and awaits orders."""
+
+    kind: Literal["code-raised"] = "code-raised"
+    reason: str  # the exception in one line
+    remedy: str = ""  # what to do about it, if that is known
+    traceback: str = ""
+    place: str  # where it was raised: the same on all agents if the code is at fault
+    is_certain_elsewhere: bool = False  # whether other agents will raise it too, perhaps late
+    # Of the batch that did not fit into memory; 0 if unknown, None where none was in progress.
+    fitting_fraction: NonNegative | None = None
+
+
 _BY_KIND = Field(discriminator="kind")
 AgentMessage = Annotated[
     Hello | TaskReady | JobRefused | Heartbeat | StepProfile | HostReachability | LinkMeasurements
     | RoundAborted | GroupFormed | RoundReport | Scores | RoundSkipped | Rejection | RunFailed
     | StateCopied | StateChunk | Reconnected | UserEpochStarted | UserLoopEnded | ScriptOutput
-    | DataWarning | Goodbye | LeaveRequest,
+    | DataWarning | Goodbye | LeaveRequest | SharedValue | ScriptEndedEarly | TrackersWanted
+    | CodeRaised,
     _BY_KIND,
 ]  # fmt: skip
 CoordinatorMessage = Annotated[
     Welcome | WhoAreYou | ProbeSteps | EndProbe | ProbeHosts | Membership | ProbeLinks | Block
-    | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal,
+    | FinishSync | Evaluate | OfferEpoch | SendState | Stop | StateChunk | Heartbeat | Dismissal
+    | SharedValue,
     _BY_KIND,
 ]  # fmt: skip

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie.serving.replacing import NewerModels
-from coterie.serving.replicas.joined_replicas import Invitation
+from coterie.serving.replicas.invitation import Invitation
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.processes import ReplicaProcesses, share_machine
+from coterie.serving.stages.keeper import PipelineKeeper, StageSettings
 from coterie.serving.stages.remote_stage import RemoteStage
-from coterie.serving.stages.serve_pipelines import PipelineKeeper, StageSettings
 from coterie.serving.stages.weights import MappedWeights
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys

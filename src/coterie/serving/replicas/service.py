@@ -11,7 +11,7 @@ from typing import Any
 
 import orjson
 
-from coterie.serving.replicas.joined_replicas import Invitation, WeightsSender
+from coterie.serving.replicas.invitation import Invitation, WeightsSender
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.processes import ReplicaProcesses, share_machine
 from coterie.transport.control.admission import Admission

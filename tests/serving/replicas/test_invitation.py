@@ -6,7 +6,7 @@ import pytest
 
 from coterie.agents.welcome import make_hello, receive_welcome
 from coterie.errors import JobError, JoinError
-from coterie.serving.replicas.joined_replicas import Invitation, ReplicaAdmission
+from coterie.serving.replicas.invitation import Invitation, ReplicaAdmission
 from coterie.serving.source import Source
 from coterie.transport.control.channel import ControlClient, check_join_key, make_identity
 from coterie.transport.control.keys import CoordinatorKeys

@@ -9,36 +9,53 @@ import math
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+from torch import Tensor
 
+from coterie.config.fields import CallableRef
+from coterie.config.named_code import THIS_PROCESS
 from coterie.errors import JobError, quoted
 from coterie.runs.buffered_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.model import Arrays, ServedModel
+from coterie.serving.open import OpenedModel
+from coterie.serving.preprocessing import read_tensors
+from coterie.serving.raw_tables import federated_task
 from coterie.serving.rows import predict_in_batches
+from coterie.serving.source import Source
+from coterie.serving.torch_model import TorchModel, as_array
+from coterie.tasks.data_signature import datasets_of, name_inputs
+from coterie.tasks.huggingface import LABELS
+from coterie.tasks.kinds import from_spec
+from coterie.tasks.samples import MapStyle, gather
 
 BATCH_SIZE = 256
 PREDICTION, PROBABILITY = "prediction", "probability"
 
-Answer = dict[str, Any]
+Prediction = dict[str, Any]
+
+NUM_SHOWN = 10
 
 
-def answer_all(model: ServedModel, inputs: Arrays, files: Sequence[str] = ()) -> Iterator[Answer]:
+def predict_all(
+    model: ServedModel, inputs: Arrays, files: Sequence[str] = ()
+) -> Iterator[Prediction]:
     """An answer for each sample, with its file if these are given; computed in batches."""
     logits: frozenset[str] = getattr(model, "logits", frozenset())
     for start, outputs in predict_in_batches(model, inputs, BATCH_SIZE):
-        answers = describe_outputs(outputs, model.class_names, logits)
-        for sample, answer in enumerate(answers, start=start):
-            yield {"file": files[sample], **answer} if files else answer
+        predictions = describe_outputs(outputs, model.class_names, logits)
+        for sample, prediction in enumerate(predictions, start=start):
+            yield {"file": files[sample], **prediction} if files else prediction
 
 
-def answer_files(
+def predict_files(
     model: ServedModel, inputs: Arrays, files: Sequence[str], only_file: Path
-) -> list[Answer]:
+) -> list[Prediction]:
     """Predict all samples, which come from `files`, or from `only_file` if that list is empty.
 
     Errors and warnings name the file and the sample.
@@ -49,29 +66,30 @@ def answer_files(
             return f"{only_file}, sample {sample + 1}"
         return f"{files[sample]}, sample {sample - files.index(files[sample]) + 1}"
 
-    answers: list[Answer] = []
+    predictions: list[Prediction] = []
     try:
-        answers.extend(answer_all(model, inputs, files))
+        predictions.extend(predict_all(model, inputs, files))
     except JobError:
         num_samples = len(next(iter(inputs.values())))
-        for n in range(len(answers), min(len(answers) + BATCH_SIZE, num_samples)):
+        for n in range(len(predictions), min(len(predictions) + BATCH_SIZE, num_samples)):
             try:
                 model.predict({name: values[n : n + 1] for name, values in inputs.items()})
             except JobError as error:
                 raise JobError(f"{place(n)}: {error}") from None
         raise
-    if undecided := [n for n, answer in enumerate(answers) if None in answer.values()]:
+    if undecided := [n for n, prediction in enumerate(predictions) if None in prediction.values()]:
         print(
-            f"{WARNING_PREFIX}{len(undecided)} of {len(answers)} samples have no prediction, "
-            f"because the model's scores are not finite. The first is {place(undecided[0])}.",
+            f"{WARNING_PREFIX}{len(undecided)} of {len(predictions)} samples have no "
+            f"prediction, because the model's scores are not finite. The first is "
+            f"{place(undecided[0])}.",
             file=sys.stderr,
         )
-    return answers
+    return predictions
 
 
 def describe_outputs(
     outputs: Mapping[str, NDArray[Any]], class_names: tuple[str, ...], logits: frozenset[str]
-) -> Iterator[Answer]:
+) -> Iterator[Prediction]:
     """For each sample the values of all outputs, before them the class of those that are logits.
 
     >>> scores = np.log([[0.1, 0.9]])
@@ -105,7 +123,7 @@ def _softmax(logits_BC: NDArray[Any]) -> NDArray[np.float64]:
     return probabilities_BC
 
 
-def as_csv(answers: Iterable[Answer]) -> Iterator[str]:
+def as_csv(predictions: Iterable[Prediction]) -> Iterator[str]:
     """The lines of a table: classes without their scores, or else each value in a column.
 
     >>> [*as_csv([{"prediction": "cat", "probability": 0.75, "output": [1.0, -1.0]}])]
@@ -113,20 +131,20 @@ def as_csv(answers: Iterable[Answer]) -> Iterator[str]:
     >>> [*as_csv([{"output": [1.0, -1.0]}])]
     ['output_0,output_1', '1.0,-1.0']
     """
-    rows = [dict(_cells(answer)) for answer in answers]
+    rows = [dict(_cells(prediction)) for prediction in predictions]
     names = dict.fromkeys(name for row in rows for name in row)  # outputs may differ in length
     if rows:
         yield _csv_line(names)
     yield from (_csv_line(row.get(name) for name in names) for row in rows)
 
 
-def _cells(answer: Answer) -> Iterator[tuple[str, Any]]:
+def _cells(prediction: Prediction) -> Iterator[tuple[str, Any]]:
     """Names and values of a row; the scores of classes are left out."""
-    for name, value in answer.items():
+    for name, value in prediction.items():
         if not isinstance(value, list):
             is_probability = name.endswith(PROBABILITY) and isinstance(value, float)
             yield name, f"{value:.6g}" if is_probability else value
-        elif not {PREDICTION, f"{name}_{PREDICTION}"} & answer.keys():
+        elif not {PREDICTION, f"{name}_{PREDICTION}"} & prediction.keys():
             flat = np.asarray(value).ravel().tolist()
             names = [f"{name}_{place}" for place in range(len(flat))] if len(flat) != 1 else [name]
             yield from zip(names, flat, strict=True)
@@ -157,13 +175,13 @@ def check_suffix(path: Path) -> None:
         raise JobError(f"expected --out to end in .csv, .json or .jsonl, found {path.name}")
 
 
-def write_answers(answers: Iterable[Answer], path: Path) -> int:
+def write_predictions(predictions: Iterable[Prediction], path: Path) -> int:
     """Write answers to a .csv, .json or .jsonl file; how many there are."""
-    found = list(answers)
+    found = list(predictions)
     if path.suffix.lower() == ".csv":
         lines = [*as_csv(found)]
     elif path.suffix.lower() == ".jsonl":
-        lines = [json.dumps(answer, ensure_ascii=False) for answer in as_json_values(found)]
+        lines = [json.dumps(prediction, ensure_ascii=False) for prediction in as_json_values(found)]
     else:
         lines = [json.dumps(as_json_values(found), ensure_ascii=False)]
     content = "".join(f"{line}\n" for line in lines).encode(errors="backslashreplace")
@@ -182,3 +200,46 @@ def writing(path: Path) -> Iterator[None]:
         raise JobError(
             f"expected to write {path}, found {quoted(error)}; choose another place by --out"
         ) from error
+
+
+def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[Prediction]:
+    """The answers to the first samples of the job's test data, with their targets."""
+    source = Source.find(run, runs)
+    no_samples = JobError(
+        f"expected a file with samples, found none, nor test data of {run}; add one"
+    )
+    if source.spec is None or not isinstance(model, TorchModel):
+        raise no_samples
+    test = getattr(source.spec, "test", None)
+    if isinstance(test, CallableRef) and test.call.startswith(f"{THIS_PROCESS}:"):
+        raise no_samples
+    task: Any
+    if source.job is not None and source.job.federation is not None:
+        task = federated_task(source.job.model_copy(update={"root": source.root}))
+    else:
+        task = from_spec(source.name, source.spec, source.root)
+    dataset = next((each for each in datasets_of(task, "test") if isinstance(each, MapStyle)), None)
+    if dataset is None:  # it learns from a stream, or by acting
+        raise no_samples
+    indices = range(min(NUM_SHOWN, len(dataset)))
+    collate = getattr(task, "collate", None)
+    data = gather(dataset, indices, collate) if collate else gather(dataset, indices)
+    inputs = {name: as_array(tensor) for name, tensor in name_inputs(data).items()}
+    prepared = replace(model, preprocessing=read_tensors(model.signature))
+    targets = _targets(data, model.class_names)
+    for place, prediction in enumerate(predict_all(prepared, inputs)):
+        yield {"target": targets[place], **prediction} if targets else prediction
+
+
+def _targets(data: Any, class_names: Sequence[str]) -> list[Any]:
+    """The label of each sample by its name; none if they are more than a number each."""
+    if isinstance(data, Tensor):
+        return []
+    found = data.get(LABELS) if isinstance(data, Mapping) else data[-1]
+    if not isinstance(found, Tensor) or found[0].numel() != 1:
+        return []
+    values: list[Any] = found.flatten().tolist()
+    if found.is_floating_point():
+        return values
+    # A test set without labels marks them with -1 or -100, which must not index the names.
+    return [class_names[value] if 0 <= value < len(class_names) else value for value in values]

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import numpy as np
 
-from coterie.serving.answers import answer_all, as_csv, describe_outputs, write_answers
+from coterie.serving.predictions import as_csv, describe_outputs, predict_all, write_predictions
 
 
 def test_several_outputs_have_classes_of_their_own():
@@ -20,10 +20,10 @@ def test_several_outputs_have_classes_of_their_own():
 
 def test_texts_with_line_ends_survive(tmp_path):
     answers = [{"output": 'one\ntwo, "three"'}, {"output": "é"}]
-    assert write_answers(answers, tmp_path / "a.csv") == 2
+    assert write_predictions(answers, tmp_path / "a.csv") == 2
     with (tmp_path / "a.csv").open(encoding="utf-8", newline="") as file:
         assert [*csv.DictReader(file)] == answers
-    write_answers(answers, tmp_path / "a.jsonl")
+    write_predictions(answers, tmp_path / "a.jsonl")
     lines = (tmp_path / "a.jsonl").read_text(encoding="utf-8").splitlines()
     assert [json.loads(line) for line in lines] == answers
 
@@ -36,7 +36,7 @@ def test_many_samples_are_answered_in_batches():
         return {"output": inputs["input"]}
 
     model = SimpleNamespace(predict=predict, class_names=())
-    found = [answer["output"] for answer in answer_all(model, {"input": np.arange(600)})]
+    found = [answer["output"] for answer in predict_all(model, {"input": np.arange(600)})]
     assert found == [*range(600)]
     assert max(sizes) <= 256
 
@@ -62,6 +62,6 @@ def test_scores_that_are_nan_get_no_class(tmp_path):
     outputs = {"output": np.array([[np.nan, 1.0], [-np.inf, 1.0]])}
     answers = [*describe_outputs(outputs, ("cat", "dog"), frozenset({"output"}))]
     assert [*as_csv(answers)] == ["prediction,probability", ",", "dog,1"]
-    write_answers(answers, tmp_path / "a.json")
+    write_predictions(answers, tmp_path / "a.json")
     first = json.loads((tmp_path / "a.json").read_text())[0]
     assert first == {"prediction": None, "probability": None, "output": [None, 1.0]}

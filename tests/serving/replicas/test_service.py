@@ -14,7 +14,7 @@ import pytest
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
 from coterie.serving.replicas.front import FrontApp
-from coterie.serving.serve import ReplicaService
+from coterie.serving.replicas.service import ReplicaService
 from tests.support.asgi import ask
 
 pytestmark = pytest.mark.processes

@@ -10,13 +10,13 @@ from functools import partial
 import pytest
 
 from coterie.errors import JobError
-from coterie.serving.http.refusal import Refusal
-from coterie.serving.replicas.wire import Request, answer_from_frames
+from coterie.serving.http.response import Refusal
+from coterie.serving.replicas.wire import Request, response_from_frames
 from coterie.serving.source import Source
 from coterie.serving.stages import stage
+from coterie.serving.stages.keeper import PipelineKeeper, StageSettings
 from coterie.serving.stages.outline import Outline, build_untrained
 from coterie.serving.stages.remote_stage import RemoteStage
-from coterie.serving.stages.serve_pipelines import PipelineKeeper, StageSettings
 from coterie.serving.stages.weights import MappedWeights
 from coterie.transport.data.calls import CallLost
 from tests.support.served_run import PATH, REQUEST, make_run, save_weights
@@ -48,7 +48,7 @@ class Machines:
             self.keeper.leave(name)
             raise CallLost(name, was_sent=True)
         async with self.turn:  # torch traces in one thread of a process at a time
-            return [fault.encode()] if fault else await self.workers[name].answer(frames)
+            return [fault.encode()] if fault else await self.workers[name].respond(frames)
 
     async def pipelines(self, num):
         while len(self.keeper.pool.routing.loads) != num:
@@ -57,7 +57,7 @@ class Machines:
 
     async def infer(self):
         request = Request("POST", PATH, [], json.dumps(REQUEST).encode())
-        answer = answer_from_frames(await self.keeper.pool.ask(request.frames()))
+        answer = response_from_frames(await self.keeper.pool.forward(request.frames()))
         body = json.loads(answer.body)
         return (
             body["outputs"][0]["data"] if answer.status == 200 else (answer.status, body["error"])

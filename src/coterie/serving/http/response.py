@@ -1,0 +1,139 @@
+"""An HTTP answer, and how it is sent over ASGI."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, MutableMapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import orjson
+
+from coterie.errors import CoterieError, quoted
+from coterie.serving.figures import ServingFigures
+
+Headers = Sequence[tuple[bytes, bytes]]
+Message = MutableMapping[str, Any]
+Receive = Callable[[], Awaitable[Message]]
+Send = Callable[[Message], Awaitable[None]]
+
+JSON = b"application/json"
+OCTETS = b"application/octet-stream"
+WRITE_AT_ONCE = "coterie.write_at_once"  # in the scope of a request to `coterie serve`
+WATCH = "coterie.watch"  # there too; says whether to cancel the task if the client leaves
+CLIENT_LEFT = "the client has left"  # the message of that cancellation
+MAX_UNREAD_BYTES = 1 << 27  # that are taken and dropped after a refusal, so that it is read
+MAX_UNREAD_S = 5.0
+
+_LOGGER = logging.getLogger("coterie.serving")
+
+
+class Refusal(CoterieError):
+    """A request that is not answered with a prediction; the message is for its sender.
+
+    >>> Refusal(404, "expected the model digits, found 'digit'").status
+    404
+    """
+
+    def __init__(self, status: int, message: str, headers: Headers = ()) -> None:
+        super().__init__(message)
+        self.status, self.headers = status, tuple(headers)
+
+
+class EarlyRefusal(Refusal):
+    """A request that is refused while its body still comes."""
+
+
+class ClientLeft(Exception):
+    """The client closed the connection before its request was whole."""
+
+
+class Response(NamedTuple):
+    """The status, body and headers of an answer; its length is added when it is sent."""
+
+    body: bytes
+    content_type: bytes = JSON
+    headers: Headers = ()
+    status: int = 200
+
+
+def json_response(value: Mapping[str, Any], status: int = 200) -> Response:
+    """An answer with an object."""
+    return Response(orjson.dumps(value), status=status)
+
+
+def error_response(refusal: Refusal) -> Response:
+    """The answer to a request that is refused, as both protocols have it."""
+    text = str(refusal).encode(errors="backslashreplace").decode()  # JSON has no lone surrogates
+    return Response(orjson.dumps({"error": text}), JSON, refusal.headers, refusal.status)
+
+
+def response_headers(content_type: bytes, num_bytes: int, more: Headers) -> Headers:
+    """All headers of an answer."""
+    return [(b"content-type", content_type), (b"content-length", b"%d" % num_bytes), *more]
+
+
+async def send_response(response: Response, send: Send, has_more: bool = False) -> None:
+    """Send an answer; with `has_more` the exchange stays open."""
+    headers = response_headers(response.content_type, len(response.body), response.headers)
+    await send({"type": "http.response.start", "status": response.status, "headers": headers})
+    await send({"type": "http.response.body", "body": response.body, "more_body": has_more})
+
+
+async def send_early_response(response: Response, receive: Receive, send: Send) -> None:
+    """Send an answer while the client still sends its body, and close the connection.
+
+    Many clients read an answer only after they have sent everything. So some of the rest is taken
+    and dropped: a connection that is closed at once could lose them the answer.
+    """
+    closing = response._replace(headers=(*response.headers, (b"connection", b"close")))
+    await send_response(closing, send, has_more=True)
+    num_unread, has_more = 0, True
+    with suppress(TimeoutError):
+        async with asyncio.timeout(MAX_UNREAD_S):
+            while has_more and num_unread < MAX_UNREAD_BYTES:
+                message = await receive()
+                num_unread += len(message.get("body", b""))
+                has_more = message.get("more_body", False)
+    await send({"type": "http.response.body", "body": b""})
+
+
+async def send_or_refuse(
+    awaited: Awaitable[Response],
+    scope: Message,
+    figures: ServingFigures,
+    receive: Receive,
+    send: Send,
+) -> None:
+    """Send an answer once it is there, or why the request is refused."""
+    watch = scope.get(WATCH, _ignore)
+    watch(True)
+    is_early = False
+    try:
+        response = await awaited
+    except ClientLeft:
+        return
+    except asyncio.CancelledError as cancelled:
+        # The application of a pipeline runs within the front's task, and leaves this to it.
+        if WATCH not in scope or CLIENT_LEFT not in cancelled.args:
+            raise
+        return
+    except Refusal as refusal:
+        response, is_early = error_response(refusal), isinstance(refusal, EarlyRefusal)
+        figures.num_by_status[refusal.status] += 1
+    except Exception as error:
+        _LOGGER.exception("a request could not be answered")
+        response = error_response(Refusal(500, f"The server failed to answer: {quoted(error)}"))
+        figures.num_by_status[500] += 1
+    finally:
+        watch(False)
+    write_at_once = scope.get(WRITE_AT_ONCE)
+    if is_early:
+        await send_early_response(response, receive, send)
+    elif write_at_once is None or not write_at_once(scope, response):
+        await send_response(response, send)
+
+
+def _ignore(is_watching: bool) -> None:
+    """Do nothing, because servers such as Ray Serve cancel abandoned requests themselves."""
