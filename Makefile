@@ -6,11 +6,9 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.stamp
 SOURCES := src tests $(wildcard examples) $(wildcard benchmarks)
 PAGES := docs $(wildcard README.md)
-# Ray, Flower and pretrained models have environments of their own.
-BENCHES := $(sort $(filter-out %/bench_ray.py %/bench_flower.py %/bench_fine_tuning.py,$(wildcard benchmarks/bench_*.py)))
 
 .PHONY: demo test test-processes test-long test-libraries test-ray check lint types arrows doctests fmt clean
-.PHONY: bench bench-sync bench-faults bench-decide bench-own-loop bench-knowledge bench-ray
+.PHONY: bench bench-ray
 
 demo: $(READY)
 	$(BIN)/coterie demo
@@ -46,7 +44,7 @@ FLOWER_VENV ?= .venv-flower
 test-flower: $(FLOWER_VENV)/.stamp
 	$(FLOWER_VENV)/bin/python -m pytest tests/test_flower.py -q
 bench-flower: $(FLOWER_VENV)/.stamp
-	$(FLOWER_VENV)/bin/python -m benchmarks.bench_flower
+	$(FLOWER_VENV)/bin/python -m benchmarks.federated.flower $(ARGS)
 $(FLOWER_VENV)/.stamp: pyproject.toml constraints.txt
 	$(PYTHON) -m venv $(FLOWER_VENV)
 	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr[simulation]==1.42.0" pytest hypothesis -e ".[demo,flower]"
@@ -76,39 +74,13 @@ arrows: $(READY)
 doctests: $(READY)
 	$(BIN)/python -m pytest -q --doctest-modules --doctest-glob="*.md" src $(PAGES)
 
+# Run one of the benchmarks in benchmarks/README.md, as in `make bench B=sync.codecs`.
 bench: $(READY)
-	@$(if $(BENCHES),,echo "no benchmarks/bench_*.py yet: nothing to run")
-	@set -e; for script in $(BENCHES); do echo "== $$script"; PYTHONPATH=. $(BIN)/python $$script; done
+	$(BIN)/python -m benchmarks.$(or $(B),bench_overhead) $(ARGS)
 
-# Both arms on a bed of slow links: needs root, and PEERS, a python that has torchft, for that arm.
-PEERS ?= $(BIN)/python
-bench-sync: $(READY)
-	$(BIN)/python benchmarks/bench_codecs.py
-	$(BIN)/python benchmarks/bench_overhead.py
-	$(BIN)/python benchmarks/bench_overlap.py
-	$(BIN)/python benchmarks/bench_slow.py
-	$(BIN)/python benchmarks/bench_sync.py --seeds 3 --mbit 10 --mbit 100 --peers-python $(PEERS)
-
-# Faults put into real runs, and into those of peers; PEERS as above. Cuts and slow links need root.
-bench-faults: $(READY)
-	$(BIN)/python benchmarks/bench_faults.py --peers-python $(PEERS)
-
-# A script's own loop on 4 : 2 : 1 beside DDP, and alone: needs root, and the machine for itself.
-bench-own-loop: $(READY)
-	$(BIN)/python benchmarks/bench_own_loop.py
-
-# Decisions, in cells of bandwidth × skew × model: needs root, and the machine for itself.
-bench-decide: $(READY)
-	$(BIN)/python benchmarks/bench_decide.py
-
-# What sharing brings, on real images in COTERIE_DATA; a run that was broken off goes on.
-bench-knowledge: $(READY)
-	$(BIN)/python benchmarks/bench_knowledge.py --parts grouping --seeds 10 --resume
-	$(BIN)/python benchmarks/bench_knowledge.py --seeds 5 --resume
-
-# Agents on a cluster of Ray, in namespaces, beside what Ray itself does: needs root.
+# Ray and Flower need their own environments.
 bench-ray: $(RAY_VENV)/.stamp
-	$(RAY_VENV)/bin/python benchmarks/bench_ray.py
+	$(RAY_VENV)/bin/python -m benchmarks.faults.ray_nodes $(ARGS)
 
 fmt: $(READY)
 	$(BIN)/ruff check --fix $(SOURCES)

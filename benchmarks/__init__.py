@@ -1,1 +1,8 @@
-"""Benchmarks. A regular package, or the one of this name that Opacus installs would hide it."""
+"""Coterie's benchmarks. Run them as modules from the root of the repository.
+
+This is a regular package, because Opacus installs one of the same name that would hide it.
+"""
+
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]

@@ -37,10 +37,10 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import TensorDataset
 
 HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE), str(HERE.parent)]
+sys.path[:0] = [str(HERE.parent)]
 
-import shakespeare  # noqa: E402
-from sync_bed import Place, await_all, free_port  # noqa: E402
+from benchmarks.common import shakespeare  # noqa: E402
+from benchmarks.common.ranks import Place, await_all, free_port  # noqa: E402
 
 NUM_RANKS = 2
 WARM_UP = 10  # steps of each arm before the first turn: DDP builds its buckets anew after the first
@@ -283,17 +283,17 @@ def whole(size: str) -> dict[str, dict[str, float]]:
 def train(size: str) -> dict[str, float]:
     """Costs of a step of `coterie train` with two local agents, between two marks."""
     names = {"model": size, "train": "train_set", "test": "test_set"}
-    task = {key: f"bench_overhead:{name}" for key, name in names.items()}
+    task = {key: f"benchmarks.bench_overhead:{name}" for key, name in names.items()}
     job = {
         "name": "overhead",
-        "task": {**task, "loss": "shakespeare:loss"},
+        "task": {**task, "loss": "benchmarks.common.shakespeare:loss"},
         "optimizer": {"call": "torch.optim:Adam", "with": {"lr": shakespeare.LEARNING_RATE}},
         "batch": shakespeare.BATCH,
         "strategy": "all-reduce",
         "until": {"steps": MARKS[1] + 50.0},
         "agents": {"local": NUM_RANKS},
         "checkpoint_every_s": 1e6,
-        "root": str(HERE),
+        "root": str(HERE.parent),
     }
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)

@@ -254,7 +254,7 @@ def script_of_the_page():
 
 def test_a_script_of_another_tool_becomes_ours_by_ten_lines_at_most():
     ours, diffs = script_of_the_page(), blocks(DOCS / "guides/training-loop.md", "diff")
-    scripts = ROOT / "benchmarks" / "own_loop"
+    scripts = ROOT / "benchmarks" / "training" / "scripts"
     assert ours == (scripts / "ours.py").read_text()
     before = ["".join(f"{k[1:]}\n" for k in d.splitlines() if k[0] != "+") for d in diffs]
     assert before[0] == (scripts / "ddp.py").read_text()

@@ -9,9 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.decide_page import page
-from benchmarks.decide_ratios import closest, compared, in_order, limit_s, soonest
-from benchmarks.decide_sums import (
+from benchmarks.planner.analysis import (
     error,
     judged,
     met_s,
@@ -20,6 +18,8 @@ from benchmarks.decide_sums import (
     share_changes,
     switched,
 )
+from benchmarks.planner.auto_page import page
+from benchmarks.planner.ratios import closest, compared, in_order, limit_s, soonest
 
 HERE = {"part": "run", "size": "small", "skew": "equal", "mbit": 10.0, "seed": 0}
 CELL = ("small", "equal", 10.0)

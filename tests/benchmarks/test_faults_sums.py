@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.faults_page import page, tails
-from benchmarks.faults_sums import (
+from benchmarks.faults.analysis import (
     absent_s,
     first_after,
     goodput,
@@ -21,6 +20,7 @@ from benchmarks.faults_sums import (
     thrown_away,
     typical_s,
 )
+from benchmarks.faults.faults_page import page, tails
 from coterie.runs.audit import audit
 
 gaps = st.lists(st.floats(0.01, 2.0), min_size=3, max_size=20)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from benchmarks.bench_fine_tuning import Cell, Results, table
+from benchmarks.training.fine_tuning import Cell, Results, table
 
 CELL, UNLIMITED = Cell("lora", 0, 20.0, 1.0), Cell("lora", 0, None, 1.0)
 OURS = {"seconds": 40.0, "before_s": 10.0, "num_bytes": 7e7, "plans": [[0.0, "x", {"a": 12}]]}

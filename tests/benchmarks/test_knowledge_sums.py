@@ -8,9 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.knowledge_claims import CLAIMS, Claim, claim_lines, shares_of_fusion
-from benchmarks.knowledge_page import page
-from benchmarks.knowledge_sums import (
+from benchmarks.knowledge.analysis import (
     Curve,
     gain,
     largest_gap,
@@ -20,6 +18,8 @@ from benchmarks.knowledge_sums import (
     tuned,
     worst_gain,
 )
+from benchmarks.knowledge.claims import CLAIMS, Claim, claim_lines, shares_of_fusion
+from benchmarks.knowledge.knowledge_page import page
 
 parts = st.floats(0.0, 1.0)
 looks = st.lists(st.tuples(parts, parts), min_size=1, max_size=8)

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.sync_page import (
+from benchmarks.common.curves import (
     NUM_EQUAL,
     Point,
     at,

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from benchmarks.ray_bed import SHORT, RayBed, ray_bed
+from benchmarks.faults.ray_bed import SHORT, RayBed, ray_bed
 from benchmarks.testbed import hosts as beds
 from benchmarks.testbed.hosts import Host
 from benchmarks.testbed.links import why_unshaped

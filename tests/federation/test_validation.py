@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from benchmarks.bad_replies import BAD_REPLIES, spoil
+from benchmarks.federated.bad_replies import BAD_REPLIES, spoil
 from coterie.config.federation import Rule
 from coterie.federation.messages import FROM_GUEST, decode, encode
 from coterie.federation.shared_values import from_bytes, to_bytes

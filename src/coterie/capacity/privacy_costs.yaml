@@ -1,4 +1,4 @@
-# python benchmarks/bench_privacy.py accuracy --write
+# python -m benchmarks.federated.privacy accuracy --write
 digits:
 - {unit: guest, epsilon: 1, guests: 10, accuracy: 0.125, deviation: 0.026, without_privacy: 0.947}
 - {unit: guest, epsilon: 3, guests: 10, accuracy: 0.147, deviation: 0.04, without_privacy: 0.947}

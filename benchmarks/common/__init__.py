@@ -1,0 +1,1 @@
+"""Tasks, launchers and reporting that several benchmarks share."""

@@ -1,0 +1,192 @@
+"""What privacy costs, and whether its ledger survives.
+
+    python -m benchmarks.federated.privacy [kills] [secure] [accuracy] [--write]
+
+`--write` stores the accuracies that `coterie plan --epsilon` shows.
+"""
+
+from __future__ import annotations
+
+import argparse
+import functools
+import gc
+import multiprocessing
+import os
+import random
+import statistics
+import sys
+import tempfile
+import time
+from collections import Counter
+from dataclasses import asdict
+from pathlib import Path
+
+import numpy as np
+import torch
+import yaml
+from torch import nn
+
+import coterie
+from coterie.capacity.privacy_plan import COSTS_FILE, MEASURED_BATCH, MEASURED_ROUNDS, MeasuredCost
+from coterie.runs import checkpoint
+from coterie.sync.privacy import mechanism
+from coterie.sync.privacy.accountant import Budget
+from coterie.sync.privacy.ledger import LEDGER_FILE, LedgerFile
+from coterie.sync.privacy.secure_sum import PHASES, SumClient, SumServer
+from coterie.sync.privacy.secure_sum.primitives import SessionKeys
+from coterie.tasks import Supervised, digits
+
+EPSILONS, SEEDS = (1, 3, 8), range(3)
+SETTINGS = (("guest", 10), ("guest", 30), ("guest", 100), ("record", 10))
+LR = 1.0
+
+
+def count_kills(num_kills: int, folder: Path) -> Counter:
+    """Kill a private run at random moments; compare its ledger with the noise that it drew."""
+    pairs = torch.utils.data.TensorDataset(torch.eye(2), torch.tensor([0, 1]))
+    task, budget = Supervised("kills", nn.Linear(2, 2), pairs, pairs), Budget(8, 1e-5)
+    federate = functools.partial(
+        coterie.federate, task, torch.optim.SGD, 1, guests=2, privacy={"epsilon": 8, "noise": 8}
+    )
+    rng, counts, run = random.Random(0), Counter(), None
+    while counts["kills"] < num_kills:
+        run = run or federate({"rounds": 3}, runs=folder, show=len).folder
+        before = LedgerFile(run / LEDGER_FILE, budget).ledger
+        resume = functools.partial(federate, {"rounds": 10**6}, resume=run)
+        num_released, exit_code = _live_until_killed(resume, rng.randrange(3), rng.random() / 50)
+        after = LedgerFile(run / LEDGER_FILE, budget).ledger
+        num_charged = after.num_releases - before.num_releases
+        counts.update(kills=int(exit_code < 0), released=num_released, charged=num_charged)
+        counts["under-counted"] += num_charged < num_released
+        counts["over budget"] += after.epsilon > budget.epsilon
+        if exit_code > 0:
+            raise RuntimeError(f"{run} could not be resumed")
+        if exit_code == 0:
+            counts["stopped at the budget"] += 1
+            run = None
+        elif num_released > 1 and rng.random() < 0.2:  # the next start falls back to an older one
+            (checkpoint.newest_checkpoint(run) / "model.safetensors").write_bytes(b"")
+            counts["damaged checkpoints"] += 1
+        if counts["kills"] % 100 == 0:
+            print(dict(counts), file=sys.stderr)
+    return counts
+
+
+def _live_until_killed(resume, num_releases: int, life_s: float) -> tuple[int, int]:
+    """The releases and exit code of a run that is killed so long after so many releases."""
+    reading, writing = os.pipe()
+
+    def live() -> None:
+        draw = mechanism.secret_normal
+        mechanism.secret_normal = lambda size: os.write(writing, b"r") and draw(size)
+        result = resume(show=lambda event: event["kind"] == "run" and os.write(writing, b"."))
+        os._exit(result.exit_code)
+
+    process = multiprocessing.get_context("fork").Process(target=live)
+    gc.freeze()  # or the child copies all memory that it collects in
+    process.start()
+    os.close(writing)
+    with open(reading, "rb") as pipe:
+        if len(seen := pipe.read(1 + num_releases)) > num_releases:
+            time.sleep(life_s)
+            process.kill()
+        process.join()
+        return (seen + pipe.read()).count(b"r"), process.exitcode
+
+
+def time_secure_sum(num_guests: int, num_dropped: int, length: int) -> dict[str, float]:
+    """CPU seconds of an exact sum. Guests drop out after their shares, where it costs most."""
+    rng, cpu_s = np.random.default_rng(0), Counter()
+
+    def timed(who, function, *arguments):
+        began_s = time.process_time()
+        result = function(*arguments)
+        cpu_s[who] += time.process_time() - began_s
+        return result
+
+    names = [f"guest-{number}" for number in range(num_guests)]
+    values = {n: timed(n, mechanism.clip_to_grid, rng.random(length, "f") - 0.5, 1) for n in names}
+    clients, server = {n: timed(n, SumClient, values[n]) for n in names}, SumServer(names, length)
+    for phase in PHASES:
+        for name, request in timed("server", server.requests).items():
+            if phase != "masked" or name not in names[:num_dropped]:
+                timed("server", server.accept, name, timed(name, clients[name].answer, request))
+        server.close_phase()
+    total = timed("server", server.unmask)
+    if not np.array_equal(total, sum(values[name] for name in names[num_dropped:])):
+        raise RuntimeError("the secure sum differs from the plain one")
+    for _ in names:
+        timed("masks", SessionKeys(b"floor").add_mask, total, bytes(16), 1)
+    slowest_s = max(cpu_s[name] for name in names)
+    return {"guest": slowest_s, "its masks alone": cpu_s["masks"], "coordinator": cpu_s["server"]}
+
+
+def linear() -> nn.Module:
+    """Noise grows with the number of parameters, so private models are small."""
+    return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
+
+
+def accuracy(num_guests: int, privacy: dict | None, seed: int) -> float:
+    """Of the last model, on digits split by Dirichlet(0.3)."""
+    metrics = {"accuracy": digits.accuracy}
+    task = Supervised("digits", linear, digits.train_set, digits.test_set, metrics=metrics)
+    with tempfile.TemporaryDirectory() as runs:
+        result = coterie.federate(
+            task,
+            functools.partial(torch.optim.SGD, lr=LR),
+            MEASURED_BATCH,
+            {"rounds": MEASURED_ROUNDS},
+            num_guests,
+            federation={"simulation": {"dirichlet": 0.3}},
+            privacy=privacy,
+            seed=seed,
+            score_every=MEASURED_ROUNDS,
+            runs=runs,
+            show=len,
+        )
+    return result.summary["metrics"]["accuracy"]
+
+
+def measure_costs() -> list[MeasuredCost]:
+    """Each setting with and without privacy, on the same splits."""
+    costs = []
+    for unit, num_guests in SETTINGS:
+        without = statistics.mean(accuracy(num_guests, None, seed) for seed in SEEDS)
+        for epsilon in EPSILONS:
+            privacy = {"epsilon": epsilon, "unit": unit}
+            found = [accuracy(num_guests, privacy, seed) for seed in SEEDS]
+            figures = statistics.mean(found), statistics.stdev(found), without
+            costs.append(MeasuredCost(unit, epsilon, num_guests, *(round(f, 3) for f in figures)))
+            print(costs[-1], flush=True)
+    return costs
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("parts", nargs="*", default=["kills", "secure", "accuracy"])
+    parser.add_argument("--kills", type=int, default=1000)
+    parser.add_argument("--write", action="store_true")
+    options = parser.parse_args()
+    if unknown := set(options.parts) - set(parser.get_default("parts")):
+        parser.error(f"expected kills, secure or accuracy, found {min(unknown)}")
+    torch.set_num_threads(1)
+    if "kills" in options.parts:
+        with tempfile.TemporaryDirectory() as folder:
+            print(dict(count_kills(options.kills, Path(folder))))
+    for size, dropped, repeats in [(10, 3, 5), (50, 16, 1)] * ("secure" in options.parts):
+        runs = [time_secure_sum(size, dropped, 10**6) for _ in range(repeats)]
+        print(f"exact with {dropped} of {size} dropped out, at a million values; CPU seconds:")
+        for who in runs[0]:
+            each = [run[who] for run in runs]
+            print(f"  {who}: {statistics.median(each):.3f} ({min(each):.3f} to {max(each):.3f})")
+    if "accuracy" in options.parts:
+        rows = {"digits": [asdict(cost) for cost in measure_costs()]}
+        if options.write:
+            text = yaml.safe_dump(rows, default_flow_style=None, sort_keys=False, width=120)
+            COSTS_FILE.write_text(
+                f"# python -m benchmarks.federated.privacy accuracy --write\n{text}"
+            )
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Benchmarks of knowledge transfer between tasks."""

@@ -1,0 +1,160 @@
+"""Steps that each of eight Q-learners needs, alone and sharing, and the bytes that each sends.
+
+    python -m benchmarks.reinforcement.shared_experience [--seeds 5] [--out FILE.json]
+
+The learners and their updates are those of a job of separate tasks; here they step in turns. One
+rule stops all arms: the best choices of half of the learners reach the target, valued exactly by
+the environment's table of moves. Rounding aside, no arm learns from more steps than were taken.
+
+The limits were chosen on seeds from 100 on.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from coterie.agents.separate.acting.step_rows import rows_of
+from coterie.agents.separate.acting.tables import TabularStudent
+from coterie.agents.separate.make_student import make_student
+from coterie.agents.separate.transfer_settings import make_exchange_rules, make_transfer_methods
+from coterie.config.job import parse_job
+from coterie.knowledge import KnowledgeExchange, MemoryUpdateStore
+from coterie.tasks.environments.native import Grids
+from coterie.training.job_setup import setup_for_task
+
+NUM_LEARNERS = 8
+UNMERGED = "a row for each step"
+
+
+class Goal(NamedTuple):
+    target: float
+    horizon: int  # steps of an episode that count
+    batch: int  # steps between two updates, and two checks
+    max_steps: int
+    limit: dict[str, int]  # of the limited arm
+
+
+GOALS = {
+    "Taxi-v4": Goal(7.0, 100, 1000, 120_000, {"every": 1, "max_bytes": 1100}),
+    "CliffWalking-v1": Goal(-13.5, 100, 100, 20_000, {"every": 8, "max_bytes": 2000}),
+    "FrozenLake8x8-v1": Goal(0.6, 200, 500, 120_000, {"every": 4, "max_bytes": 2100}),
+}
+
+
+class UnmergedStudent(TabularStudent):
+    """The baseline of bytes: all steps in the same format, equal ones too."""
+
+    def transitions(self) -> dict[str, Any]:
+        steps, shape = self._collector.recent, self._collector.visits_SA.shape
+        if not self._transitions:
+            self._transitions = rows_of(steps, self._collector.errors(steps), shape, max_repeats=1)
+        return self._transitions
+
+
+def arms_of(goal: Goal) -> dict[str, dict[str, Any] | None]:
+    """The knowledge sections."""
+    return {
+        "alone": None,
+        UNMERGED: {"currency": "transitions", "gate": "open"},
+        "transitions": {"currency": "transitions", "gate": "open"},
+        "transitions, limited": {"currency": "transitions", "gate": "open", **goal.limit},
+        "transitions, tested": {"currency": "transitions"},
+        "tables": {"currency": "tables", "gate": "open"},
+    }
+
+
+def exact_returns(name: str, choices_LS: Any, horizon: int) -> Any:
+    """The expected return of each learner's choices."""
+    moves = Grids(1, 0, name).moves
+    at = (np.arange(choices_LS.shape[1]), choices_LS)
+    chances_LSO = np.diff(moves.chances_SAO[at], prepend=0.0)
+    rewards_LS = (chances_LSO * moves.rewards_SAO[at]).sum(2)
+    goes_on_LSO = chances_LSO * ~moves.ends_SAO[at]
+    next_LSO = moves.next_SAO[at] + choices_LS.shape[1] * np.arange(len(choices_LS))[:, None, None]
+    values_LS = np.zeros(choices_LS.shape)
+    for _ in range(horizon):
+        values_LS = rewards_LS + np.einsum("lso,lso->ls", goes_on_LSO, values_LS.take(next_LSO))
+    return values_LS @ np.diff(moves.start_chances_S, prepend=0.0)
+
+
+def run(name: str, arm: str, seed: int) -> dict[str, float]:
+    """What it takes each learner to reach the goal."""
+    goal, knowledge = GOALS[name], arms_of(GOALS[name])[arm]
+    task = {"kind": "reinforcement", "environment": name, "algorithm": "q-learning"}
+    fields = {
+        "task": {"kind": "separate", "tasks": {"grid": {**task, "agents": NUM_LEARNERS}}},
+        "knowledge": knowledge and {"every": 1, **knowledge},
+        "until": {"return": goal.target},
+    }
+    job: Any = parse_job({"name": "grid", "batch": goal.batch, "seed": seed, **fields}, __file__)
+    setup = setup_for_task(job, "grid", job.task.tasks["grid"], job.optimizer, "cpu")
+    sharing, store = job.knowledge, MemoryUpdateStore()
+    learners: list[Any] = [make_student(job, each, setup, sharing) for each in job.task.students]
+    if arm == UNMERGED:
+        learners = [UnmergedStudent(setup, each.settings) for each in learners]
+    methods = make_transfer_methods(sharing, ".") if sharing else []
+    rules = make_exchange_rules(sharing) if sharing else None
+    exchanges = [KnowledgeExchange(learner, methods, rules) for learner in learners]
+    num_steps, is_reached = 0, False
+    while num_steps < goal.max_steps and not is_reached:
+        for exchange in exchanges:
+            exchange.pupil.step()
+            if sharing and exchange.pupil.num_steps % sharing.every_steps == 0:
+                exchange.meet(store)
+        num_steps += goal.batch
+        choices_LS = np.array([each.model.values.argmax(1).numpy() for each in learners])
+        returns_L = exact_returns(name, choices_LS, goal.horizon)
+        is_reached = bool(np.mean(returns_L >= goal.target) >= 0.5)
+    return {
+        "steps": num_steps,
+        "is_reached": is_reached,
+        "bytes": statistics.fmean(each.taught_bytes for each in exchanges),
+        "test_steps": statistics.fmean(each.num_test_steps for each in learners),
+    }
+
+
+def report(name: str, arms: dict[str, list[dict[str, float]]]) -> None:
+    """Means over seeds; the gain is the steps saved, as a part of what all transitions save."""
+
+    def mean(arm: str, key: str = "steps") -> float:
+        return statistics.fmean(each[key] for each in arms[arm])
+
+    print(name)
+    for arm, runs in arms.items():
+        steps = [each["steps"] for each in runs]
+        gain = (mean("alone") - mean(arm)) / (mean("alone") - mean(UNMERGED))
+        print(
+            f"  {arm:22}{mean(arm):8,.0f} steps ({min(steps):,} to {max(steps):,}), "
+            f"{mean('alone') / mean(arm):.1f}x fewer, {gain:.0%} of the gain, "
+            f"{mean(arm, 'bytes') / 1000:,.1f} kB "
+            f"({mean(arm, 'bytes') / mean(UNMERGED, 'bytes'):.0%}), "
+            f"{mean(arm, 'test_steps'):,.0f} steps of tests, {mean(arm, 'is_reached'):.0%} reached",
+            flush=True,
+        )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=5)
+    parser.add_argument("--environments", nargs="+", choices=GOALS, default=list(GOALS))
+    parser.add_argument("--out", type=Path)
+    args = parser.parse_args()
+    results = {}
+    for name in args.environments:
+        results[name] = {
+            arm: [run(name, arm, seed) for seed in range(args.seeds)]
+            for arm in arms_of(GOALS[name])
+        }
+        report(name, results[name])
+    if args.out:
+        args.out.write_text(json.dumps(results) + "\n")
+
+
+if __name__ == "__main__":
+    main()

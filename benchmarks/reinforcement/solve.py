@@ -1,0 +1,126 @@
+"""Steps and CPU seconds until an environment is solved: ours and peers, seed by seed in turn.
+
+    python -m benchmarks.reinforcement.solve cartpole|lander|pendulum [--arms coterie sb3 ...]
+
+The rule is in reinforcement_rule.py. Each run is a process of its own on one thread. The arm
+`command` is `coterie train` with the example's job, which tests by itself. Peers have to be
+installed, rejax with gymnax 0.0.9. With `--results FILE`, runs that are in the file are not made
+again.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import resource
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+from benchmarks import ROOT
+from benchmarks.reinforcement.stopping_rule import GOALS, Race
+
+EXAMPLES = ROOT / "examples" / "17_reinforcement"
+ARMS = ("coterie", "command", "dqn", "tuned-dqn", "sb3", "sbx", "rlox", "skrl", "tianshou", "rejax")
+FIGURES = ("steps", "learning_cpu_s", "steps_per_cpu_s", "process_cpu_s", "process_s", "return")
+
+
+def learn(arm: str) -> None:
+    """Train by the job file of the example, or DQN with its defaults, until the rule ends it."""
+    import gymnasium
+    import torch
+
+    from coterie.config.job import Job, load_job
+    from coterie.training.job_setup import setup_from_job
+    from coterie.training.learner import ModelLearner
+
+    race = Race()
+    name = f"{race.task}_dqn" if arm == "tuned-dqn" else race.task
+    job = load_job(EXAMPLES / f"{name}.yaml", [f"seed={race.seed}"])
+    if arm == "dqn":
+        task = {"kind": "reinforcement", "environment": race.goal.environment, "algorithm": arm}
+        job = Job.model_validate({"name": arm, "task": task, "until": job.until, "seed": job.seed})
+    learner: Any = ModelLearner(setup_from_job(job, "cpu"))
+    scale = getattr(gymnasium.make(race.goal.environment).action_space, "high", 1)
+
+    @torch.no_grad()
+    def act(observations: Any) -> Any:
+        return scale * learner.model.greedy(torch.from_numpy(observations)).numpy()
+
+    race.start()
+    while True:
+        learner.step(range(job.batch))
+        race.check(learner.num_steps * job.batch, act)
+
+
+def run(arm: str, task: str, seed: int) -> dict[str, Any]:
+    """The result of one run, with the CPU seconds of its whole process."""
+    if arm == "command":
+        with tempfile.TemporaryDirectory() as runs:
+            options = ["--runs", runs, "--set", f"seed={seed}", "--json"]
+            found = run_module("coterie.cli", "train", str(EXAMPLES / f"{task}.yaml"), *options)
+        steps = found["steps"] * sum(found["shares"].values())
+        return {key: found[key] for key in ("process_cpu_s", "process_s")} | {
+            "steps": steps,
+            "return": found["metrics"]["return"],
+        }
+    if arm in ("coterie", "dqn", "tuned-dqn"):
+        found = run_module("benchmarks.reinforcement.solve", "--learn", arm, task, str(seed))
+    else:
+        found = run_module(f"benchmarks.reinforcement.peers.rl_{arm}", task, str(seed))
+    return {**found, "steps_per_cpu_s": found["steps"] / found["learning_cpu_s"]}
+
+
+def run_module(*words: str) -> dict[str, Any]:
+    """What a process prints last, and its seconds of the CPU and the clock."""
+    began_s, before_s = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+    command, variables = [sys.executable, "-m", *words], {**os.environ, "OMP_NUM_THREADS": "1"}
+    done = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=variables, cwd=ROOT)
+    if done.returncode:
+        raise SystemExit(done.returncode)
+    cpu_s = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before_s
+    costs = {"process_cpu_s": cpu_s, "process_s": time.monotonic() - began_s}
+    return {**json.loads(done.stdout.splitlines()[-1]), **costs}
+
+
+def spread(values: Sequence[float]) -> str:
+    """The median, the least and the most."""
+    if not values:
+        return ""
+    three = median(values), min(values), max(values)
+    return "{} ({} to {})".format(*(f"{x:,.0f}" if abs(x) >= 100 else f"{x:.3g}" for x in three))
+
+
+def main() -> None:
+    """Run all arms in turn, and print each result and a table."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("task", nargs="?", choices=GOALS, default="cartpole")
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=["coterie"])
+    parser.add_argument("--seeds", type=int, default=5)
+    parser.add_argument("--results", type=Path, metavar="FILE")
+    options = parser.parse_args()
+    task, path = options.task, options.results
+    results = json.loads(path.read_text()) if path and path.exists() else {}
+    for seed in range(options.seeds):
+        for arm in options.arms:
+            if (key := f"{task} {arm} {seed}") not in results:
+                results[key] = {**run(arm, task, seed), "load": os.getloadavg()[0]}
+                print(key, json.dumps(results[key]), file=sys.stderr, flush=True)
+                if path:
+                    path.write_text(json.dumps(results, indent=1) + "\n")
+    print("| arm | solved |", " | ".join(FIGURES), "|\n" + "|---" * (2 + len(FIGURES)) + "|")
+    for arm in options.arms:
+        runs = [results[f"{task} {arm} {seed}"] for seed in range(options.seeds)]
+        num_solved = sum(each["return"] >= GOALS[task].mean_return for each in runs)
+        cells = (spread([each[name] for each in runs if name in each]) for name in FIGURES)
+        print(f"| {arm} | {num_solved} of {len(runs)} |", " | ".join(cells), "|")
+
+
+if __name__ == "__main__":
+    learn(sys.argv[2]) if sys.argv[1:2] == ["--learn"] else main()

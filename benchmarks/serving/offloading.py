@@ -1,0 +1,93 @@
+"""What a weak device gains from a strong machine behind a link: offloaded whole, and split.
+
+Three servers run on a device of 0.15 cores; two are joined by a cloud of one core. One client asks
+them in turns. The link is slow, then fast, then cut. Needs root, for the test environment.
+
+    python -m benchmarks.serving.offloading [--turns 3] [--seconds 1.5]
+"""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from statistics import mean, median
+
+from benchmarks.serving.load import Load, send_load
+from benchmarks.serving.throughput import our_server, train
+from benchmarks.testbed import Bed, Host, testbed
+from coterie.serving.http.access import Access
+
+DEVICE_CORES, SLOW_MBIT, FAST_MBIT = 0.15, 4, 100
+ARMS = {"the device alone": "", "--listen": "1", "--listen --stages auto": "auto"}
+
+
+def start(bed: Bed, folder: Path, stages: str) -> tuple[Iterator[str], int, bytes]:
+    """A server on the device, once it answers: its output, its port, and a request."""
+    token, host = Access.choose("", folder / "token").token, bed.address_of("device")
+    command, port, request = our_server("camera", folder, {"Authorization": f"Bearer {token}"})
+    command += ["--host", host, "--token-file", str(folder / "token")]
+    command += ["--listen", f"{host}:0", "--stages", stages] if stages else []
+    lines = bed.run("device", command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT).stdout
+    assert lines is not None
+    next(line for line in lines if "answers at" in line)
+    return lines, port, request
+
+
+def join(bed: Bed, folder: Path, lines: Iterator[str]) -> None:
+    """Let the cloud join as the server says, and wait until it answers."""
+    _, *words = shlex.split(next(line for line in lines if "coterie join" in line))
+    words += ["--name", "cloud", "--root", str(folder), "--threads", "1"]
+    bed.run("cloud", [sys.executable, "-m", "coterie.cli", *words], stdout=subprocess.DEVNULL)
+    print(next(line for line in lines if "cloud" in line and " ready" in line), end="", flush=True)
+
+
+def show(link: str, loads: Mapping[str, list[Load]]) -> None:
+    """Print a row of mean times."""
+    cells = []
+    for each in loads.values():
+        times_ms = sorted(1e3 * mean(load.latencies_s) for load in each)
+        cells.append(f"{median(times_ms):.0f} ({times_ms[0]:.0f}, {times_ms[-1]:.0f})")
+    num_failed = sum(load.num_failed + load.num_refused for each in loads.values() for load in each)
+    print(f"| {link} | {' | '.join(cells)} | {num_failed} |", flush=True)
+
+
+def main() -> None:
+    """Print the milliseconds of a request for each link and arm."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--turns", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=1.5)
+    options = parser.parse_args()
+    hosts = [Host("device"), Host("cloud", cores=1.0, mbit=SLOW_MBIT)]
+    with tempfile.TemporaryDirectory() as name, testbed(hosts) as bed:
+        train("camera", folder := Path(name))
+        servers = {}
+        for arm, stages in ARMS.items():
+            if stages == "auto":  # it measures the device when it begins; others begin sooner so
+                bed.change("device", cores=DEVICE_CORES)
+            lines, *servers[arm] = start(bed, folder, stages)
+            if stages:
+                join(bed, folder, lines)
+
+        def ask_all(link: str) -> None:
+            loads: dict[str, list[Load]] = {arm: [] for arm in ARMS}
+            for arm in [*ARMS] * options.turns:
+                loads[arm].append(
+                    send_load(*servers[arm], 1, options.seconds, bed.address_of("device"))
+                )
+            show(link, loads)
+
+        print(f"\n| link | {' | '.join(ARMS)} | failed |\n|---|---|---|---|---|")
+        ask_all(f"{SLOW_MBIT} Mbit/s")
+        bed.change("cloud", mbit=FAST_MBIT)
+        ask_all(f"{FAST_MBIT} Mbit/s")
+        bed.cut("cloud")
+        ask_all("cut")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,146 @@
+"""What replicas of unequal speed answer together, beside random routing and beside each alone.
+
+Two processes serve the same convolutional network; control groups grant them 0.2 and 0.05 cores.
+32 clients, in the process of the front application, ask again as soon as they have an answer.
+The arms take turns. Needs root, for the control groups.
+
+    python -m benchmarks.serving.replicas [--turns 4] [--seconds 5]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import random
+import sys
+import time
+from statistics import median
+from typing import Any
+
+import numpy as np
+import psutil
+
+from coterie.machine.throttle import CgroupThrottle
+from coterie.serving.figures import quantile
+from coterie.serving.replicas.pool import ReplicaPool
+from coterie.serving.replicas.routing import Routing
+from coterie.serving.replicas.service import ReplicaService
+from coterie.serving.replicas.wire import Request, response_from_frames
+
+CORES = {"replica-0": 0.2, "replica-1": 0.05}
+NUM_CLIENTS = 32
+WARM_UP_S = 1.5  # of each turn, until its queues have formed
+HEAD = {"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 1, 28, 28]}]}
+
+
+def replica(name: str) -> None:
+    """Serve the network as one replica."""
+    import torch
+    from torch import nn
+
+    from coterie.runs.signature import InputTensor, Signature
+    from coterie.serving.http.app import ServingApp
+    from coterie.serving.made_up_inputs import find_outputs
+    from coterie.serving.preprocessing import read_tensors
+    from coterie.serving.replicas.replica import run_child_replica
+    from coterie.serving.torch_model import TorchModel
+
+    torch.set_num_threads(1)
+    torch.manual_seed(0)
+    module = nn.Sequential(
+        *(nn.Conv2d(1, 32, 3, padding=1), nn.ReLU(), nn.Conv2d(32, 64, 3, padding=1), nn.ReLU()),
+        *(nn.MaxPool2d(2), nn.Conv2d(64, 64, 3, padding=1), nn.ReLU(), nn.Flatten()),
+        nn.Linear(64 * 14 * 14, 10),
+    ).eval()
+    signature = Signature(inputs=[InputTensor(name="input", datatype="FP32", shape=(1, 28, 28))])
+    outputs = find_outputs(module, signature)
+    model = TorchModel("cnn", "0", module, signature, read_tensors(signature), outputs)
+    run_child_replica(ServingApp(model), name)
+
+
+class ArmRouting(Routing):
+    """Routes as an arm does: `random`, to one replica, or `routed`."""
+
+    arm = "routed"
+
+    def choose(self, avoid: Any = ()) -> str | None:
+        """The replica for the next request."""
+        if self.arm == "random":
+            return random.choice(list(self.loads))
+        return self.arm if self.arm in self.loads else super().choose(avoid)
+
+
+async def ask_for(pool: ReplicaPool, seconds: float) -> tuple[float, float]:
+    """Answers a second, and the 99th percentile of their times."""
+    request = _request().frames()
+    latencies_s: list[float] = []
+    start_s = time.monotonic()
+
+    async def client() -> None:
+        while (asked_s := time.monotonic()) < start_s + seconds:
+            answer = response_from_frames(await pool.forward(request))
+            assert answer.status == 200, answer
+            if asked_s > start_s + WARM_UP_S and time.monotonic() < start_s + seconds:
+                latencies_s.append(time.monotonic() - asked_s)
+
+    await asyncio.gather(*(client() for _ in range(NUM_CLIENTS)))
+    return len(latencies_s) / (seconds - WARM_UP_S), quantile(latencies_s, 0.99) or 0.0
+
+
+def _request() -> Request:
+    data = np.random.default_rng(0).random(784, np.float32).tobytes()
+    head = json.loads(json.dumps(HEAD))
+    head["inputs"][0]["parameters"] = {"binary_data_size": len(data)}
+    text = json.dumps(head).encode()
+    headers = [(b"inference-header-content-length", b"%d" % len(text))]
+    return Request("POST", "/v2/models/cnn/infer", headers, text + data)
+
+
+async def measure(num_turns: int, seconds: float) -> dict[str, list[tuple[float, float]]]:
+    """The rate and the 99th percentile of each arm in each turn."""
+    command = [sys.executable, "-m", "benchmarks.serving.replicas", "--replica"]
+    throttles = {name: CgroupThrottle(name, cores) for name, cores in CORES.items()}
+    arms: dict[str, list[tuple[float, float]]] = {a: [] for a in (*CORES, "random", "routed")}
+    async with ReplicaService(command, len(CORES), lambda *_: None).open() as pool:
+        while len(pool.routing.loads) < len(CORES):
+            await asyncio.sleep(0.1)
+        for process in psutil.Process().children():
+            throttles[process.cmdline()[-1]].apply(process.pid)
+        pool.routing = routing = ArmRouting(pool.routing.loads)
+        for _ in range(num_turns):
+            for arm, results in arms.items():
+                routing.arm = arm
+                results.append(await ask_for(pool, seconds))
+    for throttle in throttles.values():
+        throttle.close()
+    return arms
+
+
+def main() -> None:
+    """Print each arm's figures and their ratios."""
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--turns", type=int, default=4)
+    parser.add_argument("--seconds", type=float, default=5.0)
+    parser.add_argument("--replica", default="", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.replica:
+        replica(options.replica)
+        return
+    arms = asyncio.run(measure(options.turns, options.seconds))
+    for arm, results in arms.items():
+        rates, p99s_s = zip(*results, strict=True)
+        print(
+            f"{arm:10} {median(rates):7.1f} requests/s ({min(rates):.1f} to {max(rates):.1f}), "
+            f"p99 {1e3 * median(p99s_s):.0f} ms"
+        )
+    turns = list(zip(*([rate for rate, _ in results] for results in arms.values()), strict=True))
+    for what, ratios in {
+        "routed / random": [routed / at_random for *_, at_random, routed in turns],
+        "routed / sum of each alone": [routed / (a + b) for a, b, _, routed in turns],
+    }.items():
+        print(f"{what}: {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+
+
+if __name__ == "__main__":
+    main()

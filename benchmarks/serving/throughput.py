@@ -1,0 +1,289 @@
+"""What a served prediction costs: beside the model alone, and beside peers on the same models.
+
+All servers run at once and are asked in turns, on 32 connections that each send one image over and
+over. The figure is processor time a request, of all processes of a server. Peers need a Python that
+has ray[serve] and litserve. Then, how much memory a huge request and thousands of clients take.
+
+    python -m benchmarks.serving.throughput --rounds 5 --peers-python peers/bin/python
+"""
+
+from __future__ import annotations
+
+import argparse
+import base64
+import json
+import os
+import resource
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from statistics import median
+
+import numpy as np
+import psutil
+import torch
+import yaml
+
+from benchmarks.serving import serving_task
+from benchmarks.serving.load import http_request, send_load
+
+NUM_CONNECTIONS = 32
+RAW = "the model alone, in batches of 32"
+START_S = 120.0
+BODY_BYTES, NUM_CLIENTS = 500_000_000, 10_000
+PEERS = {
+    "uvicorn alone": ("serving_floor", {}),
+    "LitServe": ("serving_lit", {}),
+    "Ray Serve": ("serving_ray", {}),
+    "Ray Serve, HAProxy": (
+        "serving_ray",
+        {"RAY_SERVE_ENABLE_HA_PROXY": "1", "RAY_SERVE_THROUGHPUT_OPTIMIZED": "1"},
+    ),
+}
+
+
+@dataclass(frozen=True)
+class Server:
+    """A server that runs, and the request that it answers."""
+
+    process: psutil.Process
+    port: int
+    request: bytes
+
+    def cpu_s(self) -> float:
+        """What it has computed, with all processes that it started."""
+        total_s = 0.0
+        for process in [self.process, *self.process.children(recursive=True)]:
+            try:
+                total_s += sum(process.cpu_times()[:4])  # also of children that have ended
+            except psutil.NoSuchProcess:
+                continue
+        return total_s
+
+
+def free_port() -> int:
+    """A port on which nothing listens."""
+    with socket.create_server(("127.0.0.1", 0)) as sock:
+        port: int = sock.getsockname()[1]
+        return port
+
+
+@contextmanager
+def running(
+    command: list[str], port: int, request: bytes, more: Mapping[str, str] = {}
+) -> Iterator[Server]:
+    """A server that answers the request."""
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "RAY_DEDUP_LOGS": "0", **more}
+    log = Path(tempfile.gettempdir(), f"{command[2]}-{port}.log")
+    with log.open("w") as file:
+        started = subprocess.Popen(command, env=environment, stdout=file, stderr=subprocess.STDOUT)
+    process = psutil.Process(started.pid)
+    try:
+        deadline_s = time.monotonic() + START_S
+        while not answers(port, request):
+            if started.poll() is not None or time.monotonic() > deadline_s:
+                raise RuntimeError(f"expected an answer of {command}, found none; see {log}")
+            time.sleep(0.5)
+        send_load(port, request, NUM_CONNECTIONS, 1.0)  # warms it up
+        yield Server(process, port, request)
+    finally:
+        family = [process, *process.children(recursive=True)] if started.poll() is None else []
+        started.terminate()
+        _, alive = psutil.wait_procs(family, timeout=20)
+        for each in alive:
+            each.kill()
+
+
+def answers(port: int, request: bytes) -> bool:
+    """Whether a server gives its first answer."""
+    try:
+        return send_load(port, request, 1, 0.2).num_answered > 0
+    except OSError:
+        return False
+
+
+def train(kind: str, folder: Path) -> None:
+    """A run with one step, whose model can be served."""
+    samples = {"call": "serving_task:samples", "with": {"kind": kind}}
+    job = {
+        "name": kind,
+        "task": {"model": f"serving_task:{kind}", "train": samples, "test": samples},
+        "optimizer": "torch.optim:SGD",
+        "batch": 32,
+        "until": {"steps": 1},
+        "agents": 1,
+    }
+    path = folder / f"{kind}.yaml"
+    path.write_text(yaml.safe_dump(job))
+    (folder / "serving_task.py").write_text(Path(serving_task.__file__).read_text())
+    command = [sys.executable, "-m", "coterie.cli", "train", str(path), "--runs", str(folder)]
+    subprocess.run([*command, "--json"], check=True, capture_output=True)
+
+
+def our_server(
+    kind: str, folder: Path, more: Mapping[str, str] = {}
+) -> tuple[list[str], int, bytes]:
+    """The command, port and request of `coterie serve`, with binary tensors both ways."""
+    port, row = free_port(), np.zeros((1, *serving_task.SHAPES[kind]), np.float32)
+    tensor = {"name": "input", "datatype": "FP32", "shape": row.shape}
+    head = json.dumps(
+        {
+            "inputs": [{**tensor, "parameters": {"binary_data_size": row.nbytes}}],
+            "parameters": {"binary_data_output": True},
+        }
+    ).encode()
+    headers = {"Inference-Header-Content-Length": str(len(head)), **more}
+    request = http_request(port, f"/v2/models/{kind}/infer", head + row.tobytes(), headers)
+    command = [sys.executable, "-m", "coterie.cli", "serve", kind, "--runs", str(folder)]
+    return [*command, "--port", str(port)], port, request
+
+
+def peer_server(name: str, kind: str, python: str) -> tuple[list[str], int, bytes]:
+    """The command, port and request of a peer."""
+    port, row = free_port(), np.zeros(serving_task.SHAPES[kind], np.float32).tobytes()
+    command = [python, "-m", f"benchmarks.serving.peers.{PEERS[name][0]}", kind, str(port)]
+    if name == "LitServe":
+        body = json.dumps({"row": base64.b64encode(row).decode()}).encode()
+        return (
+            command,
+            port,
+            http_request(port, "/predict", body, {"Content-Type": "application/json"}),
+        )
+    return command, port, http_request(port, "/", row, {})
+
+
+def raw_cpu_ms(kind: str, seconds: float) -> float:
+    """Processor time a sample of the model in batches, without any server."""
+    model = getattr(serving_task, kind)().eval()
+    rows, num = torch.zeros(NUM_CONNECTIONS, *serving_task.SHAPES[kind]), 0
+    with torch.inference_mode():
+        model(rows)
+        start_s, start_cpu_s = time.monotonic(), time.process_time()
+        while time.monotonic() < start_s + seconds:
+            model(rows)
+            num += len(rows)
+    return 1e3 * (time.process_time() - start_cpu_s) / num
+
+
+@dataclass
+class Figures:
+    """What an arm took in each round."""
+
+    cpu_ms: list[float] = field(default_factory=list)
+    per_s: list[float] = field(default_factory=list)
+    latencies_s: list[float] = field(default_factory=list)
+    num_failed: int = 0
+
+
+def compare(kind: str, arms: Mapping[str, Server], rounds: int, seconds: float) -> None:
+    """Ask all servers in turns, and print what a request took."""
+    figures: defaultdict[str, Figures] = defaultdict(Figures)
+    for _ in range(rounds):
+        figures[RAW].cpu_ms.append(raw_cpu_ms(kind, seconds / 2))
+        for name, server in arms.items():
+            before_s = server.cpu_s()
+            load = send_load(server.port, server.request, NUM_CONNECTIONS, seconds)
+            found = figures[name]
+            found.cpu_ms.append(1e3 * (server.cpu_s() - before_s) / max(load.num_answered, 1))
+            found.per_s.append(load.num_answered / load.seconds)
+            found.latencies_s += load.latencies_s
+            found.num_failed += load.num_failed + load.num_refused
+    ours = median(figures["Coterie"].cpu_ms)
+    print(f"\n| {kind} | CPU ms a request | ÷ Coterie | requests/s | median ms | failed |")
+    print("|---|---|---|---|---|---|")
+    for name, found in figures.items():
+        cpu_ms = sorted(found.cpu_ms)
+        print(
+            f"| {name} | {median(cpu_ms):.3f} ({cpu_ms[0]:.3f}, {cpu_ms[-1]:.3f}) "
+            f"| {median(cpu_ms) / ours:.2f} "
+            + (
+                f"| {median(found.per_s):,.0f} | {1e3 * median(found.latencies_s):.1f} "
+                f"| {found.num_failed} |"
+                if found.per_s
+                else "| | | |"
+            ),
+            flush=True,
+        )
+
+
+def peak_mb(process: psutil.Process, begin: bool = False) -> float:
+    """The most memory that a process has held; `begin` starts to measure anew."""
+    if begin:
+        Path(f"/proc/{process.pid}/clear_refs").write_text("5")
+    status = Path(f"/proc/{process.pid}/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) / 1e3
+
+
+def send_huge_body(server: Server, is_announced: bool) -> str:
+    """The status for a body far over the limit, with its length or in chunks."""
+    with socket.create_connection(("127.0.0.1", server.port)) as sock:
+        path = server.request.split(b" ", 2)[1]
+        length = (
+            b"Content-Length: %d" % BODY_BYTES if is_announced else b"Transfer-Encoding: chunked"
+        )
+        sock.sendall(b"POST " + path + b" HTTP/1.1\r\nHost: localhost\r\n" + length + b"\r\n\r\n")
+        chunk = bytes(1_000_000)
+        try:
+            for _ in range(BODY_BYTES // len(chunk)):
+                sock.sendall(chunk if is_announced else b"%x\r\n%b\r\n" % (len(chunk), chunk))
+        except OSError:  # it is no longer read
+            pass
+        return sock.recv(1 << 16).split(b" ", 2)[1].decode()
+
+
+def measure_memory(server: Server) -> None:
+    """Print the peak memory of a server for huge bodies and for thousands of clients."""
+    print("\n| MLP server | peak memory, MB |\n|---|---|")
+    send_load(server.port, server.request, NUM_CONNECTIONS, 1.0)
+    print(f"| 32 clients | {peak_mb(server.process, begin=True):.0f} |")
+    for is_announced, name in ((True, "with its length"), (False, "in chunks")):
+        status = send_huge_body(server, is_announced)
+        print(f"| a body of 500 MB, {name}: {status} | {peak_mb(server.process):.0f} |")
+    load = send_load(server.port, server.request, NUM_CLIENTS, 10.0)
+    print(
+        f"| {NUM_CLIENTS:,} clients at once: {load.num_answered:,} answers, {load.num_refused:,} "
+        f"refused with 503, {load.num_failed} failed | {peak_mb(server.process):.0f} |",
+        flush=True,
+    )
+
+
+def main() -> None:
+    """Run all parts."""
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=2.0, help="of each arm in a round")
+    parser.add_argument("--models", nargs="+", default=["mlp", "cnn"], choices=["mlp", "cnn"])
+    parser.add_argument("--peers-python", help="a Python with ray[serve] and litserve")
+    parser.add_argument("--peers", nargs="+", default=[*PEERS], choices=[*PEERS])
+    parser.add_argument("--memory", action=argparse.BooleanOptionalAction, default=True)
+    options = parser.parse_args()
+    torch.set_num_threads(1)
+    _, most_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
+    for kind in options.models:
+        with tempfile.TemporaryDirectory() as name, ExitStack() as servers:
+            train(kind, Path(name))
+            # Without this file Ray asks which cloud it runs in, also with its statistics off.
+            Path(name, "ray_bootstrap_config.yaml").write_text("{}")
+            private = {"HOME": name, "RAY_USAGE_STATS_ENABLED": "0"}
+            arms = {"Coterie": servers.enter_context(running(*our_server(kind, Path(name))))}
+            for peer in options.peers if options.peers_python else ():
+                command = peer_server(peer, kind, options.peers_python)
+                try:
+                    arms[peer] = servers.enter_context(running(*command, private | PEERS[peer][1]))
+                except RuntimeError as error:
+                    print(f"{peer} is left out: {error}", flush=True)
+            compare(kind, arms, options.rounds, options.seconds)
+            if kind == "mlp" and options.memory:
+                measure_memory(arms["Coterie"])
+
+
+if __name__ == "__main__":
+    main()

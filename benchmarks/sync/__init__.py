@@ -1,0 +1,1 @@
+"""Benchmarks of synchronisation strategies, codecs and transports."""

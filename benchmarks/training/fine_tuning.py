@@ -1,0 +1,232 @@
+"""Wall time to one held-out loss when pretrained models are fine-tuned on three unequal hosts.
+
+Hosts have speeds of 4:2:1 and links of a limited rate (`testbed`, which needs root). It needs
+transformers, peft and torchft, and the data of `examples/20_fine_tuning` in COTERIE_DATA:
+
+    python -m benchmarks.training.fine_tuning --workload lora --mbit 20
+
+Each measurement is kept in the file of results, and none is made twice, so the command can be
+interrupted and repeated. The target is the loss that the fastest host alone has after
+`TARGET_STEPS`. It and ours run to the target. DDP takes the same steps as one host, so its time is
+their number × a measured step. DiLoCo runs to the target on hosts without limits; its time is those
+steps × a measured step + its rounds × a measured synchronisation. Clocks rest while a model is
+scored.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import date
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+from benchmarks import ROOT
+from benchmarks.common import curves
+from benchmarks.common.curves import at, crossing
+from benchmarks.common.runs import about, say
+from benchmarks.training.fine_tuning_runs import (
+    JOB_FILES,
+    MAX_EPOCHS,
+    Cell,
+    Log,
+    run_ours,
+    run_peer,
+)
+
+ARMS = ("alone", "ours", "ddp", "diloco")
+MODELS = ("distilbert/distilgpt2", "facebook/dinov2-small")
+EPOCH_STEPS = 16  # as in `fine_tuning_task`, which loads torch; also DiLoCo's steps of a round
+TARGET_STEPS = 30
+LONG_STEP_S = 30.0  # of DDP: beside it, what only a first step does takes no time
+Figures = dict[str, Any]
+
+
+def _curve(log: Log) -> list[list[float]]:
+    """Steps, seconds and held-out loss of each score of a peer."""
+    scored = ([e["step"], e["seconds"], e["loss"]] for e in log if e["kind"] == "scores")
+    return [[0, 0.0, log[0]["first_loss"]], *scored]
+
+
+def _to_target(curve: Sequence[Sequence[float]], target: float) -> Figures:
+    return {
+        "steps": crossing([(steps, loss) for steps, _, loss in curve], target),
+        "seconds": crossing([(seconds, loss) for _, seconds, loss in curve], target),
+        "curve": curve,
+    }
+
+
+def measure_alone(cell: Cell) -> Figures:
+    """A plain loop on the fastest host, which sets the target."""
+    options = ["alone", "--steps", str(2 * EPOCH_STEPS), "--score-every", str(EPOCH_STEPS)]
+    curve = _curve(run_peer(cell, options, lambda log: False))
+    target = at([(steps, loss) for steps, _, loss in curve], TARGET_STEPS)
+    return {"target": target, **_to_target(curve, target)}
+
+
+def measure_ddp_step(cell: Cell) -> Figures:
+    """The shortest of three steps, or a single long one."""
+    options = ["ddp", "--steps", "3", "--score-every", "1", "--no-scores"]
+    log = run_peer(cell, options, lambda log: log[-1]["seconds"] > LONG_STEP_S)
+    steps_s = [after["seconds"] - before["seconds"] for before, after in pairwise(log)]
+    return {"step_s": min(steps_s), "steps_s": steps_s}
+
+
+def measure_diloco_steps(cell: Cell, target: float) -> Figures:
+    """DiLoCo's steps to the target, which depend neither on speeds nor on links."""
+    options = [f"diloco-{EPOCH_STEPS}", "--steps", str(MAX_EPOCHS * EPOCH_STEPS)]
+    options += ["--score-every", str(EPOCH_STEPS), "--until-loss", str(target)]
+    return _to_target(_curve(run_peer(cell, options, lambda log: False)), target)
+
+
+def measure_diloco_round(cell: Cell) -> Figures:
+    """A round of three steps: the second is steady, and the third ends with a synchronisation."""
+    options = ["diloco-3", "--steps", "3", "--score-every", "1", "--no-scores"]
+    _, first, second, third = (e["seconds"] for e in run_peer(cell, options, lambda log: False))
+    return {"step_s": second - first, "sync_s": max(0.0, third - second - (second - first))}
+
+
+def measure_ours(cell: Cell, alone: Figures) -> Figures:
+    """A whole run with `auto`, its final checkpoint included."""
+    events, meter = run_ours(cell, alone["target"])
+    num_train = next(e["num_train"] for e in events if e["kind"] == "task")
+    run = curves.ours(events, alone["curve"][0][2], num_train // EPOCH_STEPS)
+    scored_s = max((e["time_s"] for e in events if e["kind"] == "scores"), default=math.inf)
+    saved_s = [e["time_s"] for e in events if e["kind"] == "checkpoint" and e["time_s"] > scored_s]
+    work = sorted((e for e in events if e["kind"] == "work"), key=lambda e: e["member"])
+    plans = [(e["time_s"] - run.began_s, e["chosen"]) for e in events if e["kind"] == "decision"]
+    return {
+        **_to_target(run.points, alone["target"]),
+        "before_s": run.before_s,
+        "computing_s": sum(e["compute_s"] for e in work if e["member"] == work[0]["member"]),
+        "before_bytes": meter.num_bytes(0.0, run.began_s),
+        "saving_s": saved_s[-1] - scored_s if saved_s else None,
+        "num_bytes": meter.num_bytes(0.0, math.inf),
+        "plans": [[round(at_s, 1), plan["strategy"], plan["shares"]] for at_s, plan in plans],
+    }
+
+
+@dataclass
+class Results:
+    """All measurements so far, by name, in a file."""
+
+    path: Path
+
+    def __post_init__(self) -> None:
+        self.kept = json.loads(self.path.read_text()) if self.path.exists() else {}
+
+    def get(self, what: str, cell: Cell) -> Figures | None:
+        """A measurement, if it was made."""
+        return self.kept.get(_name(what, cell))
+
+    def ensure(self, what: str, cell: Cell, measure: Any, *arguments: Any) -> Figures:
+        """A measurement, which is made and kept unless it was before."""
+        name = _name(what, cell)
+        if name not in self.kept:
+            say(name)
+            self.kept[name] = {**measure(cell, *arguments), "about": about()}
+            self.path.write_text(json.dumps(self.kept, indent=1) + "\n")
+        return self.kept[name]
+
+
+def _name(what: str, cell: Cell) -> str:
+    rate = "" if cell.mbit is None else f", {cell.mbit:g} Mbit/s"
+    return f"{cell.workload}, seed {cell.seed}{rate}: {what}"
+
+
+def measure_cell(results: Results, cell: Cell, arms: Sequence[str]) -> None:
+    """Measure what these arms still lack."""
+    unlimited = replace(cell, mbit=None)
+    alone = results.ensure("alone", unlimited, measure_alone)
+    if "ours" in arms:
+        results.ensure("ours", cell, measure_ours, alone)
+    if "ddp" in arms:
+        results.ensure("ddp step", cell, measure_ddp_step)
+    if "diloco" in arms:
+        results.ensure("diloco steps", unlimited, measure_diloco_steps, alone["target"])
+        results.ensure("diloco round", cell, measure_diloco_round)
+
+
+def peer_seconds(results: Results, cell: Cell) -> dict[str, tuple[str, float]]:
+    """Of each measured peer: how its time is known, and its seconds to the target."""
+    unlimited = replace(cell, mbit=None)
+    alone, ddp = results.get("alone", unlimited), results.get("ddp step", cell)
+    steps, timed = results.get("diloco steps", unlimited), results.get("diloco round", cell)
+    found = {"alone": ("", alone["seconds"])} if alone else {}
+    if alone and ddp:
+        found["ddp"] = "≈ ", alone["steps"] * ddp["step_s"]
+    if steps and timed:
+        num_steps = steps["steps"] or steps["curve"][-1][0]
+        step_s = timed["step_s"] + timed["sync_s"] / EPOCH_STEPS
+        found["diloco"] = "≈ " if steps["steps"] else "> ", num_steps * step_s
+    return found
+
+
+def table(results: Results, cells: Sequence[Cell]) -> Iterator[str]:
+    """Seconds to the target; beside a peer's, their ratio to ours without and with measuring."""
+    yield "| workload | Mbit/s | ours: measuring + training | alone | DDP | DiLoCo | MB | plan |"
+    yield "|---|---|---|---|---|---|---|---|"
+    for cell in cells:
+        ours, peers = results.get("ours", cell), peer_seconds(results, cell)
+        words = [_against(peers.get(arm), ours) for arm in ("alone", "ddp", "diloco")]
+        own, *rest = _of_ours(ours) if ours else ("not run", "", "")
+        row = [f"{cell.workload}, seed {cell.seed}", f"{cell.mbit:g}", own, *words, *rest]
+        yield f"| {' | '.join(row)} |"
+
+
+def _of_ours(ours: Mapping[str, Any]) -> tuple[str, str, str]:
+    training = "cut off" if ours["seconds"] is None else f"{ours['seconds']:.0f} s"
+    _, strategy, shares = ours["plans"][-1]
+    plan = f"{strategy} on {len(shares)}" if len(shares) > 1 else "one host"
+    return f"{ours['before_s']:.0f} + {training}", f"{ours['num_bytes'] / 1e6:,.0f}", plan
+
+
+def _against(peer: tuple[str, float] | None, ours: Figures | None) -> str:
+    if peer is None:
+        return "not run"
+    mark, seconds = peer
+    if not ours or ours["seconds"] is None:
+        return f"{mark}{seconds:,.0f} s"
+    ratios = seconds / ours["seconds"], seconds / (ours["seconds"] + ours["before_s"])
+    return f"{mark}{seconds:,.0f} s ({ratios[0]:.2f}×, {ratios[1]:.2f}×)"
+
+
+def download_models() -> None:
+    """Fill the cache from which hosts load the models by name."""
+    from huggingface_hub import snapshot_download
+
+    for name in MODELS:
+        snapshot_download(name, allow_patterns=["*.json", "merges.txt", "model.safetensors"])
+
+
+def main() -> None:
+    """Measure what is missing, and print the table."""
+    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser.add_argument("--workload", action="append", choices=JOB_FILES, help="default: all")
+    parser.add_argument("--mbit", type=float, action="append", help="default: 20 and 200")
+    parser.add_argument("--arms", default=",".join(ARMS), help="empty: only print the table")
+    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--timeout-s", type=float, default=900.0, help="of one measurement")
+    default = ROOT / "benchmarks" / "results" / f"fine-tuning-{date.today():%Y%m%d}.json"
+    parser.add_argument("--results", type=Path, default=default)
+    given = parser.parse_args()
+    cells = [
+        Cell(workload, seed, mbit, given.timeout_s)
+        for seed in range(given.seeds)
+        for workload in given.workload or JOB_FILES
+        for mbit in given.mbit or (20.0, 200.0)
+    ]
+    results = Results(given.results)
+    if given.arms:
+        download_models()
+        for cell in cells:
+            measure_cell(results, cell, given.arms.split(","))
+    print("\n".join(table(results, cells)))
+
+
+if __name__ == "__main__":
+    main()

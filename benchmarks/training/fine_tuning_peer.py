@@ -1,0 +1,74 @@
+"""One rank of a plain loop that fine-tunes a model: alone, with ddp, or with torchft's diloco-H.
+
+RANK=0 WORLD_SIZE=1 MASTER_ADDR=... MASTER_PORT=... \
+    python -m benchmarks.training.fine_tuning_peer alone \
+    --workload lora --log rank0.jsonl
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from benchmarks.common.lap import Lap, begin_group, options
+
+from benchmarks.training import fine_tuning_task as task  # isort: skip
+
+PATIENCE = timedelta(minutes=20)  # a round takes minutes on a slow link
+
+
+@contextmanager
+def replica_of(
+    model: nn.Module, optimizer: torch.optim.Optimizer, method: str
+) -> Iterator[nn.Module]:
+    """The model as a method trains it. All ranks have loaded it: no weights are sent at first."""
+    if method == "alone":
+        yield model
+    elif method == "ddp":
+        unused = hasattr(model, "dinov2")  # it has a token for masked patches
+        yield DistributedDataParallel(model, init_sync=False, find_unused_parameters=unused)
+    else:
+        from benchmarks.sync.peers.torchft_diloco import diloco
+
+        # torchft averages every parameter of a fragment, so it is given the trained ones alone.
+        trained = nn.ParameterList(p for p in model.parameters() if p.requires_grad)
+        with diloco(trained, optimizer, int(method.partition("-")[2]), PATIENCE):
+            yield model
+
+
+def main() -> None:
+    """Train until the loss or the steps are reached."""
+    parser = options(__doc__.split("\n")[0], "alone, ddp or diloco-H")
+    parser.add_argument("--workload", choices=task.WORKLOADS, required=True)
+    parser.add_argument("--no-scores", action="store_true", help="only wait for all ranks")
+    args = parser.parse_args()
+    begin_group()
+    torch.set_flush_denormal(True)
+    model, optimizer = task.begin(args.workload, args.seed)
+    steps = partial(task.batches, args.workload, args.seed, dist.get_rank(), dist.get_world_size())
+    model(**{key: value[:2] for key, value in next(steps()).items()}).loss.backward()  # warm-up
+    held_out = partial(task.held_out_loss, test=task.test_set(args.workload))
+    score = (lambda model: math.inf) if args.no_scores else held_out
+    batch = task.WORKLOADS[args.workload].job.batch
+    lap = Lap(args.log, args.score_every, args.until_loss, score, batch)
+    with replica_of(model, optimizer, args.method) as replica:
+        lap.begin(first_loss=score(model) if dist.get_rank() == 0 else None)
+        for step, data in enumerate(steps(), start=1):
+            optimizer.zero_grad()
+            replica(**data).loss.backward()
+            optimizer.step()
+            if lap.step(model, step) or step >= args.steps:
+                break
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,163 @@
+"""How one arm of the fine-tuning benchmark is run on three unequal hosts.
+
+Libraries are imported before the slow hosts get their quota of cores: no clock counts that time,
+and it would be most of a run's.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import yaml
+
+from benchmarks import ROOT
+from benchmarks.common.ranks import Meter, Place, free_port
+from benchmarks.testbed import Bed, Host, testbed
+from coterie.config.job import load_job
+from coterie.runs.event_log import follow
+
+EXAMPLE = ROOT / "examples" / "20_fine_tuning"
+JOB_FILES = {"gpt2": "gpt2.yaml", "lora": "gpt2_lora.yaml", "images": "images.yaml"}
+CORES = {"h0": 0.92, "h1": 0.46, "h2": 0.23}
+ENV = {
+    "HF_HUB_OFFLINE": "1",  # hosts reach nothing but each other, and share the cache
+    "PYTHONPATH": os.pathsep.join(filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")])),
+}
+MAX_EPOCHS = 5
+POLL_S = 0.02
+
+Log = list[dict[str, Any]]
+
+
+@dataclass(frozen=True)
+class Cell:
+    """A workload with a seed, on links of a rate; None for hosts without any limit."""
+
+    workload: str
+    seed: int
+    mbit: float | None
+    timeout_s: float
+
+
+@contextmanager
+def _hosts(cell: Cell, num_hosts: int) -> Iterator[tuple[Bed, Path]]:
+    hosts = [Host(name, None, cell.mbit) for name in list(CORES)[:num_hosts]]
+    with TemporaryDirectory() as folder, testbed(hosts) as bed:
+        if bed.reservations:
+            raise SystemExit(f"expected enforced limits, found: {'; '.join(bed.reservations)}")
+        yield bed, Path(folder)
+
+
+def _grant_cores(bed: Bed, host: str) -> None:
+    bed.change(host, cores=CORES[host])
+    bed.favour(host)
+
+
+def _failure(what: str, folder: Path) -> RuntimeError:
+    said = "\n".join(log.read_text()[-1500:] for log in sorted(folder.glob("*.log")))
+    return RuntimeError(f"expected {what}, found:\n{said}")
+
+
+def run_peer(cell: Cell, options: Sequence[str], is_enough: Callable[[Log], bool]) -> Log:
+    """Rank 0's log of `peers/fine_tuning.py`, until its end or until it is enough."""
+    is_alone = options[0] == "alone"
+    with _hosts(cell, 1 if is_alone else len(CORES)) as (bed, folder):
+        place, path = Place(bed), folder / "rank0.jsonl"
+        argv = [sys.executable, "-m", "benchmarks.training.fine_tuning_peer", *options]
+        argv += ["--workload", cell.workload, "--seed", str(cell.seed), "--log", str(path)]
+        env = {**ENV, "WORLD_SIZE": str(len(bed.hosts)), "MASTER_ADDR": place.master}
+        env["MASTER_PORT"] = str(free_port())
+        ranks = [
+            place.start(rank, argv, {**env, "RANK": str(rank)}, folder / f"{rank}.log")
+            for rank in range(len(bed.hosts))
+        ]
+        awaits_quota = is_alone or cell.mbit is not None
+        limit_s = time.monotonic() + cell.timeout_s
+        while time.monotonic() < limit_s and not any(rank.poll() for rank in ranks):
+            has_ended = ranks[0].poll() == 0
+            lines = path.read_text().split("\n")[:-1] if path.exists() else []
+            log = [json.loads(line) for line in lines]
+            if log and awaits_quota:
+                awaits_quota = False
+                for name in bed.hosts:
+                    _grant_cores(bed, name)
+            if has_ended or (log and is_enough(log)):
+                return log
+            time.sleep(POLL_S)
+        raise _failure(f"{options[0]} to end within {cell.timeout_s:g} s", folder)
+
+
+def our_job(cell: Cell, target: float, address: str) -> dict[str, Any]:
+    """The example's job with the benchmark's data; its first agent is beside the coordinator."""
+    example = load_job(EXAMPLE / JOB_FILES[cell.workload])
+    parts = {"model": "model", "train": "train_set", "test": "test_set"}
+    task: dict[str, Any] = {
+        key: {
+            "call": f"benchmarks.training.fine_tuning_task:{name}",
+            "with": {"workload": cell.workload},
+        }
+        for key, name in parts.items()
+    }
+    task["loss"] = "coterie.tasks.outputs:own_loss"
+    task["metrics"] = {"likelihood": "benchmarks.training.fine_tuning_task:likelihood"}
+    return {
+        **example.model_dump(by_alias=True, mode="json", include={"optimizer", "batch"}),
+        "name": "run",
+        "task": task,
+        "seed": cell.seed,
+        "until": {"likelihood": math.exp(-target), "epochs": MAX_EPOCHS},
+        "agents": {"local": 1, "remote": len(CORES) - 1, "join_timeout_s": 180.0},
+        "listen": f"{address}:0",
+        "root": str(ROOT),
+    }
+
+
+def run_ours(cell: Cell, target: float) -> tuple[Log, Meter]:
+    """The events of a run with `auto` that the fastest host coordinates, and what was metered.
+
+    A run that has not ended within the cell's time is cut off.
+    """
+    with _hosts(cell, len(CORES)) as (bed, folder), Meter(bed).running() as meter:
+        job = our_job(cell, target, bed.address_of("h0"))
+        (folder / "job.yaml").write_text(yaml.safe_dump(job))
+        _grant_cores(bed, "h0")
+        training = ["train", str(folder / "job.yaml"), "--runs", str(folder), "--plain"]
+        host, events = _start(bed, "h0", training, folder), []
+        limit_s = time.monotonic() + cell.timeout_s
+        for event in follow(
+            folder / "run" / "events.jsonl",
+            until=lambda: host.poll() is not None or time.monotonic() > limit_s,
+        ):
+            events.append(event)
+            _react(bed, folder, event)
+        if host.poll() or not any(event["kind"] == "decision" for event in events):
+            raise _failure("a run of ours to train", folder)
+        return events, meter
+
+
+def _react(bed: Bed, folder: Path, event: Mapping[str, Any]) -> None:
+    """Start the other agents once the run listens, and slow each down once it has its task."""
+    if event["kind"] == "run":
+        joining = ["join", event["endpoint"], "--key", str(folder / "run" / "join.key")]
+        for name in list(CORES)[1:]:
+            options = ["--root", str(ROOT), "--name", name, "--threads", "1"]
+            _start(bed, name, [*joining, *options], folder)
+    elif event["kind"] == "agent" and event["state"] == "ready" and event["member"] in CORES:
+        _grant_cores(bed, event["member"])
+
+
+def _start(bed: Bed, host: str, words: Sequence[str], folder: Path) -> subprocess.Popen[str]:
+    with (folder / f"{host}.log").open("w") as log:
+        argv = [sys.executable, "-m", "coterie.cli", *words]
+        return bed.run(host, argv, env=ENV, stdout=log, stderr=log)
