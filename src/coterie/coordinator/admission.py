@@ -15,7 +15,7 @@ from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import report_output
 from coterie.errors import JobError
 from coterie.leases import check_batch
-from coterie.runs.signature import SIGNATURE_EVENT
+from coterie.runs import events
 from coterie.transport.control import messages
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.encoding import BadMessage
@@ -61,11 +61,11 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
         outbox.send(hello.name, messages.Stop(reason=reason, at_once=True))
         return
     if warning := torch_mismatch(hello, (m.hello for m in membership.members.values())):
-        outbox.log_event("warning", text=warning)
+        outbox.log(events.RunWarning(text=warning))
     state = "returned" if hello.name in membership.last_pids else "joined"
     membership.last_pids[hello.name] = hello.pid
     membership.members[hello.name] = AgentRecord(hello, FailureDetector(run.now_s))
-    outbox.log_event("agent", member=hello.name, state=state, cores=hello.cores, pid=hello.pid)
+    outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
     files = files_for_welcome(run)
     welcome = messages.Welcome(
         job=run.job.model_dump(by_alias=True, mode="json"),
@@ -86,7 +86,7 @@ def _admit_server(run: Run, hello: messages.Hello) -> None:
     if hello.pid != server.pid:  # else it connected to an earlier coordinator already
         server.pid, server.startup_s = hello.pid, run.now_s - server.awaited_since_s
     server.hello, server.detector = hello, FailureDetector(run.now_s)
-    run.outbox.log_event("server", state="joined", pid=hello.pid, seconds=server.startup_s)
+    run.outbox.log(events.Server(state="joined", pid=hello.pid, seconds=server.startup_s))
     run.outbox.send(SERVER, messages.Welcome(job={}))
 
 
@@ -110,7 +110,7 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
         _adopt_task(run, ready)
     member = membership.members[name]
     member.ready = ready
-    run.outbox.log_event("agent", member=name, state="ready", cores=member.hello.cores)
+    run.outbox.log(events.Agent(member=name, state="ready", cores=member.hello.cores))
     machine = (membership.host_of(name), member.hello.cores)
     is_same_machine = membership.known_machines.get(name) == machine
     membership.known_machines[name] = machine
@@ -125,7 +125,7 @@ def handle_refused(run: Run, name: str, message: messages.JobRefused) -> None:
     if not run.has_begun:
         report_output(run, name, message.traceback)
         raise JobError(f"{name}: {message.reason}")
-    run.outbox.log_event("agent", member=name, state="refused", reason=message.reason)
+    run.outbox.log(events.Agent(member=name, state="refused", reason=message.reason))
     del run.membership.members[name]
 
 
@@ -150,8 +150,8 @@ def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
     run.results.last_saved_round = run.progress.ledger.committed
     _adopt_data(run, ready.data)
     num_parameters = run.layout.size
-    run.outbox.log_event("task", num_train=ready.num_train, num_parameters=num_parameters)
-    run.outbox.log_event(SIGNATURE_EVENT, **ready.signature.model_dump())
+    run.outbox.log(events.TaskBuilt(num_train=ready.num_train, num_parameters=num_parameters))
+    run.outbox.log(events.ModelSignature(**ready.signature.model_dump()))
 
 
 def _find_mismatch(run: Run, ready: messages.TaskReady) -> str:
@@ -174,7 +174,7 @@ def _adopt_data(run: Run, found: DataFingerprint | None) -> None:
     run.data_fingerprint = found
     stored = run.resume.meta.get("data") if run.resume else None
     if stored and (difference := _data_difference(found, DataFingerprint.model_validate(stored))):
-        run.outbox.log_event("warning", text=CHANGED_DATA_WARNING.format(difference=difference))
+        run.outbox.log(events.RunWarning(text=CHANGED_DATA_WARNING.format(difference=difference)))
 
 
 def _dismiss_guests(run: Run, mismatch: str) -> None:
@@ -230,7 +230,7 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
     has_group = name in membership.group.members and message.group_version > 0
     member.has_state = membership.is_reconnecting and has_group
     membership.last_pids[name] = message.hello.pid
-    run.outbox.log_event("agent", member=name, state="returned", pid=message.hello.pid)
+    run.outbox.log(events.Agent(member=name, state="returned", pid=message.hello.pid))
     if member.device is None and run.measurements.is_probing:
         run.outbox.send(name, run.make_step_probe())
     if not membership.is_reconnecting:

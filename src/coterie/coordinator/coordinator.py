@@ -24,6 +24,7 @@ from coterie.coordinator.state.run_report import progress_report
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import WaitMonitor
 from coterie.errors import CoterieError
+from coterie.runs import events
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
@@ -132,7 +133,7 @@ class Coordinator:
             membership.is_aborted, membership.abort_reported_at_s = True, None
         if run.has_begun and now_s > self._last_progress_s + PROGRESS_INTERVAL_S:
             self._last_progress_s = now_s
-            run.outbox.log_event("progress", **progress_report(run))
+            run.outbox.log(events.Progress(**progress_report(run)))
         self._remind_of_scripts()
         self._advance()
         if not run.is_done:
@@ -194,7 +195,7 @@ class Coordinator:
         if self._is_stuck(agent):  # by its last heartbeat; else it would be suspected again at once
             return False
         membership.members[name] = membership.suspects.pop(name)
-        run.outbox.log_event("agent", member=name, state="returned")
+        run.outbox.log(events.Agent(member=name, state="returned"))
         run.outbox.send(name, run.status_message_for(name))
         return True
 
@@ -221,7 +222,7 @@ class Coordinator:
         self.run.remove_member(name)
         member.is_outdated = True
         membership.suspects[name] = member
-        self.run.outbox.log_event("agent", member=name, state="suspected", reason=reason)
+        self.run.outbox.log(events.Agent(member=name, state="suspected", reason=reason))
         membership.num_suspected += 1
         membership.failure_counts[name] += 1
 
@@ -264,7 +265,7 @@ class Coordinator:
         """Have members wait for another server; they keep their parameters."""
         run, server = self.run, self.run.membership.server
         server.await_another(run.now_s)
-        run.outbox.log_event("server", state="lost", reason=reason)
+        run.outbox.log(events.Server(state="lost", reason=reason))
         if server.is_used:
             run.membership.abort("the server was lost")
 
@@ -290,7 +291,7 @@ class Coordinator:
             text = (
                 "waiting for a script that still evaluates or saves; press Ctrl-C again to end it"
             )
-            run.outbox.log_event("warning", text=text)
+            run.outbox.log(events.RunWarning(text=text))
 
     # -- the lifecycle ----------------------------------------------------------------------------
 

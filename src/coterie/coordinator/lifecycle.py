@@ -58,6 +58,7 @@ from coterie.coordinator.wait_for_agents import (
 )
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import StrategyError, TrainingError
+from coterie.runs import events
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER
 
@@ -172,8 +173,8 @@ def make_first_plan(run: Run) -> Steps:
     _restart_intervals(run)
     assert run.layout is not None
     sources = {"sources": run.task_sources} if run.task_sources else {}
-    run.outbox.log_event("layout", names=run.layout.names, shapes=run.layout.shapes, **sources)
-    run.outbox.log_event("books", **run.progress.ledger.to_event())
+    run.outbox.log(events.ModelLayout(names=run.layout.names, shapes=run.layout.shapes, **sources))
+    run.outbox.log(events.Ledger(**run.progress.ledger.to_event()))
     decide_plan(run, "first plan")
     yield from match_group_to_plan(run)
 
@@ -338,10 +339,10 @@ def finish(run: Run) -> Steps:
     log_decision_outcome(run)
     run.progress.ledger.finalize()
     log_final(run)
-    run.outbox.log_event("progress", **progress_report(run))
+    run.outbox.log(events.Progress(**progress_report(run)))
     if run.final_failure:
         run.failure = run.final_failure
-        run.outbox.log_event("error", text=run.failure, traceback=run.failure_traceback)
+        run.outbox.log(events.Error(text=run.failure, traceback=run.failure_traceback))
     run.is_ending = True
     if run.job.script is None:
         run.send_to_all(run.stop_message())

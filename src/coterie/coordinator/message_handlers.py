@@ -32,6 +32,7 @@ from coterie.coordinator.user_errors import handle_raised
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.planner.cost.goodput import fit_device
 from coterie.planner.cost.throughput import Throughput
+from coterie.runs import events
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
@@ -137,10 +138,10 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
         if batch == largest >= whole:
             solo.add(batch, 1, seconds)
     if profile.warning:
-        run.outbox.log_event("warning", text=f"{name}: {profile.warning}")
+        run.outbox.log(events.RunWarning(text=f"{name}: {profile.warning}"))
     figures = {key: value for key, value in asdict(member.device).items() if key in PROBED_FIELDS}
     solo_per_s = measurements.solo_per_s(name)
-    run.outbox.log_event("measured", member=name, solo_per_s=solo_per_s, **figures)
+    run.outbox.log(events.Measured(member=name, solo_per_s=solo_per_s, **figures))
 
 
 def _fastest_device(run: Run) -> Device | None:
@@ -167,7 +168,7 @@ def _handle_links(
         a, b = sorted((name, peer))
         link = Link(a, b, latency_s, bytes_per_s)
         measurements.links[frozenset((name, peer))] = link
-        outbox.log_event("link", **asdict(link))
+        outbox.log(events.LinkMeasured(**asdict(link)))
     measurements.links_probed_by.add(name)
 
 
@@ -209,12 +210,12 @@ def _handle_group_formed(run: Run, name: str, ack: messages.GroupFormed) -> None
         state = "rejoined" if has_returned else "healed"  # new, or left out before
         action = "received the parameters" if ack.has_restored_state else "joined the group"
         reason = f"{action} in {ack.seconds:.2f} s"
-        outbox.log_event("agent", member=name, state=state, reason=reason)
+        outbox.log(events.Agent(member=name, state=state, reason=reason))
 
 
 def _handle_round_skipped(run: Run, name: str, message: messages.RoundSkipped) -> None:
     """Log a missing contribution, and stop an agent that skips three rounds in a row."""
-    run.outbox.log_event("offence", member=name, reason=message.reason)
+    run.outbox.log(events.Offence(member=name, reason=message.reason))
     strategy = run.planning.strategy
     if strategy is not None and not strategy.exchange.has_consensus:
         # Members that did not need this contribution count the round as complete.
@@ -256,7 +257,7 @@ def _compare_digests(
     digests = membership.digests.setdefault(number, {})
     digests[name] = value
     if len(set(digests.values())) > 1 and not membership.is_aborted:
-        outbox.log_event("disagreement", round=number, digests=digests)
+        outbox.log(events.Disagreement(round=number, digests=digests))
         membership.abort(f"members differed after round {number}")
     for old in [n for n in membership.digests if n < number]:
         del membership.digests[old]

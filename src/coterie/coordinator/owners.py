@@ -19,6 +19,7 @@ from coterie.former_names import add_former_names
 from coterie.leases import EpochPart, apportion
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.listing import format_names, format_shares
+from coterie.runs import events
 from coterie.sync.parser import parse
 
 if TYPE_CHECKING:
@@ -197,12 +198,18 @@ def log_owners(run: Run, decision: Decision) -> None:
             text = (
                 f"{task} from {format_names(lost) or 'nobody'} to {format_names(gained or owners)}"
             )
-            fields = {"task": task, "lost": lost, "came": gained, "text": text}
-            run.outbox.log_event(
-                "handover", decision=decision.number, reason=decision.cause, **fields
+            run.outbox.log(
+                events.Handover(
+                    decision=decision.number,
+                    reason=decision.cause,
+                    task=task,
+                    lost=lost,
+                    came=gained,
+                    text=text,
+                )
             )
     if task_owners != before:
-        run.outbox.log_event("owners", decision=decision.number, tasks=task_owners)
+        run.outbox.log(events.Owners(decision=decision.number, tasks=task_owners))
     run.planning.task_owners = task_owners
 
 

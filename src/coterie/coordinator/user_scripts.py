@@ -5,6 +5,7 @@ from __future__ import annotations
 from coterie.coordinator.rounds.frozen_weights import send_files
 from coterie.coordinator.state.run_state import Run
 from coterie.errors import TrainingError
+from coterie.runs import events
 from coterie.tracebacks import split_traceback
 from coterie.transport.control import messages
 from coterie.transport.control.messages import ScriptEndedEarly, SharedValue, TrackersWanted
@@ -24,7 +25,7 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
     """Handle a script's message. Raises TrainingError where it ends the run."""
     match message:
         case messages.ScriptOutput():
-            run.outbox.log_event("said", member=name, text=message.text)
+            run.outbox.log(events.ScriptOutput(member=name, text=message.text))
         case TrackersWanted() if run.job.script is not None:
             _request_trackers(run, name, message)
         case SharedValue():
@@ -44,11 +45,11 @@ def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
     """Trackers use the owner's accounts, so only agents that the run has started may name them."""
     trackers = sorted({*message.trackers})
     if not run.is_remote(name):
-        run.outbox.log_event("track", member=name, trackers=trackers)
+        run.outbox.log(events.Track(member=name, trackers=trackers))
     elif not run.own_agents and not run.job.track:
         advice = f"start the run with --set track={','.join(trackers)}"
-        run.outbox.log_event(
-            "warning", text=f"{name} has joined and cannot name trackers; {advice}"
+        run.outbox.log(
+            events.RunWarning(text=f"{name} has joined and cannot name trackers; {advice}")
         )
 
 
@@ -59,7 +60,7 @@ def _share_value(run: Run, name: str, message: SharedValue) -> None:
         run.outbox.send(name, message.model_copy(update={"value": values[message.key]}))
     elif name == next((m for m in run.membership.group.members if m in members), name):
         values[message.key] = message.value
-        run.outbox.log_event("agreed", key=message.key, value=message.value)
+        run.outbox.log(events.Agreed(key=message.key, value=message.value))
         run.send_to_group(message)
 
 
@@ -116,7 +117,7 @@ def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
         report_output(run, name, message.output)
         run.membership.members.pop(name, None)  # it leaves by itself, and is not lost
         raise TrainingError(warning)
-    run.outbox.log_event("warning", text=warning)
+    run.outbox.log(events.RunWarning(text=warning))
 
 
 def report_output(run: Run, name: str, text: str) -> None:
@@ -131,7 +132,7 @@ def report_output(run: Run, name: str, text: str) -> None:
 def log_script_output(run: Run, name: str, text: str) -> None:
     """Log the last output of a script, once: the other scripts print the same."""
     for line in () if run.is_done else text.splitlines():
-        run.outbox.log_event("said", member=name, text=line)
+        run.outbox.log(events.ScriptOutput(member=name, text=line))
 
 
 # -- the end of training --------------------------------------------------------------------------

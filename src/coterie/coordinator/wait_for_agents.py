@@ -15,6 +15,7 @@ from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, JoinError
 from coterie.planner.listing import format_names
+from coterie.runs import events
 from coterie.transport.control.messages import SERVER
 
 AUTO_RESUME_WAIT_S = 20.0  # of silence, after which a run that resumes by itself awaits no agent
@@ -87,7 +88,7 @@ def wait_for_others(run: Run) -> Steps:
     timeout_s = run.job.agents.join_timeout_s + evict_s
     reason = run.planning.waiting_reason
     text = f"waiting up to {timeout_s:g} s for other agents: {reason}"
-    run.outbox.log_event("warning", text=text)
+    run.outbox.log(events.RunWarning(text=text))
 
     def can_continue() -> bool:
         has_changed = newcomers(run) or run.membership.leaving_names

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.coordinator.state.outbox import Outbox
 from coterie.planner.listing import format_names
+from coterie.runs import events
 
 REPORT_AFTER_S = 10.0
 
@@ -67,7 +68,7 @@ class WaitMonitor:
             self._is_reported = False
             seconds = now_s - self._began_s
             text = f"waited {seconds:.0f} s for {self._wait.reason}"
-            self._outbox.log_event("waiting", text=text, members=[], seconds=seconds, over=True)
+            self._outbox.log(events.Waiting(text=text, members=[], seconds=seconds, over=True))
 
     def is_over(self, now_s: float) -> bool:
         """Whether the condition holds, or all awaited agents have been silent for too long."""
@@ -83,10 +84,11 @@ class WaitMonitor:
         if self._is_reported or seconds <= REPORT_AFTER_S + self._wait.expected_s:
             return
         self._is_reported = True
-        self._outbox.log_event(
-            "waiting",
-            text=self._wait.describe(),
-            members=sorted(self._wait.missing()),
-            seconds=seconds,
-            over=False,
+        self._outbox.log(
+            events.Waiting(
+                text=self._wait.describe(),
+                members=sorted(self._wait.missing()),
+                seconds=seconds,
+                over=False,
+            )
         )

@@ -26,6 +26,7 @@ from coterie.planner.cost.speed_update import (
 )
 from coterie.planner.cost.throughput import MemberTimings, StepTiming
 from coterie.planner.partition.pipelines import pipeline_times_s
+from coterie.runs import events
 from coterie.sync.groups import Pipeline
 from coterie.sync.strategy import Strategy
 from coterie.transport.control.messages import RoundReport
@@ -55,7 +56,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
     if report.num_steps > 0 and report.compute_s > 0 and all(map(math.isfinite, times_s)):
         work_fields = {"last_round", "num_samples", "num_steps", "compute_s", "exchange_s"}
         work_fields |= set() if report.cpu_s is None else {"cpu_s"}
-        run.outbox.log_event("work", member=name, **report.model_dump(include=work_fields))
+        run.outbox.log(events.Work(member=name, **report.model_dump(include=work_fields)))
         # Most of a report's steps came before the change of cores that it reports.
         if not (update_core_grant(run, name, report.cores) or _is_storing(run, name)):
             _record_timings(run, name, report)
@@ -65,7 +66,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
         num_rounds = max(1, report.last_round - report.first_round + 1)
         work_s = sum(times_s) / num_rounds
         pause_s = run.progress.add_recovery_pause(name, since_s, run.now_s, work_s)
-        run.outbox.log_event("pause", member=name, seconds=pause_s)
+        run.outbox.log(events.Pause(member=name, seconds=pause_s))
 
 
 def _is_storing(run: Run, name: str) -> bool:
@@ -187,7 +188,7 @@ def _learn_step_times(run: Run, due_timings: Mapping[str, MemberTimings], jumped
         figures = {"batch": timings.batch, "step_s": timings.step_s, "meeting_s": timings.sync_s}
         if stats := measurements.update_stats.get(name):
             figures |= {"cosine": stats.cosine, "stretch": stats.norm_ratio}
-        run.outbox.log_event("pace", member=name, **figures)
+        run.outbox.log(events.Pace(member=name, **figures))
     update_noise(changes)
 
 
@@ -265,7 +266,7 @@ def update_core_grant(run: Run, name: str, cores: float | None) -> bool:
     run.measurements.member_timings.pop(name, None)
     run.measurements.has_new_core_grant = True
     text = f"{name} is granted {cores:.3g} cores instead of {before:.3g}"
-    run.outbox.log_event("grant", member=name, before=before, cores=cores, text=text)
+    run.outbox.log(events.CoresChanged(member=name, before=before, cores=cores, text=text))
     return True
 
 

@@ -17,6 +17,7 @@ from coterie.planner.cost.member_trust import (
 )
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.partition.batch_shares import batch_capacity
+from coterie.runs import events
 from coterie.transport.control.messages import RoundReport
 
 FIRST_WAIT_S = 60.0  # before a member that was left out is tried again; doubled each time
@@ -66,7 +67,7 @@ def readmit_on_probation(run: Run, name: str) -> None:
     run.planning.exclusions[name].until_s = 0.0
     run.measurements.update_stats.pop(name, None)
     run.planning.trust[name] = PROBATION_TRUST
-    run.outbox.log_event("trust", member=name, trust=PROBATION_TRUST, reason="it is tried again")
+    run.outbox.log(events.Trust(member=name, trust=PROBATION_TRUST, reason="it is tried again"))
 
 
 def reprobe_left_out(run: Run) -> None:
@@ -102,7 +103,7 @@ def _try_exclude(run: Run, name: str, trust: float, reason: str) -> bool:
     planning.exclusions[name] = Exclusion(run.now_s + wait_s, wait_s)
     planning.trust.pop(name, None)
     full_reason = f"{reason}: it is left out, and tried again after {wait_s:.0f} s"
-    run.outbox.log_event("trust", member=name, trust=0.0, reason=full_reason)
+    run.outbox.log(events.Trust(member=name, trust=0.0, reason=full_reason))
     return True
 
 
@@ -126,7 +127,7 @@ def _set_trust(run: Run, name: str, trust: float, reason: str) -> None:
     is_on_probation = old_trust == PROBATION_TRUST and not stats.has_enough_reports
     if trust == old_trust or is_on_probation:
         return
-    run.outbox.log_event("trust", member=name, trust=trust, reason=reason)
+    run.outbox.log(events.Trust(member=name, trust=trust, reason=reason))
     if trust < 1:
         planning.trust[name] = trust
     else:

@@ -36,6 +36,7 @@ from coterie.planner.cost.communication import cohort_of, profile_of
 from coterie.planner.cost.goodput import predict, predict_equal_shares
 from coterie.planner.cost.statistical_efficiency import LossTrend, prior_efficiency
 from coterie.planner.deterministic import fixed_decision
+from coterie.runs import events
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
 
@@ -56,7 +57,7 @@ def decide_plan(run: Run, cause: str) -> None:
     run.planning.decisions.append(decision)
     adopt_decision(run, decision)
     log_quorum(run.planning, run.outbox)
-    run.outbox.log_event("decision", **decision_to_event(decision))
+    run.outbox.log(events.Decision(**decision_to_event(decision)))
     log_owners(run, decision)
 
 
@@ -71,7 +72,7 @@ def _warn_if_strategy_is_unused(run: Run, decision: Decision) -> None:
             f"{run.job.strategy} exchanges nothing now: {members[0]} alone is faster than with the "
             "others; to train on all agents all the same, set agents.use_all=true"
         )
-        run.outbox.log_event("warning", text=text)
+        run.outbox.log(events.RunWarning(text=text))
 
 
 def _make_decision(run: Run, cause: str) -> Decision:
@@ -208,19 +209,20 @@ def track_efficiency(run: Run) -> None:
     for trend, learned in run.measurements.efficiency.begin_strategy(current):
         expected = trend.prior_efficiency
         efficiency = min(1.0, expected * learned.factor)
-        run.outbox.log_event(
-            "kept",
-            decision=run.planning.decisions[-1].number,
-            strategy=trend.strategy,
-            believed=expected,
-            measured=efficiency,
-            doubt=learned.doubt,
-            num_reports=learned.num_reports,
-            text=(
-                f"{trend.strategy} has a statistical efficiency of {efficiency:.2f} ± "
-                f"{learned.doubt:.0%} by {learned.num_reports} reports of losses; "
-                f"{expected:.2f} was expected"
-            ),
+        run.outbox.log(
+            events.Efficiency(
+                decision=run.planning.decisions[-1].number,
+                strategy=trend.strategy,
+                believed=expected,
+                measured=efficiency,
+                doubt=learned.doubt,
+                num_reports=learned.num_reports,
+                text=(
+                    f"{trend.strategy} has a statistical efficiency of {efficiency:.2f} ± "
+                    f"{learned.doubt:.0%} by {learned.num_reports} reports of losses; "
+                    f"{expected:.2f} was expected"
+                ),
+            )
         )
 
 
@@ -241,14 +243,15 @@ def log_decision_outcome(run: Run) -> None:
         # Not by the ledger's rounds: it numbers each asynchronous push, and first ones are shorter.
         predicted = decision.chosen
         round_s = predicted.samples_per_round / achieved.samples_per_s
-        run.outbox.log_event(
-            "outcome",
-            decision=decision.number,
-            predicted_round_s=predicted.round_s,
-            achieved_round_s=round_s,
-            predicted_per_s=predicted.throughput_per_s,
-            achieved_per_s=achieved.samples_per_s,
-            error=predicted.throughput_per_s / achieved.samples_per_s - 1,
+        run.outbox.log(
+            events.Outcome(
+                decision=decision.number,
+                predicted_round_s=predicted.round_s,
+                achieved_round_s=round_s,
+                predicted_per_s=predicted.throughput_per_s,
+                achieved_per_s=achieved.samples_per_s,
+                error=predicted.throughput_per_s / achieved.samples_per_s - 1,
+            )
         )
 
 
@@ -337,4 +340,4 @@ def log_quorum(planning: PlanningState, outbox: Outbox) -> None:
     if quorum != requested:
         text = f"rounds wait for {quorum} members instead of the quorum of {requested}: no more "
         text += "are connected"
-    outbox.log_event("quorum", members=quorum, asked=requested, text=text)
+    outbox.log(events.Quorum(members=quorum, asked=requested, text=text))

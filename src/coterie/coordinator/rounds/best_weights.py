@@ -7,6 +7,7 @@ from coterie.coordinator.rounds.frozen_weights import completed
 from coterie.coordinator.state.checkpoints import ArrivingFiles, AwaitedBest
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import has_large_weights
+from coterie.runs import events
 from coterie.runs.best_weights import BEST_FILE
 from coterie.transport.control import messages
 
@@ -47,7 +48,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
     figures = scores.model_dump(include={"round", "metrics", "seconds"})
     figures["steps"] = run.progress.ledger.num_steps
     num_epochs = run.progress.ledger.num_whole_epochs_learned
-    run.outbox.log_event("scores", **figures, epochs=num_epochs, member=name)
+    run.outbox.log(events.Scores(**figures, epochs=num_epochs, member=name))
     if scores.has_best_weights:
         best = best_metric_of(
             run.job.best, run.job.task.scores if run.job.task else [*scores.metrics]

@@ -22,6 +22,7 @@ from coterie.coordinator.state_cost import chunk_sizes_bytes, estimate_state_cos
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.planner.cost.goodput import equal_shares_for
+from coterie.runs import events
 from coterie.transport.control import messages
 
 MAX_EVALUATION_FRACTION = 0.02  # of the time, for scores within an epoch
@@ -64,7 +65,7 @@ def measure_solo(run: Run) -> Steps:
     run.progress.non_training_times.append((began_s, run.now_s))
     present = [name for name in membership.group.members if name in membership.members]
     solo_per_s = sum(map(measurements.solo_per_s, present))
-    run.outbox.log_event("window", arm="solo", per_s=solo_per_s, seconds=seconds)
+    run.outbox.log(events.Baseline(arm="solo", per_s=solo_per_s, seconds=seconds))
 
 
 def measure_equal_shares(run: Run) -> Steps:
@@ -75,7 +76,7 @@ def measure_equal_shares(run: Run) -> Steps:
         run, equal_shares_for(group_world(run), run.planning.strategy), COMPARISON_S
     )
     flow = run.measurements.throughput.by_arm["equal"]
-    run.outbox.log_event("window", arm="equal", per_s=flow.samples_per_s, seconds=flow.seconds)
+    run.outbox.log(events.Baseline(arm="equal", per_s=flow.samples_per_s, seconds=flow.seconds))
 
 
 def is_evaluation_due(run: Run) -> bool:

@@ -22,6 +22,7 @@ from coterie.coordinator.state_cost import has_large_state
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, StrategyError, TrainingError
 from coterie.planner.partition.reachability import pairs_to_dial
+from coterie.runs import events
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER
 from coterie.world import Link
@@ -56,7 +57,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
     membership.up_to_date.intersection_update(present)
     version = membership.group.version
     membership.recovered_version = version if at_once else membership.recovered_version
-    run.outbox.log_event("term", number=version, members=present, by_star=membership.server.is_used)
+    run.outbox.log(events.Group(number=version, members=present, by_star=membership.server.is_used))
     for name in membership.connected_names:
         run.outbox.send(name, membership.group_message_for(name))
     awaited = {SERVER} if run.planning.is_asynchronous else set(present)
@@ -164,7 +165,7 @@ def reprobe_links(run: Run) -> Steps:
     if run.is_interrupted:
         return
     text = "synchronisation times differ from what the links explain: links are measured again"
-    run.outbox.log_event("doubt", text=text)
+    run.outbox.log(events.LinksDoubted(text=text))
     measurements = run.measurements
     measurements.link_probe_interval_s *= 2
     yield from probe_links(run)
@@ -251,7 +252,7 @@ def replace_server(run: Run, reason: str) -> None:
     server.await_another(run.now_s)
     server.fenced_pids.add(server.pid)
     run.outbox.evicted.append(SERVER)
-    run.outbox.log_event("server", state="suspected", reason=reason)
+    run.outbox.log(events.Server(state="suspected", reason=reason))
     run.membership.abort("the server was lost")
 
 
@@ -440,7 +441,7 @@ def handle_reachability(
     if silent:
         listed = ", ".join(host.partition("/")[0] for host in silent)
         text = f"{name} cannot connect to the agents on {listed}"
-        outbox.log_event("reach", member=name, origin=origin, silent=silent, text=text)
+        outbox.log(events.Unreachable(member=name, origin=origin, silent=silent, text=text))
 
 
 def needs_server(run: Run, names: Collection[str]) -> bool:

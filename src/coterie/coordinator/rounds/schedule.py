@@ -17,6 +17,7 @@ from coterie.leases import MIN_MEMBER_SAMPLES, absorb_single_samples
 from coterie.planner.cost.communication import profile_of
 from coterie.planner.cost.memory import with_strategy_memory
 from coterie.planner.partition.batch_shares import uniform_batch
+from coterie.runs import events
 from coterie.transport.control import messages
 from coterie.world import World
 
@@ -71,7 +72,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     )
     membership.last_digest_s = run.now_s if block.digest else membership.last_digest_s
     # Logged before it is sent, so that the next coordinator knows it as well.
-    run.outbox.log_event("block", **block.model_dump(include=LOGGED_BLOCK_FIELDS))
+    run.outbox.log(events.Block(**block.model_dump(include=LOGGED_BLOCK_FIELDS)))
     run.send_to_group(block)
     return first_round
 

@@ -12,6 +12,7 @@ from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.state_cost import estimate_copy_cost
+from coterie.runs import events
 from coterie.runs.checkpoint_writer import CheckpointData
 
 COPY_INTERVAL_S = 2.0  # between two copies
@@ -78,6 +79,6 @@ def continue_from_copy(run: Run) -> list[str]:
     results.last_saved_round = min(results.last_saved_round, number)
     num_steps = max(0, num_lost - copy.meta["num_steps"])
     text = f"{successor} goes on from step {copy.meta['num_steps']:,}; {num_steps:,} are lost"
-    run.outbox.log_event("takeover", member=successor, resumed_round=number, text=text)
+    run.outbox.log(events.Takeover(member=successor, resumed_round=number, text=text))
     send_files(run, successor, number, copy.files)
     return [successor]

@@ -17,6 +17,7 @@ from coterie.coordinator.waits import Steps
 from coterie.planner.cost.goodput import predict
 from coterie.planner.cost.speed_update import is_jump
 from coterie.planner.cost.throughput import Throughput
+from coterie.runs import events
 from coterie.sync.parser import parse
 from coterie.world import Option
 
@@ -98,19 +99,20 @@ def _record_gain(run: Run, option: Option, trial_per_s: float, current_per_s: fl
         trial_per_s * _efficiency(run, option) / (current_per_s * _efficiency(run, plan))
     )
     gain = goodput_ratio - 1
-    run.outbox.log_event(
-        "trial",
-        decision=run.planning.decisions[-1].number,
-        strategy=option.strategy,
-        predicted_per_s=option.throughput_per_s,
-        achieved_per_s=trial_per_s,
-        gain=gain,
-        seconds=run.measurements.total_trial_s,
-        text=(
-            f"{option.strategy}: {trial_per_s:,.0f} samples/s, "
-            f"{option.throughput_per_s:,.0f} predicted; {abs(gain):.0%} "
-            f"{'more' if gain > 0 else 'less'} goodput than the present strategy"
-        ),
+    run.outbox.log(
+        events.Trial(
+            decision=run.planning.decisions[-1].number,
+            strategy=option.strategy,
+            predicted_per_s=option.throughput_per_s,
+            achieved_per_s=trial_per_s,
+            gain=gain,
+            seconds=run.measurements.total_trial_s,
+            text=(
+                f"{option.strategy}: {trial_per_s:,.0f} samples/s, "
+                f"{option.throughput_per_s:,.0f} predicted; {abs(gain):.0%} "
+                f"{'more' if gain > 0 else 'less'} goodput than the present strategy"
+            ),
+        )
     )
     return gain
 

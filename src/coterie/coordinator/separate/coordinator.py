@@ -22,8 +22,8 @@ from coterie.coordinator.separate.run_state import SeparateRun
 from coterie.coordinator.state.agents import AgentRecord
 from coterie.coordinator.state.failure_detector import Liveness
 from coterie.coordinator.waits import Wait, WaitMonitor
+from coterie.runs import events
 from coterie.runs.checkpoint_writer import ResumeState
-from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import SERVER
@@ -143,7 +143,7 @@ class SeparateCoordinator:
             case messages.JobRefused(reason=reason) | messages.RunFailed(reason=reason):
                 self._remove_agent(name, reason)
             case messages.ScriptOutput():
-                run.outbox.log_event("said", member=name, text=message.text)
+                run.outbox.log(events.ScriptOutput(member=name, text=message.text))
             case messages.Rejection() | messages.DataWarning():
                 run.outbox.log_problem(message)
             case messages.LeaveRequest():
@@ -160,7 +160,7 @@ class SeparateCoordinator:
         run.now_s = now_s
         if name == SERVER:
             run.membership.server.await_another(now_s)
-            run.outbox.log_event("server", state="lost", reason=reason)
+            run.outbox.log(events.Server(state="lost", reason=reason))
         self._remove_agent(name, reason)
         run.membership.suspects.pop(name, None)
         self._advance()
@@ -192,7 +192,7 @@ class SeparateCoordinator:
             self._check_agent(name, agent)
         if run.has_begun and now_s - self._last_progress_s >= PROGRESS_INTERVAL_S:
             self._last_progress_s = now_s
-            run.outbox.log_event("progress", **run.progress_report())
+            run.outbox.log(events.Progress(**run.progress_report()))
         if self._has_unsaved_state and now_s - self._last_saved_s >= CHECKPOINT_INTERVAL_S:
             self._has_unsaved_state, self._last_saved_s = False, now_s
             run.add_checkpoint()
@@ -245,14 +245,14 @@ class SeparateCoordinator:
         if hello.name == SERVER:
             if run.membership.server.hello != hello:
                 run.membership.server.hello = hello
-                outbox.log_event("server", state="joined", pid=hello.pid)
+                outbox.log(events.Server(state="joined", pid=hello.pid))
                 age_s = run.job.knowledge.max_age_s if run.job.knowledge else 0.0
                 settings = {"kind": "separate", "max_age_s": age_s}
                 outbox.send(SERVER, messages.Welcome(job=settings))
             return
         state = "returned" if run.membership.suspects.pop(hello.name, None) else "joined"
         run.add_agent(hello)
-        outbox.log_event("agent", member=hello.name, state=state, cores=hello.cores, pid=hello.pid)
+        outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
         welcome = messages.Welcome(
             job=run.job.model_dump(by_alias=True, mode="json"),
             code_digests=digests(run.source_files),
@@ -266,14 +266,14 @@ class SeparateCoordinator:
             return
         if not run.capabilities:
             for task, signature in capabilities.signatures.items():
-                run.outbox.log_event(SIGNATURE_EVENT, task=task, **signature.model_dump())
+                run.outbox.log(events.ModelSignature(task=task, **signature.model_dump()))
         run.capabilities[name] = capabilities
         run.sent_assignments.pop(name, None)
         cores = run.membership.members[name].hello.cores
-        run.outbox.log_event("agent", member=name, state="ready", cores=cores)
+        run.outbox.log(events.Agent(member=name, state="ready", cores=cores))
         run.failure_traceback = run.failure_traceback or capabilities.traceback
         for task, reason in capabilities.refused.items():
-            run.outbox.log_event("warning", text=f"{name} cannot train {task}: {reason}")
+            run.outbox.log(events.RunWarning(text=f"{name} cannot train {task}: {reason}"))
         for learner_name, num_steps in capabilities.holds.items():
             learner = run.learners.get(learner_name)
             if learner is not None and learner.agent in ("", name) and not learner.failure:
@@ -292,7 +292,7 @@ class SeparateCoordinator:
         if run.is_ending:
             return
         run.membership.failure_counts[name] += 1
-        run.outbox.log_event("agent", member=name, state="lost", reason=reason)
+        run.outbox.log(events.Agent(member=name, state="lost", reason=reason))
         for learner in run.learners.values():
             if learner.agent == name:
                 learner.agent, learner.moving_to = "", ""
@@ -308,8 +308,8 @@ class SeparateCoordinator:
             case TransferOutcome():
                 self._handle_transfer_outcome(learner, message)
             case UpdateStoreLost(reason=reason, num_steps=num_steps):
-                run.outbox.log_event(
-                    "board_failed", pupil=learner.name, num_steps=num_steps, reason=reason
+                run.outbox.log(
+                    events.StoreFailed(pupil=learner.name, num_steps=num_steps, reason=reason)
                 )
             case AffinityReport():
                 record_affinity(run, message)
@@ -321,17 +321,17 @@ class SeparateCoordinator:
                 run.failure_traceback = message.traceback
                 if any(not other.failure for other in run.learners.values()):
                     text = f"{learner.name} on {name} failed: {reason}; the other tasks continue"
-                    run.outbox.log_event("warning", text=text, pupil=learner.name)
+                    run.outbox.log(events.RunWarning(text=text, pupil=learner.name))
                     for line in message.traceback.splitlines():
-                        run.outbox.log_event("said", member=name, text=line)
+                        run.outbox.log(events.ScriptOutput(member=name, text=line))
                 self._update_groups()
                 self._placement.update(f"{learner.name} has failed")
 
     def _handle_progress(self, name: str, learner: LearnerState, message: LearnerProgress) -> None:
         run, was_done = self.run, learner.has_reached_limit(self.run.job.until)
         if message.metrics != learner.metrics:
-            figures = {"metrics": message.metrics, "steps": message.num_steps}
-            run.outbox.log_event("learned", pupil=learner.name, member=name, **figures)
+            figures: dict[str, Any] = {"metrics": message.metrics, "steps": message.num_steps}
+            run.outbox.log(events.TaskScores(pupil=learner.name, member=name, **figures))
         learner.last_report = message
         if learner.has_reached_limit(run.job.until) and not was_done:
             self._update_groups()  # others may have waited for it
@@ -342,8 +342,8 @@ class SeparateCoordinator:
         learner.num_accepted += not message.reason
         fields = {"pupil", "teacher", "currency", "num_bytes", "num_steps"}
         fields |= {"reason"} if message.reason else {"gain", "gain_error", "weight"}
-        kind = "lesson_refused" if message.reason else "lesson_taken"
-        self.run.outbox.log_event(kind, **message.model_dump(include=fields))
+        record = events.UpdateRejected if message.reason else events.UpdateAccepted
+        self.run.outbox.log(record(**message.model_dump(include=fields)))
 
     def _handle_state_sent(self, name: str, learner: LearnerState, num_steps: int) -> None:
         received = self.run.incoming_states.get(name, FileAssembler()).files
@@ -369,7 +369,7 @@ class SeparateCoordinator:
             is_late = run.now_s > max(self._ending_since_s, last_sign_s) + GOODBYE_TIMEOUT_S
             if is_late or not run.membership.members:
                 run.add_checkpoint()
-                run.outbox.log_event("progress", **run.progress_report())
+                run.outbox.log(events.Progress(**run.progress_report()))
                 run.is_done = True
             return
         if not run.has_begun and self._placement.has_join_timed_out and not self._start_late():

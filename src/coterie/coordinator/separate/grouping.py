@@ -6,6 +6,7 @@ import math
 
 from coterie.coordinator.separate.run_state import SeparateRun
 from coterie.knowledge.affinity_graph import build_affinity_graph
+from coterie.runs import events
 from coterie.transport.control.task_messages import AffinityReport
 
 PATIENCE_S = 30.0  # for other learners' affinities, after the first one has reported
@@ -17,7 +18,7 @@ def record_affinity(run: SeparateRun, message: AffinityReport) -> None:
     if not run.affinities:
         run.first_affinity_s = run.now_s
     run.affinities[student] = row
-    run.outbox.log_event("kinship", pupil=student, row=row)
+    run.outbox.log(events.Affinity(pupil=student, row=row))
     unknown = [
         name
         for name, others in run.affinities.items()
@@ -33,7 +34,7 @@ def record_affinity(run: SeparateRun, message: AffinityReport) -> None:
             "knowledge, name them in knowledge.groups, with a method for different models"
         )
     if text:
-        run.outbox.log_event("warning", text=text, pupil=student)
+        run.outbox.log(events.RunWarning(text=text, pupil=student))
 
 
 def update_groups(run: SeparateRun) -> bool:
@@ -51,7 +52,7 @@ def update_groups(run: SeparateRun) -> bool:
     groups = tuple(group for group in graph.groups() if len(group) > 1)
     if run.is_grouped and groups == run.groups:
         return False
-    run.outbox.log_event("groups", groups=groups)
+    run.outbox.log(events.TaskGroups(groups=groups))
     run.groups, run.is_grouped = groups, True
     return True
 

@@ -9,6 +9,7 @@ from coterie.planner.placement.learners import (
     assign_learners,
     describe_colocation,
 )
+from coterie.runs import events
 
 PLACEMENT_INTERVAL_S = 30.0  # between checks whether a move pays
 PLACEMENT_DELAY_S = 2.0  # after a learner is done: others may be done soon
@@ -88,18 +89,19 @@ class LearnerPlacement:
         sharing = run.job.knowledge
         if sharing is not None and sharing.groups != "auto":
             run.groups, run.is_grouped = sharing.groups_of(run.spec.students), True
-            run.outbox.log_event("groups", groups=run.groups, by="the job")
+            run.outbox.log(events.TaskGroups(groups=run.groups, by="the job"))
 
     def _place(self, learner: LearnerState, agent: str, is_start: bool = False) -> None:
         run = self._run
         if not is_start and (learner.last_report is not None or learner.num_saved_steps > 0):
             run.num_handed_over += 1
-            run.outbox.log_event(
-                "rehomed",
-                pupil=learner.name,
-                to=agent,
-                from_steps=learner.num_saved_steps,
-                steps_again=max(0, learner.num_steps - learner.num_saved_steps),
+            run.outbox.log(
+                events.TaskMoved(
+                    pupil=learner.name,
+                    to=agent,
+                    from_steps=learner.num_saved_steps,
+                    steps_again=max(0, learner.num_steps - learner.num_saved_steps),
+                )
             )
         learner.agent, learner.moving_to, learner.placed_at_s = agent, "", run.now_s
 
@@ -116,7 +118,7 @@ class LearnerPlacement:
             if reasons and len(reasons) == len(run.capabilities) and not learner.failure:
                 learner.failure = reasons[0]
                 text = f"no agent can train {name}: {reasons[0]}; the other tasks continue"
-                run.outbox.log_event("warning", text=text, pupil=name)
+                run.outbox.log(events.RunWarning(text=text, pupil=name))
 
     def _log(self, cause: str) -> None:
         """Log the placement where it has changed."""
@@ -129,4 +131,4 @@ class LearnerPlacement:
         active = {r.name: r.agent for r in run.active_learners}
         colocation = describe_colocation(active, run.affinity_weights, self._utility_loss)
         text = "; ".join(filter(None, (describe_placement(learners), colocation)))
-        run.outbox.log_event("homes", homes=placement, cause=cause, text=text)
+        run.outbox.log(events.Placement(homes=placement, cause=cause, text=text))

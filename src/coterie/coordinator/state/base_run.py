@@ -7,6 +7,7 @@ from collections.abc import Collection
 from coterie.config.job import Job
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.coordinator.state.outbox import Outbox
+from coterie.runs import events
 from coterie.runs.progress_figures import TimeLeft
 from coterie.transport.control.messages import SERVER, Hello, Stop, WireMessage
 
@@ -42,7 +43,7 @@ class BaseRun:
 
     def expel(self, name: str, reason: str) -> None:
         """Have an agent end whose messages cannot be right, and its process with it."""
-        self.outbox.log_event("offence", member=name, reason=reason)
+        self.outbox.log(events.Offence(member=name, reason=reason))
         self.outbox.send(name, Stop(reason=reason, at_once=True))
         self.outbox.evicted.append(name)
 
@@ -55,6 +56,6 @@ class BaseRun:
         """End the run now; earlier checkpoints remain."""
         if not self.failure and not self.is_done:
             self.failure = reason
-            self.outbox.log_event("error", text=reason)
+            self.outbox.log(events.Error(text=reason))
             self.send_to_all(Stop(reason=reason, at_once=True, should_rejoin=self.is_model_lost))
             self.is_done = True

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from coterie.runs.checkpoint_writer import CheckpointData
+from coterie.runs.events import Offence, Record, RunWarning
 from coterie.runs.file_data import FileData
 from coterie.transport.control import messages
 
@@ -13,7 +14,7 @@ class Outbox:
     """Messages, events, files and evictions; the engine carries them out and clears them.
 
     >>> outbox = Outbox()
-    >>> outbox.log_event("warning", text="slow disk")
+    >>> outbox.log(RunWarning(text="slow disk"))
     >>> outbox.events
     [('warning', {'text': 'slow disk'})]
     """
@@ -30,17 +31,17 @@ class Outbox:
         """Send a message to one agent."""
         self.messages.append((name, message))
 
-    def log_event(self, kind: str, **fields: Any) -> None:
-        """Write an event to the run's log."""
-        self.events.append((kind, fields))
+    def log(self, event: Record) -> None:
+        """Add an event for the run's log."""
+        self.events.append((event.kind, event.fields()))
 
     def log_problem(self, message: messages.Rejection | messages.DataWarning) -> None:
         """Log a rejected contribution, or a warning about data, which several agents may send."""
         if isinstance(message, messages.Rejection):
-            self.log_event("offence", member=message.member, reason=message.reason)
+            self.log(Offence(member=message.member, reason=message.reason))
         elif message.text not in self._logged_warnings:
             self._logged_warnings.add(message.text)
-            self.log_event("warning", text=message.text)
+            self.log(RunWarning(text=message.text))
 
     def clear(self) -> None:
         """Forget what the engine has carried out."""

@@ -9,6 +9,7 @@ from typing import Any
 
 from coterie.coordinator.state.planning import PlanningState
 from coterie.coordinator.state.run_state import Run
+from coterie.runs import events
 from coterie.runs.progress_figures import done_fraction
 from coterie.sync.parser import with_current_names
 from coterie.world import Decision, Device, EfficiencyEstimate, Layer, Link, Option, World
@@ -158,24 +159,25 @@ def log_final(run: Run) -> None:
     final, finished = run.progress.ledger.take_unlogged()
     for number, done in final:
         leases = {m: lease.spans for m, lease in done.leases.items() if lease.num_samples}
-        run.outbox.log_event(
-            "committed",
-            term=run.membership.group.version,
-            first_round=number,
-            last_round=number,
-            data_epoch=done.data_epoch,
-            leases=leases,
+        run.outbox.log(
+            events.Committed(
+                term=run.membership.group.version,
+                first_round=number,
+                last_round=number,
+                data_epoch=done.data_epoch,
+                leases=leases,
+            )
         )
     ledger = run.progress.ledger
     num_steps = ledger.num_steps - sum(each.num_steps for each in ledger.provisional.values())
     for data_epoch in finished:
         loss = run.progress.take_epoch_loss(data_epoch)
         num_later = sum(done.num_steps for _, done in final if done.data_epoch > data_epoch)
-        run.outbox.log_event("epoch", data_epoch=data_epoch, loss=loss, steps=num_steps - num_later)
+        run.outbox.log(events.Epoch(data_epoch=data_epoch, loss=loss, steps=num_steps - num_later))
 
 
 def log_ledger(run: Run) -> None:
     """Log the whole sample ledger; final rounds go first, since it does not contain them."""
     log_final(run)
-    run.outbox.log_event("books", **run.progress.ledger.to_event())
+    run.outbox.log(events.Ledger(**run.progress.ledger.to_event()))
     run.progress.ledger.has_unlogged_release = False

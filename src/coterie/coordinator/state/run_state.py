@@ -23,6 +23,7 @@ from coterie.planner.deterministic import (
     check_script_strategy,
 )
 from coterie.planner.partition.pipelines import cuts_of
+from coterie.runs import events
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.runs.progress_figures import done_fraction
 from coterie.sync.parser import parse
@@ -211,7 +212,7 @@ class Run(BaseRun):
     def reject_agent(self, name: str, reason: str) -> None:
         """Send away an agent that cannot take part."""
         self.outbox.send(name, messages.Stop(reason=reason, at_once=True))
-        self.outbox.log_event("agent", member=name, state="refused", reason=reason)
+        self.outbox.log(events.Agent(member=name, state="refused", reason=reason))
         del self.membership.members[name]
 
     def dismiss(self, name: str) -> None:
@@ -232,9 +233,9 @@ class Run(BaseRun):
         if name in self.progress.finished_guests:  # this is no failure
             self.progress.finished_guests.discard(name)
             membership.missing.discard(name)
-            self.outbox.log_event("agent", member=name, state="left", reason="its script ended")
+            self.outbox.log(events.Agent(member=name, state="left", reason="its script ended"))
             return
-        self.outbox.log_event("agent", member=name, state="lost", reason=reason)
+        self.outbox.log(events.Agent(member=name, state="lost", reason=reason))
         membership.num_lost += was_needed
         membership.failure_counts[name] += was_needed
 
