@@ -29,8 +29,8 @@ from coterie.knowledge import (
 )
 from coterie.knowledge.acceptance import AcceptanceResult
 from coterie.knowledge.distillation import LabelDistillation, SharedInputs
+from coterie.knowledge.exchange import TeacherRecord
 from coterie.knowledge.prototype_sharing import PrototypeSharing
-from coterie.knowledge.teacher_trust import TeacherRecord
 from coterie.knowledge.transfer_method import Change, LossChange
 from coterie.knowledge.update_store import ReceivedUpdates
 from coterie.sync.codecs import Int8

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.knowledge.teacher_trust import TeacherRecord, TeacherTrust
+from coterie.knowledge.exchange import TeacherRecord, TeacherTrust
 
 TAKEN, REFUSED = TeacherRecord(accepted=1.0), TeacherRecord(rejected=1.0)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch.nn import functional as F
 
-from coterie.tasks.keras_losses import (
+from coterie.tasks.keras import (
     find_lower_is_better,
     mean_weight,
     wrap_keras_loss,

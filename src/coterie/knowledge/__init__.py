@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from coterie.knowledge.acceptance import AcceptAll, AcceptanceResult, AcceptanceTest
     from coterie.knowledge.affinity_graph import AffinityGraph, build_affinity_graph
     from coterie.knowledge.distillation import FeatureDistillation, LabelDistillation, SharedInputs
-    from coterie.knowledge.exchange import ExchangeSettings, KnowledgeExchange
+    from coterie.knowledge.exchange import ExchangeSettings, KnowledgeExchange, TeacherTrust
     from coterie.knowledge.experience_sharing import SampleSharing, TransitionSharing
     from coterie.knowledge.fusion import FixedAlpha, LearnedAlpha, ParameterFusion
     from coterie.knowledge.knowledge_update import (
@@ -34,7 +34,6 @@ if TYPE_CHECKING:
     from coterie.knowledge.student import AuxiliaryLoss, Student, StudentBatch
     from coterie.knowledge.table_fusion import TableFusion
     from coterie.knowledge.task_affinity import cross_loss, cross_loss_row, look_ahead
-    from coterie.knowledge.teacher_trust import TeacherTrust
     from coterie.knowledge.toy_student import EpisodicMethod, LinearMethod, ToyStudent, ToyTask
     from coterie.knowledge.transfer_method import (
         Change,
@@ -130,7 +129,7 @@ _MODULES = {
     "TransitionSharing": "coterie.knowledge.experience_sharing",
     "TableFusion": "coterie.knowledge.table_fusion",
     "PolicyDistillation": "coterie.knowledge.policy_distillation",
-    "TeacherTrust": "coterie.knowledge.teacher_trust",
+    "TeacherTrust": "coterie.knowledge.exchange",
     "AcceptanceResult": "coterie.knowledge.acceptance",
     "cross_loss": "coterie.knowledge.task_affinity",
     "cross_loss_row": "coterie.knowledge.task_affinity",

@@ -7,8 +7,8 @@ is an event.
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Protocol
 
 from torch import Tensor
@@ -22,15 +22,68 @@ from coterie.knowledge.outcomes import (
     UpdateRejected,
     UpdateStoreFailed,
 )
-from coterie.knowledge.selection import Selection, UpdatesByTeacher, select_updates
 from coterie.knowledge.student import Student
-from coterie.knowledge.teacher_trust import TeacherRecord, TeacherTrust
 from coterie.knowledge.transfer_method import Change, TransferMethod
 from coterie.knowledge.update_store import UpdateStore
 
+STORE_ERRORS = (CoterieError, OSError, TimeoutError)  # that an update store may raise
+
+UpdatesByTeacher = Mapping[str, KnowledgeUpdate]
+TestUpdates = Callable[[UpdatesByTeacher], AcceptanceResult]  # applies them if they are accepted
+
+
+@dataclass(frozen=True)
+class TeacherRecord:
+    """Counts of a teacher's accepted and rejected updates, in which older ones fade.
+
+    >>> TeacherRecord(accepted=2.0, rejected=1.0)
+    TeacherRecord(accepted=2.0, rejected=1.0)
+    """
+
+    accepted: float = 0.0
+    rejected: float = 0.0
+
+
 ACCEPTED, REJECTED = TeacherRecord(accepted=1.0), TeacherRecord(rejected=1.0)
 IGNORED = TeacherRecord()
-STORE_ERRORS = (CoterieError, OSError, TimeoutError)  # that an update store may raise
+
+
+@dataclass(frozen=True)
+class TeacherTrust:
+    """Trust in each teacher, 0 to 1; updates of teachers below `least` are ignored.
+
+    (1 + accepted) / (1 + accepted + rejected): 1 at first, 1/2 after one rejection. Each further
+    update, even an ignored one, multiplies the earlier counts by `fading`, so an ignored teacher is
+    tried again after a while.
+
+    >>> trust = TeacherTrust()
+    >>> for _ in range(4):
+    ...     trust = trust.after("eve", TeacherRecord(rejected=1.0))
+    >>> trust.hears("ann"), trust.hears("eve"), round(trust.of("eve"), 2)
+    (True, False, 0.23)
+    """
+
+    records: Mapping[str, TeacherRecord] = field(default_factory=dict)
+    least: float = 0.3
+    fading: float = 0.9
+
+    def of(self, teacher: str) -> float:
+        """The trust in a teacher."""
+        record = self.records.get(teacher, TeacherRecord())
+        return (1 + record.accepted) / (1 + record.accepted + record.rejected)
+
+    def hears(self, teacher: str) -> bool:
+        """Whether a teacher's updates are considered."""
+        return self.of(teacher) >= self.least
+
+    def after(self, teacher: str, lesson: TeacherRecord) -> TeacherTrust:
+        """The trust after one more update; an empty record for one that was ignored."""
+        previous = self.records.get(teacher, TeacherRecord())
+        updated = TeacherRecord(
+            self.fading * previous.accepted + lesson.accepted,
+            self.fading * previous.rejected + lesson.rejected,
+        )
+        return replace(self, records={**self.records, teacher: updated})
 
 
 class AcceptancePolicy(Protocol):
@@ -275,3 +328,67 @@ class KnowledgeExchange:
     def _rejection(self, teacher: str, method: str, num_bytes: int, reason: str) -> UpdateRejected:
         student = self.pupil
         return UpdateRejected(student.name, student.num_steps, teacher, method, num_bytes, reason)
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The updates that were applied, and the results of the tests that led there."""
+
+    accepted: UpdatesByTeacher
+    result: AcceptanceResult  # of the last test
+    alone: Mapping[str, AcceptanceResult] = field(default_factory=dict)  # tested one at a time
+
+    def is_harmful(self, teacher: str) -> bool:
+        """Whether a teacher's update did harm by itself."""
+        return teacher in self.alone and self.alone[teacher].is_harmful
+
+    def refusal(self, teacher: str) -> str:
+        """Why a teacher's update was rejected."""
+        return self.alone.get(teacher, self.result).refusal or "beside others it would do harm"
+
+
+def select_updates(
+    student: Student,
+    new: UpdatesByTeacher,
+    active: UpdatesByTeacher,
+    test: TestUpdates,
+    suspects: Sequence[str],
+) -> Selection:
+    """Applies the new updates together with the active ones, or those that remain without harm.
+
+    Testing all together comes first: of a single update chance alone may reject an honest one, and
+    students that accept different ones drift apart. If all together do harm, the `suspects` are
+    tested alone, and the worst are left out one after the other. The best of several tries may
+    look good by chance, so from then on the gain has to exceed its standard error.
+    """
+    result = test({**active, **new})
+    if result.is_accepted:
+        return Selection(new, result)
+    if len(new) < 2:
+        return Selection({}, result, dict.fromkeys(new, result))
+    start_state = student.snapshot()
+    alone: dict[str, AcceptanceResult] = {}
+    for teacher in suspects:
+        alone[teacher] = test({teacher: new[teacher]})
+        student.restore(start_state)
+    for candidates, others in _smaller_selections(new, active, alone):
+        result = test({**others, **candidates})
+        if result.is_significant:
+            return Selection(candidates, result, alone)
+        student.restore(start_state)
+    return Selection({}, result, alone)
+
+
+def _smaller_selections(
+    new: UpdatesByTeacher, active: UpdatesByTeacher, alone: Mapping[str, AcceptanceResult]
+) -> list[tuple[UpdatesByTeacher, UpdatesByTeacher]]:
+    """New updates without the worst, each time one less; at last the best without active ones."""
+    worst_first = sorted(alone, key=lambda teacher: alone[teacher].gain)
+    selections = []
+    for num_excluded in range(1, len(worst_first) + 1):
+        excluded = worst_first[:num_excluded]
+        remaining = {teacher: new[teacher] for teacher in new if teacher not in excluded}
+        if remaining:
+            selections.append((remaining, active))
+    best = worst_first[-1:]
+    return [*selections, *(({teacher: new[teacher]}, {}) for teacher in best)]

@@ -30,7 +30,7 @@ from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.monitor.screen import choose_screen
 from coterie.runs.event_text import EventCallback
 from coterie.tasks.base import NamedTask
-from coterie.tasks.keras_losses import find_lower_is_better
+from coterie.tasks.keras import find_lower_is_better
 from coterie.tasks.kinds import check_stop_conditions, validate_task
 from coterie.tasks.multitask import MultiTask
 from coterie.tasks.prototypes import Prototypes

@@ -25,10 +25,9 @@ from coterie.tasks.environments.spaces import MASK
 from coterie.tasks.multi_agent import IPPO
 from coterie.tasks.multi_agent.policies import GamePolicies, TeamPolicy
 from coterie.tasks.reinforcement import DQN, PPO, SAC, Algorithm
-from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.reinforcement.actor_critic import RecurrentActorCritic
+from coterie.tasks.reinforcement.base import ReinforcementTask, original_forward, patch, unpatch
 from coterie.tasks.reinforcement.masks import best_allowed, call_policy
-from coterie.tasks.reinforcement.patched_forward import original_forward, patch, unpatch
-from coterie.tasks.reinforcement.recurrent import RecurrentActorCritic
 from coterie.tasks.reinforcement.table_task import QLearning
 from coterie.tasks.samples import device_of
 

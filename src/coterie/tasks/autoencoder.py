@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from coterie.config.task_specs import NEGATIVE_LOSS, TEST_LOSS
 from coterie.errors import JobError
-from coterie.tasks.dataset_task import DatasetTask
+from coterie.tasks.base import DatasetTask
 from coterie.tasks.huggingface import in_training_mode
 from coterie.tasks.measures import auroc
 from coterie.tasks.samples import (

@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from coterie.config.task_specs import NEGATIVE_LOSS, TEST_LOSS
 from coterie.errors import JobError
-from coterie.tasks.dataset_task import DatasetTask
+from coterie.tasks.base import DatasetTask
 from coterie.tasks.measures import adjusted_mutual_information
 from coterie.tasks.samples import (
     Collate,

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
-from coterie.tasks.dataset_task import DatasetTask
+from coterie.tasks.base import DatasetTask
 from coterie.tasks.huggingface import in_training_mode
 from coterie.tasks.measures import alignment, linear_probe, uniformity
 from coterie.tasks.samples import (

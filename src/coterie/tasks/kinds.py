@@ -36,9 +36,8 @@ from coterie.tasks.contrastive import Contrastive
 from coterie.tasks.lightning import Lightning
 from coterie.tasks.multitask import MultiTask
 from coterie.tasks.prototypes import Prototypes
-from coterie.tasks.references import instantiate, resolve
+from coterie.tasks.references import instantiate, remedy_for, resolve
 from coterie.tasks.reinforcement.base import ReinforcementTask
-from coterie.tasks.remedies import remedy_for
 from coterie.tasks.sources import UnfitTask
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.views import by_shape

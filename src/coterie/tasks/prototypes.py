@@ -19,7 +19,7 @@ from torch.utils.data import Subset, default_collate
 from coterie.combine import class_means, nearness
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import JobError
-from coterie.tasks.dataset_task import DatasetTask
+from coterie.tasks.base import DatasetTask
 from coterie.tasks.huggingface import in_training_mode
 from coterie.tasks.samples import (
     Collate,

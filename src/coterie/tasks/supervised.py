@@ -19,11 +19,11 @@ from torch.utils.data import default_collate
 
 from coterie.config.task_specs import TEST_LOSS
 from coterie.errors import CoterieError, JobError, UserCodeError, quoted
-from coterie.tasks.dataset_task import DatasetTask
+from coterie.tasks.base import DatasetTask
 from coterie.tasks.huggingface import LABELS, collate_rows, in_training_mode
-from coterie.tasks.keras import KerasParts
-from coterie.tasks.keras_losses import (
+from coterie.tasks.keras import (
     KerasLoss,
+    KerasParts,
     WeightedTargets,
     wrap_keras_loss,
     wrap_keras_metric,

@@ -22,8 +22,7 @@ from coterie.tasks.collecting import collector_of, score_model
 from coterie.tasks.columns import row_order_checksum
 from coterie.tasks.data_signature import describe_data
 from coterie.tasks.hooks import NoLoss, Progress, hooks_of
-from coterie.tasks.keras import KerasParts
-from coterie.tasks.keras_losses import mean_weight
+from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.samples import to_device
 from coterie.training.batches import batches_of_step
 from coterie.training.finite_loss import finite_value

@@ -24,8 +24,7 @@ from torch.overrides import TorchFunctionMode
 
 from coterie.machine.torch_internals import has_gradient_hooks, tree_flatten, tree_unflatten
 from coterie.tasks.base import IndexedTask, as_weighted
-from coterie.tasks.keras import KerasParts
-from coterie.tasks.keras_losses import mean_weight
+from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.loss_weights import IGNORED, has_class_weights
 from coterie.tasks.samples import device_of, to_device
 from coterie.tasks.supervised import Supervised, predict_pairs

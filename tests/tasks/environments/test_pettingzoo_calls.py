@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from coterie.tasks.environments.pettingzoo_calls import ParallelCalls, Report
+from coterie.tasks.environments.joint import ParallelCalls, Report
 
 
 def test_a_player_who_comes_late_acts_with_the_mask_of_its_info():

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from coterie.tasks.environments import Spaces
-from coterie.tasks.multi_agent.teams import policy_teams, two_sides
+from coterie.tasks.multi_agent.policies import policy_teams, two_sides
 
 
 def test_players_of_one_name_and_other_spaces_are_one_side_with_two_policies():

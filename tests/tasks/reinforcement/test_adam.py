@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from coterie.tasks.reinforcement import Adam
-from coterie.tasks.reinforcement.clipping import GradientClipping
+from coterie.tasks.reinforcement.base import GradientClipping
 
 
 def test_steps_equal_torchs_also_from_its_state() -> None:

@@ -9,8 +9,7 @@ import torch
 from coterie.tasks.environments import Outcome, Spaces
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
-from coterie.tasks.reinforcement.segment_collector import SegmentCollector
-from coterie.tasks.reinforcement.segments import Horizon, Segment
+from coterie.tasks.reinforcement.segments import Horizon, Segment, SegmentCollector
 
 HORIZON = Horizon(gamma=0.9, gae_lambda=0.8)
 

@@ -12,7 +12,7 @@ from coterie.agents.profiling.speed import fitting_fraction
 from coterie.errors import TrainingError, UserCodeError, quoted
 from coterie.machine.out_of_memory import is_out_of_memory
 from coterie.machine.torch_device import free_bytes
-from coterie.tasks.remedies import remedy_for
+from coterie.tasks.references import remedy_for
 from coterie.tracebacks import root_of, traceback_of
 from coterie.training.learner import ModelLearner
 from coterie.training.user_loop import ScriptRaised

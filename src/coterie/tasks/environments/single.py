@@ -8,19 +8,20 @@ from __future__ import annotations
 import contextlib
 import inspect
 import math
+import signal
+import threading
 import weakref
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import FrameType
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
-from coterie.errors import CheckpointError, JobError, TrainingError, quoted
+from coterie.errors import CheckpointError, CoterieError, JobError, TrainingError, quoted
 from coterie.tasks.environments.base import Indices, Outcome
-from coterie.tasks.environments.deadline import Deadline
-from coterie.tasks.environments.episode_log import EpisodeLog
 from coterie.tasks.environments.layouts import Choices
 from coterie.tasks.environments.old_gym import with_gymnasium_calls
 from coterie.tasks.environments.spaces import (
@@ -35,6 +36,9 @@ MAX_FAILURES = 5  # of one environment without a step between them
 MAX_PROBLEMS = 20  # that are reported: each error may have a text of its own
 STEP_TIMEOUT_S = 60.0  # unless the environment has a `timeout_s`
 START_TIMEOUT_S = 600.0
+
+
+MAX_ACTIONS = 20_000  # of an episode that is played again
 
 
 class _UnfitMask(JobError):
@@ -230,3 +234,91 @@ def _check_interface(environment: Any) -> None:
             f"expected an environment as Gymnasium defines it, found {type(environment).__name__} "
             f"without {', '.join(missing)}; return a gymnasium.Env"
         )
+
+
+class StillRunning(CoterieError):
+    """User code did not return in time."""
+
+
+class Deadline:
+    """Raises StillRunning in a `with` block that takes longer than some seconds.
+
+    Only the main thread can be interrupted, not on Windows, and no code that never returns to
+    Python; elsewhere the block runs without a limit.
+
+    >>> import time
+    >>> with Deadline(0.05):
+    ...     time.sleep(60)
+    Traceback (most recent call last):
+    coterie.tasks.environments.single.StillRunning: no answer in 0.05 s
+    """
+
+    def __init__(self, seconds: float) -> None:
+        self._seconds = seconds
+
+    def __enter__(self) -> Deadline:
+        is_main = threading.current_thread() is threading.main_thread()
+        self._is_active = is_main and hasattr(signal, "SIGALRM")
+        if self._is_active:
+            self._previous = signal.signal(signal.SIGALRM, self._interrupt)
+        self.renew()
+        return self
+
+    def renew(self) -> None:
+        """Count the seconds from now on, which costs far less than another block."""
+        if self._is_active:
+            # Again and again: a signal just before the code begins to wait does not wake it.
+            signal.setitimer(signal.ITIMER_REAL, self._seconds, self._seconds)
+
+    def __exit__(self, *_: object) -> None:
+        if self._is_active:
+            signal.setitimer(signal.ITIMER_REAL, 0.0)
+            signal.signal(signal.SIGALRM, self._previous)
+
+    def _interrupt(self, _signal: int, _frame: FrameType | None) -> None:
+        signal.setitimer(signal.ITIMER_REAL, 0.0)
+        raise StillRunning(f"no answer in {self._seconds:g} s")
+
+
+class EpisodeLog:
+    """The seed of an episode, or the state of the environment's generator, and its actions.
+
+    >>> log = EpisodeLog(seed=7)
+    >>> log.add(np.array(1))
+    >>> log.state()
+    {'seed': 7, 'random': None, 'actions': [1]}
+    """
+
+    def __init__(
+        self,
+        seed: int | None = None,
+        random: Mapping[str, Any] | None = None,
+        actions: Iterable[Any] = (),
+    ) -> None:
+        self.seed, self._random, self.actions = seed, random, list(actions)
+        self.is_complete = seed is not None or random is not None
+
+    @classmethod
+    def before_reset(cls, environment: Any, seed: int | None) -> EpisodeLog:
+        """For the episode that begins next; complete only with Gymnasium's `np_random`."""
+        bits = getattr(getattr(environment, "np_random", None), "bit_generator", None)
+        if isinstance(bits, np.random.PCG64):
+            return cls(seed, bits.state if seed is None else None)
+        log = cls(seed)
+        log.is_complete = False
+        return log
+
+    def add(self, action: NDArray[Any]) -> None:
+        """Note an action."""
+        self.is_complete &= len(self.actions) < MAX_ACTIONS
+        if self.is_complete:
+            self.actions.append(action.tolist())
+
+    def rewind(self, environment: Any) -> None:
+        """Let a new environment draw the random numbers of this episode."""
+        if self._random is not None:
+            environment.np_random.bit_generator.state = self._random
+
+    def state(self) -> dict[str, Any]:
+        """Plain values, as the constructor takes them."""
+        return {"seed": self.seed, "random": self._random, "actions": list(self.actions)}

@@ -23,17 +23,21 @@ from coterie.tasks.environments.base import Indices
 from coterie.tasks.environments.games import Players, kind_of, random_actions
 from coterie.tasks.environments.make import Game
 from coterie.tasks.environments.probe import resolve_bytes_of_players
-from coterie.tasks.multi_agent.collector import GameCollector
+from coterie.tasks.multi_agent.collector import GameCollector, PastOpponents, alternating_seats
 from coterie.tasks.multi_agent.matches import Choose, Matches, play_matches
-from coterie.tasks.multi_agent.opponents import PastOpponents, alternating_seats
-from coterie.tasks.multi_agent.policies import GamePolicies, TeamPolicy
-from coterie.tasks.multi_agent.teams import Sharing, grouped, policy_teams, two_sides
+from coterie.tasks.multi_agent.policies import (
+    GamePolicies,
+    Sharing,
+    TeamPolicy,
+    grouped,
+    policy_teams,
+    two_sides,
+)
+from coterie.tasks.reinforcement.episodes import record_episode
+from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.ppo import PPO
-from coterie.tasks.reinforcement.recording import record_episode
-from coterie.tasks.reinforcement.segment_collector import minibatches
-from coterie.tasks.reinforcement.segments import Horizon
-from coterie.tasks.reinforcement.threads import suitable_threads
+from coterie.tasks.reinforcement.segments import Horizon, minibatches
 from coterie.tasks.samples import device_of, eval_mode
 from coterie.types import Batch
 

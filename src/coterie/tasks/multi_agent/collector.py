@@ -6,7 +6,8 @@ action, M players of a team, C those of all games (V × M), N all their rows (T 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+import copy
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -16,12 +17,16 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from coterie.tasks.environments.games import ACTING, REWARD, TERMINATED, TRUNCATED
-from coterie.tasks.multi_agent.opponents import PastOpponents
-from coterie.tasks.multi_agent.policies import GamePolicies, TeamPolicy
-from coterie.tasks.multi_agent.turns import turn_advantages
+from coterie.tasks.multi_agent.policies import GamePolicies, Team, TeamPolicy
+from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
-from coterie.tasks.reinforcement.segments import Experience, Horizon, Segment, discounted_sums
-from coterie.tasks.reinforcement.threads import suitable_threads
+from coterie.tasks.reinforcement.segments import (
+    Experience,
+    Horizon,
+    Segment,
+    advantages,
+    discounted_sums,
+)
 from coterie.tasks.samples import device_of
 from coterie.types import Batch
 
@@ -176,3 +181,76 @@ class GameCollector:
 def _column(tables_TVPW: NDArray[Any], team: TeamPolicy, column: int) -> NDArray[Any]:
     """One number of each step and each player of a team in all games, (T, C)."""
     return tables_TVPW[..., column][..., team.rows].reshape(len(tables_TVPW), -1)
+
+
+def turn_advantages(
+    steps: Segment, is_acting_TC: NDArray[np.bool_], values_TC: NDArray[Any], horizon: Horizon
+) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
+    """The advantage of each decision, and where there is one.
+
+    A decision earns all rewards up to the player's next one, and the gamma counts decisions.
+    The last step must be one that does not count: it holds what players see after the segment.
+
+    >>> steps = Segment(num_steps=3, num_environments=1)
+    >>> steps.rewards_TV[:2, 0], steps.is_valid_TV[:2] = (1.0, 2.0), True
+    >>> acts_TC, values_TC = np.array([[True], [False], [True]]), np.array([[0.0], [9.0], [4.0]])
+    >>> found_TC, counts_TC = turn_advantages(steps, acts_TC, values_TC, Horizon(0.5, 1.0))
+    >>> found_TC[counts_TC].tolist()
+    [5.0]
+    """
+    rewards_TC, has_ended_TC = steps.rewards_TV.copy(), steps.has_ended_TV.copy()
+    is_known_TC = steps.is_valid_TV.copy()
+    waits_TC = ~has_ended_TC[:-1] & ~is_acting_TC[1:]
+    for step in np.flatnonzero(waits_TC.any(1))[::-1]:
+        rewards_TC[step] += waits_TC[step] * rewards_TC[step + 1]
+        has_ended_TC[step] |= waits_TC[step] & has_ended_TC[step + 1]
+        is_known_TC[step] &= ~waits_TC[step] | is_known_TC[step + 1]
+    is_known_TC &= is_acting_TC
+    num_steps, num = rewards_TC.shape
+    decisions_first = (np.argsort(~is_acting_TC, axis=0, kind="stable"), np.arange(num))
+    turns = Segment(num_steps, num)
+    turns.rewards_TV[:] = rewards_TC[decisions_first]
+    turns.has_ended_TV[:] = has_ended_TC[decisions_first]
+    turns.is_valid_TV[:] = is_known_TC[decisions_first]
+    found_TC = np.empty_like(rewards_TC)
+    found_TC[decisions_first] = advantages(
+        turns, values_TC[decisions_first], np.zeros(num), horizon
+    )
+    return found_TC, is_known_TC
+
+
+class PastOpponents:
+    """A uniform sample of all versions so far (Bansal et al. 2018), who take some of the seats.
+
+    Against its present self alone, a policy may go in circles and forget how to beat older ones.
+    """
+
+    def __init__(self, model: GamePolicies, seats_VP: NDArray[np.bool_], size: int) -> None:
+        self.seats_VP = seats_VP
+        self.versions: list[dict[str, Tensor]] = []
+        self.num_seen = 0
+        self._model, self._size = model, size
+        self._opponent = copy.deepcopy(model).requires_grad_(False)
+
+    def draw(self) -> GamePolicies:
+        """Offer the present version to the sample; any one of it."""
+        self.num_seen += 1
+        is_full = len(self.versions) >= self._size
+        at = int(torch.randint(self.num_seen, ())) if is_full else len(self.versions)
+        if at < self._size:
+            weights = self._model.state_dict()
+            self.versions[at : at + 1] = [{k: v.to("cpu", copy=True) for k, v in weights.items()}]
+        self._opponent.load_state_dict(self.versions[int(torch.randint(len(self.versions), ()))])
+        return self._opponent
+
+
+def alternating_seats(sides: Sequence[Team], num_games: int) -> NDArray[np.bool_]:
+    """The players of one side in each game, the sides in turn.
+
+    >>> alternating_seats([[0], [1, 2]], 3).astype(int).tolist()
+    [[1, 0, 0], [0, 1, 1], [1, 0, 0]]
+    """
+    seats_VP = np.zeros((num_games, sum(map(len, sides))), dtype=bool)
+    for first, side in enumerate(sides):
+        seats_VP[first :: len(sides), side] = True
+    return seats_VP

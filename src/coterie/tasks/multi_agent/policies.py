@@ -7,8 +7,9 @@ D numbers that a player sees, A choices, X numbers of an action.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
+from fnmatch import fnmatchcase
 from typing import Any, cast
 
 import numpy as np
@@ -17,14 +18,17 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from coterie.config.reinforcement_specs import SPACE_VERSION
+from coterie.errors import JobError
 from coterie.tasks.environments import Spaces, games
-from coterie.tasks.environments.games import Players
+from coterie.tasks.environments.games import Players, kind_of
 from coterie.tasks.environments.layouts import MIN_IMAGE_SIDE
-from coterie.tasks.multi_agent.teams import Team
 from coterie.tasks.reinforcement.actor_critic import ActorCritic
 from coterie.tasks.reinforcement.masks import FORBIDDEN_LOGIT
 from coterie.tasks.reinforcement.networks import ModelSource, head, make_body
 from coterie.tasks.samples import device_of, eval_mode
+
+Team = list[int]  # rows of players
+Sharing = str | Sequence[str]
 
 
 class _OwnPart(nn.Module):
@@ -112,8 +116,7 @@ class GamePolicies(nn.Module):
 
     def act(self, game: Any, observations: Mapping[Any, Any]) -> dict[Any, Any]:
         """The preferred actions by player, for the observations that a game of PettingZoo gave."""
-        from coterie.tasks.environments.joint import Seat
-        from coterie.tasks.environments.pettingzoo_calls import calls_of
+        from coterie.tasks.environments.joint import Seat, calls_of
 
         table_PW, calls = np.zeros(self.joint.observation_shape, dtype=np.float32), calls_of(game)
         seats = {
@@ -145,3 +148,61 @@ class GamePolicies(nn.Module):
         who_NM = torch.eye(len(team.rows), device=own_N.device).repeat(num, 1)
         all_N = torch.cat(seen, dim=1).repeat_interleave(len(team.rows), dim=0)
         return torch.cat([own_N, who_NM, all_N], dim=1)
+
+
+def grouped(players: Players, key: Callable[[str], Hashable]) -> dict[Hashable, Team]:
+    """The rows of players, by what a function makes of their names."""
+    teams: dict[Hashable, Team] = {}
+    for row, name in enumerate(players):
+        teams.setdefault(key(name), []).append(row)
+    return teams
+
+
+def policy_teams(players: Players, policies: Sharing) -> list[Team]:
+    """The players of each policy; JobError if some that should share one cannot.
+
+    >>> from coterie.tasks.environments import Spaces
+    >>> players = dict.fromkeys(["wolf_0", "wolf_1", "deer_0"], Spaces((2,), num_actions=2))
+    >>> [policy_teams(players, each) for each in ("kind", "shared", "independent", ["*_0"])]
+    [[[0, 1], [2]], [[0, 1, 2]], [[0], [1], [2]], [[0, 2], [1]]]
+    """
+    if policies == "kind":
+        return list(grouped(players, lambda name: (kind_of(name), players[name])).values())
+    patterns, names = _patterns(policies), list(players)
+    for pattern in patterns:
+        if not any(fnmatchcase(name, pattern) for name in names):
+            raise JobError(
+                f"expected in policies patterns of players ({', '.join(names):.200}), found "
+                f"{pattern!r}, which matches none; correct it"
+            )
+    teams = grouped(players, lambda name: next((p for p in patterns if fnmatchcase(name, p)), name))
+    for team in teams.values():
+        first, *others = (names[row] for row in team)
+        if unlike := [name for name in others if players[name] != players[first]]:
+            raise JobError(
+                "expected equal observations and actions of players who share a policy, found "
+                f"others of {unlike[0]} than of {first}; use policies: kind"
+            )
+    return list(teams.values())
+
+
+def _patterns(policies: Sharing) -> Sequence[str]:
+    if policies in ("shared", "independent"):
+        return ["*"] if policies == "shared" else []
+    if isinstance(policies, list | tuple) and all(isinstance(each, str) for each in policies):
+        return policies
+    raise JobError(
+        "expected policies to be kind, shared, independent or a list of patterns such as "
+        f"['red_*'], found {policies!r}"
+    )
+
+
+def two_sides(players: Players) -> list[Team]:
+    """Two players, or those of two kinds; JobError for other games."""
+    sides = grouped(players, str if len(players) == 2 else kind_of)
+    if len(sides) != 2:
+        raise JobError(
+            "expected two players, or two kinds of them, for self-play, found "
+            f"{', '.join(players):.200}; use ippo"
+        )
+    return list(sides.values())

@@ -6,27 +6,30 @@ import abc
 import functools
 import re
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import KW_ONLY, dataclass, fields
+from functools import partial
 from numbers import Real
 from pathlib import Path
 from typing import Any, ClassVar, Protocol, cast
 
+import torch
 from torch import Tensor, nn
 
 from coterie.config.fields import SLUG
 from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import JobError
 from coterie.former_names import with_former_attributes
+from coterie.machine.torch_internals import foreach_mul_, foreach_norm
 from coterie.tasks.collecting import Collector
 from coterie.tasks.environments import EnvironmentSource, Spaces, make_environments
 from coterie.tasks.environments.make import Versioned, describe
 from coterie.tasks.environments.probe import resolve_bytes
-from coterie.tasks.reinforcement.episodes import Act, Episodes, play_episodes
+from coterie.tasks.hooks import TrainingHooks
+from coterie.tasks.reinforcement.episodes import Act, Episodes, play_episodes, record_episode
 from coterie.tasks.reinforcement.masks import call_policy
-from coterie.tasks.reinforcement.patched_forward import original_forward
-from coterie.tasks.reinforcement.recording import record_episode
-from coterie.tasks.reinforcement.threads import suitable_threads
+from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.samples import device_of, eval_mode
 from coterie.types import Batch
 
@@ -201,3 +204,54 @@ def _default_name(environment: EnvironmentSource) -> str:
 def _seed_of(model: nn.Module) -> int:
     """Other episodes for each policy, but the same for equal ones: runs can be repeated."""
     return zlib.crc32(next(model.parameters()).detach().cpu().numpy().tobytes())
+
+
+class GradientClipping(TrainingHooks):
+    """Shortens a gradient that is longer than `max_norm`, all parameters together.
+
+    >>> model = nn.Linear(1, 1)
+    >>> model.weight.grad, model.bias.grad = torch.tensor([[3.0]]), torch.tensor([4.0])
+    >>> GradientClipping(model, max_norm=1.0).before_step()
+    >>> model.weight.grad.round(decimals=3)
+    tensor([[0.6000]])
+    """
+
+    def __init__(self, model: nn.Module, max_norm: float) -> None:
+        self._parameters = [p for p in model.parameters() if p.requires_grad]
+        self._max_norm = max_norm
+
+    def before_step(self) -> None:
+        """The gradient is in the parameters."""
+        # As clip_grad_norm_, which spends most of its time on sorting tensors by their device.
+        if gradients := [p.grad for p in self._parameters if p.grad is not None]:
+            norm = float(torch.linalg.vector_norm(torch.stack(foreach_norm(gradients))))
+            if norm > self._max_norm:
+                foreach_mul_(gradients, gradients[0].new_full((), self._max_norm / norm))
+
+
+class Patch(partial[Any]):
+    """A method that was added to one module. Copies of the module get a method of their own."""
+
+
+def patch(module: nn.Module, name: str, function: Callable[..., Any], *args: Any) -> None:
+    """Let `module.name(...)` call `function(module, *args, ...)`."""
+    method = Patch(function, module, *args)
+    vars(method)["__name__"] = name
+    vars(module)[name] = method
+
+
+def unpatch(module: nn.Module, name: str) -> Patch | None:
+    """Remove and return the method that `patch` added to the module, if there is one."""
+    found = vars(module).get(name)
+    return vars(module).pop(name) if isinstance(found, Patch) else None
+
+
+@contextmanager
+def original_forward(module: nn.Module) -> Iterator[None]:
+    """Within the block, the module computes what its class does."""
+    method = unpatch(module, "forward")
+    try:
+        yield
+    finally:
+        if method is not None:
+            vars(module)["forward"] = method

@@ -17,13 +17,18 @@ from coterie.former_names import with_former_attributes
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.make import describe
 from coterie.tasks.hooks import Progress, TrainingHooks
-from coterie.tasks.reinforcement.clipping import GradientClipping
+from coterie.tasks.reinforcement.base import GradientClipping
 from coterie.tasks.reinforcement.masks import best_allowed
-from coterie.tasks.reinforcement.networks import ModelSource, Scaled, feature_size, head, make_body
+from coterie.tasks.reinforcement.networks import (
+    ModelSource,
+    Scaled,
+    SlowCopy,
+    feature_size,
+    head,
+    make_body,
+)
 from coterie.tasks.reinforcement.replay import Transitions
-from coterie.tasks.reinforcement.replay_collector import Exploration
-from coterie.tasks.reinforcement.replay_task import ReplayTask
-from coterie.tasks.reinforcement.slow_copy import SlowCopy
+from coterie.tasks.reinforcement.replay_task import Exploration, ReplayTask
 from coterie.types import Batch
 
 

@@ -5,15 +5,18 @@ Legend: B observations, F features.
 
 from __future__ import annotations
 
+import copy
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
+from coterie.machine.torch_internals import foreach_lerp_
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.layouts import MAX_CODE, MAX_PIXEL, Part
 from coterie.tasks.reinforcement.cells import OverFrames, is_recurrent
@@ -23,6 +26,9 @@ ModelSource = nn.Module | Callable[[], nn.Module]
 
 HIDDEN_GAIN = math.sqrt(2)
 NUM_EXAMPLES = 2  # observations, to find the size of features
+
+
+MAX_SMALL_PARAMETERS = 300_000
 
 
 class Scaled(nn.Module):
@@ -241,3 +247,50 @@ def initialise(layer: nn.Module, gain: float) -> None:
         nn.init.orthogonal_(layer.weight, gain)
         assert layer.bias is not None
         nn.init.zeros_(layer.bias)
+
+
+class SlowCopy(nn.Module):
+    """Starts equal to a network, and moves towards it when asked to.
+
+    >>> network = nn.Linear(1, 1)
+    >>> target = SlowCopy(network)
+    >>> _ = nn.init.constant_(network.bias, target.network.bias.item() + 1.0)
+    >>> target.follow(network, rate=0.25)
+    >>> round((network.bias - target.network.bias).item(), 2)
+    0.75
+    """
+
+    def __init__(self, network: nn.Module) -> None:
+        super().__init__()
+        self.network = copy.deepcopy(network).requires_grad_(False)
+        self._has_buffers = bool(list(network.buffers()))  # looking for them takes long
+
+    @torch.no_grad()
+    def follow(self, network: nn.Module, rate: float) -> None:
+        """Move each parameter by this part of the way; buffers are copied."""
+        own, other = list[Tensor](self.network.parameters()), list[Tensor](network.parameters())
+        foreach_lerp_(own, other, rate)
+        if not self._has_buffers:
+            return
+        for buffer, value in zip(self.network.buffers(), network.buffers(), strict=True):
+            buffer.copy_(value)
+
+
+@contextmanager
+def suitable_threads(model: nn.Module) -> Iterator[None]:
+    """One thread within the block, if the model is small.
+
+    >>> with suitable_threads(nn.Linear(4, 2)):
+    ...     torch.get_num_threads()
+    1
+    """
+    before = torch.get_num_threads()
+    is_small = sum(p.numel() for p in model.parameters()) <= MAX_SMALL_PARAMETERS
+    if not is_small or before == 1:
+        yield
+        return
+    torch.set_num_threads(1)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)

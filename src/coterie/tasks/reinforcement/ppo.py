@@ -16,16 +16,21 @@ from torch import Tensor, nn
 from coterie.former_names import with_former_attributes
 from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.hooks import Progress, TrainingHooks
-from coterie.tasks.reinforcement.actor_critic import ActorCritic
-from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.reinforcement.actor_critic import (
+    ActorCritic,
+    RecurrentActorCritic,
+    RecurrentPolicy,
+)
+from coterie.tasks.reinforcement.base import GradientClipping, ReinforcementTask
 from coterie.tasks.reinforcement.cells import is_recurrent
-from coterie.tasks.reinforcement.clipping import GradientClipping
 from coterie.tasks.reinforcement.episodes import Act
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
-from coterie.tasks.reinforcement.recurrent import RecurrentActorCritic, RecurrentPolicy
-from coterie.tasks.reinforcement.segment_collector import SegmentCollector
-from coterie.tasks.reinforcement.segments import Experience, Horizon
-from coterie.tasks.reinforcement.sequence_collector import SequenceCollector
+from coterie.tasks.reinforcement.segments import (
+    Experience,
+    Horizon,
+    SegmentCollector,
+    SequenceCollector,
+)
 from coterie.tasks.samples import built
 from coterie.types import Batch
 

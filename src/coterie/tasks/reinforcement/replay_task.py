@@ -3,21 +3,154 @@
 from __future__ import annotations
 
 import abc
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import cast
+from typing import Any, Protocol, cast
 
-from torch import nn
+import numpy as np
+import torch
+from torch import Tensor, nn
 
 from coterie.former_names import with_former_attributes
 from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.reinforcement.masks import as_tensor
+from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.replay import Replay
-from coterie.tasks.reinforcement.replay_collector import (
-    Exploration,
-    Explorer,
-    ReplayCollector,
-    Updates,
-)
+from coterie.tasks.samples import device_of
+from coterie.types import Batch
+
+NUM_EXAMPLES = 16  # steps, to try a model
+
+
+class Explorer(Protocol):
+    """A model that tries other actions than those that it prefers."""
+
+    def explore(
+        self, observations_V: Tensor, randomness: float, masks_VA: Tensor | None = None
+    ) -> Tensor:
+        """Actions, of which this part is random."""
+
+    def follow(self, rate: float) -> None:
+        """Move the slow copy of the estimates towards them, by this part of the way."""
+
+
+@dataclass(frozen=True)
+class Exploration:
+    """The part of random actions: all of them at first, then fewer.
+
+    >>> exploration = Exploration(learning_starts=10, falls_for=20, last=0.1)
+    >>> [round(exploration.at(step), 2) for step in (9, 20, 40)]
+    [1.0, 0.55, 0.1]
+    """
+
+    learning_starts: int  # steps before anything is learned
+    falls_for: int  # steps after these, until only the last part is random
+    last: float
+
+    def at(self, num_steps: int) -> float:
+        """The part after some steps."""
+        if num_steps < self.learning_starts:
+            return 1.0
+        done = min(1.0, (num_steps - self.learning_starts) / max(1, self.falls_for))
+        return 1.0 + done * (self.last - 1.0) if self.falls_for else self.last
+
+
+@dataclass(frozen=True)
+class Updates:
+    """How much is learned after each step of the environment."""
+
+    per_step: float
+    num_samples: int  # of each update
+    tau: float  # by which the slow copy of the estimates follows
+
+
+class ReplayCollector:
+    """Steps of the policy as it is go to the replay; what is learned is drawn from there."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        explorer: Explorer,
+        episodes: OngoingEpisodes,
+        replay: Replay,
+        exploration: Exploration,
+        updates: Updates,
+    ) -> None:
+        self._model, self._explorer = model, explorer
+        self._episodes, self.replay = episodes, replay
+        self._exploration, self._updates = exploration, updates
+        self._num_steps = 0
+        self._num_due = 0.0  # updates, of which a part may be left over
+        self.remarks = episodes.remarks
+
+    def collect(self, num_samples: int) -> Iterator[Batch]:
+        """Take as many steps; after each, yield what to learn from."""
+        with suitable_threads(self._model):  # also while the optimizer steps on it
+            while num_samples > 0:
+                num_acting = min(num_samples, self._episodes.num)
+                self._step(num_acting)
+                num_samples -= num_acting
+                if self._num_steps < self._exploration.learning_starts or not self.replay:
+                    continue
+                self._num_due += num_acting * self._updates.per_step
+                while self._num_due >= 1:
+                    self._num_due -= 1
+                    yield from self._draw()
+
+    def _step(self, num_acting: int) -> None:
+        episodes = self._episodes
+        episodes.begin()
+        self.replay.end_episodes(np.flatnonzero(episodes.is_first_V).tolist())
+        before_V = episodes.observations_V[:num_acting].copy()
+        randomness = self._exploration.at(self._num_steps)
+        with torch.no_grad():
+            given = torch.from_numpy(before_V).to(device_of(self._model))
+            masks_VA = as_tensor(episodes.masks(num_acting), given.device)
+            actions_V = self._explorer.explore(given, randomness, masks_VA).cpu().numpy()
+        outcome = episodes.step(actions_V)
+        is_known_V = np.ones(num_acting, dtype=bool)
+        is_known_V[list(outcome.lost)] = False
+        columns = (before_V, actions_V, outcome.rewards, outcome.observations, outcome.terminated)
+        if is_known_V.any():
+            next_VA = episodes.next_masks_KA
+            next_VA = None if next_VA is None else next_VA[is_known_V]
+            self.replay.add(*(column[is_known_V] for column in columns), next_masks_VA=next_VA)
+            self.replay.link(np.flatnonzero(is_known_V).tolist())
+        self._num_steps += num_acting
+
+    def _draw(self) -> Iterator[Batch]:
+        num, device = self._updates.num_samples, device_of(self._model)
+        positions, drawn = self.replay.draw(num)
+        data = drawn.to(device)
+        yield Batch(data, num)
+        self.replay.set_errors(positions, data.errors_N)
+        self._explorer.follow(self._updates.tau)
+
+    def example(self) -> Batch:
+        """A few steps, to try the loss on."""
+        for _ in range(-(-NUM_EXAMPLES // self._episodes.num)):
+            self._step(self._episodes.num)
+        return next(self._draw())
+
+    def state(self) -> dict[str, Any]:
+        """The replay, and the episodes under way."""
+        return {
+            **self._episodes.state(),
+            "replay": self.replay.state(),
+            "num_steps": self._num_steps,
+            "num_due": self._num_due,
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Go on from what `state` returned."""
+        self._episodes.restore(state)
+        self.replay.restore(state["replay"])
+        self._num_steps, self._num_due = state["num_steps"], state["num_due"]
+
+    def restart(self) -> None:
+        """Keep the replay, but go on with new episodes."""
+        self._episodes.restore({})
 
 
 @with_former_attributes

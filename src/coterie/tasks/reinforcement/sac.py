@@ -18,11 +18,15 @@ from torch import Tensor, nn
 from coterie.errors import JobError
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.make import describe
-from coterie.tasks.reinforcement.networks import ModelSource, Scaled, feature_size, make_features
+from coterie.tasks.reinforcement.networks import (
+    ModelSource,
+    Scaled,
+    SlowCopy,
+    feature_size,
+    make_features,
+)
 from coterie.tasks.reinforcement.replay import Transitions
-from coterie.tasks.reinforcement.replay_collector import Exploration
-from coterie.tasks.reinforcement.replay_task import ReplayTask
-from coterie.tasks.reinforcement.slow_copy import SlowCopy
+from coterie.tasks.reinforcement.replay_task import Exploration, ReplayTask
 from coterie.types import Batch
 
 MIN_LOG_DEVIATION, MAX_LOG_DEVIATION = -20.0, 2.0

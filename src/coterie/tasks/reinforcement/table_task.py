@@ -15,8 +15,15 @@ from coterie.errors import JobError
 from coterie.tasks.environments.make import describe
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.episodes import Episodes, play_episodes
-from coterie.tasks.reinforcement.table_collector import Table, TableCollector, TableRule
-from coterie.tasks.reinforcement.walks import GridWalk, Walk, as_grids, state_columns
+from coterie.tasks.reinforcement.table_collector import (
+    GridWalk,
+    Table,
+    TableCollector,
+    TableRule,
+    Walk,
+    as_grids,
+    state_columns,
+)
 from coterie.types import Batch
 
 

@@ -16,8 +16,7 @@ from numpy.typing import NDArray
 from coterie.errors import JobError
 from coterie.former_names import with_former_arguments
 from coterie.machine.torch_device import fork_random_state
-from coterie.tasks.reinforcement.table_collector import Table, TableLearner, TableRule
-from coterie.tasks.reinforcement.walks import GivenWalk
+from coterie.tasks.reinforcement.table_collector import GivenWalk, Table, TableLearner, TableRule
 
 STEPS_AT_ONCE = 10_000  # their random numbers and errors are held in memory
 

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.experience_sharing import MAX_REPEATS, PRIORITY, REPEATS
-from coterie.tasks.reinforcement.walks import Step
+from coterie.tasks.reinforcement.table_collector import Step
 
 MOVES, REWARDS = "moves", "rewards"
 
