@@ -2,7 +2,7 @@ import pytest
 
 from coterie.errors import JobError
 from coterie.launch.choose_trainer import launch
-from coterie.launch.federation import launch_federation
+from coterie.launch.federate import launch_federation
 from tests.support.federations import samples, small_job
 from tests.support.refusals import refusal
 

@@ -24,12 +24,12 @@ from coterie.errors import CheckpointError, JobError, TrainingError
 from coterie.launch import single_device
 from coterie.launch.single_device import SingleDeviceRun
 from coterie.monitor.screen import PlainScreen
-from coterie.planner.cost.failure_rate import MIN_INTERVAL_S
 from coterie.planner.explain import describe_decisions, explain
 from coterie.runs import checkpoint
 from coterie.runs.audit import audit
 from coterie.runs.checkpoint_writer import CheckpointWriter
 from coterie.runs.event_log import EventLog, read
+from coterie.runs.failure_rate import MIN_INTERVAL_S
 from coterie.runs.requests import send_request
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup

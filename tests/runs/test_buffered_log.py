@@ -8,9 +8,8 @@ from typing import Any
 import pytest
 
 from coterie.errors import CoterieError
-from coterie.runs import buffered_log
-from coterie.runs.buffered_log import BufferedEventLog
-from coterie.runs.event_log import read
+from coterie.runs import event_log
+from coterie.runs.event_log import BufferedEventLog, read
 
 
 class Disk:
@@ -73,7 +72,7 @@ def test_each_failure_is_printed_once(path: Path, capsys: pytest.CaptureFixture[
 def test_the_number_of_pending_events_is_limited(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(buffered_log, "MAX_PENDING", 3)
+    monkeypatch.setattr(event_log, "MAX_PENDING", 3)
     log = BufferedEventLog(path)
     Disk(log, room_bytes=0)
     for _ in range(3):

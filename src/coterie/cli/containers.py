@@ -77,7 +77,7 @@ class RestartOptions:
         self, job: Job, runs: Path, given: Path | None, write_output: WriteOutput
     ) -> Path | None:
         """What is resumed; with --continue the command ends here if the run is done."""
-        from coterie.runs.continue_run import finished_summary, prepare_folder
+        from coterie.runs.run_folder import finished_summary, prepare_folder
 
         if not self.continues:
             return given

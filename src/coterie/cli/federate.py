@@ -60,7 +60,7 @@ def federate(
         job = options.with_keys(_load_job(path, options.changed_keys or []))
         resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
         resume = options.resume_or_exit(job, runs, resume, write_output)
-        from coterie.launch.federation import launch_federation
+        from coterie.launch.federate import launch_federation
 
         with (
             lazy_screen(screen_factory(as_json, as_lines)) as screen,

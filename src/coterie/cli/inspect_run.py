@@ -115,7 +115,7 @@ def _interference_view(folder: Path) -> _GraphView | None:
     if not isinstance((job := load_job(file)).task, MultiSpec):
         return None
     from coterie.knowledge.affinity_graph import AffinityGraph
-    from coterie.launch.past_interference import measure_interference
+    from coterie.launch.evaluate import measure_interference
 
     interference = measure_interference(folder, job)
     effects_graph = AffinityGraph(

@@ -21,7 +21,7 @@ from coterie.data.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note
 from coterie.data.images import IMAGES, list_images
 from coterie.data.json_samples import parse_json
 from coterie.errors import JobError, quoted
-from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.event_text import join_some, printable
 
 Samples = dict[str, NDArray[Any]]

@@ -18,7 +18,7 @@ from coterie.federation.messages import BudgetUsed, FederationMessage, FinalMode
 from coterie.federation.own_data import OwnData
 from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
 from coterie.runs import checkpoint
-from coterie.runs.buffered_log import BufferedEventLog
+from coterie.runs.event_log import BufferedEventLog
 from coterie.runs.event_text import format_number
 from coterie.runs.run_lock import exclusive_use
 from coterie.runs.signature import SIGNATURE_EVENT

@@ -5,13 +5,15 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from coterie.config.installed import check_installed
 from coterie.config.job import Job, Script, parse_job
 from coterie.config.named_code import check_named_code
 from coterie.config.overrides import with_overrides
+from coterie.config.reinforcement_specs import SPACE_VERSION, ReinforcementSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
 from coterie.engines.processes.local_processes import local_agent_names
@@ -19,7 +21,6 @@ from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.coordinator_supervisor import supervise_run
 from coterie.launch.result import RunResult
-from coterie.launch.space_versions import pin_space_versions, with_space_versions
 from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.machine.resources import visible_gpus
 from coterie.machine.signals import call_on_interrupt
@@ -27,6 +28,7 @@ from coterie.machine.torch_import import import_torch
 from coterie.planner.deterministic import check_deterministic
 from coterie.runs import checkpoint
 from coterie.runs.event_text import EventCallback
+from coterie.runs.manifest import read_meta
 from coterie.runs.run_folder import ResumePoint, RunRefused, find_resume_point, open_run_folder
 from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.sync.parser import parse
@@ -190,3 +192,41 @@ def _run_separate_tasks(
     if failure:
         return RunResult(run_folder, EXIT_FAILED, {**summary, "error": failure})
     return RunResult(run_folder, EXIT_INTERRUPTED if tasks_run.stop_reason else EXIT_DONE, summary)
+
+
+def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:
+    """The job with a `space_version` for each policy: that of the checkpoint, or the newest."""
+    specs = job.task.tasks if isinstance(job.task, SeparateSpec) else {"": job.task}
+    policies = {name: spec for name, spec in specs.items() if isinstance(spec, ReinforcementSpec)}
+    if not policies:
+        return job
+    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
+    stored = meta.get("job", {}).get("task") or {}
+    for name, spec in policies.items():
+        policies[name] = _pinned(spec, stored.get("tasks", {}).get(name) if name else stored)
+    if isinstance(job.task, SeparateSpec):
+        task = job.task.model_copy(update={"tasks": {**specs, **policies}})
+        return job.model_copy(update={"task": task})
+    return job.model_copy(update={"task": policies[""]})
+
+
+def _pinned(spec: ReinforcementSpec, stored: Mapping[str, Any] | None) -> ReinforcementSpec:
+    asked = spec.space_version or spec.algorithm.kwargs.get("space_version")
+    version = (stored.get("space_version") or 1) if stored else asked or SPACE_VERSION
+    if asked not in (None, version):
+        raise JobError(
+            f"This run was trained with space_version {version} and cannot be resumed with "
+            f"{asked}. Remove `space_version` from the job, or start a new run."
+        )
+    return spec.model_copy(update={"space_version": version})
+
+
+def with_space_versions(setups: Mapping[str, LearnerSetup], job: Job) -> dict[str, LearnerSetup]:
+    """Setups that were built before the job was pinned, with the versions of the job."""
+    changed = dict(setups)
+    for name, setup in setups.items():
+        spec = job.task.tasks[name] if isinstance(job.task, SeparateSpec) else job.task
+        task = cast("Any", setup.task)
+        if isinstance(spec, ReinforcementSpec) and spec.space_version != task.space_version:
+            changed[name] = replace(setup, task=replace(task, space_version=spec.space_version))
+    return changed

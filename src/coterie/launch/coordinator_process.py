@@ -11,21 +11,25 @@ import random
 import signal
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import chain
 from pathlib import Path
+from typing import Any
 
 from coterie.config import user_code as code
+from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job, load_job
-from coterie.engines.processes.local_processes import ServerProcess, local_agent_names
+from coterie.config.task_specs import SeparateSpec
+from coterie.coordinator.coordinator import Coordinator
+from coterie.coordinator.separate.coordinator import SeparateCoordinator
+from coterie.coordinator.state.base_run import BaseRun
+from coterie.coordinator.state.run_report import summary
+from coterie.engines.agent_supervisor import AgentSupervisor
+from coterie.engines.processes.local_processes import LocalAgents, ServerProcess, local_agent_names
+from coterie.engines.ray.remote_agents import RayAgents
 from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.agent_connections import AgentConnections
-from coterie.launch.make_coordinator import (
-    create_agents,
-    create_coordinator,
-    final_summary,
-    run_fields,
-)
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
 from coterie.machine.child_process import (
     EXIT_DONE,
@@ -34,14 +38,18 @@ from coterie.machine.child_process import (
     describe_exit,
 )
 from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
+from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.machine.signals import GRACEFUL_STOP_SIGNAL, drain, wake_on_signals
+from coterie.monitor.knowledge_report import save_graph
 from coterie.runs import checkpoint
-from coterie.runs.buffered_log import BufferedEventLog
+from coterie.runs.audit import audit
+from coterie.runs.best_weights import known_value
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoint_writer import CheckpointWriter, ResumeState
-from coterie.runs.event_log import StoredEvents
+from coterie.runs.event_log import BufferedEventLog, StoredEvents
 from coterie.runs.event_text import Event, printable
 from coterie.runs.liveness import mark_alive
+from coterie.runs.load_code import weights_summary
 from coterie.runs.process_logs import trim_logs
 from coterie.runs.requests import take_request
 from coterie.transport.control.admission import Admission
@@ -327,6 +335,91 @@ def _previous_endpoint(past_events: Iterable[Event]) -> str:
     """The address of the earlier coordinator, to which agents reconnect."""
     endpoints = [event["endpoint"] for event in past_events if event["kind"] == "run"]
     return str(endpoints[-1]) if endpoints else ""
+
+
+def create_coordinator(
+    job: Job, run_folder: Path, resume: ResumeState | None, past_events: Iterable[Event]
+) -> Coordinator | SeparateCoordinator:
+    """The coordinator of a group with one model, or of agents with separate tasks."""
+    num_agents = job.agents.num_requested
+    assert num_agents is not None
+    if not isinstance(job.task, SeparateSpec):
+        coordinator = Coordinator(job, num_agents, resume, past_events)
+        if job.task is not None:
+            best = best_metric_of(job.best, job.task.scores)
+            coordinator.run.results.best_value = known_value(run_folder, best)
+        return coordinator
+    if past_events and (saved := checkpoint.newest_checkpoint(run_folder)):
+        newest_checkpoint = checkpoint.load(saved)  # for agents that died with the coordinator
+        resume = ResumeState(newest_checkpoint.files, newest_checkpoint.meta)
+    return SeparateCoordinator(job, num_agents, resume, past_events)
+
+
+def create_agents(
+    job: Job, run_folder: Path, endpoint: str, launcher_pid: int, log_event: Callable[..., object]
+) -> AgentSupervisor:
+    """The agents of a job, on this machine or on a Ray cluster."""
+    if job.engine.kind == "ray":
+        return RayAgents(run_folder, endpoint, log_event)
+    return LocalAgents(job, run_folder, endpoint, launcher_pid)
+
+
+def name_script_logs(job: Job, run_folder: Path) -> str:
+    """Where the scripts of other agents than the first one print; empty if there are none."""
+    is_local = job.script is not None and job.engine.kind == "local"
+    if not (others := local_agent_names(job)[1:] if is_local else []):
+        return ""
+    logs = " to ".join(dict.fromkeys(f"{name}.log" for name in (others[0], others[-1])))
+    return f"prints of other agents than the first are in {run_folder / logs}"
+
+
+def run_fields(
+    run: BaseRun, run_folder: Path, endpoint: str, resume: LoadedCheckpoint | None
+) -> dict[str, Any]:
+    """What the log says when a run begins or resumes."""
+    fields: dict[str, Any] = {
+        "name": run_folder.name,
+        "folder": str(run_folder),
+        "agents": run.num_agents,
+        "batch": run.job.batch if run.job.script is None else None,  # its loader chooses it
+        "strategy": run.job.strategy,
+        "until": run.job.until,
+        "endpoint": endpoint,
+        "cores": granted_cores(),
+        "memory_bytes": memory_available_bytes(),
+        "logs": name_script_logs(run.job, run_folder),
+    }
+    if resume is not None:
+        origin, first_round = f"step {resume.step}", resume.meta["round"]
+    elif run.is_auto_resumed:
+        origin, first_round = "its start", 0
+    else:
+        return fields
+    return {**fields, "resumed_from": origin, "resumed_round": first_round}
+
+
+def final_summary(
+    coordinator: Coordinator | SeparateCoordinator,
+    run_folder: Path,
+    unwritten_events: Sequence[Event],
+    saved: Path | None,
+) -> dict[str, Any]:
+    """The summary of a run with its last checkpoint; `unwritten_events` follow those in its log."""
+    run = coordinator.run
+    files = {
+        "checkpoint": str(saved) if saved else None,
+        "folder": str(run_folder),
+        **weights_summary(run.job, run_folder, saved),
+    }
+    if isinstance(coordinator, SeparateCoordinator):
+        save_graph(run_folder)
+        return {**coordinator.run.summary(), **files}
+    sample_audit = audit(chain(StoredEvents(run_folder / "events.jsonl"), unwritten_events))
+    audit_fields = {
+        "samples_lost": sample_audit.num_lost,
+        "samples_repeated": sample_audit.num_repeated,
+    }
+    return {**summary(coordinator.run), **audit_fields, **files}
 
 
 def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str = "") -> int:

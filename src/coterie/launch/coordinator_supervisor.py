@@ -22,8 +22,7 @@ from coterie.machine.child_process import (
 )
 from coterie.machine.signals import call_on_interrupt
 from coterie.runs import checkpoint
-from coterie.runs.buffered_log import WARNING_PREFIX
-from coterie.runs.event_log import count_events, follow
+from coterie.runs.event_log import WARNING_PREFIX, count_events, follow
 from coterie.runs.event_text import EventCallback
 from coterie.runs.process_logs import COORDINATOR, append_line
 from coterie.runs.run_folder import RunRefused

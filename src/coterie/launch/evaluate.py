@@ -7,17 +7,23 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import safetensors.torch
+import torch
 from torch import nn
 
 from coterie.config.job import Job, load_job
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import JobError
+from coterie.machine.torch_device import best_device
 from coterie.runs import checkpoint
 from coterie.runs.best_weights import best_file
+from coterie.tasks.interference import Interference, interference
 from coterie.tasks.kinds import from_spec
+from coterie.tasks.multitask import MultiTask
 from coterie.tasks.reinforcement.base import ReinforcementTask
-from coterie.training.snapshot import MODEL_FILE
+from coterie.training.job_setup import setup_from_job
+from coterie.training.learner import ModelLearner
+from coterie.training.snapshot import MODEL_FILE, Snapshot
 
 USUAL_SCORES = ("return", "spread", "success", "length")
 
@@ -74,3 +80,15 @@ def _choose_task(job: Job, name: str) -> tuple[str, object]:
     if name not in tasks:
         raise JobError(f"expected --task with one of {', '.join(tasks)}, found {name or 'none'}")
     return name, tasks[name]
+
+
+def measure_interference(run_folder: Path, job: Job) -> Interference:
+    """The effect of a training step of each task on the losses of the others.
+
+    Raises CoterieError if there is no checkpoint, or the job now builds another model.
+    """
+    snapshot = Snapshot.from_files(checkpoint.load(run_folder).files, member="")
+    learner = ModelLearner(setup_from_job(job, best_device()))
+    learner.restore(snapshot.weights, snapshot.private)
+    assert isinstance(learner.task, MultiTask)
+    return interference(learner.task, learner.model, torch.Generator().manual_seed(job.seed))

@@ -9,17 +9,18 @@ from typing import Any, TypedDict, Unpack
 
 from rich.console import Console
 
-from coterie.config.job import parse_job
+from coterie.config.job import Job, parse_job
 from coterie.errors import JobError
+from coterie.federation.networked import NetworkLink
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.simulated import SimulatedLink, simulated_data
-from coterie.launch.federation_server import run_federation
+from coterie.launch.federation_server import GuestLink, run_federation
 from coterie.launch.result import RunResult
 from coterie.launch.train import MakeOptimizer, describe_job, reference_to
 from coterie.monitor.error_lines import print_error
 from coterie.monitor.screen import choose_screen
 from coterie.runs.event_text import EventCallback
-from coterie.serving.raw_tables import transform_of, with_transformed_tables
+from coterie.serving.raw_tables import federated_task, transform_of, with_transformed_tables
 from coterie.tasks.base import NamedTask
 from coterie.tasks.kinds import validate_task
 from coterie.tasks.samples import resolve_dataset
@@ -88,3 +89,16 @@ def federate(
     if "error" in result.summary:
         print_error(str(result.summary["error"]))
     return result
+
+
+def launch_federation(
+    job: Job, is_simulated: bool, runs: Path, resume: Path | None, show: EventCallback
+) -> RunResult:
+    """Run a job with real guests, or with simulated ones; bad input raises a CoterieError."""
+    owner = OwnerAgent(job, federated_task(job))
+    link: GuestLink = (
+        SimulatedLink(owner, simulated_data(owner, None))
+        if is_simulated
+        else NetworkLink(owner.terms(), owner.settings.names, job.listen, job.given_keys)
+    )
+    return run_federation(owner, link, runs, resume, show)

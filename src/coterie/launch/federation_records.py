@@ -14,10 +14,10 @@ from coterie.errors import CheckpointError
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.rounds import RoundResult, Rounds
 from coterie.federation.state import FederationState
-from coterie.planner.cost.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.runs import best_weights, checkpoint
-from coterie.runs.buffered_log import BufferedEventLog
+from coterie.runs.event_log import BufferedEventLog
 from coterie.runs.event_text import EventCallback
+from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.runs.load_code import weights_summary
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.tasks.data_signature import describe_data

@@ -14,13 +14,13 @@ from coterie.launch.separate_tasks import (
 )
 from coterie.monitor.knowledge_report import save_graph
 from coterie.runs import checkpoint
-from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.checkpoint_writer import (
     CheckpointData,
     CheckpointWriter,
     ResumeState,
     WrittenCheckpoint,
 )
+from coterie.runs.event_log import BufferedEventLog
 from coterie.runs.event_text import EventCallback
 from coterie.runs.load_code import weights_summary
 from coterie.runs.requests import take_request

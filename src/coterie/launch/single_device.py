@@ -28,17 +28,17 @@ from coterie.leases import (
 )
 from coterie.machine.signals import call_on_interrupt
 from coterie.monitor.keras_callbacks import KerasCallbacks
-from coterie.planner.cost.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.runs import checkpoint
 from coterie.runs.best_weights import BEST_FILE, BestScore, known_value
-from coterie.runs.buffered_log import BufferedEventLog
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.checkpoint_writer import CheckpointData, CheckpointWriter
+from coterie.runs.event_log import BufferedEventLog
 from coterie.runs.event_text import EventCallback
+from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.runs.file_data import copy_parts
+from coterie.runs.limits import RecentLoss, RecentSpeed, TimeLeft, done_fraction
 from coterie.runs.load_code import weights_summary
 from coterie.runs.memory_events import MemoryEvents
-from coterie.runs.progress_figures import RecentLoss, RecentSpeed, TimeLeft, done_fraction
 from coterie.runs.requests import take_request
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.tasks.data_signature import describe_data

@@ -3,22 +3,25 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
-from coterie.config.job import Job, dump_job
+from pydantic import BaseModel, ConfigDict, Field, ValidationError
+
+from coterie.config.job import Job, dump_job, load_job
 from coterie.config.task_specs import SeparateSpec
-from coterie.errors import CoterieError
+from coterie.errors import CheckpointError, CoterieError, JobError
 from coterie.runs import checkpoint
-from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.checkpoint import LoadedCheckpoint
+from coterie.runs.event_log import WARNING_PREFIX, StoredEvents
+from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.folders import OWN_FILES, reserve_folder
 from coterie.runs.run_lock import check_unused, exclusive_use
-from coterie.runs.run_meta import check_run_meta
 
-if TYPE_CHECKING:
-    pass
+Count = Annotated[int, Field(ge=0)]
+Epoch = Annotated[str, Field(pattern=r"^[0-9]{1,18}$")]
 
 
 class RunRefused(CoterieError):
@@ -106,3 +109,75 @@ def _replace_file(path: Path, text: str) -> None:
         partial.replace(path)
     finally:
         partial.unlink(missing_ok=True)
+
+
+class _RunMeta(BaseModel):
+    """Others keys are ignored: later versions may add some."""
+
+    model_config = ConfigDict(strict=True)
+    round: Count
+
+
+class GroupRunMeta(_RunMeta):
+    """Of a run that trains one model."""
+
+    num_steps: Count
+    num_epochs: Count
+    num_train: Count
+    free: dict[Epoch, list[Annotated[list[Count], Field(min_length=2, max_length=2)]]]
+    in_parts: list[Count] = Field(default_factory=list)
+
+
+class SeparateRunMeta(_RunMeta):
+    """Of a run that trains separate tasks."""
+
+    steps: dict[str, Count]
+    elapsed_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
+
+
+def check_run_meta(saved: LoadedCheckpoint, is_separate: bool) -> None:
+    """Raise CheckpointError if a run cannot be resumed from this checkpoint."""
+    expected = SeparateRunMeta if is_separate else GroupRunMeta
+    try:
+        expected.model_validate(saved.meta)
+    except ValidationError as error:
+        first = error.errors()[0]
+        where, tasks = (
+            ".".join(map(str, first["loc"])),
+            "separate tasks" if is_separate else "a job",
+        )
+        raise CheckpointError(
+            f"expected a checkpoint of {tasks} in {saved.folder}, found in its meta at {where}: "
+            f"{first['msg']}; resume from one that a run of this job has written"
+        ) from None
+
+
+def finished_summary(folder: Path, job: Job) -> Mapping[str, Any] | None:
+    """The summary of a run that has reached this job's limits; None if there is more to do."""
+    if not (folder / EVENTS_FILE).is_file():
+        return None
+    last = {event["kind"]: event for event in StoredEvents(folder / EVENTS_FILE)}
+    start, end = last.get("run", {}), last.get("stopped", {})
+    if not end.get("ok") or end["seq"] < start.get("seq", 0):
+        return None
+    # The job file is replaced before a resumed run logs its start.
+    until = start.get("until") or load_job(folder / "job.yaml").until
+    return last.get("summary", {}) if until == job.until else None
+
+
+def prepare_folder(folder: Path) -> Path | None:
+    """The folder if it can be resumed; else its name is made free for a new run."""
+    check_unused(folder)
+    if checkpoint.run_checkpoints(folder):
+        return folder
+    if folder.exists():
+        try:
+            aside = reserve_folder(folder.parent, f"{folder.name}-unsaved")
+            aside.rmdir()
+            folder.rename(aside)
+        except OSError as error:
+            raise JobError(
+                f"expected to set aside {folder}, which has no checkpoint, found "
+                f"{error.strerror}; let this user write {folder.parent}, or set --runs"
+            ) from None
+    return None

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
-from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.event_text import EventCallback, printable, texts_of
 
 # -P: a file of the user's, such as mlflow.py, is not to hide a package.

@@ -17,7 +17,7 @@ from coterie.config.use_spec import UseSpec
 from coterie.data.arrays import TensorSpec
 from coterie.data.images import ImageTransform, convert_image, decode_image
 from coterie.errors import JobError, quoted
-from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.signature import Signature
 from coterie.serving import huggingface
 from coterie.serving.huggingface import (

@@ -19,7 +19,7 @@ from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import best_device, fork_random_state
-from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.signature import Signature
 from coterie.runs.stored_weights import BEST, StoredWeights

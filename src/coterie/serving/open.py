@@ -16,7 +16,7 @@ from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
 from coterie.data.arrays import TensorSpec
 from coterie.errors import JobError
-from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.signature import InputTensor, Signature
 from coterie.runs.stored_weights import BEST

@@ -20,7 +20,7 @@ from torch import Tensor
 from coterie.config.fields import CallableRef
 from coterie.config.named_code import THIS_PROCESS
 from coterie.errors import JobError, quoted
-from coterie.runs.buffered_log import WARNING_PREFIX
+from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.model import Arrays, ServedModel
 from coterie.serving.open import OpenedModel

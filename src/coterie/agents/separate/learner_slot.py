@@ -11,7 +11,7 @@ from coterie.agents.separate.task_learner import TaskStudent
 from coterie.config.best_metric import BestMetric
 from coterie.knowledge.exchange import KnowledgeExchange
 from coterie.runs.best_weights import BestScore, best_file
-from coterie.runs.progress_figures import RecentLoss
+from coterie.runs.limits import RecentLoss
 from coterie.training.serialization import tensor_parts
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import DataWarning, WireMessage

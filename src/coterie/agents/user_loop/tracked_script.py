@@ -21,7 +21,7 @@ from coterie.agents.user_loop.multi_optimizer import optimizers_of
 from coterie.agents.user_loop.script_calls import SeenLoss, follow_script
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.errors import quoted
-from coterie.runs.buffered_log import BufferedEventLog
+from coterie.runs.event_log import BufferedEventLog
 from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.run_lock import exclusive_use
 from coterie.runs.tracker_processes import TrackerProcesses

@@ -20,9 +20,9 @@ from coterie.coordinator.state.checkpoints import PartialCheckpoint
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import chunk_sizes_bytes, estimate_state_cost
 from coterie.coordinator.waits import Steps, Wait
-from coterie.planner.cost.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.planner.cost.goodput import equal_shares_for
 from coterie.runs import events
+from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.transport.control import messages
 
 MAX_EVALUATION_FRACTION = 0.02  # of the time, for scores within an epoch

@@ -17,7 +17,6 @@ from coterie.config.user_code import digests
 from coterie.coordinator.separate.grouping import record_affinity, update_groups
 from coterie.coordinator.separate.learners import LearnerState, files_of
 from coterie.coordinator.separate.placement import LearnerPlacement
-from coterie.coordinator.separate.restore import restore
 from coterie.coordinator.separate.run_state import SeparateRun
 from coterie.coordinator.state.agents import AgentRecord
 from coterie.coordinator.state.failure_detector import Liveness
@@ -404,3 +403,24 @@ class SeparateCoordinator:
         members = run.membership.members
         wait = Wait(lambda: not members, "agents to send their last states", lambda: members)
         self._waits.begin(wait, run.now_s)
+
+
+def restore(run: SeparateRun, event: Mapping[str, Any]) -> None:
+    """Apply one event of a coordinator that was killed; agents report the rest."""
+    learner = run.learners.get(str(event.get("pupil", "")))
+    match event["kind"]:
+        case "progress":
+            run.elapsed_before_s = float(event.get("elapsed_s") or 0.0)
+        case "agent" if event["state"] == "lost":
+            run.membership.failure_counts[event["member"]] += 1
+        case "lesson_taken" if learner:
+            learner.num_accepted += 1
+        case "lesson_refused" if learner:
+            learner.num_rejected += 1
+        case "kinship" if learner:
+            run.affinities[learner.name] = {k: tuple(v) for k, v in event["row"].items()}
+        case "groups":
+            run.groups = tuple(tuple(group) for group in event["groups"])
+            run.is_grouped = True
+        case "rehomed":
+            run.num_handed_over += 1

@@ -15,7 +15,6 @@ from coterie.coordinator.state.agents import AgentRecord
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.failure_detector import FailureDetector
 from coterie.coordinator.state.membership import AgentRegistry
-from coterie.planner.cost.failure_rate import failures_per_s
 from coterie.planner.placement.learners import (
     Affinities,
     AgentProfile,
@@ -24,7 +23,8 @@ from coterie.planner.placement.learners import (
 )
 from coterie.runs.best_weights import best_file
 from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.progress_figures import RecentSpeed, done_fraction
+from coterie.runs.failure_rate import failures_per_s
+from coterie.runs.limits import RecentSpeed, done_fraction
 from coterie.transport.control.file_chunks import FileAssembler, split_file
 from coterie.transport.control.messages import SERVER, Hello, StateChunk
 from coterie.transport.control.task_messages import AssignLearners, TaskCapabilities

@@ -8,7 +8,7 @@ from coterie.config.job import Job
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.coordinator.state.outbox import Outbox
 from coterie.runs import events
-from coterie.runs.progress_figures import TimeLeft
+from coterie.runs.limits import TimeLeft
 from coterie.transport.control.messages import SERVER, Hello, Stop, WireMessage
 
 

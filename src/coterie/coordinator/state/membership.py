@@ -8,8 +8,8 @@ from dataclasses import dataclass, field, replace
 
 from coterie.coordinator.state.agents import AgentRecord
 from coterie.coordinator.state.failure_detector import EVICT_AFTER_S, FailureDetector, Liveness
-from coterie.planner.cost.failure_rate import failures_per_s
 from coterie.planner.partition.reachability import unreachable_pairs
+from coterie.runs.failure_rate import failures_per_s
 from coterie.transport.control.messages import SERVER, GroupFormed, Hello, Membership
 from coterie.world import Device
 

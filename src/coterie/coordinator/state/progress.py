@@ -10,7 +10,7 @@ from coterie.coordinator.state.checkpoints import ArrivingFiles, AwaitedBest, Pa
 from coterie.coordinator.state.outbox import Outbox
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.runs.checkpoint_writer import CheckpointData
-from coterie.runs.progress_figures import RecentLoss
+from coterie.runs.limits import RecentLoss
 from coterie.runs.weights_file import WeightsFile
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import RoundReport, Scores

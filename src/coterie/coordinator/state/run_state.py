@@ -25,7 +25,7 @@ from coterie.planner.deterministic import (
 from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs import events
 from coterie.runs.checkpoint_writer import ResumeState
-from coterie.runs.progress_figures import done_fraction
+from coterie.runs.limits import done_fraction
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
 from coterie.transport.control.data_fingerprint import DataFingerprint

@@ -7,7 +7,7 @@ import math
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.planner.cost.failure_rate import (
+from coterie.runs.failure_rate import (
     MAX_INTERVAL_S,
     MAX_PAUSED_FRACTION,
     MIN_INTERVAL_S,

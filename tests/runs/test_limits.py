@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.runs.progress_figures import RecentLoss, RecentSpeed, TimeLeft
+from coterie.runs.limits import RecentLoss, RecentSpeed, TimeLeft
 
 
 def test_a_late_agent_completes_the_mean_loss_of_its_step():
