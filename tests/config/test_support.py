@@ -35,6 +35,7 @@ FEATURES = {
     "task.kind": {"task": {"kind": "clusters"}},
     "optimizer": {"optimizer": "m:sgd"},
     "scheduler": {"scheduler": "m:schedule"},
+    "scheduler.every": {"scheduler": {"call": "m:schedule", "every": "step"}},
     "plateau": {"scheduler": "torch.optim.lr_scheduler:ReduceLROnPlateau"},
     "script": KINDS["script"],
     "baselines": {"baselines": ["solo"]},

@@ -64,3 +64,5 @@ def test_privacy_that_needs_a_coordinator_is_refused(make):
         make(privacy={"epsilon": 8})
     with pytest.raises(JobError, match=refusal("flower/algorithm")):
         make(federation={"algorithm": "fedadam"})
+    with pytest.raises(JobError, match=refusal("flower/server")):
+        make(scheduler="torch.optim.lr_scheduler:ConstantLR")

@@ -6,17 +6,18 @@ from safetensors.torch import load
 
 from coterie.config.guest_data import GuestDataFile
 from coterie.errors import JobError
-from coterie.federation.guest_run import GuestRun
-from coterie.federation.messages import FinalModel, Train
+from coterie.federation.guest_run import MEMORY_FILE, GuestRun
+from coterie.federation.messages import TO_GUEST, FinalModel, Train, decode, encode
 from coterie.federation.own_data import OwnData
 from coterie.federation.shared_values import to_bytes
 from coterie.runs import checkpoint
-from tests.support.federations import SmallFederation, net
+from coterie.training.serialization import unpack_state
+from tests.support.federations import SmallFederation, net, samples
 
 MODULE = SmallFederation.__module__
 
 
-def take_part(terms, folder, requests):
+def take_part(terms, folder, requests, holdout=0.2):
     """What a guest sends; Ctrl-C comes after the last request."""
 
     def receive():
@@ -24,7 +25,12 @@ def take_part(terms, folder, requests):
             raise KeyboardInterrupt
         return requests.pop(0)
 
-    data, sent = OwnData(GuestDataFile(train=f"{MODULE}:samples"), terms, terms.job_at(".")), []
+    data, sent = (
+        OwnData(
+            GuestDataFile(train=f"{MODULE}:samples", holdout=holdout), terms, terms.job_at(".")
+        ),
+        [],
+    )
     connection = SimpleNamespace(join=id, receive=receive, send=sent.append)
     GuestRun("ann", data, [MODULE, __name__], folder, len).take_part(connection)
     return sent
@@ -87,3 +93,23 @@ def test_checking_and_scoring_private_records_leaves_no_trace_in_the_model(tmp_p
     terms.job["task"]["model"] = f"{__name__}:remembering_net"
     take_part(terms, tmp_path, [FinalModel(ticket=1, payload=to_bytes(owner.first_values_N))])
     assert load(bytes(checkpoint.load(tmp_path).files["model.safetensors"]))["largest"] == 0
+
+
+def test_a_restarted_guest_keeps_its_residual_and_uses_the_servers_rate(tmp_path):
+    job = {
+        "strategy": "chain(ErrorFeedback(TopK(0.25)), Reduce())",
+        "scheduler": {"call": "torch.optim.lr_scheduler:ExponentialLR", "with": {"gamma": 0.5}},
+    }
+    run = SmallFederation(job=job, data={"ann": samples()}, download="int8")
+    requests, answer_of = [], run.link.answer_of
+    run.link.answer_of = lambda name, request: requests.append(request) or answer_of(name, request)
+    run.play(2)
+    for request in requests:
+        with pytest.raises(KeyboardInterrupt):
+            take_part(run.owner.terms(), tmp_path, [decode(TO_GUEST, encode(request))], holdout=0)
+    memory = unpack_state(checkpoint.load(tmp_path).files[MEMORY_FILE])
+    ((residual_P, _),), ((simulated_P, _),) = (
+        memory[2].values(),
+        run.link.guests["ann"].memory[2].values(),
+    )
+    assert torch.equal(residual_P, simulated_P)

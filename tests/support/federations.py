@@ -46,10 +46,11 @@ def small_job(federation, **changes):
 
 
 class SmallFederation:
-    def __init__(self, guests=5, data=None, model=net, privacy=None, **settings):
+    def __init__(self, guests=5, data=None, model=net, privacy=None, job=None, **settings):
         trusted = samples(16, 7) if settings.get("rule") == "fltrust" else None
         settings |= {"trusted": "own:trusted"} if trusted else {}
-        job = small_job({"guests": list(data) if data else guests, **settings}, privacy=privacy)
+        settings["guests"] = list(data) if data else guests
+        job = small_job(settings, privacy=privacy, **(job or {}))
         self.owner = owner = OwnerAgent(job, small_task(model), trusted=trusted)
         self.first_model = copy.deepcopy(owner.trainer.model)
         self.state, self._events = owner.aggregation.first_state(owner.first_values_N), []

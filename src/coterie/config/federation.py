@@ -89,6 +89,9 @@ class Federation(JobSection):
     """Rounds between scores on the guests' held-out data; by default at the end only."""
     share_scores: Flag | None = None
     """Whether guests report their loss and scores; by default they do, except with privacy."""
+    download: Literal["fp32", "fp16", "int8"] = "fp32"
+    """The precision in which guests receive the model in each round. The server keeps float32
+    weights, and sends the final model exactly. To compress uploads, set the job's `strategy`."""
     label: str = "label"
     """The column of guests' tables that holds the target."""
     simulation: SimulatedGuests = SimulatedGuests()

@@ -228,8 +228,32 @@ _FEDERATIONS = _group(
     "Federated jobs",
     lambda job: job.federation,
     _setting("script", "Guests run a task, and are never sent a script."),
-    _setting("scheduler", "Guests start every round with a new optimizer."),
-    _setting("strategy", "The keys `federation.algorithm` and `federation.rule` replace it."),
+    Restriction(
+        "strategy",
+        "strategies that do more than compress",
+        "The `federation` section sets the local steps, the aggregation rule and the algorithm.",
+        "Use a codec and a plain `Reduce()`, such as `all-reduce-int8` or "
+        "`chain(ErrorFeedback(TopK(0.05)), Reduce())`.",
+    ),
+    Restriction(
+        "sparse",
+        "`TopK` or `ChunkTopK` with a rule other than `mean` or `fltrust`",
+        "Guests send different coordinates, so the median of most coordinates would be zero.",
+        "Use a dense codec, such as `Int8` or `Int4`.",
+    ),
+    Restriction(
+        "scheduler.every",
+        "schedulers with `every: step`",
+        "Guests take different numbers of steps, so the scheduler steps once in each round.",
+        "Remove `every`, and give the schedule's lengths in rounds.",
+        applies=lambda job: _value(job, "scheduler.every"),
+    ),
+    Restriction(
+        "plateau",
+        "`ReduceLROnPlateau`",
+        "The learning rate is computed from the round's number alone.",
+        "Choose a scheduler with a fixed schedule.",
+    ),
     *(
         _setting(key, "It concerns agents, and a federation has guests instead.")
         for key in ("agents", "engine", "baselines", "drill")
@@ -318,6 +342,16 @@ _SCAFFOLD = _group(
         "Remove it, or use the algorithm `fedprox`.",
         applies=lambda job: job.federation and job.federation.staleness_limit,
     ),
+    _setting(
+        "strategy",
+        "With compressed updates, the control variates of guests and server would drift apart.",
+        "Remove it, or use the algorithm `fedprox`.",
+    ),
+    _setting(
+        "scheduler",
+        "The control variates are measured in steps of one fixed learning rate.",
+        "Remove it, or use the algorithm `fedprox`.",
+    ),
 )
 
 _NO_FEDERATION = _group(
@@ -368,6 +402,11 @@ _SECURE_AGGREGATION = _group(
     "Federations with secure aggregation",
     lambda job: _value(job, "privacy.secure_aggregation"),
     *_sum_only("It compares single updates, which the masks hide.", "Remove one of the two."),
+    _setting(
+        "strategy",
+        "Masks cover every value in full precision, so uploads cannot be compressed.",
+        "Remove it. You can still set `federation.download`.",
+    ),
     Restriction(
         "cohort",
         "`federation.cohort` together with guest-level privacy",
@@ -388,6 +427,12 @@ _GUEST_PRIVACY = _group(
     lambda job: job.privacy and job.privacy.protects_guests and not job.privacy.secure_aggregation,
     *_sum_only("The noise hides a guest in a plain mean only.", _RECORD_LEVEL),
     _setting("federation.quorum", "A failed round would show how many were drawn.", _RECORD_LEVEL),
+    Restriction(
+        "feedback",
+        "error feedback",
+        "Residuals are stored without noise, and show in which rounds a guest was drawn.",
+        "Use the codec alone, such as `chain(Int8(), Reduce())`.",
+    ),
 )
 
 _FLOWER = _group(
@@ -404,6 +449,11 @@ _FLOWER = _group(
         "algorithm",
         "personal parameters, or algorithms other than `fedavg` and `fedprox`",
         "The server receives whole models and decides how to combine them.",
+    ),
+    Restriction(
+        "server",
+        "`scheduler` or `federation.download`",
+        "Coterie's own server computes the schedule and compresses the model.",
     ),
 )
 

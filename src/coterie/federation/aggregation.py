@@ -18,6 +18,7 @@ from torch import Tensor
 
 from coterie import combine
 from coterie.config.federation import Federation
+from coterie.federation.schedule import Schedule
 from coterie.federation.shared_values import SharedLayout
 from coterie.federation.state import FederationState
 from coterie.federation.validation import Caps, CheckedUpdate
@@ -36,6 +37,7 @@ class Aggregation:
     layout: SharedLayout
     batch: int
     trusted_update: Callable[[FederationState], Tensor]  # of the owner's data, for FLTrust
+    schedule: Schedule | None = None
 
     @cached_property
     def outer(self) -> OuterOptimizer:

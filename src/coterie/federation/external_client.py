@@ -123,4 +123,6 @@ def _client_job(path: Path) -> Job:
         raise JobError(f"{path}: {unsupported('flower/privacy')}")
     if job.federation.personal or job.federation.algorithm not in ("fedavg", "fedprox"):
         raise JobError(f"{path}: {unsupported('flower/algorithm')}")
+    if job.scheduler is not None or job.federation.download != "fp32":
+        raise JobError(f"{path}: {unsupported('flower/server')}")
     return job

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
+from coterie.federation.compression import Compression
 from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import (
     FederationMessage,
@@ -19,7 +20,7 @@ from coterie.federation.messages import (
     Train,
     Update,
 )
-from coterie.federation.shared_values import from_bytes, to_bytes
+from coterie.federation.shared_values import from_bytes
 from coterie.federation.terms import shares_scores
 from coterie.tasks.base import IndexedTask
 from coterie.types import BYTES_PER_VALUE
@@ -32,8 +33,8 @@ class Guest:
 
     def __init__(self, name: str, task: IndexedTask, has_test: bool, trainer: LocalTrainer) -> None:
         self.name, self.task, self.trainer, self._has_test = name, task, trainer, has_test
-        # By round: personal values and control variate. It learns only from its next request
-        # whether a round has counted, so it keeps the one before as well.
+        # Personal values, control variate and residual, by round. Only the next request tells
+        # whether an update has counted, so the entry before it is kept as well.
         self.memory: dict[int, dict[str, Any]] = {}
         self.loss: float | None = None
         self.scores: dict[str, float] = {}
@@ -55,21 +56,32 @@ class Guest:
         every = self.trainer.settings.evaluate_every
         is_due = every and request.round > 1 and (request.round - 1) % every == 0
         scores = self._score(request) if is_due else {}
-        return self._message(request.ticket, self._update(request), scores)
+        self.trainer.set_rates(request.rates)
+        return self._message(request, self._update(request), scores)
 
     def _message(
-        self, ticket: int, update_N: Tensor, scores: dict[str, float]
+        self, request: Train, update_N: Tensor, scores: dict[str, float]
     ) -> FederationMessage:
         trainer = self.trainer
         shares_loss = shares_scores(trainer.job) and abs(self.loss or 0.0) < MAX_FIGURE
         return Update(
-            ticket=ticket,
+            ticket=request.ticket,
             layout=trainer.values.layout.digest,
             num_samples=self.task.num_train,
             loss=self.loss if shares_loss else None,
             scores=scores,
-            payload=to_bytes(update_N),
+            payload=self._compress(request, update_N),
         )
+
+    def _compress(self, request: Train, update_N: Tensor) -> bytes:
+        """Encode an update together with the residual of the last update that counted."""
+        uploads, kept = self.trainer.uploads, self._kept(request)
+        key = repr(uploads.pack)  # a run may be resumed with another codec
+        payload, feedback = uploads.encode(update_N, request.round, kept.get(key))
+        if feedback is not None:
+            new = {**self.memory.get(request.round, {}), key: feedback}
+            self.memory = {request.counted[0]: kept, request.round: new}
+        return payload
 
     def _update(self, request: Train) -> Tensor:
         """Global − local values after the local steps."""
@@ -101,19 +113,24 @@ class Guest:
         finite = {name: value for name, value in self.scores.items() if abs(value) < MAX_FIGURE}
         return finite if shares_scores(self.trainer.job) else {}
 
-    def _recall(self, request: Train | FinalModel) -> dict[str, Any]:
-        """What it has kept of the last round that counted, or else of the nearest one."""
+    def _kept(self, request: Train | FinalModel) -> dict[str, Any]:
+        """Return the memory of the last round that counted, or else of the nearest round."""
         nearest = min(self.memory, key=lambda number: abs(number - request.counted[0]), default=0)
-        kept = self.memory.get(nearest, {})
+        return self.memory.get(nearest, {})
+
+    def _recall(self, request: Train | FinalModel) -> dict[str, Any]:
+        """Load this guest's personal values, and return its memory."""
+        kept = self._kept(request)
         self.trainer.values.load_personal(kept.get("personal", self.trainer.first_personal))
         return kept
 
     def _vectors(self, request: Train | FinalModel) -> tuple[Tensor, Tensor | None]:
-        """The shared values of a request, and SCAFFOLD's control variate."""
-        layout = self.trainer.values.layout
-        has_control = isinstance(request, Train) and self.trainer.settings.algorithm == "scaffold"
-        num_bytes = BYTES_PER_VALUE * (layout.size + has_control * layout.num_parameters)
-        if len(request.payload) != num_bytes:
-            raise Refusal("values", f"{num_bytes:,} bytes", f"{len(request.payload):,}")
-        values = from_bytes(request.payload)
-        return (values[: layout.size], values[layout.size :]) if has_control else (values, None)
+        """Return the shared values of a request, and SCAFFOLD's control variate."""
+        layout, payload = self.trainer.values.layout, request.payload
+        if isinstance(request, FinalModel):  # it is never compressed
+            return Compression(layout).decode(payload, 0), None
+        if self.trainer.settings.algorithm != "scaffold":
+            return self.trainer.downloads.decode(payload, request.round), None
+        start = -BYTES_PER_VALUE * layout.num_parameters
+        values_N = self.trainer.downloads.decode(payload[:start], request.round)
+        return values_N, from_bytes(payload[start:])

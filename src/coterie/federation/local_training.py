@@ -6,6 +6,7 @@ Legend: N shared values, P the parameters among them.
 from __future__ import annotations
 
 import copy
+import functools
 import itertools
 import random
 import zlib
@@ -20,7 +21,10 @@ from coterie.config.installed import require_package
 from coterie.config.job import Job
 from coterie.config.support import unsupported
 from coterie.errors import JobError
+from coterie.federation.compression import Compression
 from coterie.federation.frozen_weights import fingerprints
+from coterie.federation.messages import GroupRates
+from coterie.federation.schedule import apply_rates
 from coterie.federation.shared_values import SharedValues
 from coterie.machine.torch_device import best_device
 from coterie.tasks.base import IndexedTask
@@ -53,13 +57,25 @@ class LocalTrainer:
         self.frozen = fingerprints(
             self.model, {*self.values.layout.whole.names, *self.first_personal}
         )
-        self._trainable = trainable = [p for p in self.model.parameters() if p.requires_grad]
-        self._optimizer: Optimizer = (
-            optimizer(trainable) if optimizer else instantiate(job.optimizer, job.root, trainable)
-        )
+        self.uploads = Compression.of_uploads(job, self.values.layout)
+        self.downloads = Compression.of_downloads(job, self.values.layout)
+        self._trainable = [p for p in self.model.parameters() if p.requires_grad]
+        self._make_optimizer = optimizer or functools.partial(instantiate, job.optimizer, job.root)
+        self._optimizer = self.new_optimizer()
         self._first_state = dict(self._optimizer.state)  # Adagrad has one from the start
         self._keras_parts = KerasParts(self.model, self._optimizer)
         self._check_optimizer()
+
+    def new_optimizer(self) -> Optimizer:
+        """Build the job's optimizer for the model's trainable parameters."""
+        optimizer: Optimizer = self._make_optimizer(self._trainable)
+        return optimizer
+
+    def set_rates(self, rates: tuple[GroupRates, ...]) -> None:
+        """Use the scheduler's rates from now on. A job without a scheduler has none."""
+        if rates:
+            apply_rates(self._optimizer, rates)
+            self._check_optimizer()
 
     def gradients(self, task: IndexedTask, *seed: object) -> Iterator[float]:
         """The loss of each local step of a round; its gradient is left in the parameters."""
@@ -131,7 +147,7 @@ class LocalTrainer:
         name = type(optimizer).__name__
         if needs_closure(optimizer):
             raise JobError(unsupported("federation/closure", name))
-        has_momentum = bool(optimizer.defaults.get("momentum"))
+        has_momentum = any(group.get("momentum") for group in optimizer.param_groups)
         if algorithm in ("fednova", "scaffold") and (name != "SGD" or has_momentum):
             raise JobError(
                 unsupported("gradient-sums/optimizer", name + " with momentum" * has_momentum)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 from pydantic import Field, TypeAdapter, ValidationError
 
 from coterie.errors import CoterieError
 from coterie.runs.event_text import printable
-from coterie.transport.control.message_base import Count, WireMessage
+from coterie.transport.control.message_base import Count, NonNegative, WireMessage
 
 MAX_HEADER_BYTES = 1 << 16
 MAX_SAMPLES = 10**9
@@ -45,12 +45,20 @@ class Offer(FederationMessage):
     version: str
 
 
+class GroupRates(NamedTuple):
+    """What the scheduler has set in one parameter group of the optimizer."""
+
+    lr: NonNegative
+    momentum: NonNegative | None = None  # None unless the scheduler changes it
+
+
 class Train(FederationMessage):
     """Learn from the shared values in the payload; SCAFFOLD's control variate follows them."""
 
     kind: Literal["train"] = "train"
     round: Count
     counted: tuple[Count, Figure] = (0, 1.0)  # its last round that counted, and its clip factor
+    rates: tuple[GroupRates, ...] = ()  # empty without a scheduler
 
 
 class FinalModel(FederationMessage):

@@ -44,6 +44,7 @@ class OfflineGuest(Guest):
         """One more round after this request; whether the model is the best so far."""
         values_N = self._vectors(request)[0]
         self._recall(request)
+        self.trainer.set_rates(request.rates)
         if self._local_N is None:
             self._local_N = self._fit_change(values_N)
         self.num_rounds_alone += 1

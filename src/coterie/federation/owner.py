@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 from torch import Tensor
@@ -12,6 +13,7 @@ from coterie.config.user_code import digests, read_sources
 from coterie.errors import TrainingError
 from coterie.federation.aggregation import Aggregation
 from coterie.federation.local_training import LocalTrainer, MakeOptimizer
+from coterie.federation.schedule import MakeScheduler, Schedule
 from coterie.federation.state import FederationState
 from coterie.federation.terms import Target, Terms
 from coterie.serving.raw_tables import transform_of, transformed
@@ -40,11 +42,18 @@ class OwnerAgent:
         task: NamedTask,
         optimizer: MakeOptimizer | None = None,
         trusted: MapStyle | None = None,
+        scheduler: MakeScheduler | None = None,
     ) -> None:
         self.job, self.task, self.trainer = job, task, LocalTrainer(job, task, optimizer)
         self.settings, self.layout = self.trainer.settings, self.trainer.values.layout
         self.personal = self.trainer.first_personal
-        self.aggregation = Aggregation(self.settings, self.layout, job.batch, self._trusted_update)
+        if scheduler is None and job.scheduler is not None:
+            scheduler = functools.partial(instantiate, job.scheduler, job.root)
+        schedule = Schedule(self.trainer.new_optimizer(), scheduler) if scheduler else None
+        self.aggregation = Aggregation(
+            self.settings, self.layout, job.batch, self._trusted_update, schedule
+        )
+        self._set_rates(1)  # an unsuitable schedule fails before the run starts
         self.first_values_N = self.trainer.values.read()
         if trusted is None and self.settings.trusted is not None:
             trusted = instantiate(self.settings.trusted, job.root)
@@ -87,6 +96,7 @@ class OwnerAgent:
         """Fit the owner's own personal parameters, so that the run's model is a whole one."""
         if self.personal:
             self._load(state)
+            self._set_rates(state.round)
             gradients = self.trainer.gradients(self.task, state.round)
             self.trainer.fit_personal(state.values_N, gradients)
             self.personal = self.trainer.values.read_personal()
@@ -101,6 +111,10 @@ class OwnerAgent:
         self._load(state)
         return self.trainer.weights()
 
+    def _set_rates(self, round_number: int) -> None:
+        if (schedule := self.aggregation.schedule) is not None:
+            self.trainer.set_rates(schedule.rates(round_number))
+
     def _load(self, state: FederationState) -> None:
         self.trainer.values.load(state.values_N)
         self.trainer.values.load_personal(self.personal)
@@ -109,6 +123,7 @@ class OwnerAgent:
         if self._last_trusted is not None and self._last_trusted[0] == state.round:
             return self._last_trusted[1]
         self._load(state)
+        self._set_rates(state.round + 1)
         gradients = self.trainer.gradients(self._trusted, state.round)
         update_N, loss = self.trainer.train(state.values_N, gradients)
         if not update_N.isfinite().all():

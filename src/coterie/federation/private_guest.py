@@ -71,21 +71,22 @@ class PrivateGuest(Guest):
             return BudgetUsed(ticket=request.ticket)
 
     def _message(
-        self, ticket: int, update_N: Tensor, scores: dict[str, float]
+        self, request: Train, update_N: Tensor, scores: dict[str, float]
     ) -> FederationMessage:
         if not self._privacy.hides_updates:
-            return super()._message(ticket, update_N, scores)
+            return super()._message(request, update_N, scores)
         # What is not finite becomes zero: a refusal would tell something about the data.
         limit = summed_norm(self.trainer.job)
         num = num_clipped(self.trainer.job, self.trainer.values.layout)
         grid_N = clip_to_grid(update_N[:num].numpy(), limit)
         if not self._privacy.secure_aggregation:
-            message = super()._message(ticket, torch.from_numpy(grid_N * (limit / GRID)), scores)
+            clipped_N = torch.from_numpy(grid_N * (limit / GRID)).float()
+            message = super()._message(request, clipped_N, scores)
             return message.model_copy(update={"num_samples": 1})
         from coterie.sync.privacy.secure_sum import SumClient
 
         self._sum = SumClient(np.concatenate([grid_N, to_digits(update_N[num:].numpy())]))
-        return Receipt(ticket=ticket)
+        return Receipt(ticket=request.ticket)
 
     def _secure_step(self, request: bytes) -> bytes:
         """Its part of a phase; nothing if it cannot take part, as after its own restart."""

@@ -102,6 +102,7 @@ class NoisyRounds(_SummedRounds):
     """
 
     has_quarantine = False
+    reports_traffic = False  # it would show the size of the secret cohort
 
     @functools.cached_property
     def _missed_shares(self) -> deque[float]:
@@ -123,7 +124,7 @@ class NoisyRounds(_SummedRounds):
         missing = roster.present & set(mechanism.sample(names))
 
         def accept(name: str, update: Update) -> None:
-            checked = check_update(update, self.state.round + 1, layout)
+            checked = check_update(update, self.state.round + 1, self._uploads)
             sum_N[:] += mechanism.encode(checked.values_N.numpy())
             missing.discard(name)
 

@@ -55,6 +55,7 @@ class Roster:
         self._log, self._has_quarantine = log, reputations is not None
         self._reputations = {} if reputations is None else reputations
         self._num_events: Counter[str] = Counter()
+        self._bytes_up = self._bytes_down = 0
         self._withdrawn: dict[str, int] = {}  # tickets of requests that another has replaced
 
     def free(self) -> set[str]:
@@ -68,7 +69,7 @@ class Roster:
             self.present.add(name)
             self._log_about(name, "agent", state="ready")
         if name in self.pending:
-            self.outbox.append((name, self.pending[name][0]))
+            self._post(name, self.pending[name][0])
 
     def leave(self, name: str, state: str, reason: str = "") -> None:
         """A guest has `left`, or is `lost`; nobody waits for it."""
@@ -86,7 +87,7 @@ class Roster:
             # A counter would tell how many were drawn, and begin again after a restart.
             request = requests[name].model_copy(update={"ticket": 1 + secrets.randbits(52)})
             self.pending[name] = request, expected
-            self.outbox.append((name, request))
+            self._post(name, request)
 
     def ask(
         self, requests: Mapping[str, FederationMessage], expected: Expected, timeout_s: float
@@ -111,6 +112,7 @@ class Roster:
 
     def take(self, name: str, answer: FederationMessage) -> None:
         """Pass an answer to whoever has asked for it."""
+        self._bytes_up += len(answer.payload)
         if name not in self.pending or self.pending[name][0].ticket != answer.ticket:
             if answer.ticket != self._withdrawn.get(name):
                 found = "a repeated or outdated one"
@@ -160,6 +162,15 @@ class Roster:
                     self._announce(name, "ready", "is back from quarantine, on probation")
             elif name in counted:
                 self._reputations[name] = reputation.counted()
+
+    def take_traffic(self) -> tuple[int, int]:
+        """Return the payload bytes that were received and sent since the last call."""
+        traffic, self._bytes_up, self._bytes_down = (self._bytes_up, self._bytes_down), 0, 0
+        return traffic
+
+    def _post(self, name: str, request: FederationMessage) -> None:
+        self._bytes_down += len(request.payload)
+        self.outbox.append((name, request))
 
     def _announce(self, name: str, state: str, reason: str) -> None:
         self._log("quarantine", member=name, over=state == "ready", text=f"{name} {reason}")

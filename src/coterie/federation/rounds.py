@@ -14,6 +14,7 @@ from typing import NamedTuple
 from coterie.config.job import Job
 from coterie.config.task_specs import TEST_LOSS
 from coterie.federation.aggregation import Aggregation
+from coterie.federation.compression import Compression
 from coterie.federation.messages import FinalModel, Receipt, Refusal, Train, Update
 from coterie.federation.roster import Expected, Log, Roster, Wait, Waits
 from coterie.federation.shared_values import to_bytes
@@ -36,12 +37,15 @@ class RoundResult(NamedTuple):
     loss: float | None = None
     clipped: Collection[str] = ()
     capped: Collection[str] = ()  # in their weight
+    lr: float | None = None  # None without a scheduler
+    bytes_up: int = 0  # payloads from guests since the previous round, including failed tries
+    bytes_down: int = 0
 
 
 class Rounds(abc.ABC):
     """What all kinds of rounds share: how they begin and end, and who is asked."""
 
-    has_quarantine = True
+    has_quarantine = reports_traffic = True
 
     def __init__(
         self, job: Job, aggregation: Aggregation, state: FederationState, log: Log
@@ -50,6 +54,8 @@ class Rounds(abc.ABC):
         self.job, self.settings, self.state, self.log = job, aggregation.settings, state, log
         self.aggregation = aggregation
         self.roster = Roster(log, state.reputations if self.has_quarantine else None)
+        self._uploads = Compression.of_uploads(job, aggregation.layout)
+        self._downloads = Compression.of_downloads(job, aggregation.layout)
         self.guest_scores: dict[str, Mapping[str, float]] = {}
         self.num_failures = 0  # tries of the present round
         self._known_scores = (*job.task.scores, TEST_LOSS) if shares_scores(job) else ()
@@ -60,12 +66,19 @@ class Rounds(abc.ABC):
 
     def try_round(self) -> Waits[RoundResult | None]:
         """One round; None if it got too few updates, and has to be tried again."""
+        lr = self._lr(self.state.round + 1)
+        if lr == 0:  # no guest could change the model
+            self.state.round += 1
+            return RoundResult(lr=lr)
         yield self._presence(self._num_needed())
         quarantined = self.roster.begin_round()
         result = yield from self._learn()
         self.roster.end_round(quarantined, result.guests if result else ())
         self.num_failures = 0 if result else self.num_failures + 1
-        return result
+        if result is None:
+            return None
+        up, down = self.roster.take_traffic() if self.reports_traffic else (0, 0)
+        return result._replace(lr=lr, bytes_up=up, bytes_down=down)
 
     def hand_out_model(self, left_s: float = math.inf) -> Waits[None]:
         """Send the final model to all who are present; `left_s` is left of the run's time limit."""
@@ -100,6 +113,10 @@ class Rounds(abc.ABC):
     def _learn(self) -> Waits[RoundResult | None]:
         """Have a cohort learn, and move the model."""
 
+    def _lr(self, round_number: int) -> float | None:
+        schedule = self.aggregation.schedule
+        return schedule.lr(round_number) if schedule else None
+
     def _counted(self, name: str) -> tuple[int, float]:
         return self.state.counted.get(name, (0, 1.0))
 
@@ -118,9 +135,13 @@ class Rounds(abc.ABC):
         return generator.sample(sorted(candidates), max(0, num))
 
     def _orders(self, cohort: Collection[str]) -> dict[str, Train]:
-        state = self.state
-        payload = b"".join(to_bytes(v) for v in (state.values_N, state.control_P) if v is not None)
-        order = functools.partial(Train, round=state.round + 1, payload=payload)
+        state, schedule = self.state, self.aggregation.schedule
+        number = state.round + 1
+        payload, _ = self._downloads.encode(state.values_N, number)
+        if state.control_P is not None:
+            payload += to_bytes(state.control_P)
+        rates = schedule.rates(number) if schedule else ()
+        order = functools.partial(Train, round=number, rates=rates, payload=payload)
         return {name: order(counted=self._counted(name)) for name in cohort}
 
     def _take_scores(self, round_number: int, name: str, answer: Update | Receipt) -> None:
@@ -166,7 +187,7 @@ class PlainRounds(Rounds):
         oldest = self.state.round + 1 - self.settings.staleness_limit
         if round_number < oldest:
             raise Refusal("round", f"{oldest} or later", round_number, is_strike=False)
-        checked = check_update(update, round_number, self.aggregation.layout)
+        checked = check_update(update, round_number, self._uploads)
         if not checked.norm:  # it would draw medians to zero
             raise Refusal("values", "a change", "the model as it was sent", is_strike=False)
         self._take_scores(round_number - 1, name, update)
@@ -174,8 +195,7 @@ class PlainRounds(Rounds):
 
     def _screen(self) -> Caps:
         """Refuse updates that are far longer than is usual; the caps for the others."""
-        self.state.sizes |= {name: u.sizes for name, u in self._updates.items()}
-        caps = Caps.among(self.state.sizes.values(), self.settings)
+        caps = Caps.among(self._usual_sizes(), self.settings)
         if self.settings.rule == "fltrust":  # a majority of short updates must not oust the rest
             trusted_P = self.aggregation.trusted_update(self.state)[
                 : self.aggregation.layout.num_parameters
@@ -187,6 +207,22 @@ class PlainRounds(Rounds):
                 del self._updates[name]
                 self.roster.refuse(name, refusal)
         return caps
+
+    def _usual_sizes(self) -> list[tuple[float, int, float]]:
+        """Record the sizes of this round's updates, and return the newest size of each guest.
+
+        An update that was trained with a lower learning rate is scaled up. Otherwise honest guests
+        would look like attackers after a warm-up or a restart of the schedule.
+        """
+        state = self.state
+        state.sizes |= {name: update.sizes for name, update in self._updates.items()}
+        lrs = {name: lr for name, u in self._updates.items() if (lr := self._lr(u.round))}
+        state.size_lrs |= lrs
+        top_lr = max(lrs.values(), default=0.0)
+        return [
+            (norm * max(1.0, top_lr / state.size_lrs.get(name, math.inf)), num_samples, rest)
+            for name, (norm, num_samples, rest) in state.sizes.items()
+        ]
 
     def _close(self, caps: Caps) -> RoundResult:
         updates = dict(sorted(self._updates.items()))

@@ -39,6 +39,12 @@ class SharedLayout:
         return self.whole.digest
 
     @cached_property
+    def parameters(self) -> Layout:
+        """The layout of the parameters alone."""
+        num = sum(part.stop <= self.num_parameters for _, part in self.whole.slices())
+        return Layout(self.whole.names[:num], self.whole.shapes[:num])
+
+    @cached_property
     def variances(self) -> list[slice]:
         """The parts that cannot be negative."""
         return [part for name, part in self.whole.slices() if name.endswith(VARIANCE)]

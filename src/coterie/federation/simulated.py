@@ -112,7 +112,8 @@ class SimulatedLink:
             error.add_note(f"on the data of {name}")
             raise
         attack = self._simulation.attacks.get(name)
-        answer = tamper(attack, honest) if attack else honest
+        number = request.round if isinstance(request, Train) else 0
+        answer = tamper(attack, honest, self._owner.trainer.uploads, number) if attack else honest
         return None if answer is None else encode(answer)
 
     def round_fields(self) -> dict[str, Any]:

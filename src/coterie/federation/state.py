@@ -32,6 +32,7 @@ class FederationState:
     counted: dict[str, tuple[int, float]] = field(default_factory=dict)
     # By guest: the sizes of its newest update. Each has one vote on what is usual.
     sizes: dict[str, tuple[float, int, float]] = field(default_factory=dict)
+    size_lrs: dict[str, float] = field(default_factory=dict)  # the scheduled rates behind `sizes`
     reputations: dict[str, Reputation] = field(default_factory=dict)  # of those ever refused
 
     def to_bytes(self) -> bytes:

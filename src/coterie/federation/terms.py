@@ -19,7 +19,7 @@ from coterie.types import BYTES_PER_VALUE
 if TYPE_CHECKING:
     from coterie.federation.shared_values import SharedLayout
 
-_JOB_KEYS = {"name", "task", "optimizer", "batch", "seed", "deterministic", "privacy"}
+_JOB_KEYS = {"name", "task", "optimizer", "batch", "seed", "deterministic", "privacy", "strategy"}
 _FEDERATION_KEYS = {
     *("algorithm", "local_epochs", "local_steps", "proximal_mu", "personal"),
     *("evaluate_every", "share_scores", "label", "masked_norm"),
@@ -55,6 +55,11 @@ class Terms(WireMessage):
             k: v for k, v in data["task"].items() if k not in ("train", "test", "anomalies")
         }
         data["federation"] = job.federation.model_dump(mode="json", include=_FEDERATION_KEYS)
+        # Defaults are left out, so that terms keep the digest that they had in earlier releases.
+        if job.strategy == "auto":
+            del data["strategy"]
+        if job.federation.download != "fp32":
+            data["federation"]["download"] = job.federation.download
         rounds = math.ceil(job.until["rounds"]) if "rounds" in job.until else None
         return cls(job=data, cohort_size=job.federation.cohort_size, num_rounds=rounds)
 
@@ -79,6 +84,7 @@ class Terms(WireMessage):
             }
             data["task"].pop("anomalies", None)
             settings = {key: self.job["federation"][key] for key in _FEDERATION_KEYS}
+            settings["download"] = self.job["federation"].get("download", "fp32")
         except (KeyError, TypeError) as error:
             raise JoinError(f"expected whole terms, found none of {error}; do not join") from None
         data["federation"] = {**settings, "guests": self.cohort_size}
@@ -110,7 +116,8 @@ def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
     assert job.federation is not None
     assert job.task is not None
     megabytes = terms.num_values * BYTES_PER_VALUE / 1e6
-    sent = [f"the change of {terms.num_values:,} values of the model ({megabytes:.2g} MB) a round"]
+    size = f"{megabytes:.2g} MB" + " before compression" * (job.strategy != "auto")
+    sent = [f"the change of {terms.num_values:,} values of the model ({size}) a round"]
     if job.privacy is None or not job.privacy.hides_updates:
         sent.append("the number of your samples")
     if shares_scores(job):

@@ -15,9 +15,8 @@ import torch
 from torch import Tensor
 
 from coterie.config.federation import Federation
+from coterie.federation.compression import Compression
 from coterie.federation.messages import Refusal, Update
-from coterie.federation.shared_values import SharedLayout, from_bytes
-from coterie.types import BYTES_PER_VALUE
 
 MAX_NORM = 1e12  # squares, and their sums, stay far within float32
 MAX_STATISTIC = 1e30
@@ -41,13 +40,12 @@ class CheckedUpdate(NamedTuple):
         return self.norm, self.num_samples, self.statistics_norm
 
 
-def check_update(update: Update, round_number: int, layout: SharedLayout) -> CheckedUpdate:
-    """The values of a message; raises Refusal."""
+def check_update(update: Update, round_number: int, uploads: Compression) -> CheckedUpdate:
+    """Decode and check the update of a round, or raise Refusal."""
+    layout = uploads.layout
     if update.layout != layout.digest:
         raise Refusal("layout", f"the names and shapes of digest {layout.digest}", update.layout)
-    if len(update.payload) != (num_bytes := layout.size * BYTES_PER_VALUE):
-        raise Refusal("values", f"{num_bytes:,} bytes of float32", f"{len(update.payload):,}")
-    values_N = from_bytes(update.payload)
+    values_N = uploads.decode(update.payload, round_number)
     norm = _norm(values_N[: layout.num_parameters])
     rest = 0.0 if layout.num_parameters == layout.size else _norm(values_N[layout.num_parameters :])
     if not math.isfinite(norm + rest):

@@ -13,6 +13,7 @@ from coterie.config.job import Job, parse_job
 from coterie.errors import JobError
 from coterie.federation.networked import NetworkLink
 from coterie.federation.owner import OwnerAgent
+from coterie.federation.schedule import MakeScheduler
 from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.launch.federation_server import GuestLink, run_federation
 from coterie.launch.result import RunResult
@@ -31,6 +32,8 @@ class FederateOptions(TypedDict, total=False):
 
     federation: Mapping[str, Any]  # as in a job file; `trusted` is the data set itself
     privacy: Mapping[str, Any]
+    scheduler: MakeScheduler  # steps once in each round
+    strategy: str  # compresses uploads
     seed: int
     score_every: int
     track: str | Sequence[str]  # experiment trackers
@@ -74,9 +77,11 @@ def federate(
     data = describe_job([task], optimizer, batch, until, {})
     del data["agents"]
     data |= {key: value for key, value in options.items() if key not in ("runs", "resume", "show")}
+    if (scheduler := options.get("scheduler")) is not None:
+        data["scheduler"] = reference_to(scheduler)
     job = parse_job({**data, "federation": settings}, "coterie.federate")
     task = with_transformed_tables(task, transform_of(job, task))
-    owner = OwnerAgent(job, validate_task(task), optimizer, trusted)
+    owner = OwnerAgent(job, validate_task(task), optimizer, trusted, scheduler)
     link = SimulatedLink(
         owner, simulated_data(owner, guests if isinstance(guests, Mapping) else None)
     )
