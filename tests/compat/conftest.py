@@ -1,9 +1,10 @@
-"""Runs and files that users stored with format version 1, to be opened by every later release.
+"""Runs and files that users stored, which every later release has to open.
 
 `version_1/` holds five folders: `digits` (two agents, all defaults), `scripts` (three tasks that
 share knowledge), `loop` (a script with its own training loop), `drill` (unequal speeds, an agent
-that is killed and returns) and `files` (job and cluster files). They are never changed. When the
-format changes, a migration that was tested on them has to open them, and `version_2/` joins them.
+that is killed and returns) and `files` (job and cluster files). `version_2/` adds best weights,
+input descriptions, policies, a federation and its privacy ledger. These folders are never changed.
+When the format changes, a migration that was tested on them has to open them.
 """
 
 from __future__ import annotations

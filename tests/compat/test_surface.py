@@ -1,6 +1,6 @@
-"""Public names, parameters, commands, options, job keys and strategies of version 1 still exist.
+"""Public names, parameters, commands, options, job keys and strategies of each release still exist.
 
-`version_1/surface.json` lists them. An old name that lives on as an alias counts.
+`version_*/surface.json` lists them. An old name that lives on as an alias counts.
 """
 
 from __future__ import annotations
@@ -118,9 +118,9 @@ def test_old_names_of_arguments():
     assert next(strategy.talk(mine=mine, memory=memory, room=room, layout=layout)) is not None
 
 
-@pytest.fixture(scope="module")
-def surface():
-    return json.loads((Path(__file__).parent / "version_1/surface.json").read_text())
+@pytest.fixture(scope="module", params=["version_1", "version_2"])
+def surface(request):
+    return json.loads((Path(__file__).parent / request.param / "surface.json").read_text())
 
 
 def found(name):
@@ -170,18 +170,17 @@ def broken(name, text, thing):
     return f"{moved[0]} is at another place" if moved else ""
 
 
-def commands():
-    """Each command with its options."""
-    group = typer.main.get_command(app)
-    return {
-        name: sorted(
-            option
-            for each in command.params
-            for option in (*each.opts, *each.secondary_opts)
-            if option.startswith("-")
+def commands(group=None, prefix=""):
+    """Return the options of each command and subcommand."""
+    found = {}
+    for name, command in (group or typer.main.get_command(app)).commands.items():
+        options = (
+            option for each in command.params for option in (*each.opts, *each.secondary_opts)
         )
-        for name, command in group.commands.items()
-    }
+        found[prefix + name] = sorted(option for option in options if option.startswith("-"))
+        if hasattr(command, "commands"):
+            found |= commands(command, f"{prefix}{name} ")
+    return found
 
 
 def keys(file):
