@@ -8,8 +8,10 @@ import shutil
 import socket
 import ssl
 import subprocess
+import sys
 
 import pytest
+from uvicorn.protocols.http import httptools_impl
 
 from coterie.serving.http import connections
 from coterie.serving.http import server as server_module
@@ -114,3 +116,47 @@ def test_waiting_requests_are_answered_before_the_server_ends(monkeypatch):
         for client in clients:
             assert client.getresponse().status == 200
             client.close()
+
+
+def test_the_installed_uvicorn_needs_no_fallback(caplog):
+    with serving(SumModel()) as (_, server):
+        assert server.config.http != "h11"
+    assert caplog.text == ""
+
+
+def remove_a_module_constant(monkeypatch):
+    monkeypatch.delattr(httptools_impl, "HEADER_RE")
+    monkeypatch.delitem(sys.modules, connections.__name__)
+    monkeypatch.delattr(connections.__name__)
+
+
+def remove_a_method(monkeypatch):
+    monkeypatch.delattr(httptools_impl.HttpToolsProtocol, "shutdown")
+
+
+def rename_a_field(monkeypatch):
+    class Cycle(httptools_impl.RequestResponseCycle):
+        def __init__(self, **arguments):
+            super().__init__(**arguments)
+            self.has_started = vars(self).pop("response_started")
+
+    monkeypatch.setattr(httptools_impl, "RequestResponseCycle", Cycle)
+
+
+def change_the_constructor(monkeypatch):
+    monkeypatch.setattr(httptools_impl.HttpToolsProtocol, "__init__", lambda self, other: None)
+
+
+@pytest.mark.parametrize(
+    "change", [remove_a_module_constant, remove_a_method, rename_a_field, change_the_constructor]
+)
+def test_a_uvicorn_with_other_internals_serves_through_its_public_path(change, monkeypatch, caplog):
+    change(monkeypatch)
+    with serving(SumModel()) as (port, _):
+        assert status(port, "/readyz") == 200
+        clients = parked_clients(port, 3)
+        upgrade = {"Connection": "Upgrade", "Upgrade": "h2c"}
+        clients[0].request("POST", PREDICT, BODY, upgrade)
+        assert json.load(clients[0].getresponse())["predictions"][0][0] == 6
+        assert_each_gets_its_answer(clients)
+    assert caplog.text.count("The server uses uvicorn's own") == 1

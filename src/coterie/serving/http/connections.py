@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Any
 
 import httptools
+import uvicorn
 from uvicorn.protocols.http.httptools_impl import (
     HEADER_RE,
     HEADER_VALUE_RE,
@@ -36,7 +37,56 @@ from coterie.serving.http.response import (
 MAX_TURNS = 256  # requests in progress, once there are more connections than that
 MAX_TURN_WAIT_S = 2.0  # after which a request is refused
 FIRST_REQUEST_S = 0.2  # in which clients that have just connected send their request
+# The internals that this module overrides or assigns to. If one of them were renamed, nothing
+# would raise, so `check_uvicorn` looks for them.
+OVERRIDDEN = (
+    *("on_message_begin", "on_headers_complete", "on_message_complete"),
+    *("on_response_complete", "shutdown"),
+)
+CONNECTION_FIELDS = {"app", "parser", "cycle", "scope", "url", "headers", "connections"}
+CYCLE_FIELDS = {"response_started", "response_complete", "more_body"}
 ONLY_READING = b"GH"  # begin GET and HEAD: health checks and metrics never wait
+
+
+async def check_uvicorn(configure: Callable[[Any], uvicorn.Config]) -> None:
+    """Serve one request in memory, and raise if uvicorn's internals are not the known ones.
+
+    Args:
+        configure: Returns the server's settings for an ASGI application.
+    """
+
+    async def ignore(*_: Any) -> None:
+        """Do nothing, since the response is written before this runs."""
+
+    config, transport = configure(ignore), _MemoryTransport()
+    connection = Turns(config, uvicorn.Server(config).server_state, ignore).make_connection()
+    connection.connection_made(transport)
+    connection.data_received(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\n{}")
+    missing = {name for name in OVERRIDDEN if not hasattr(HttpToolsProtocol, name)}
+    missing |= CONNECTION_FIELDS.difference(dir(connection))
+    missing |= CYCLE_FIELDS.difference(dir(connection.cycle))
+    scope: Any = connection.scope
+    is_written = not missing and scope[WRITE_AT_ONCE](scope, Response(b"{}"))
+    await asyncio.sleep(0)  # lets the request's task finish
+    connection.connection_lost(None)
+    if missing:
+        raise AttributeError(f"missing {', '.join(sorted(missing))}")
+    if not is_written or transport.sent.count(b"HTTP/1.1 ") != 1:
+        raise RuntimeError("a test request did not get exactly one response")
+
+
+class _MemoryTransport(asyncio.Transport):
+    """A transport that records what is written to it."""
+
+    sent = b""
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self.sent += data
+
+    def is_closing(self) -> bool:
+        return False
+
+    def close(self) -> None: ...
 
 
 class Connection(HttpToolsProtocol):
@@ -213,13 +263,17 @@ class _Parked(asyncio.BufferedProtocol):
 class Turns:
     """Lets parked connections ask in the order in which their requests have come."""
 
-    make_connection: Callable[[], Connection]
+    config: uvicorn.Config
+    server_state: Any
     refuse: Any  # the ASGI application for requests that have waited too long
     parked: set[_Parked] = field(default_factory=set)
     has_ended: bool = False
     _waiting: deque[_Parked] = field(default_factory=deque)
     _active: set[Connection] = field(default_factory=set)
     _refused: set[Connection] = field(default_factory=set)
+
+    def make_connection(self, **_: Any) -> Connection:
+        return Connection(self, config=self.config, server_state=self.server_state, app_state={})
 
     def request_turn(self, parked: _Parked) -> None:
         """A request has begun."""
@@ -239,6 +293,8 @@ class Turns:
 
     def check_silence(self, max_silence_s: float) -> None:
         """Close connections that were silent for so long, and refuse requests that are overdue."""
+        for connection in list(self.server_state.connections):
+            connection.check_silence(max_silence_s)
         since_s = asyncio.get_running_loop().time() - max_silence_s
         for parked in [p for p in self.parked if p.since_s < since_s and not p.has_request]:
             parked.transport.close()

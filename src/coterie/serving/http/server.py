@@ -4,20 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import logging
 import signal
 import socket
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from types import FrameType
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import uvicorn
-from uvicorn.server import HANDLED_SIGNALS
 
+from coterie.errors import quoted
 from coterie.runs.liveness import mark_alive
 from coterie.serving.figures import ServingFigures
-from coterie.serving.http.connections import MAX_TURN_WAIT_S, Connection, Turns
 from coterie.serving.http.endpoint import Endpoint
 from coterie.serving.http.response import (
     Message,
@@ -29,6 +30,12 @@ from coterie.serving.http.response import (
 )
 from coterie.serving.http.routes import LIVE_PATHS, READY_PATHS, health_response
 
+if TYPE_CHECKING:
+    from coterie.serving.http.connections import Turns
+
+_LOGGER = logging.getLogger("coterie.serving")
+
+STOP_SIGNALS = [sig for sig in signal.Signals if sig.name in ("SIGINT", "SIGTERM", "SIGBREAK")]
 # Longer than proxies keep idle connections (60 s), so that they never use one that is closed.
 MAX_SILENCE_S = 65
 MAX_SILENCE_AT_END_S = 5
@@ -37,7 +44,13 @@ HAND_OVER_S = 1  # in which clients learn that the server ends, while it still a
 MIN_NEW_OBJECTS = 20_000  # before the garbage collector looks at them
 BACKLOG = 1 << 14  # the system may allow less
 
-NO_MODEL = "The server is waiting for its model. Try again when /readyz answers with 200."
+NO_MODEL = "The server is waiting for its model. Try again when /readyz returns 200."
+TOO_MANY_CLIENTS = "The server has too many requests in progress. Try again in 1 s."
+UNKNOWN_UVICORN = (
+    "Coterie's connection handling does not work with uvicorn %s (%s). The server uses uvicorn's "
+    "own, which is slower, needs more memory for many clients, and does not time out stalled "
+    "uploads. Upgrade Coterie, or install uvicorn 0.58."
+)
 
 
 class Application(Protocol):
@@ -84,36 +97,46 @@ class Server(uvicorn.Server):
         self, app: Application, endpoint: Endpoint, on_started: Callable[[], None] = lambda: None
     ) -> None:
         super().__init__(
-            uvicorn.Config(
+            _configure(
                 app,
-                http=self._make_connection,  # type: ignore[arg-type]
-                ws="none",
+                endpoint,
                 lifespan="on",
-                log_config=None,
-                log_level="error",
-                access_log=False,
-                proxy_headers=False,
-                server_header=False,
-                backlog=BACKLOG,
+                timeout_keep_alive=MAX_SILENCE_S,
                 timeout_lame_duck=HAND_OVER_S,
-                ssl_certfile=endpoint.certificate,
-                ssl_keyfile=endpoint.key,
             )
         )
         self._app, self._endpoint, self._on_started = app, endpoint, on_started
         self._last_clients: list[asyncio.Future[Any]] = []
-        self._turns = Turns(self._make_connection, self._refuse)
+        self._turns: Turns | None = None  # None if uvicorn handles the connections itself
 
     async def serve(self, sockets: list[socket.socket] | None = None) -> None:
+        await self._choose_protocol()
         with _signals_end_only_the_server(), _rare_garbage_collection():
             await super().serve(sockets or [self._endpoint.sock])
 
+    async def _choose_protocol(self) -> None:
+        """Use Coterie's connections if they work with this uvicorn, and otherwise its own."""
+        try:
+            from coterie.serving.http import connections
+
+            await connections.check_uvicorn(lambda app: _configure(app, self._endpoint))
+        except Exception as error:  # Changed internals can fail in any way.
+            _LOGGER.warning(UNKNOWN_UVICORN, uvicorn.__version__, quoted(error))
+            # Unlike httptools, h11 reads the body of a request that offers an HTTP/2 upgrade.
+            self.config.http = "h11"
+            self.config.timeout_graceful_shutdown = MAX_SILENCE_S  # Nothing closes stalled clients.
+        else:
+            self._turns = connections.Turns(self.config, self.server_state, self._refuse)
+            self.config.http = self._turns.make_connection  # type: ignore[assignment]
+
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
-        self._endpoint.stand_in.close()  # it blocks, so no 503 of its own follows a 200 of ours
-        sock, serve_client = self._endpoint.sock, self._serve_client
-        self.servers = [_Listener(s, sock, serve_client) for s in self.servers]  # type: ignore[misc]
-        self._silence_check = asyncio.create_task(self._close_silent())
+        # This blocks, so the stand-in cannot send a 503 after this server has sent a 200.
+        self._endpoint.stand_in.close()
+        if self._turns is not None:
+            sock, serve_client = self._endpoint.sock, partial(self._serve_client, self._turns)
+            self.servers = [_Listener(s, sock, serve_client) for s in self.servers]  # type: ignore[misc]
+            self._silence_check = asyncio.create_task(self._close_silent(self._turns))
         self._on_started()
 
     async def on_tick(self, counter: int) -> bool:
@@ -123,7 +146,8 @@ class Server(uvicorn.Server):
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         self._app.is_ready = False
-        self._turns.end()
+        if self._turns is not None:
+            self._turns.end()
         await super().shutdown(sockets)
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
@@ -131,35 +155,43 @@ class Server(uvicorn.Server):
             raise KeyboardInterrupt
         super().handle_exit(sig, frame)
 
-    def _make_connection(self, **_: Any) -> Connection:
-        return Connection(
-            self._turns, config=self.config, server_state=self.server_state, app_state={}
-        )
-
     async def _refuse(self, scope: Message, receive: Receive, send: Send) -> None:
         """Answer a request that has not had its turn in time."""
         self._app.figures.num_by_status[503] += 1
-        text = f"expected a turn within {MAX_TURN_WAIT_S:g} s, found too many requests; try again"
-        await send_response(error_response(Refusal(503, text, [(b"retry-after", b"1")])), send)
+        await send_response(
+            error_response(Refusal(503, TOO_MANY_CLIENTS, [(b"retry-after", b"1")])), send
+        )
 
-    def _serve_client(self, client: socket.socket) -> None:
+    def _serve_client(self, turns: Turns, client: socket.socket) -> None:
         """Answer a client that the listener has not taken any more."""
         connected = asyncio.get_running_loop().connect_accepted_socket(
-            self._make_connection,
-            client,
-            ssl=self.config.ssl,
+            turns.make_connection, client, ssl=self.config.ssl
         )
         self._last_clients.append(asyncio.ensure_future(connected))
 
-    async def _close_silent(self) -> None:
+    async def _close_silent(self, turns: Turns) -> None:
         """Close connections whose clients have left without a word, or never ask."""
         while True:
             await asyncio.sleep(CHECK_S)
-            max_silence_s = MAX_SILENCE_AT_END_S if self.should_exit else MAX_SILENCE_S
-            for connection in list(self.server_state.connections):
-                if isinstance(connection, Connection):
-                    connection.check_silence(max_silence_s)
-            self._turns.check_silence(max_silence_s)
+            turns.check_silence(MAX_SILENCE_AT_END_S if self.should_exit else MAX_SILENCE_S)
+
+
+def _configure(app: Any, endpoint: Endpoint, **options: Any) -> uvicorn.Config:
+    """Return the uvicorn settings that all servers share, updated with `options`."""
+    return uvicorn.Config(
+        app,
+        ws="none",
+        lifespan=options.pop("lifespan", "off"),
+        log_config=None,
+        log_level="error",
+        access_log=False,
+        proxy_headers=False,
+        server_header=False,
+        backlog=BACKLOG,
+        ssl_certfile=endpoint.certificate,
+        ssl_keyfile=endpoint.key,
+        **options,
+    )
 
 
 @contextmanager
@@ -183,7 +215,7 @@ def _signals_end_only_the_server() -> Iterator[None]:
     def do_nothing(*_: Any) -> None:
         """The server has ended, as it was told."""
 
-    before = {number: signal.signal(number, do_nothing) for number in HANDLED_SIGNALS}
+    before = {number: signal.signal(number, do_nothing) for number in STOP_SIGNALS}
     try:
         yield
     finally:
@@ -208,18 +240,7 @@ async def respond_without_model(scope: Message, receive: Receive, send: Send) ->
 @contextmanager
 def serving_health_checks(endpoint: Endpoint) -> Iterator[None]:
     """Answer in a thread, until the context ends or a server takes the endpoint over."""
-    config = uvicorn.Config(
-        respond_without_model,
-        ws="none",
-        lifespan="off",
-        log_config=None,
-        log_level="error",
-        access_log=False,
-        server_header=False,
-        timeout_graceful_shutdown=1,
-        ssl_certfile=endpoint.certificate,
-        ssl_keyfile=endpoint.key,
-    )
+    config = _configure(respond_without_model, endpoint, timeout_graceful_shutdown=1)
     server = uvicorn.Server(config)
     endpoint.sock.listen()
     thread = threading.Thread(target=server.run, args=([endpoint.sock.dup()],), daemon=True)
