@@ -20,7 +20,7 @@ import zmq.utils.monitor
 
 import coterie
 from coterie.errors import JobError, JoinError, TrainingError
-from coterie.transport.control import channel, handshake
+from coterie.transport.control import channel, handshake, sockets
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlClient, ControlServer, Inbox, check_join_key
 from coterie.transport.control.encoding import MAX_FRAME_BYTES, BadMessage, encode
@@ -49,6 +49,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Frequent heartbeats, and no lingering."""
     monkeypatch.setattr(channel, "HEARTBEAT_S", 0.01)
     monkeypatch.setattr(channel, "LINGER_MS", 0)
+    monkeypatch.setattr(sockets, "LINGER_MS", 0)
 
 
 @pytest.fixture
@@ -480,7 +481,7 @@ def test_a_connected_coordinator_may_answer_late(
 
 
 def test_a_wrong_key_is_noticed_within_two_seconds() -> None:
-    assert handshake.MAX_FAILURES * channel.RECONNECT_MS < 2000
+    assert handshake.MAX_FAILURES * sockets.RECONNECT_MS < 2000
 
 
 @pytest.mark.parametrize("kind", [zmq.DEALER, zmq.REQ, zmq.ROUTER])

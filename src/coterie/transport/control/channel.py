@@ -18,7 +18,6 @@ from collections.abc import Callable
 from typing import Any
 
 import zmq
-from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import JoinError, TrainingError
 from coterie.runs.liveness import clear_mark, mark_alive
@@ -32,7 +31,7 @@ from coterie.transport.control.encoding import (
     encode,
     encode_refusal,
 )
-from coterie.transport.control.handshake import Handshake, HandshakeMonitor
+from coterie.transport.control.handshake import Handshake
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import (
     HEARTBEAT_S,
@@ -45,15 +44,23 @@ from coterie.transport.control.messages import (
     Stop,
     WireMessage,
 )
-from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
-from coterie.transport.control.sockets import limit_unsent_bytes
+from coterie.transport.control.sockets import (
+    CLOSE_FRAME,
+    ENCRYPTION_BYTES,
+    LINGER_MS,
+    Dealer,
+    Listener,
+    Options,
+    limit_unsent_bytes,
+    open_outbox,
+)
 
-# ZeroMQ pings idle connections and reconnects without an answer: TCP alone would wait for minutes.
-PING_INTERVAL_MS, PING_TIMEOUT_MS, CONNECT_TIMEOUT_MS, RECONNECT_MS = 2000, 8000, 1000, 200
-LINGER_MS = 1000  # to send queued messages after closing
-ENCRYPTION_BYTES = 1 << 10  # at most, around a frame
-MAX_QUEUED_MESSAGES = 64  # received from one agent; it then waits before it sends more
-CLOSE_FRAME = b""  # no message has an empty frame
+SOCKET_OPTIONS: Options = {
+    zmq.MAXMSGSIZE: MAX_FRAME_BYTES + ENCRYPTION_BYTES,
+    zmq.HEARTBEAT_TIMEOUT: 8000,
+    zmq.CONNECT_TIMEOUT: 1000,
+    zmq.SNDHWM: 0,
+}
 REPEAT_S = 1.0  # between requests for a shared value
 COORDINATOR_TIMEOUT_S = 120.0  # without any message, after which an agent gives up
 CONNECT_TIMEOUT_S = 15.0  # without a connection, after which nothing is expected at an address
@@ -111,9 +118,8 @@ class ControlClient:
         self.last_received_s = time.monotonic()
         self.memory_bytes: Callable[[], int] = lambda: 0  # for heartbeats; 0 discloses nothing
         self._endpoint = endpoint
-        self._context = _unbounded_context()
-        self._outgoing = self._context.socket(zmq.PUSH)
-        self._outgoing.bind("inproc://outgoing")
+        self._outgoing = open_outbox()
+        self._context = self._outgoing.context
         self._send_lock = threading.Lock()  # ZeroMQ sockets are not thread-safe
         self._shared_values: dict[str, str] = {}
         self._has_shared_value = threading.Condition()
@@ -182,17 +188,14 @@ class ControlClient:
         self._context.destroy(linger=0)
 
     def _run(self, key: JoinKey, identity: str) -> None:
-        dealer = self._make_socket(key, identity)
-        handshakes = HandshakeMonitor(dealer, on_connection=limit_unsent_bytes)
-        dealer.connect(f"tcp://{self._endpoint}")
-        outgoing = self._context.socket(zmq.PULL)
-        outgoing.connect("inproc://outgoing")
-        poller = zmq.Poller()
-        for source in (dealer, outgoing, handshakes.socket):
-            poller.register(source, zmq.POLLIN)
+        link = Dealer(
+            self._context, self._endpoint, key, identity, SOCKET_OPTIONS, limit_unsent_bytes
+        )
+        dealer, outgoing, handshakes = link.socket, link.outgoing, link.handshakes
         next_heartbeat_s = self.last_received_s = time.monotonic()
         while True:
-            ready = dict(poller.poll(max(1, int(1000 * (next_heartbeat_s - time.monotonic())))))
+            wait_ms = max(1, int(1000 * (next_heartbeat_s - time.monotonic())))
+            ready = dict(link.poller.poll(wait_ms))
             if handshakes.socket in ready:
                 self._on_handshake(handshakes.read())
             if outgoing in ready:
@@ -211,16 +214,6 @@ class ControlClient:
                 self._check_silence()
         was_refused = bool(self.disconnect_reason) and not self._was_accepted
         dealer.close(linger=0 if was_refused else LINGER_MS)
-
-    def _make_socket(self, key: JoinKey, identity: str) -> zmq.Socket[bytes]:
-        dealer = self._context.socket(zmq.DEALER)
-        dealer.identity = identity.encode()
-        dealer.curve_serverkey = key.server_public
-        dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
-        dealer.heartbeat_ivl, dealer.heartbeat_timeout = PING_INTERVAL_MS, PING_TIMEOUT_MS
-        dealer.maxmsgsize = MAX_FRAME_BYTES + ENCRYPTION_BYTES
-        dealer.connect_timeout, dealer.reconnect_ivl = CONNECT_TIMEOUT_MS, RECONNECT_MS
-        return dealer
 
     def _computing_s(self) -> float:
         since_s = self.computing_since_s
@@ -314,31 +307,15 @@ def check_join_key(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> 
         )
 
 
-class ControlServer:
+class ControlServer(Listener):
     """The coordinator's end: one port, open to agents that `admission` admits."""
 
     def __init__(
         self, listen: str, keys: CoordinatorKeys, admission: Admission | None = None
     ) -> None:
-        listen_socket = open_listen_socket(listen)
-        self._context = _unbounded_context()
         own_key = keys.join_key.agent_public
         self._admission = admission or Admission(frozenset({own_key}), own_key=own_key)
-        self._authenticator = ThreadAuthenticator(self._context)
-        self._authenticator.start()
-        self._authenticator.configure_curve_callback(
-            domain="*", credentials_provider=self._admission
-        )
-        self._socket = router = self._context.socket(zmq.ROUTER)
-        router.curve_server, router.curve_secretkey = True, keys.server_secret
-        router.router_handover = True
-        router.linger = LINGER_MS
-        router.maxmsgsize = MAX_FRAME_BYTES + ENCRYPTION_BYTES
-        router.rcvhwm = MAX_QUEUED_MESSAGES
-        router.heartbeat_ivl, router.heartbeat_timeout = PING_INTERVAL_MS, PING_TIMEOUT_MS
-        control_port = router.bind_to_random_port(f"tcp://{LOOPBACK}")
-        self.port_forwarder = PortForwarder(listen_socket, control_port)
-        self.endpoint = self.port_forwarder.endpoint  # host:port
+        super().__init__(listen, keys.server_secret, self._admission, SOCKET_OPTIONS)
 
     def wait(self, timeout_s: float, wakeup: socket.socket) -> None:
         """Wait for a message, for a byte on `wakeup`, or for the timeout."""
@@ -377,22 +354,8 @@ class ControlServer:
         """Ask an agent to leave, whatever its version."""
         self._socket.send_multipart([identity, *encode_refusal(reason)])
 
-    def close(self) -> None:
-        """Send what is queued, then close the port."""
-        self._socket.close(linger=LINGER_MS)
-        self._authenticator.stop()
-        self._context.term()
-        self.port_forwarder.close()
-
 
 def _send_if_connected(dealer: zmq.Socket[bytes], frames: list[bytes] | list[zmq.Frame]) -> None:
     # After a refusal ZeroMQ does not reconnect, so a blocking send would never return.
     with contextlib.suppress(zmq.Again):
         dealer.send_multipart(frames, zmq.NOBLOCK)
-
-
-def _unbounded_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """A context with unlimited queues: by default the 1001st message blocks or is lost."""
-    context = zmq.Context()
-    context.setsockopt(zmq.SNDHWM, 0)
-    return context
