@@ -5,6 +5,7 @@ from __future__ import annotations
 import csv
 import io
 
+import numpy as np
 import pytest
 
 from coterie.data.csv_table import parse_csv
@@ -182,3 +183,33 @@ def test_ordinary_texts_of_several_lines_cause_no_warning(text):
 def test_stray_quotes_that_join_rows_are_reported(text):
     [note] = parse_csv(text, ["text"]).notes
     assert note.startswith("Quotes join lines 2 to")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {},
+        {"fmt": "%9.3f", "newline": "\r\n"},
+        {"header": "size age"},
+        {"header": "Measured in May\nsize age"},
+        {"header": "size age", "comments": ""},
+        {"header": "size,age", "delimiter": ","},
+    ],
+)
+def test_files_of_numpy_savetxt_are_read(options):
+    values = [[1.25, 31], [-1234.5, 40]]
+    np.savetxt(file := io.StringIO(newline=""), values, **options)
+    assert parse_csv(file.getvalue()).numbers().tolist() == values
+    if "header" in options:
+        table = parse_csv(file.getvalue(), ["age", "size"]).select(["age", "size"])
+        assert table.numbers().tolist() == [row[::-1] for row in values]
+
+
+def test_spaces_do_not_split_grouped_digits_or_texts():
+    assert parse_csv("1 234\n12 345 678\n").numbers().tolist() == [[1234], [12345678]]
+    assert parse_csv("text\n1 2\n3 4\n", ["text"], ["text"]).rows == (("1 2",), ("3 4",))
+
+
+def test_a_row_that_is_commented_out_is_not_read_as_a_sample():
+    with pytest.raises(JobError, match="Line 1 has 3 cells"):
+        parse_csv("# 5 6\n1 2\n3 4\n")

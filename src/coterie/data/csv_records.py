@@ -6,8 +6,8 @@ import csv
 import io
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from itertools import islice
+from dataclasses import dataclass, replace
+from itertools import islice, takewhile
 
 from coterie.data.table_numbers import is_missing, is_number
 from coterie.errors import JobError
@@ -45,13 +45,27 @@ class CsvText:
     first_line: int = 1
 
     @classmethod
-    def candidates(cls, text: str) -> list[CsvText]:
+    def candidates(cls, text: str, has_text: bool = False) -> list[CsvText]:
         """Return the text with each separator that it may use, the preferred one first."""
         csv.field_size_limit(MAX_CELL_CHARS)
         lines = io.StringIO(text, newline="").readlines()
         if stated := _SEPARATOR_LINE.match(text):
             return [cls(lines[1:], stated[1], first_line=2)]
-        return [cls(lines, separator) for separator in SEPARATORS]
+        found = [cls(lines, separator) for separator in SEPARATORS]
+        if not has_text and _is_space_separated(lines):
+            found.append(cls([" ".join(line.split()) + "\n" for line in lines], " "))
+        if text.startswith("#"):  # numpy.savetxt writes its header as a comment.
+            found += [each._without_comment_marks() for each in found]
+        return found
+
+    def _is_header_comment(self, line: str) -> bool:
+        """Check whether a line is a comment that cannot be a sample, because it has no numbers."""
+        return line.startswith("#") and not any(map(is_number, line[1:].split(self.separator)))
+
+    def _without_comment_marks(self) -> CsvText:
+        comments = [*takewhile(self._is_header_comment, self.lines)]
+        top = [line.removeprefix("#").lstrip(" ") for line in comments]
+        return replace(self, lines=[*top, *self.lines[len(top) :]])
 
     def preview(self) -> list[Cells]:
         """Return the first rows that are not blank lines, without checking their quotes."""
@@ -113,6 +127,23 @@ class CsvText:
         cell = re.compile(rf'{sep}{padding}(?:"((?:[^"]|"")*)" *(?={sep}|$)|([^{sep}]*))')
         found = cell.findall(separator + line)
         return [quoted.replace('""', '"') or literal for quoted, literal in found]
+
+
+def _is_space_separated(lines: Sequence[str]) -> bool:
+    """Check whether most lines hold values between spaces, as `numpy.savetxt` writes them.
+
+    A column of numbers such as 1 234, in which spaces group the digits, does not count.
+    """
+    filled = (line for line in lines if line.strip() and not line.startswith("#"))
+    top = [*islice(filled, NUM_PREVIEW_RECORDS)]
+    rows = [
+        line
+        for line in top
+        if not set(line) & set(SEPARATORS)
+        and len(cells := line.split()) > 1
+        and any(map(is_number, cells))
+    ]
+    return 2 * len(rows) >= len(top) and not all(map(is_number, rows))
 
 
 def _is_word(cell: str) -> bool:

@@ -166,7 +166,8 @@ def parse_csv(
     >>> table.select(["size", "age"]).numbers()
     array([[ 1.5, 31. ]])
     """
-    source = max(CsvText.candidates(text), key=lambda each: _fitness(each.preview(), wanted))
+    candidates = CsvText.candidates(text, has_text=bool(texts))
+    source = max(candidates, key=lambda each: _fitness(each.preview(), wanted))
     records = list(source.records())
     filled = [record for record in records if not record.is_empty]
     if not filled:
@@ -188,7 +189,7 @@ def parse_csv(
     notes += note_lines("The header is repeated, and is read as a sample", repeats)
     rows = tuple(_fit_width(line, cells, width) for line, cells in samples)
     lines = tuple(line for line, _ in samples)
-    separator = source.separator if width > 1 else ","
+    separator = source.separator if width > 1 and source.separator != " " else ","
     table = CsvTable(names, rows, lines, tuple(notes), separator)
     return table if wanted and names else _without_margins(table)
 
