@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from coterie.errors import EXIT_REFUSED, JobError
 from coterie.machine.child_process import RestartCounter, describe_exit
 from coterie.machine.resources import VISIBLE_GPUS_VARIABLE, granted_cores, visible_gpus
+from coterie.transport.control.keys import JoinKey
 
 MAX_PAUSE_S = 30.0  # before a replica that keeps ending is started again
 
@@ -23,6 +24,11 @@ class ReplicaCommand:
     arguments: Sequence[str]
     standard_input: bytes
     environment: Mapping[str, str]
+
+
+def parent_line(address: str, key: JoinKey) -> bytes:
+    """Return the line that a child process reads from standard input with `read_parent`."""
+    return f"{os.getpid()} {address} {key.text()}\n".encode()
 
 
 def share_machine(

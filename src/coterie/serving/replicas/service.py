@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
@@ -13,7 +12,7 @@ import orjson
 
 from coterie.serving.replicas.invitation import Invitation, WeightsSender
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.processes import ReplicaProcesses, share_machine
+from coterie.serving.replicas.processes import ReplicaProcesses, parent_line, share_machine
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.keys import CoordinatorKeys
 from coterie.transport.data.calls import Buffers, CallServer
@@ -37,29 +36,29 @@ class ReplicaService:
     async def open(self) -> AsyncIterator[ReplicaPool]:
         """A pool that answers; JobError if the model cannot be opened."""
         keys = CoordinatorKeys.make()
-        members = _Members(keys, self.on_change)
-        secret = f"{os.getpid()} {members.server.address} {keys.join_key.text()}\n".encode()
+        replicas = _Replicas(keys, self.on_change)
+        secret = parent_line(replicas.server.address, keys.join_key)
         names = [f"replica-{index}" for index in range(self.num)]
         commands = {name: [*self.command, name] for name in names}
         processes = ReplicaProcesses(
-            share_machine(commands, secret), members.on_exit, members.first.done
+            share_machine(commands, secret), replicas.on_exit, replicas.first.done
         )
         try:
             async with processes.running() as keeping:
-                either: list[asyncio.Future[Any]] = [members.first, keeping]
+                either: list[asyncio.Future[Any]] = [replicas.first, keeping]
                 await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
                 if keeping.done():
                     keeping.result()
-                model, version = members.first.result()
+                model, version = replicas.first.result()
                 self.on_first(model, version)
-                async with members.inviting(self.invitation, model):
-                    yield members.pool
+                async with replicas.inviting(self.invitation, model):
+                    yield replicas.pool
         finally:
-            await members.close()
+            await replicas.close()
 
 
 @dataclass
-class _Members:
+class _Replicas:
     """Who has connected: those with a model answer, others get it first."""
 
     keys: CoordinatorKeys
@@ -83,7 +82,7 @@ class _Members:
         self._reasons[name] = what
         self.server.forget(name)
         if name in self._reasons:  # it had not connected
-            self._tell_gone(name)
+            self._report_lost(name)
 
     async def close(self) -> None:
         """Tell all that the server has ended, unless that was done."""
@@ -121,11 +120,11 @@ class _Members:
 
     def _on_gone(self, name: str) -> None:
         self.pool.leave(name)
-        self._tell_gone(name)
+        self._report_lost(name)
         if self._sender is not None:
             self._sender.forget(name)
 
-    def _tell_gone(self, name: str) -> None:
+    def _report_lost(self, name: str) -> None:
         reason = self._reasons.pop(name, "its connection has closed")
         if not self._is_closing:
             self.on_change(name, "lost", reason)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -12,7 +11,7 @@ from typing import Any
 from coterie.serving.replacing import NewerModels
 from coterie.serving.replicas.invitation import Invitation
 from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.processes import ReplicaProcesses, share_machine
+from coterie.serving.replicas.processes import ReplicaProcesses, parent_line, share_machine
 from coterie.serving.stages.keeper import PipelineKeeper, StageSettings
 from coterie.serving.stages.remote_stage import RemoteStage
 from coterie.serving.stages.weights import MappedWeights
@@ -74,7 +73,7 @@ class StageService:
             server.forget(name)
             self.on_change(name, "lost", what)
 
-        secret = f"{os.getpid()} {server.address} {keys.join_key.text()}\n".encode()
+        secret = parent_line(server.address, keys.join_key)
         commands = {name: [*self.command, name] for name in self.settings.own_names}
         return ReplicaProcesses(share_machine(commands, secret), on_exit, keeper.has_begun.is_set)
 
