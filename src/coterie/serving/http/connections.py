@@ -55,7 +55,7 @@ async def check_uvicorn(configure: Callable[[Any], uvicorn.Config]) -> None:
         configure: Returns the server's settings for an ASGI application.
     """
 
-    async def ignore(*_: Any) -> None:
+    async def ignore(scope: Any, receive: Any, send: Any) -> None:
         """Do nothing, since the response is written before this runs."""
 
     config, transport = configure(ignore), _MemoryTransport()
