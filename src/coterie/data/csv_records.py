@@ -6,8 +6,8 @@ import csv
 import io
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
-from itertools import islice, takewhile
+from dataclasses import dataclass
+from itertools import islice
 
 from coterie.data.table_numbers import is_missing, is_number
 from coterie.errors import JobError
@@ -53,19 +53,12 @@ class CsvText:
             return [cls(lines[1:], stated[1], first_line=2)]
         found = [cls(lines, separator) for separator in SEPARATORS]
         if not has_text and _is_space_separated(lines):
-            found.append(cls([" ".join(line.split()) + "\n" for line in lines], " "))
-        if text.startswith("#"):  # numpy.savetxt writes its header as a comment.
-            found += [each._without_comment_marks() for each in found]
+            found.append(cls(_with_single_spaces(lines), " "))
+        if text.startswith("# "):  # numpy.savetxt writes its header as a comment.
+            names = lines[0][2:]
+            if not any(map(is_number, re.split(f"[{SEPARATORS}]", names))):
+                found += [cls([names, *lines[1:]], separator) for separator in SEPARATORS]
         return found
-
-    def _is_header_comment(self, line: str) -> bool:
-        """Check whether a line is a comment that cannot be a sample, because it has no numbers."""
-        return line.startswith("#") and not any(map(is_number, line[1:].split(self.separator)))
-
-    def _without_comment_marks(self) -> CsvText:
-        comments = [*takewhile(self._is_header_comment, self.lines)]
-        top = [line.removeprefix("#").lstrip(" ") for line in comments]
-        return replace(self, lines=[*top, *self.lines[len(top) :]])
 
     def preview(self) -> list[Cells]:
         """Return the first rows that are not blank lines, without checking their quotes."""
@@ -144,6 +137,20 @@ def _is_space_separated(lines: Sequence[str]) -> bool:
         and any(map(is_number, cells))
     ]
     return 2 * len(rows) >= len(top) and not all(map(is_number, rows))
+
+
+def _with_single_spaces(lines: Sequence[str]) -> list[str]:
+    """Normalise the spaces, and blank the comments, except for one that names the columns.
+
+    A comment that holds only numbers stays, because it may be a sample.
+    """
+    rows = [line.split() for line in lines]
+    first = next(n for n, line in enumerate(lines) if line.strip() and not line.startswith("#"))
+    for n, line in enumerate(lines):
+        if line.startswith("#") and any(map(_is_word, words := line[1:].split())):
+            is_header = n == first - 1 and len(words) == len(rows[first])
+            rows[n] = words if is_header and not any(map(is_number, words)) else []
+    return [" ".join(row) + "\n" for row in rows]
 
 
 def _is_word(cell: str) -> bool:
