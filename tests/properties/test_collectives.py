@@ -50,16 +50,13 @@ from coterie.sync.collective_ops import (
     CollectiveOp,
     SendRecv,
 )
-from coterie.sync.exchange import Reduce
+from coterie.sync.exchange import Reduce, RoundContext, SyncResult, part_size
 from coterie.sync.gossip import GRAPHS, Gossip, NeighbourExchange, Pairs
 from coterie.sync.outer_optimizers import Outer
-from coterie.sync.p2p_protocols import part_size
 from coterie.sync.privacy import Noise
 from coterie.sync.recipes import RECIPE_NAMES, RECIPES
-from coterie.sync.round_context import RoundContext, SyncResult
 from coterie.sync.strategy import LocalContribution, Memories, Strategy, chain
-from coterie.sync.transforms import Clip, Every, Only
-from coterie.sync.update_scaling import Even
+from coterie.sync.transforms import Clip, Even, Every, Only
 from coterie.types import BYTES_PER_VALUE, Layout, Message, StepContext
 
 VALUE_BYTES = 4

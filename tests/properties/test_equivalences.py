@@ -35,8 +35,7 @@ from coterie.sync.recipes import (
     parameter_server,
 )
 from coterie.sync.strategy import LocalContribution, Memories, Strategy, chain
-from coterie.sync.transforms import Clip, DyLU, Every, Only
-from coterie.sync.update_scaling import Discount, Even
+from coterie.sync.transforms import Clip, Discount, DyLU, Even, Every, Only
 from coterie.types import Layout, Message, StepContext
 
 Samples = tuple[Tensor, Tensor]

@@ -26,12 +26,10 @@ from coterie.sync.aggregation import (
     MultiKrum,
     TrimmedMean,
 )
-from coterie.sync.async_server import Push
-from coterie.sync.exchange import Exchange, Reduce
+from coterie.sync.async_server import Merge, Push
+from coterie.sync.exchange import Exchange, Payload, Reduce
 from coterie.sync.gossip import GRAPHS, Gossip, NeighbourExchange, Pairs
-from coterie.sync.merge import Merge
 from coterie.sync.recipes import TRANSFORMS
-from coterie.sync.round_context import Payload
 from coterie.types import Message
 from coterie.world import Link
 

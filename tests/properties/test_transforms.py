@@ -23,7 +23,7 @@ from coterie.sync.aggregation import (
     MultiKrum,
     TrimmedMean,
 )
-from coterie.sync.async_server import Push
+from coterie.sync.async_server import Merge, Push
 from coterie.sync.codecs import (
     E3M0,
     Bf16,
@@ -44,14 +44,12 @@ from coterie.sync.codecs import (
 from coterie.sync.exchange import Reduce
 from coterie.sync.gossip import GRAPHS, Gossip, Pairs
 from coterie.sync.groups import Islands, Pipeline
-from coterie.sync.merge import Merge
 from coterie.sync.outer_optimizers import DelayedNesterov, Outer, OuterAdam, OuterYogi
 from coterie.sync.parser import parse
 from coterie.sync.privacy import Noise
 from coterie.sync.recipes import TRANSFORMS
 from coterie.sync.strategy import Strategy, chain
-from coterie.sync.transforms import Clip, DyLU, Every, Memory, Only, Transform
-from coterie.sync.update_scaling import Discount, Even, Prox
+from coterie.sync.transforms import Clip, Discount, DyLU, Even, Every, Memory, Only, Prox, Transform
 from coterie.types import Layout, StepContext
 
 NUM = 10  # not a multiple of any block below

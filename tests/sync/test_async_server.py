@@ -7,7 +7,7 @@ import torch
 
 from coterie.errors import StrategyError, TrainingError
 from coterie.sync.async_server import Push
-from coterie.sync.round_context import Payload, RoundContext
+from coterie.sync.exchange import Payload, RoundContext
 from coterie.types import Message, StepContext
 from coterie.world import Link
 

@@ -7,8 +7,7 @@ import torch
 
 from coterie.errors import JobError, StrategyError, TrainingError
 from coterie.sync.aggregation import Krum, Mean, Median
-from coterie.sync.exchange import Reduce
-from coterie.sync.round_context import Payload
+from coterie.sync.exchange import Payload, Reduce
 from coterie.types import Message
 from coterie.world import Link
 

@@ -7,8 +7,8 @@ import torch
 
 from coterie.errors import StrategyError
 from coterie.sync.collective_ops import SendRecv
+from coterie.sync.exchange import Payload, RoundContext
 from coterie.sync.gossip import GRAPHS, Gossip, NeighbourExchange, Pairs
-from coterie.sync.round_context import Payload, RoundContext
 from coterie.types import Layout, Message, StepContext
 from coterie.world import Link
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from coterie.errors import StrategyError
-from coterie.sync.merge import partial_step
+from coterie.sync.async_server import partial_step
 from coterie.sync.outer_optimizers import Outer, OuterAdam
 from coterie.sync.parser import parse
 from coterie.sync.transforms import Transform

@@ -14,8 +14,10 @@ from torch import Tensor
 from coterie.errors import TrainingError
 from coterie.sync.codecs import Codec, Fp16, Int4, Int8, Pack, Sign
 from coterie.sync.collective_ops import AllReduce
-from coterie.sync.exchange import Reduce
-from coterie.sync.p2p_protocols import (
+from coterie.sync.exchange import (
+    Payload,
+    Reduce,
+    RoundContext,
     append_weight,
     checked_result,
     packet_grain_bytes,
@@ -23,7 +25,6 @@ from coterie.sync.p2p_protocols import (
     reduce_by_sum,
     split_weight,
 )
-from coterie.sync.round_context import Payload, RoundContext
 from coterie.types import Message, StepContext
 
 NAMES = ("m1", "m0", "m2", "m3", "m4")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from coterie.sync.codecs import ErrorFeedback, Int8, Pack, PowerSGD
-from coterie.sync.round_context import RoundContext
+from coterie.sync.exchange import RoundContext
 from coterie.types import StepContext
 
 

@@ -11,15 +11,13 @@ import torch
 from coterie.errors import JobError, StrategyError
 from coterie.sync.aggregation import Krum, Median
 from coterie.sync.codecs import ErrorFeedback, Fp16, Int8, PowerSGD, RandomK, TopK
-from coterie.sync.exchange import Reduce
+from coterie.sync.exchange import Payload, Reduce
 from coterie.sync.gossip import Gossip, Pairs
 from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.outer_optimizers import Outer
 from coterie.sync.privacy import Noise
-from coterie.sync.round_context import Payload
 from coterie.sync.strategy import LocalContribution, Memories, Strategy, chain
-from coterie.sync.transforms import Clip, Every, Only
-from coterie.sync.update_scaling import Prox
+from coterie.sync.transforms import Clip, Every, Only, Prox
 from coterie.types import Layout, StepContext
 from coterie.world import Link
 

@@ -11,8 +11,7 @@ import pytest
 import torch
 
 from coterie.errors import StrategyError
-from coterie.sync.transforms import LocalTransform, Transform
-from coterie.sync.update_scaling import Discount, Even, Prox
+from coterie.sync.transforms import Discount, Even, LocalTransform, Prox, Transform
 from coterie.types import StepContext
 
 DELTA_N = torch.tensor([0.1, -3.0, 0.0])

@@ -33,8 +33,7 @@ from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.outer_optimizers import DelayedNesterov, Outer, OuterAdam
 from coterie.sync.privacy import Noise
 from coterie.sync.strategy import Strategy, chain
-from coterie.sync.transforms import Clip, DyLU, Every, Only, Transform
-from coterie.sync.update_scaling import Discount, Even, Prox
+from coterie.sync.transforms import Clip, Discount, DyLU, Even, Every, Only, Prox, Transform
 from coterie.types import Layout, StepContext
 
 MEAN = Reduce(weighted=False, transport="server")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from coterie.training.trained_parameters import TrainedParameters
+from coterie.training.parameter_vector import TrainedParameters
 
 
 def test_parameters_beside_the_model_are_shared_when_the_optimizer_gets_them() -> None:

@@ -15,10 +15,9 @@ import psutil
 import torch
 
 from coterie.agents.group.worker import Worker
-from coterie.agents.runtime.error_output import errors_on_screen
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
 from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
-from coterie.agents.runtime.raised_error import AgentFailed, describe_raised
+from coterie.agents.runtime.raised_error import AgentFailed, describe_raised, errors_on_screen
 from coterie.agents.separate.process import run_separate_agent
 from coterie.agents.user_loop.script import ScriptContext, run_script
 from coterie.agents.welcome import (

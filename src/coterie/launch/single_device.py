@@ -42,10 +42,9 @@ from coterie.runs.memory_events import MemoryEvents
 from coterie.runs.requests import take_request
 from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.tasks.data_signature import describe_data
-from coterie.training.learner import LearnerSetup, ModelLearner
+from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
 from coterie.training.optimizer_state import followed_by
 from coterie.training.random_state import repeatable
-from coterie.training.remarks import Remarks
 from coterie.training.sample_order import sample_order_of
 from coterie.training.serialization import Concatenation, tensor_parts
 from coterie.training.snapshot import Snapshot

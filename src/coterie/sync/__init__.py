@@ -5,11 +5,10 @@ from __future__ import annotations
 from coterie.former_names import add_former_names
 from coterie.sync.aggregation import AggregationRule
 from coterie.sync.codecs import Codec, ErrorFeedback, Pack, Sketch
-from coterie.sync.exchange import Exchange, Reduce
+from coterie.sync.exchange import Exchange, Payload, Reduce
 from coterie.sync.outer_optimizers import Outer
 from coterie.sync.parser import parse
 from coterie.sync.recipes import RECIPES, TRANSFORMS
-from coterie.sync.round_context import Payload
 from coterie.sync.strategy import Strategy, chain
 from coterie.sync.transforms import Clip, Every, Only, Transform
 

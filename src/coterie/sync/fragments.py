@@ -14,8 +14,12 @@ from coterie.types import Layout
 if TYPE_CHECKING:
     from torch import Tensor
 
-
 BUCKET_BYTES = 1 << 22  # small enough to start early, large enough that calls cost little
+LARGE_VALUES = (
+    1 << 23
+)  # 32 MiB of float32: from there on, a copy counts and a message more does not
+NUM_SLICES = 16  # all copies of one are half as large as the vector; each costs a link's latency
+ALIGNMENT = 64  # values: vectorised arithmetic then rounds a slice as it rounds the whole
 
 
 @lru_cache(maxsize=64)
@@ -111,3 +115,25 @@ def put(vector_N: Tensor, part_K: Tensor, layout: Layout, part: Layout) -> Tenso
     for where, inner in matching_slices(layout, part):
         whole_N[where] = part_K[inner]
     return whole_N
+
+
+def is_large(size: int) -> bool:
+    """Whether copies of a vector of this many values are worth avoiding.
+
+    >>> is_large(1_000_000), is_large(10_000_000)
+    (False, True)
+    """
+    return size >= LARGE_VALUES
+
+
+def slices(size: int, block: int = 1) -> list[slice]:
+    """A vector in about equal slices of whole blocks; one slice unless it is large.
+
+    >>> slices(1_000), len(slices(10_000_000, block=1024))
+    ([slice(0, 1000, None)], 16)
+    """
+    if not is_large(size):
+        return [slice(0, size)]
+    grain = math.lcm(block, ALIGNMENT)
+    width = -(-size // (NUM_SLICES * grain)) * grain
+    return [slice(start, min(start + width, size)) for start in range(0, size, width)]

@@ -14,10 +14,17 @@ from typing import TYPE_CHECKING, ClassVar
 from coterie import combine
 from coterie.errors import StrategyError
 from coterie.sync.collective_ops import Collective, SendRecv
-from coterie.sync.exchange import Exchange, LinkSpeed, sort_by_member
+from coterie.sync.exchange import (
+    Exchange,
+    LinkSpeed,
+    Payload,
+    RoundContext,
+    SyncResult,
+    append_weight,
+    sort_by_member,
+    split_weight,
+)
 from coterie.sync.former_names import accepts_former
-from coterie.sync.p2p_protocols import append_weight, split_weight
-from coterie.sync.round_context import Payload, RoundContext, SyncResult
 from coterie.sync.transforms import Memory, is_number
 from coterie.types import Layout, Message
 

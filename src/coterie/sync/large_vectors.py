@@ -11,11 +11,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 
 from coterie.combine.rows import SUM_BLOCK_COLUMNS, split_range
-from coterie.sync.codecs.slices import is_large, slices
 from coterie.sync.collective_ops import Collective
-from coterie.sync.exchange import Reduce
+from coterie.sync.exchange import Reduce, RoundContext, SyncResult
+from coterie.sync.fragments import is_large, slices
 from coterie.sync.outer_optimizers import Outer
-from coterie.sync.round_context import RoundContext, SyncResult
 from coterie.sync.strategy import Memories, Strategy
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from coterie.sync.aggregation import CentredClip, Kin, Krum, Mean, Median, MultiKrum, TrimmedMean
-from coterie.sync.async_server import Push
+from coterie.sync.async_server import Merge, Push
 from coterie.sync.codecs import (
     E3M0,
     Bf16,
@@ -23,12 +23,10 @@ from coterie.sync.codecs import (
 from coterie.sync.exchange import Reduce
 from coterie.sync.gossip import Gossip, Pairs
 from coterie.sync.groups import Islands, Pipeline
-from coterie.sync.merge import Merge
 from coterie.sync.outer_optimizers import DelayedNesterov, Outer, OuterAdam, OuterYogi
 from coterie.sync.privacy import Noise
 from coterie.sync.strategy import Strategy, chain
-from coterie.sync.transforms import Clip, DyLU, Every, Only
-from coterie.sync.update_scaling import Discount, Even, Prox
+from coterie.sync.transforms import Clip, Discount, DyLU, Even, Every, Only, Prox
 
 
 def all_reduce() -> Strategy:

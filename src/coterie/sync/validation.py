@@ -13,8 +13,15 @@ from coterie.sync.exchange import Exchange, Reduce
 from coterie.sync.groups import WorkerGrouping
 from coterie.sync.outer_optimizers import DelayedNesterov, OuterOptimizer
 from coterie.sync.privacy import Noise
-from coterie.sync.transforms import Every, LocalTransform, Only, Transform, output_norm_bound
-from coterie.sync.update_scaling import Discount, Prox
+from coterie.sync.transforms import (
+    Discount,
+    Every,
+    LocalTransform,
+    Only,
+    Prox,
+    Transform,
+    output_norm_bound,
+)
 
 GRAMMAR = "local* map* pack? exchange map*"
 Transforms = tuple[Transform, ...]

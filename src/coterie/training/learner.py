@@ -6,6 +6,7 @@ Legend: N trainable parameters as one flat vector.
 from __future__ import annotations
 
 import functools
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
@@ -15,17 +16,16 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from coterie.errors import NonFiniteError
 from coterie.machine.torch_device import fork_random_state
-from coterie.sync.codecs.slices import is_large
-from coterie.tasks.base import IndexedTask, MultiSourceTask, as_weighted
-from coterie.tasks.collecting import collector_of, score_model
+from coterie.sync.fragments import is_large
+from coterie.tasks.base import IndexedTask, MultiSourceTask, RemarkingTask, as_weighted
+from coterie.tasks.collecting import Collector, collector_of, score_model
 from coterie.tasks.columns import row_order_checksum
 from coterie.tasks.data_signature import describe_data
 from coterie.tasks.hooks import NoLoss, Progress, hooks_of
 from coterie.tasks.keras import KerasParts, mean_weight
 from coterie.tasks.samples import to_device
-from coterie.training.batches import batches_of_step
-from coterie.training.finite_loss import finite_value
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
 from coterie.training.optimizer_state import (
     check_optimizer_kind,
@@ -35,12 +35,11 @@ from coterie.training.optimizer_state import (
     optimizer_state,
     step_after_epoch,
 )
-from coterie.training.parameter_vector import ParameterVector
+from coterie.training.parameter_vector import ParameterVector, TrainedParameters, VoidGradient
 from coterie.training.pipeline_stages import Stage, criterion_on, split_task_model
 from coterie.training.random_state import RandomState, initial_seed
 from coterie.training.sample_order import shuffle_fingerprint
 from coterie.training.serialization import check_weights, copy_to_cpu
-from coterie.training.trained_parameters import TrainedParameters, VoidGradient
 from coterie.training.user_loop import UserLoop
 from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.transport.control.messages import TaskReady
@@ -399,3 +398,50 @@ class ModelLearner:
         self.random_state.restore(private.get("draws", ()))  # older checkpoints have none
         if self.collector is not None:
             self.collector.restore(private["collected"])
+
+
+def batches_of_step(
+    task: IndexedTask, indices: Sequence[int], collector: Collector | None, has_user_loop: bool
+) -> Iterator[Batch]:
+    """One batch of stored samples, or all that a collector chooses after as many new samples.
+
+    A user's own loop fetches its samples itself, by these indices.
+    """
+    if collector is not None:
+        yield from collector.collect(len(indices))
+    else:
+        yield Batch(indices, len(indices)) if has_user_loop else task.fetch(indices)
+
+
+def finite_value(loss: Tensor, step: int) -> float:
+    """The value of a loss; NonFiniteError, with the number of the step, for NaN and infinity.
+
+    >>> import torch
+    >>> finite_value(torch.tensor(torch.inf), 7)
+    Traceback (most recent call last):
+    coterie.errors.NonFiniteError: expected a finite loss, found inf at step 7; ...
+    """
+    value = float(loss.detach())
+    if not math.isfinite(value):
+        raise NonFiniteError(
+            f"expected a finite loss, found {value} at step {step}; "
+            "lower the learning rate, or look for broken samples"
+        )
+    return value
+
+
+class Remarks:
+    """Collects the new warnings of a learner's task."""
+
+    def __init__(self, learner: ModelLearner) -> None:
+        self._learner = learner
+        self._reported: set[str] = set()
+
+    def new_remarks(self) -> list[str]:
+        """Warnings since the last call."""
+        task, collector = self._learner.task, self._learner.collector
+        texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
+        texts += collector.remarks() if collector is not None else []
+        new_texts = [text for text in texts if text not in self._reported]
+        self._reported.update(new_texts)
+        return new_texts

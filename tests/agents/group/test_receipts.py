@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.agents.runtime import effects
-from coterie.sync.codecs import slices
+from coterie.sync import fragments as slices
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control import messages

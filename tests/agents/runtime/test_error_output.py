@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from coterie.agents.runtime.error_output import errors_on_screen
+from coterie.agents.runtime.raised_error import errors_on_screen
 from coterie.errors import TrainingError
 from coterie.transport.control.messages import ScriptOutput
 

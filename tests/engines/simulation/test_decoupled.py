@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coterie.agents.group import fragment_client
-from coterie.agents.group.held_fragment import HeldFragment
+from coterie.agents.group.fragment_merger import HeldFragment
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.runs.checkpoint_writer import ResumeState

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from coterie.sync.codecs.bit_packing import MAX_BITS, arange_like, pack_bits, unpack_bits
+from coterie.sync.codecs.sparse import MAX_BITS, arange_like, pack_bits, unpack_bits
 
 
 @pytest.mark.parametrize("width", range(1, MAX_BITS + 1))

@@ -10,8 +10,8 @@ import math
 import pytest
 import torch
 
-from coterie.sync.codecs import blockwise
-from coterie.sync.codecs.blockwise import pack_codes, peaks, slabs, unpack_codes
+from coterie.sync.codecs import quantization as blockwise
+from coterie.sync.codecs.quantization import pack_codes, peaks, slabs, unpack_codes
 
 
 @pytest.mark.parametrize("width", [1, 2, 4, 8])

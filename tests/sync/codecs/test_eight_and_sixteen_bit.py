@@ -13,12 +13,18 @@ import torch
 from torch import Tensor
 
 from coterie.errors import StrategyError, TrainingError
-from coterie.sync.codecs import blockwise
+from coterie.sync.codecs import quantization as blockwise
 from coterie.sync.codecs.base import Codec, ErrorFeedback
-from coterie.sync.codecs.blockwise import Blockwise
-from coterie.sync.codecs.eight_and_sixteen_bit import Bf16, Fp16, Int8, Stochastic
-from coterie.sync.codecs.four_bit import E3M0, Int4
-from coterie.sync.codecs.one_bit import Sign
+from coterie.sync.codecs.quantization import (
+    E3M0,
+    Bf16,
+    Blockwise,
+    Fp16,
+    Int4,
+    Int8,
+    Sign,
+    Stochastic,
+)
 from coterie.sync.transforms import Memory
 from coterie.types import Layout, StepContext
 

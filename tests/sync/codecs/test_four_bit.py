@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from coterie.sync.codecs.base import Codec
-from coterie.sync.codecs.four_bit import E3M0, Int4, dequantize_int4, int4_step
+from coterie.sync.codecs.quantization import E3M0, Int4, dequantize_int4, int4_step
 from coterie.types import StepContext
 
 

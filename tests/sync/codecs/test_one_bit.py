@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from coterie.sync.codecs.one_bit import Sign
+from coterie.sync.codecs.quantization import Sign
 from coterie.types import StepContext
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from coterie.sync.codecs import Codec, Fp16, Int4, Int8, Sign, TopK, slices
+from coterie.sync import fragments as slices
+from coterie.sync.codecs import Codec, Fp16, Int4, Int8, Sign, TopK
 from coterie.types import StepContext
 
 

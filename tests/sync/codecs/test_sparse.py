@@ -15,7 +15,8 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from coterie.errors import StrategyError, TrainingError
-from coterie.sync.codecs import largest_values, sparse
+from coterie.sync.codecs import sparse
+from coterie.sync.codecs import sparse as largest_values
 from coterie.sync.codecs.base import Codec, ErrorFeedback
 from coterie.sync.codecs.sparse import ChunkTopK, RandomK, TopK
 from coterie.sync.collective_ops import AllReduce

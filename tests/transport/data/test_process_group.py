@@ -27,7 +27,7 @@ from coterie.errors import Aborted
 from coterie.sync.parser import parse
 from coterie.transport.control.channel import Inbox
 from coterie.transport.control.messages import Heartbeat, Membership, Stop
-from coterie.transport.data import gloo
+from coterie.transport.data import process_group as gloo
 from coterie.transport.data.process_group import PeerToPeerTransport
 from coterie.types import Layout, Message, StepContext
 

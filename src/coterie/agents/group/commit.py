@@ -17,7 +17,7 @@ from coterie.agents.group.member import GroupMember, RoundResult
 from coterie.agents.group.round_report import PendingReport
 from coterie.agents.runtime import effects
 from coterie.sync import fragments, large_vectors
-from coterie.sync.round_context import SyncResult
+from coterie.sync.exchange import SyncResult
 from coterie.sync.strategy import LocalContribution
 from coterie.transport.control.messages import DataWarning
 from coterie.types import Layout

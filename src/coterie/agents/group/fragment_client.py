@@ -17,7 +17,7 @@ from torch import Tensor
 from coterie.agents.group.commit import report_if_separate
 from coterie.agents.group.contribution import Contribution, RoundWork
 from coterie.agents.group.member import GroupMember, ServerParams
-from coterie.agents.group.server_channel import ANSWER_TIMEOUT_S, SERVER_CHANNEL
+from coterie.agents.group.served_group import ANSWER_TIMEOUT_S, SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
 from coterie.sync.parser import parse

@@ -28,8 +28,7 @@ from coterie.sync.parser import parse
 from coterie.sync.strategy import Strategy
 from coterie.tasks.base import MultiSourceTask
 from coterie.training.learned_buffers import LearnedBuffers
-from coterie.training.learner import ModelLearner
-from coterie.training.remarks import Remarks
+from coterie.training.learner import ModelLearner, Remarks
 from coterie.training.sample_order import sample_order_of
 from coterie.training.serialization import Concatenation, as_vector, bytes_of, state_parts
 from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file

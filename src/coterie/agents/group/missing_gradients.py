@@ -19,7 +19,7 @@ from coterie.agents.group.member import GroupMember
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
 from coterie.sync.collective_ops import Collective
-from coterie.sync.round_context import SyncResult
+from coterie.sync.exchange import SyncResult
 from coterie.types import Layout
 
 

@@ -11,8 +11,7 @@ from typing import Any
 from coterie.agents.group.async_params import AsyncParams
 from coterie.agents.group.fragment_merger import FragmentMerger
 from coterie.agents.group.round_aggregator import RoundAggregator
-from coterie.agents.group.served_group import ServedGroup
-from coterie.agents.group.server_channel import SERVER_CHANNEL
+from coterie.agents.group.served_group import SERVER_CHANNEL, ServedGroup
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CheckpointError, CoterieError
 from coterie.training.serialization import unpack_state

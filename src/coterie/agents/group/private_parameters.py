@@ -22,7 +22,7 @@ from coterie.agents.runtime import effects
 from coterie.leases import Lease, clip_spans, count_positions
 from coterie.sync import fragments
 from coterie.sync.collective_ops import Collective
-from coterie.sync.round_context import SyncResult
+from coterie.sync.exchange import SyncResult
 from coterie.tasks.base import MultiSourceTask
 from coterie.types import Layout
 

@@ -18,7 +18,7 @@ from coterie.agents.group.server_client import pull_params
 from coterie.agents.group.state_transfer import receive_state, send_state
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CoterieError
-from coterie.sync.round_context import SyncResult
+from coterie.sync.exchange import SyncResult
 from coterie.transport.control.messages import (
     GroupFormed,
     Membership,

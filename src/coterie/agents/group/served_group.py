@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from coterie.agents.group.server_channel import SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.errors import TrainingError
 from coterie.leases import Lease
@@ -22,6 +21,9 @@ from coterie.sync.strategy import Strategy
 from coterie.training.serialization import pack_state
 from coterie.transport.control.messages import GroupFormed, Membership, RoundReport
 from coterie.types import Layout, StepContext
+
+SERVER_CHANNEL = "server"
+ANSWER_TIMEOUT_S = 30.0  # of silence, until the server is asked again; it doubles each time
 
 
 @dataclass

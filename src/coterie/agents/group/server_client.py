@@ -14,11 +14,10 @@ from coterie.agents.group.contribution import Contribution
 from coterie.agents.group.fragment_client import merges_fragments, pull_fragments
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.missing_gradients import mark_missing, own_missing
-from coterie.agents.group.server_channel import ANSWER_TIMEOUT_S, SERVER_CHANNEL
+from coterie.agents.group.served_group import ANSWER_TIMEOUT_S, SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
-from coterie.sync.p2p_protocols import NoContributions
-from coterie.sync.round_context import SyncResult
+from coterie.sync.exchange import NoContributions, SyncResult
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.transport.control.messages import SERVER
 from coterie.types import StepContext

@@ -20,9 +20,8 @@ from coterie.agents.runtime import effects
 from coterie.errors import TrainingError
 from coterie.sync import large_vectors
 from coterie.sync.collective_ops import Collective
+from coterie.sync.exchange import NoContributions, RoundContext, SyncResult
 from coterie.sync.groups import Islands, Pipeline
-from coterie.sync.p2p_protocols import NoContributions
-from coterie.sync.round_context import RoundContext, SyncResult
 from coterie.types import Message
 
 AgreedResult = tuple[SyncResult, tuple[Any, ...]]  # and the strategy's memory after it

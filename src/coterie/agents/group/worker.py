@@ -41,7 +41,7 @@ from coterie.errors import Aborted, CoterieError
 from coterie.leases import Lease
 from coterie.runs.best_weights import BestScore
 from coterie.runs.file_data import FileData, copy_parts
-from coterie.sync.codecs.slices import is_large
+from coterie.sync.fragments import is_large
 from coterie.tracebacks import is_of_user_code
 from coterie.training.freed_memory import return_freed_memory
 from coterie.training.serialization import tensor_parts

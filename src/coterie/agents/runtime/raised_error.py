@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 import gc
+import threading
 import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import torch
 
 from coterie.agents.profiling.speed import fitting_fraction
-from coterie.errors import TrainingError, UserCodeError, quoted
+from coterie.errors import CoterieError, TrainingError, UserCodeError, quoted
 from coterie.machine.out_of_memory import is_out_of_memory
 from coterie.machine.torch_device import free_bytes
 from coterie.tasks.references import remedy_for
-from coterie.tracebacks import root_of, traceback_of
+from coterie.tracebacks import describe_error, root_of, traceback_of
 from coterie.training.learner import ModelLearner
 from coterie.training.user_loop import ScriptRaised
-from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised
+from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised, ScriptOutput
 
 MAX_REASON_CHARS, MAX_TRACEBACK_CHARS = 500, 20_000
+MAX_LINES = 40  # of a traceback, its last ones
+MAX_LINE_CHARS = 1000
 
 
 class AgentFailed(TrainingError):
@@ -65,3 +70,28 @@ def with_fitting_batch(
         device = "cuda"
     fraction = fitting_fraction(learner, batch, free_bytes(device))
     return message.model_copy(update={"fitting_fraction": fraction})
+
+
+@contextmanager
+def errors_on_screen(send: Callable[[ScriptOutput], None]) -> Iterator[None]:
+    """Send the traceback of each error that ends a thread, or this block, beside printing it."""
+
+    def show(error: BaseException) -> None:
+        for line in describe_error(error).splitlines()[-MAX_LINES:]:
+            send(ScriptOutput(text=line[:MAX_LINE_CHARS]))
+
+    def show_in_thread(details: threading.ExceptHookArgs) -> None:
+        print_error(details)
+        if details.exc_value is not None and details.exc_type is not SystemExit:
+            show(details.exc_value)
+
+    print_error, threading.excepthook = threading.excepthook, show_in_thread
+    try:
+        yield
+    except CoterieError:  # it says what is wrong by itself
+        raise
+    except Exception as error:
+        show(error)
+        raise
+    finally:
+        threading.excepthook = print_error

@@ -35,9 +35,7 @@ from coterie.errors import CheckpointError, KnowledgeUpdateError
 from coterie.knowledge.student import AuxiliaryLoss, StudentBatch
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.samples import device_of, eval_mode, to_device
-from coterie.training.finite_loss import finite_value
-from coterie.training.learner import LearnerSetup, ModelLearner
-from coterie.training.remarks import Remarks
+from coterie.training.learner import LearnerSetup, ModelLearner, Remarks, finite_value
 from coterie.training.sample_order import SampleOrder
 from coterie.training.serialization import copy_to_cpu, pack_state, tensor_parts, unpack_state
 from coterie.training.snapshot import MODEL_FILE

@@ -13,8 +13,7 @@ from coterie.agents.runtime import effects
 from coterie.errors import CoterieError
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.planner.partition.pipelines import pipeline_times_s
-from coterie.sync.exchange import Reduce
-from coterie.sync.round_context import Payload
+from coterie.sync.exchange import Payload, Reduce
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.data.in_memory import PendingCollective

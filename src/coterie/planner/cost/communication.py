@@ -21,10 +21,9 @@ from typing import TYPE_CHECKING
 
 from coterie.planner.partition import batch_shares
 from coterie.planner.partition.pipelines import pipeline_step_s
-from coterie.sync.exchange import Exchange, LinkSpeed, Reduce, bottleneck_speed
+from coterie.sync.exchange import Exchange, LinkSpeed, Payload, Reduce, bottleneck_speed
 from coterie.sync.fragments import buckets, split
 from coterie.sync.groups import Islands
-from coterie.sync.round_context import Payload
 from coterie.sync.transforms import EfficiencyPrior, Every, Transform
 from coterie.types import Layout
 from coterie.world import Device, Link, World

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from coterie.planner.cost.communication import BYTES_PER_VALUE, StrategyProfile
 from coterie.sync.codecs import ErrorFeedback
-from coterie.sync.codecs.slices import is_large
+from coterie.sync.fragments import is_large
 from coterie.sync.groups import Pipeline
 from coterie.sync.large_vectors import lands_in_place, reduces_whole
 from coterie.world import World

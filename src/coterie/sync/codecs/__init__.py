@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from coterie.sync.codecs.base import Codec, ErrorFeedback, Pack, Sketch
-from coterie.sync.codecs.eight_and_sixteen_bit import Bf16, Fp16, Int8, Stochastic
-from coterie.sync.codecs.four_bit import E3M0, Int4
 from coterie.sync.codecs.low_rank import PowerSGD
-from coterie.sync.codecs.one_bit import Sign
+from coterie.sync.codecs.quantization import E3M0, Bf16, Fp16, Int4, Int8, Sign, Stochastic
 from coterie.sync.codecs.sparse import ChunkTopK, RandomK, TopK
 
 __all__ = [

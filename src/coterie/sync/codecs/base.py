@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, cast
 
 from coterie.errors import StrategyError, TrainingError
-from coterie.sync.codecs.slices import is_large, slices
 from coterie.sync.collective_ops import Collective
+from coterie.sync.fragments import is_large, slices
 from coterie.sync.transforms import Memory, Transform
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ VALUE_PASS_NS = 1.0  # per value, to read two vectors and write a new one
 class Pack(Transform, abc.ABC):
     """Compresses updates: the transform right before the exchange.
 
-    >>> from coterie.sync.codecs.eight_and_sixteen_bit import Int8
+    >>> from coterie.sync.codecs.quantization import Int8
     >>> isinstance(Int8(), Pack), isinstance(ErrorFeedback(Int8()), Pack)
     (True, True)
     """
@@ -47,7 +47,7 @@ class Pack(Transform, abc.ABC):
 class Codec(Pack):
     """A pack without memory: it only encodes and decodes.
 
-    >>> from coterie.sync.codecs.eight_and_sixteen_bit import Fp16, Int8
+    >>> from coterie.sync.codecs.quantization import Fp16, Int8
     >>> Fp16().packet_bytes(10), Int8().packet_bytes(10)
     (20, 14)
     """
@@ -137,7 +137,7 @@ class ErrorFeedback(Pack):
     the residual of shape (N,) and the codec's own memory.
 
     >>> import torch
-    >>> from coterie.sync.codecs.eight_and_sixteen_bit import Int8
+    >>> from coterie.sync.codecs.quantization import Int8
     >>> from coterie.types import StepContext, Layout
     >>> feedback, wanted_N = ErrorFeedback(Int8(block=4)), torch.tensor([1.0, 0.3, -0.2, 0.0])
     >>> memory = feedback.init(Layout(("w",), ((4,),)), wanted_N)
@@ -200,7 +200,7 @@ class ErrorFeedback(Pack):
 def without_feedback(pack: Pack | None) -> Pack | None:
     """The codec or sketch of a pack, with or without error feedback around it.
 
-    >>> from coterie.sync.codecs.eight_and_sixteen_bit import Int8
+    >>> from coterie.sync.codecs.quantization import Int8
     >>> without_feedback(ErrorFeedback(Int8())), without_feedback(Int8())
     (Int8(), Int8())
     """

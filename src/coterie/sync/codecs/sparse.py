@@ -20,11 +20,10 @@ from coterie.sync.codecs.base import (
     all_finite,
     as_bytes,
     check_packet_size,
+    concatenate,
     from_bytes,
     raise_unless_finite,
 )
-from coterie.sync.codecs.bit_packing import MAX_BITS, arange_like, pack_bits, unpack_bits
-from coterie.sync.codecs.largest_values import block_peaks, largest_indices
 from coterie.sync.collective_ops import AllReduce, Collective
 from coterie.sync.former_names import accepts_former
 from coterie.sync.transforms import Memory, is_count, is_number
@@ -37,6 +36,11 @@ if TYPE_CHECKING:
 
 MAX_INDEXABLE_VALUES = 2**31  # by an int32
 COST_PER_HALVING = 0.12  # prior; see `_sparse_efficiency`
+BLOCK = 8  # values whose maximum is checked before they are
+SLAB = 2**18  # values that stay in the cache while they are read again
+MAXIMA_PER_VALUE = 3  # maxima that set the threshold, for each value wanted
+WORD_BYTES = 4  # a code spans at most these
+MAX_BITS = 25  # of a code, which may start at any bit of the first byte
 
 
 @dataclass(frozen=True, repr=False)
@@ -317,3 +321,128 @@ def _rank_groups(num: int) -> Iterator[slice]:
     while start < num:
         yield slice(start, min(stop, num))
         start, stop = stop, 2 * stop
+
+
+def _slabs(values_N: Tensor) -> Iterator[tuple[int, Tensor]]:
+    """The vector in slabs (R, B) that fit the cache, each with its first index."""
+    size = values_N.numel()
+    step = SLAB if values_N.device.type == "cpu" else max(BLOCK, size - size % BLOCK)
+    even = size - size % BLOCK
+    for start in range(0, even, step):
+        yield start, values_N[start : min(start + step, even)].view(BLOCK, -1)
+    if even < size:
+        yield even, values_N[even:].view(1, -1)
+
+
+def block_peaks(values_N: Tensor) -> list[Tensor]:
+    """The largest magnitude of each block, slab by slab; NaN where a block holds one.
+
+    >>> import torch
+    >>> block_peaks(torch.tensor([1.0, -3.0]))
+    [tensor([1., 3.])]
+    """
+    # Two reductions that read the slab twice are faster than one over stored magnitudes.
+    return [slab_RB.amax(0).maximum(slab_RB.amin(0).neg_()) for _, slab_RB in _slabs(values_N)]
+
+
+def largest_indices(values_N: Tensor, peaks: list[Tensor], num: int) -> Tensor:
+    """The indices of the `num` largest magnitudes, of shape (K,); of equal ones the lowest.
+
+    >>> import torch
+    >>> values_N = torch.tensor([1.0, -3.0, 3.0, 2.0])
+    >>> largest_indices(values_N, block_peaks(values_N), 2)
+    tensor([1, 2])
+    """
+    floor = _magnitude_floor(concatenate(peaks, values_N), num)
+    indices = _indices_above(values_N, peaks, floor)
+    if indices.numel() < num:  # at least `num` reach the floor: the others equal it
+        return concatenate(
+            [indices, _indices_equal_to(values_N, floor, num - indices.numel())], indices
+        )
+    magnitude = values_N.index_select(0, indices).abs_()
+    kth_magnitude = magnitude.kthvalue(indices.numel() - num + 1).values
+    larger = indices[magnitude > kth_magnitude]
+    return concatenate(
+        [larger, indices[magnitude == kth_magnitude][: num - larger.numel()]], indices
+    )
+
+
+def _magnitude_floor(peak_B: Tensor, num: int) -> Tensor:
+    """A high magnitude that at least `num` values reach.
+
+    The `num`-th largest maximum of disjoint groups of values is one, however values are spread.
+    Maxima are combined first, because selecting among few is faster.
+    """
+    if peak_B.numel() < num:
+        return peak_B.new_zeros(()) - 1  # fewer blocks than values wanted: consider all values
+    num_folds = max(1, peak_B.numel() // (MAXIMA_PER_VALUE * num))
+    folded = peak_B[: peak_B.numel() // num_folds * num_folds].view(num_folds, -1).amax(0)
+    return folded.kthvalue(folded.numel() - num + 1).values
+
+
+def _indices_above(values_N: Tensor, peaks: list[Tensor], floor: Tensor) -> Tensor:
+    """The indices of magnitudes above the floor, in rising order."""
+    found = [peaks[0][:0].long()]
+    for (start, slab_RB), peak_B in zip(_slabs(values_N), peaks, strict=True):
+        candidates = (peak_B > floor).nonzero().flatten()
+        row, column = (slab_RB.index_select(1, candidates).abs_() > floor).nonzero().unbind(1)
+        found.append(
+            candidates.index_select(0, column).add_(row, alpha=slab_RB.shape[1]).add_(start)
+        )
+    return concatenate(found, found[0])
+
+
+def _indices_equal_to(values_N: Tensor, floor: Tensor, num: int) -> Tensor:
+    """The first `num` indices of magnitudes equal to the floor, in rising order."""
+    found = [values_N[:0].long()]
+    for start, slab_RB in _slabs(values_N):
+        missing = num - sum(part.numel() for part in found)
+        if missing <= 0:
+            break
+        found.append((slab_RB.flatten().abs() == floor).nonzero().flatten()[:missing] + start)
+    return concatenate(found, found[0])
+
+
+def arange_like(like: Tensor, num: int) -> Tensor:
+    """0, 1, … num − 1, of the integer dtype of `like`."""
+    return like.new_ones(num).cumsum(0).sub_(1).to(like)
+
+
+def pack_bits(codes_CK: Tensor, width: int) -> Tensor:
+    """Codes of `width` bits, lowest first, end to end in (C, P) bytes; spare bits are zero.
+
+    >>> import torch
+    >>> pack_bits(torch.tensor([[1, 2, 3]]), width=4)
+    tensor([[33,  3]], dtype=torch.uint8)
+    """
+    num = codes_CK.shape[1]
+    first_byte_K, shift_K = _code_offsets(codes_CK, width, num)
+    shifted_CK = codes_CK.long() << shift_K
+    packed_CP = shifted_CK.new_zeros((len(codes_CK), -(-num * width // 8) + WORD_BYTES))
+    for byte in range(WORD_BYTES):  # no two codes share a bit, so they can be added
+        part_CK = shifted_CK >> 8 * byte & 255
+        packed_CP.scatter_add_(1, (first_byte_K + byte).expand_as(part_CK), part_CK)
+    return packed_CP[:, :-WORD_BYTES].byte()
+
+
+def unpack_bits(packed_CP: Tensor, width: int, num: int) -> Tensor:
+    """The (C, K) codes packed by `pack_bits`, as int64.
+
+    >>> import torch
+    >>> unpack_bits(torch.tensor([[33, 3]], dtype=torch.uint8), width=4, num=3)
+    tensor([[1, 2, 3]])
+    """
+    rows, num_bytes = packed_CP.shape
+    padded_CP = packed_CP[:0].long().new_zeros((rows, num_bytes + WORD_BYTES))
+    padded_CP[:, :num_bytes] = packed_CP
+    first_byte_K, shift_K = _code_offsets(padded_CP, width, num)
+    words_CK = padded_CP.index_select(1, first_byte_K)
+    for byte in range(1, WORD_BYTES):
+        words_CK += padded_CP.index_select(1, first_byte_K + byte) << 8 * byte
+    return (words_CK >> shift_K) & ((1 << width) - 1)
+
+
+def _code_offsets(like: Tensor, width: int, num: int) -> tuple[Tensor, Tensor]:
+    """The first byte of each code, and its bit offset there."""
+    bit_K = arange_like(like.long(), num) * width
+    return bit_K >> 3, bit_K & 7

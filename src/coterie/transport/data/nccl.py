@@ -13,10 +13,10 @@ from typing import Any
 
 import psutil
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
-from coterie.transport.data.gloo import c10d
-
+c10d: Any = dist  # torch has no types for the stores and groups used here
 CONNECT_TIMEOUT_S = 30.0  # members that have failed wait in Gloo meanwhile
 # Read once by torch and NCCL, when they connect first.
 ENVIRONMENT = {

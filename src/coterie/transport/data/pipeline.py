@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from coterie.errors import Aborted, JobError
 from coterie.transport.control.channel import Inbox
-from coterie.transport.data.gloo import (
+from coterie.transport.data.process_group import (
     NO_LIMIT,
     GroupBuilder,
     call_interruptibly,

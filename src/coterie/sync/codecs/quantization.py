@@ -1,0 +1,681 @@
+"""The common part of block-wise codecs: one scale for each block, one code for each value.
+
+A packet is the scales, then the codes of a few bits each; the last block may be shorter. A vector
+is processed in slabs that fit the cache, so that main memory is read once and written once; the
+result does not depend on their size.
+Legend of shape suffixes: N values of the update, K blocks, B values of a block.
+"""
+
+from __future__ import annotations
+
+import abc
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, ClassVar
+
+from coterie.errors import StrategyError
+from coterie.sync.codecs.base import (
+    Codec,
+    as_bytes,
+    check_packet_size,
+    from_bytes,
+    raise_unless_finite,
+)
+from coterie.sync.transforms import TINY, is_count
+
+if TYPE_CHECKING:
+    import torch
+    from torch import Tensor
+
+    from coterie.types import StepContext
+
+CPU_SLAB = 1 << 19  # values: 2 MB of float32 stay in cache, and calls cost little beside them
+GPU_SLAB = 1 << 24  # values: kernel launches cost more than memory
+BITS_PER_BYTE = 8  # a slab starts at a whole byte, whatever the width of a code
+FP16_MAX = 65504.0
+BF16_MAX = 2.0**128 - 2.0**120
+INT8_MAX = 127
+MAX_INT8_PEAK = 3.4e38  # 127 rounded steps of its 127th stay finite
+DITHER = 2.0**-16  # of a step, for each unit of a random int16
+INT4_MAX = 7
+INT4_ZERO = 8  # a code is its level plus 8, and so unsigned
+SCALE_BYTES = 2  # one bfloat16
+MAX_PEAK = 3.37e38  # finite in float32 after the scale is rounded up to a bfloat16
+ROUND_UP = 1 + 2**-8  # before rounding to the nearest bfloat16, which is then not smaller
+E3M0_LEVELS = 7  # 2^-6 … 1; the eighth magnitude is zero
+MANTISSA_BITS = 23
+E3M0_BIAS = 127 - E3M0_LEVELS  # exponent field of float32 for a magnitude of zero
+SIGN_BIT = 8  # the highest bit of a code
+
+
+def slabs(like_N: Tensor, block: int) -> Iterator[slice]:
+    """Cut a vector into slabs of whole blocks; the last may end in a shorter one.
+
+    >>> import torch
+    >>> [part.stop for part in slabs(torch.zeros(1_000_000), 1024)]
+    [524288, 1000000]
+    """
+    num, alignment = like_N.numel(), math.lcm(block, BITS_PER_BYTE)
+    target_size = CPU_SLAB if like_N.device.type == "cpu" else GPU_SLAB
+    size = max(1, target_size // alignment) * alignment
+    return (slice(start, min(start + size, num)) for start in range(0, num, size))
+
+
+def pack_codes(codes_N: Tensor, width: int) -> Tensor:
+    """Pack N bytes that hold codes of `width` bits (1, 2, 4 or 8): ceil(N · width / 8) bytes.
+
+    Neighbours are joined pair by pair until a byte is full.
+
+    >>> import torch
+    >>> pack_codes(torch.tensor([1, 0, 15], dtype=torch.uint8), 4)
+    tensor([ 1, 15], dtype=torch.uint8)
+    """
+    byte_dtype, pair_dtype = codes_N[:0].byte().dtype, codes_N[:0].short().dtype
+    codes_N = codes_N.view(byte_dtype)
+    padded_size = -(-codes_N.numel() * width // BITS_PER_BYTE) * BITS_PER_BYTE // width
+    if padded_size > codes_N.numel():
+        padded = codes_N.new_zeros(padded_size)
+        padded[: codes_N.numel()] = codes_N
+        codes_N = padded
+    while width < BITS_PER_BYTE:
+        pairs = codes_N.view(pair_dtype)
+        codes_N = (pairs >> (BITS_PER_BYTE - width)).bitwise_or_(pairs).byte()
+        width *= 2
+    return codes_N
+
+
+def unpack_codes(packed: Tensor, width: int, num: int) -> Tensor:
+    """The N = `num` codes of `width` bits that `pack_codes` packed, one in each byte.
+
+    >>> import torch
+    >>> unpack_codes(pack_codes(torch.tensor([1, 0, 1], dtype=torch.uint8), 1), 1, 3)
+    tensor([1, 0, 1], dtype=torch.uint8)
+    """
+    byte_dtype = packed.dtype
+    current_width = BITS_PER_BYTE
+    while current_width > width:
+        current_width //= 2
+        pairs = packed.short()
+        mask = 0x0101 * ((1 << current_width) - 1)
+        packed = (
+            (pairs << (BITS_PER_BYTE - current_width))
+            .bitwise_or_(pairs)
+            .bitwise_and_(mask)
+            .view(byte_dtype)
+        )
+    return packed[:num]
+
+
+def peaks(blocks_KB: Tensor) -> Tensor:
+    """The largest absolute value of each block, (K,); NaN where there is one.
+
+    >>> import torch
+    >>> peaks(torch.tensor([[1.0, -3.0], [0.0, 2.0]]))
+    tensor([3., 2.])
+    """
+    return blocks_KB.amax(1).maximum(blocks_KB.amin(1).neg_())
+
+
+def bfloat16_dtype(like: Tensor) -> torch.dtype:
+    """The dtype bfloat16, taken from a tensor.
+
+    >>> import torch
+    >>> bfloat16_dtype(torch.zeros(1))
+    torch.bfloat16
+    """
+    return like[:0].bfloat16().dtype
+
+
+class Blockwise(Codec):
+    """A codec of one scale for each block and one code for each value; a value is level · scale.
+
+    >>> from coterie.sync.codecs.quantization import Int8
+    >>> isinstance(Int8(), Blockwise)
+    True
+    """
+
+    block: int
+
+    def __post_init__(self) -> None:
+        if not is_count(self.block):
+            raise StrategyError(
+                f"expected blocks of at least one value, found {self}; "
+                f"write for example {type(self).__name__}(block=1024)"
+            )
+
+    def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
+        """The packet of K scales and N codes."""
+        num, block = delta_N.numel(), self._block_size(delta_N.numel())
+        packed = as_bytes(delta_N[:0]).new_empty(self.packet_bytes(num))
+        header_bytes = self._header_bytes(num)
+        scales_K, codes = (
+            packed[:header_bytes].view(self._scale_dtype(delta_N)),
+            packed[header_bytes:],
+        )
+        scratch = delta_N[:0].float()
+        for slab in slabs(delta_N, block):
+            blocks_KB, scratch = _as_blocks(delta_N[slab], block, scratch)
+            peak_K = self._block_magnitudes(blocks_KB, slab.stop - slab.start)
+            raise_unless_finite(bool(peak_K.isfinite().all()), self)
+            block_range = slice(slab.start // block, -(-slab.stop // block))
+            scale_K1 = scales_K[block_range].copy_(self._scale(peak_K))[:, None].float()
+            codes_N = self._quantize(blocks_KB, scale_K1, ctx).flatten()[: slab.stop - slab.start]
+            self._write_codes(codes_N, codes, slab)
+        return packed
+
+    def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
+        """Each code's level times its block's scale."""
+        num, block = like_N.numel(), self._block_size(like_N.numel())
+        check_packet_size(packed, self.packet_bytes(num))
+        header_bytes, code_bits = self._header_bytes(num), self._code_bits()
+        scales_K = from_bytes(packed[:header_bytes], self._scale_dtype(like_N)).float()
+        out_N = like_N.new_empty(num)
+        for slab in slabs(like_N, block):
+            size, first_block = slab.stop - slab.start, slab.start // block
+            codes = packed[header_bytes + slab.start * code_bits // BITS_PER_BYTE :]
+            codes_N = unpack_codes(codes[: -(-size * code_bits // BITS_PER_BYTE)], code_bits, size)
+            values_N = self._dequantize(codes_N, out_N[slab])
+            num_whole_blocks = size // block
+            blocks_KB = values_N[: num_whole_blocks * block].view(num_whole_blocks, block)
+            blocks_KB.mul_(scales_K[first_block : first_block + num_whole_blocks, None])
+            values_N[num_whole_blocks * block :].mul_(
+                scales_K[first_block + num_whole_blocks : first_block + num_whole_blocks + 1]
+            )
+        return out_N
+
+    def packet_bytes(self, size: int) -> int:
+        """The codes, in whole bytes, and one scale for each block."""
+        return self._header_bytes(size) + -(-size * self._code_bits() // BITS_PER_BYTE)
+
+    def part(self, packed: Tensor, size: int, where: slice) -> Tensor:
+        """The scales and the codes of some blocks, which decode to the very same values."""
+        if self._code_bits() > BITS_PER_BYTE:
+            return super().part(packed, size, where)
+        num = where.stop - where.start
+        part_packet = packed.new_zeros(self.packet_bytes(num))
+        for target, first, stop in (
+            (0, self._header_bytes(where.start), self._header_bytes(min(where.stop, size))),
+            (
+                self._header_bytes(num),
+                self._header_bytes(size) + where.start * self._code_bits() // BITS_PER_BYTE,
+                self._header_bytes(size) - (-where.stop * self._code_bits() // BITS_PER_BYTE),
+            ),
+        ):
+            section = packed[first:stop]
+            part_packet[target : target + section.numel()] = section
+        return part_packet
+
+    @abc.abstractmethod
+    def _code_bits(self) -> int:
+        """Bits of a code: 1, 2, 4 or 8."""
+
+    @abc.abstractmethod
+    def _scale(self, peak_K: Tensor) -> Tensor:
+        """The scale to send, given the magnitude of each block."""
+
+    @abc.abstractmethod
+    def _quantize(self, blocks_KB: Tensor, scale_K1: Tensor, ctx: StepContext) -> Tensor:
+        """The code of each value, in any dtype; may write to the blocks."""
+
+    @abc.abstractmethod
+    def _dequantize(self, codes_N: Tensor, out_N: Tensor) -> Tensor:
+        """Write the level that each code (a byte) stands for into `out_N`, and return that."""
+
+    def _block_magnitudes(self, blocks_KB: Tensor, num: int) -> Tensor:
+        """The magnitude of each block, (K,), of `num` values followed by zeros.
+
+        It must be NaN or infinite if a value is.
+        """
+        return peaks(blocks_KB)
+
+    def _scale_bytes(self) -> int:
+        """Bytes of a scale: 4 for a float32, 2 for a bfloat16."""
+        return 4
+
+    def _scale_dtype(self, like: Tensor) -> torch.dtype:
+        return like[:0].float().dtype if self._scale_bytes() == 4 else bfloat16_dtype(like)
+
+    def _header_bytes(self, size: int) -> int:
+        """Bytes of all scales."""
+        return self._scale_bytes() * -(-size // self.block)
+
+    def _block_size(self, num: int) -> int:
+        """Values of a block, no more than there are."""
+        return max(1, min(self.block, num))
+
+    def _write_codes(self, codes_N: Tensor, codes: Tensor, slab: slice) -> None:
+        """Write a slab's codes to their position in the packet."""
+        code_bits, signed_dtype = self._code_bits(), codes[:0].char().dtype
+        if code_bits == BITS_PER_BYTE:
+            codes[slab].view(signed_dtype).copy_(codes_N)
+        else:
+            packed_codes = pack_codes(codes_N.to(signed_dtype), code_bits)
+            first_byte = slab.start * code_bits // BITS_PER_BYTE
+            codes[first_byte : first_byte + packed_codes.numel()] = packed_codes
+
+
+def _as_blocks(values_N: Tensor, block: int, scratch: Tensor) -> tuple[Tensor, Tensor]:
+    """A float32 copy of the values, padded with zeros to (K, B), and the buffer that holds it.
+
+    One buffer serves all slabs, because freed memory returns to the system and new memory is slow.
+    """
+    num = values_N.numel()
+    padded_size = -(-num // block) * block
+    if scratch.numel() < padded_size:
+        scratch = scratch.new_empty(padded_size)
+    scratch[:num].copy_(values_N)
+    scratch[num:padded_size].zero_()
+    return scratch[:padded_size].view(-1, block), scratch
+
+
+@dataclass(frozen=True, repr=False)
+class Fp16(Codec):
+    """Send each value as a 16-bit float: half the bytes; values beyond ±65504 saturate.
+
+    Micikevicius et al. 2018, Mixed Precision Training. Values below 3e-8 become zero: wrap it in
+    ErrorFeedback where updates are that small.
+
+    >>> import torch
+    >>> from coterie.types import StepContext
+    >>> delta_N = torch.tensor([1.0, -2.5, 1e6])
+    >>> Fp16().decode(Fp16().encode(delta_N, StepContext()), delta_N, StepContext())
+    tensor([ 1.0000e+00, -2.5000e+00,  6.5504e+04])
+    """
+
+    pack_ns: ClassVar[float] = 0.6
+    unpack_ns: ClassVar[float] = 1.8
+
+    def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
+        """The packet of N 16-bit floats."""
+        return _cast_to_packet(delta_N, delta_N[:0].half().dtype, FP16_MAX, self)
+
+    def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
+        """The values as they were rounded."""
+        return _cast_from_packet(packed, like_N[:0].half().dtype, like_N)
+
+    def packet_bytes(self, size: int) -> int:
+        """Two bytes for each value."""
+        return 2 * size
+
+    def bound(self, norm: float | None) -> float | None:
+        """Twice the norm: a value just above 3e-8, half of the smallest step, doubles."""
+        return None if norm is None else 2 * norm
+
+    def keeps(self) -> float:
+        """Prior: 16-bit pseudo-gradients lost nothing (OpenDiLoCo, 2024)."""
+        return 0.999
+
+
+@dataclass(frozen=True, repr=False)
+class Bf16(Codec):
+    """Send each value as a bfloat16: half the bytes, float32's range, three digits less.
+
+    Kalamkar et al. 2019, A Study of BFLOAT16 for Deep Learning Training. Only the last
+    0.4 % of float32's range saturates. See Stochastic(16) for unbiased rounding.
+
+    >>> import torch
+    >>> from coterie.types import StepContext
+    >>> delta_N = torch.tensor([1.0, -2.5, 1e-30])
+    >>> Bf16().decode(Bf16().encode(delta_N, StepContext()), delta_N, StepContext())
+    tensor([ 1.0000e+00, -2.5000e+00,  9.9840e-31])
+    """
+
+    pack_ns: ClassVar[float] = 0.8
+    unpack_ns: ClassVar[float] = 1.8
+
+    def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
+        """The packet of N bfloat16 values."""
+        return _cast_to_packet(delta_N, bfloat16_dtype(delta_N), BF16_MAX, self)
+
+    def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
+        """The values as they were rounded."""
+        return _cast_from_packet(packed, bfloat16_dtype(like_N), like_N)
+
+    def packet_bytes(self, size: int) -> int:
+        """Two bytes for each value."""
+        return 2 * size
+
+    def bound(self, norm: float | None) -> float | None:
+        """A value moves by at most 1/256 of itself."""
+        return None if norm is None else norm * (1 + 2**-8)
+
+    def keeps(self) -> float:
+        """Prior: as Fp16, with less precision but more range."""
+        return 0.999
+
+
+@dataclass(frozen=True, repr=False)
+class Int8(Blockwise):
+    """Send each value in 127ths of the largest in its block: about a quarter of the bytes.
+
+    Dettmers et al. 2022, 8-bit Optimizers via Block-wise Quantization. A packet is the float32
+    steps of the blocks (a 127th of their maxima), then one int8 for each value.
+
+    >>> import torch
+    >>> from coterie.types import StepContext
+    >>> delta_N = torch.tensor([1.0, 0.5, -0.25, 0.0, 100.0])
+    >>> Int8(block=4).decode(Int8(block=4).encode(delta_N, StepContext()), delta_N, StepContext())
+    tensor([  1.0000,   0.5039,  -0.2520,   0.0000, 100.0000])
+    """
+
+    block: int = 1024
+    pack_ns: ClassVar[float] = 0.8
+    unpack_ns: ClassVar[float] = 2.2
+
+    def bound(self, norm: float | None) -> float | None:
+        """A value moves by at most 1/254 of its block's largest: norm · (1 + √block / 254)."""
+        return None if norm is None else norm * (1 + math.sqrt(self.block) / (2 * INT8_MAX))
+
+    def keeps(self) -> float:
+        """Prior: 8-bit pseudo-gradients cost next to nothing (INTELLECT-1, 2024)."""
+        return 0.995
+
+    def _code_bits(self) -> int:
+        return 8
+
+    def _scale(self, peak_K: Tensor) -> Tensor:
+        return _int8_step(peak_K)
+
+    def _quantize(self, blocks_KB: Tensor, scale_K1: Tensor, ctx: StepContext) -> Tensor:
+        return blocks_KB.mul_(scale_K1.reciprocal()).round_()
+
+    def _dequantize(self, codes_N: Tensor, out_N: Tensor) -> Tensor:
+        return _dequantize_int8(codes_N, out_N)
+
+
+@dataclass(frozen=True, repr=False)
+class Stochastic(Blockwise):
+    """Round up or down at random, without bias, to 8, 4 or 16 bits.
+
+    Alistarh et al. 2017, QSGD. 8 and 4 bits are the packets of Int8 and Int4, 16 bits is a
+    bfloat16 (`block` is then unused). The probability of rounding up is the remainder as a share
+    of a step, to 2^-17. It is drawn from `ctx.generator`, one for each member: means over many
+    members are then more exact than with rounding to nearest. Four bits need short blocks:
+    Stochastic(4, 64).
+
+    >>> import torch
+    >>> from coterie.types import StepContext
+    >>> delta_N = torch.full((10_000,), 0.3)
+    >>> delta_N[0] = 7.0  # the step of 4 bits is then about 1
+    >>> ctx = StepContext(generator=torch.Generator().manual_seed(0))
+    >>> codec = Stochastic(4, block=10_000)
+    >>> round(float(codec.decode(codec.encode(delta_N, ctx), delta_N, ctx)[1:].mean()), 1)
+    0.3
+    """
+
+    bits: int = 8
+    block: int = 1024
+    pack_ns: ClassVar[float] = 2.3
+    unpack_ns: ClassVar[float] = 2.3
+
+    def __post_init__(self) -> None:
+        if isinstance(self.bits, bool) or self.bits not in (4, 8, 16):
+            raise StrategyError(
+                f"expected 4, 8 or 16 bits, found {self}; write for example Stochastic(8)"
+            )
+        super().__post_init__()
+
+    def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
+        """The packet of K steps and N codes, or of N bfloat16 values."""
+        if self.bits != 16:
+            return super().encode(delta_N, ctx)
+        packed = as_bytes(delta_N[:0]).new_empty(self.packet_bytes(delta_N.numel()))
+        out_N = packed.view(delta_N[:0].short().dtype)
+        for slab in slabs(delta_N, 1):
+            slab_N = _clamp_finite(delta_N[slab], BF16_MAX, self)
+            bits_N = slab_N.view(delta_N[:0].int().dtype)
+            # The random lower half carries over with a probability equal to the remainder.
+            bits_N.add_(_random_int16(slab_N, ctx.generator)).add_(1 << 15)
+            out_N[slab].copy_(bits_N.bitwise_right_shift_(16))
+        return packed
+
+    def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
+        """The values as they were rounded."""
+        if self.bits != 16:
+            return super().decode(packed, like_N, ctx)
+        return _cast_from_packet(packed, bfloat16_dtype(like_N), like_N)
+
+    def packet_bytes(self, size: int) -> int:
+        """As Int8, as Int4, or two bytes for each value."""
+        return 2 * size if self.bits == 16 else super().packet_bytes(size)
+
+    def bound(self, norm: float | None) -> float | None:
+        """A value moves by less than a step, twice as far as when rounding to nearest."""
+        if norm is None:
+            return None
+        if self.bits == 16:
+            return norm * (1 + 2**-7)
+        num_levels = INT8_MAX if self.bits == 8 else INT4_MAX / (1 + 2**-6)  # as Int4.bound
+        return norm * (1 + math.sqrt(self.block) / num_levels)
+
+    def keeps(self) -> float:
+        """Prior: slightly below rounding to nearest, which has less noise."""
+        return {16: 0.999, 8: 0.99, 4: 0.95}[self.bits]
+
+    def _code_bits(self) -> int:
+        return self.bits
+
+    def _scale(self, peak_K: Tensor) -> Tensor:
+        return _int8_step(peak_K) if self.bits == 8 else int4_step(peak_K)
+
+    def _scale_bytes(self) -> int:
+        return 4 if self.bits == 8 else SCALE_BYTES
+
+    def _quantize(self, blocks_KB: Tensor, scale_K1: Tensor, ctx: StepContext) -> Tensor:
+        max_level, zero_code = (INT8_MAX, 0) if self.bits == 8 else (INT4_MAX, INT4_ZERO)
+        dither_KB = _random_int16(blocks_KB.flatten(), ctx.generator).view(blocks_KB.shape).float()
+        blocks_KB.mul_(scale_K1.reciprocal()).add_(dither_KB, alpha=DITHER)
+        return (
+            blocks_KB.add_(0.5 + DITHER / 2).floor_().clamp_(-max_level, max_level).add_(zero_code)
+        )
+
+    def _dequantize(self, codes_N: Tensor, out_N: Tensor) -> Tensor:
+        return (_dequantize_int8 if self.bits == 8 else dequantize_int4)(codes_N, out_N)
+
+
+def _int8_step(peak_K: Tensor) -> Tensor:
+    # The lower limit avoids 0/0 for a block of zeros, and an infinite reciprocal.
+    return peak_K.clamp_max_(MAX_INT8_PEAK).div_(INT8_MAX).clamp_min_(TINY)
+
+
+def _dequantize_int8(codes_N: Tensor, out_N: Tensor) -> Tensor:
+    return out_N.copy_(codes_N.view(codes_N[:0].char().dtype))
+
+
+def _random_int16(like_N: Tensor, generator: torch.Generator | None) -> Tensor:
+    """N uniform int16 values, four from each draw of 64 bits."""
+    words = like_N[:0].long().new_empty(-(-like_N.numel() // 4))
+    words.random_(-(2**63), None, generator=generator)
+    return words.view(like_N[:0].short().dtype)[: like_N.numel()]
+
+
+def _clamp_finite(values_N: Tensor, largest: float, codec: Codec) -> Tensor:
+    """A float32 copy of the values within ±largest; TrainingError for NaN and infinity."""
+    slab_N = values_N.to(values_N[:0].float().dtype, copy=True)
+    raise_unless_finite(bool(peaks(slab_N[None]).isfinite().all()), codec)
+    return slab_N.clamp_(-largest, largest)
+
+
+def _cast_to_packet(values_N: Tensor, dtype: torch.dtype, largest: float, codec: Codec) -> Tensor:
+    """The packet of a vector in another dtype; values beyond `largest` saturate."""
+    out_N = values_N.new_empty(values_N.numel(), dtype=dtype)
+    for slab in slabs(values_N, 1):
+        out_N[slab].copy_(_clamp_finite(values_N[slab], largest, codec))
+    return as_bytes(out_N)
+
+
+def _cast_from_packet(packed: Tensor, dtype: torch.dtype, like_N: Tensor) -> Tensor:
+    """The values in a packet, in the dtype of `like_N`."""
+    size = like_N[:0].to(dtype).element_size()
+    check_packet_size(packed, size * like_N.numel())
+    out_N = like_N.new_empty(like_N.numel())
+    for slab in slabs(like_N, 1):
+        out_N[slab].copy_(from_bytes(packed[size * slab.start : size * slab.stop], dtype))
+    return out_N
+
+
+@dataclass(frozen=True, repr=False)
+class Int4(Blockwise):
+    """Send each value in 7ths of the largest in its block: about an eighth of the bytes.
+
+    Dettmers & Zettlemoyer 2023, The Case for 4-bit Precision (block-wise linear codes). A packet
+    is the bfloat16 steps of the blocks, then two codes in each byte. Wrap it in ErrorFeedback.
+
+    >>> import torch
+    >>> from coterie.types import StepContext
+    >>> delta_N = torch.tensor([7.0, 2.2, -1.1, 0.0])
+    >>> codec = Int4(block=4)
+    >>> codec.decode(codec.encode(delta_N, StepContext()), delta_N, StepContext()).round(decimals=1)
+    tensor([ 7.,  2., -1.,  0.])
+    """
+
+    block: int = 64
+    pack_ns: ClassVar[float] = 1.4
+    unpack_ns: ClassVar[float] = 2.3
+
+    def bound(self, norm: float | None) -> float | None:
+        """A value moves by at most half a step: norm · (1 + 1.02 · √block / 14)."""
+        if norm is None:
+            return None
+        return norm * (1 + (1 + 2**-6) * math.sqrt(self.block) / (2 * INT4_MAX))
+
+    def keeps(self) -> float:
+        """Prior: close to Int8."""
+        return 0.99
+
+    def _code_bits(self) -> int:
+        return 4
+
+    def _scale_bytes(self) -> int:
+        return SCALE_BYTES
+
+    def _scale(self, peak_K: Tensor) -> Tensor:
+        return int4_step(peak_K)
+
+    def _quantize(self, blocks_KB: Tensor, scale_K1: Tensor, ctx: StepContext) -> Tensor:
+        return blocks_KB.mul_(scale_K1.reciprocal()).round_().add_(INT4_ZERO)
+
+    def _dequantize(self, codes_N: Tensor, out_N: Tensor) -> Tensor:
+        return dequantize_int4(codes_N, out_N)
+
+
+@dataclass(frozen=True, repr=False)
+class E3M0(Blockwise):
+    """Send each value as a sign and the nearest power of two, 2^-6 … 1 of its block's largest.
+
+    Douillard et al. 2025, Streaming DiLoCo with Overlapping Communication (4-bit floats of one
+    sign, three exponent and no mantissa bits). Values nearest to 2^-7 or less become zero. A
+    value moves by at most a third of itself, small or large: Int4 is more exact for large values,
+    this for small ones. A packet is the bfloat16 maxima of the blocks, then two codes in each byte.
+
+    >>> import torch
+    >>> from coterie.types import StepContext
+    >>> delta_N = torch.tensor([1.0, 0.3, -0.02, 0.001])
+    >>> codec = E3M0(block=4)
+    >>> codec.decode(codec.encode(delta_N, StepContext()), delta_N, StepContext()).round(decimals=3)
+    tensor([ 1.0000,  0.2500, -0.0160,  0.0000])
+    """
+
+    block: int = 64
+    pack_ns: ClassVar[float] = 1.7
+    unpack_ns: ClassVar[float] = 2.5
+
+    def bound(self, norm: float | None) -> float | None:
+        """A value grows by at most a third: from 3/4 of a power of two to all of it."""
+        return None if norm is None else norm * 4 / 3
+
+    def keeps(self) -> float:
+        """Prior: 4-bit pseudo-gradients cost no quality (Streaming DiLoCo, 2025)."""
+        return 0.985
+
+    def _code_bits(self) -> int:
+        return 4
+
+    def _scale_bytes(self) -> int:
+        return SCALE_BYTES
+
+    def _scale(self, peak_K: Tensor) -> Tensor:
+        return peak_K.mul_(ROUND_UP).clamp_(TINY, MAX_PEAK)
+
+    def _quantize(self, blocks_KB: Tensor, scale_K1: Tensor, ctx: StepContext) -> Tensor:
+        bits_KB = blocks_KB.div_(scale_K1).view(blocks_KB[:0].int().dtype)
+        sign_KB = (bits_KB >> 28).bitwise_and_(SIGN_BIT)
+        # After adding half a mantissa, the exponent is that of the nearest power of two.
+        half_mantissa = 1 << (MANTISSA_BITS - 1)
+        bits_KB.bitwise_and_(0x7FFFFFFF).add_(half_mantissa).bitwise_right_shift_(MANTISSA_BITS)
+        return bits_KB.sub_(E3M0_BIAS).clamp_min_(0).bitwise_or_(sign_KB)
+
+    def _dequantize(self, codes_N: Tensor, out_N: Tensor) -> Tensor:
+        sign_N = codes_N.int()
+        bits_N = sign_N.bitwise_and(SIGN_BIT - 1).bitwise_left_shift_(MANTISSA_BITS)
+        bits_N.bitwise_or_(sign_N.bitwise_and_(SIGN_BIT).bitwise_left_shift_(28))
+        # An exponent field of zero is the number zero; other magnitudes start above it.
+        return out_N.copy_(bits_N.view(codes_N[:0].float().dtype).mul_(2.0**E3M0_BIAS))
+
+
+def int4_step(peak_K: Tensor) -> Tensor:
+    """The step of 4-bit codes, (K,): a 7th of the peak, before rounding to a bfloat16.
+
+    >>> import torch
+    >>> float(int4_step(torch.tensor([7.0])).bfloat16())
+    1.0
+    """
+    return peak_K.clamp_max_(MAX_PEAK / ROUND_UP).mul_(ROUND_UP / INT4_MAX).clamp_min_(TINY)
+
+
+def dequantize_int4(codes_N: Tensor, out_N: Tensor) -> Tensor:
+    """The levels −7 … 7 of 4-bit codes, written to `out_N`.
+
+    >>> import torch
+    >>> dequantize_int4(torch.tensor([1, 8, 15], dtype=torch.uint8), torch.zeros(3))
+    tensor([-7.,  0.,  7.])
+    """
+    return out_N.copy_(codes_N.view(codes_N[:0].char().dtype).sub(INT4_ZERO))
+
+
+@dataclass(frozen=True, repr=False)
+class Sign(Blockwise):
+    """Send each value as its sign, in one bit, times the mean absolute value of its block.
+
+    Seide et al. 2014, 1-Bit Stochastic Gradient Descent; Karimireddy et al. 2019, Error Feedback
+    Fixes SignSGD; Tang et al. 2021, 1-bit Adam. Wrap it in ErrorFeedback: without, it does not
+    converge in general. A packet is the float32 means of the blocks, then eight signs in each
+    byte. Zero counts as positive; a block of zeros stays zero.
+
+    >>> import torch
+    >>> from coterie.types import StepContext
+    >>> delta_N = torch.tensor([1.0, -3.0, 2.0, 0.0, 0.0])
+    >>> Sign(block=4).decode(Sign(block=4).encode(delta_N, StepContext()), delta_N, StepContext())
+    tensor([ 1.5000, -1.5000,  1.5000,  1.5000,  0.0000])
+    """
+
+    block: int = 1024
+    pack_ns: ClassVar[float] = 1.6
+    unpack_ns: ClassVar[float] = 2.1
+
+    def bound(self, norm: float | None) -> float | None:
+        """The norm: √B times the mean absolute value of B values never exceeds their norm."""
+        return norm
+
+    def keeps(self) -> float:
+        """Prior: 1-bit Adam (2021) needed no more samples, but only after an exact warm-up."""
+        return 0.9
+
+    def _code_bits(self) -> int:
+        return 1
+
+    def _block_magnitudes(self, blocks_KB: Tensor, num: int) -> Tensor:
+        block = blocks_KB.shape[1]
+        mean_K = blocks_KB.abs().div_(block).sum(1)  # divided first: a sum may overflow
+        mean_K[-1:].mul_(block / (num - (mean_K.numel() - 1) * block))
+        return mean_K
+
+    def _scale(self, peak_K: Tensor) -> Tensor:
+        return peak_K
+
+    def _quantize(self, blocks_KB: Tensor, scale_K1: Tensor, ctx: StepContext) -> Tensor:
+        return blocks_KB.ge(0)
+
+    def _dequantize(self, codes_N: Tensor, out_N: Tensor) -> Tensor:
+        return out_N.copy_(codes_N).mul_(2).sub_(1)
