@@ -19,9 +19,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from coterie.agents.separate.acting.step_rows import rows_of
-from coterie.agents.separate.acting.tables import TabularStudent
-from coterie.agents.separate.make_student import make_student
+from coterie.agents.separate.acting.tables import TabularStudent, rows_of
+from coterie.agents.separate.learner_slot import make_student
 from coterie.agents.separate.transfer_settings import make_exchange_rules, make_transfer_methods
 from coterie.config.job import parse_job
 from coterie.knowledge import KnowledgeExchange, MemoryUpdateStore

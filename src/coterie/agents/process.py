@@ -40,8 +40,8 @@ from coterie.errors import (
     TrainingError,
     quoted,
 )
+from coterie.machine.addresses import address_towards
 from coterie.machine.cpu_quota import make_cores_reader
-from coterie.machine.local_address import address_towards
 from coterie.machine.parent_process import ProcessWatchdog
 from coterie.machine.resources import granted_cores
 from coterie.machine.torch_device import best_device

@@ -26,7 +26,7 @@ from coterie.cli.output import (
     find_run,
 )
 from coterie.errors import JobError
-from coterie.machine.listen_address import MAX_PORT
+from coterie.machine.addresses import MAX_PORT
 from coterie.runs.event_text import EventCallback
 from coterie.runs.liveness import mark_alive
 

@@ -25,7 +25,7 @@ from coterie.deploy.kubernetes.training import Training, runs_claim
 from coterie.deploy.needs import Needs
 from coterie.deploy.output_folder import Files, write_folder
 from coterie.errors import JobError
-from coterie.machine.listen_address import parse_join_address
+from coterie.machine.addresses import parse_join_address
 from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.stored_weights import normalize_step
 from coterie.serving.source import Source

@@ -27,7 +27,7 @@ from coterie.cli.output import (
 )
 from coterie.cli.train import ResumeFromOption, ResumeOption, find_resume_path
 from coterie.errors import JobError
-from coterie.machine.local_address import LOOPBACK_HOSTS
+from coterie.machine.addresses import LOOPBACK_HOSTS
 from coterie.runs.event_text import Event
 
 if TYPE_CHECKING:

@@ -18,8 +18,7 @@ from coterie.cli.containers import is_listening, wait_until
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, RunsFolder, command_output
 from coterie.errors import JobError, JoinError
-from coterie.machine.listen_address import parse_join_address
-from coterie.machine.local_address import address_towards
+from coterie.machine.addresses import address_towards, parse_join_address
 from coterie.machine.torch_import import import_torch
 
 if TYPE_CHECKING:
@@ -180,7 +179,7 @@ def _read_key(text_or_path: str | None) -> Path | JoinKey:
 
 def _check_access(endpoint: str, key: Path | JoinKey, name: str, waits: bool) -> None:
     """Check the key before torch is loaded, which takes long."""
-    from coterie.machine.local_address import address_towards
+    from coterie.machine.addresses import address_towards
     from coterie.transport.control import channel
     from coterie.transport.control.keys import JoinKey
 

@@ -26,7 +26,7 @@ from coterie.cli.output import (
 )
 from coterie.cli.serve_options import ServeOptions, ServeSession
 from coterie.errors import JobError
-from coterie.machine.local_address import LOOPBACK_HOSTS
+from coterie.machine.addresses import LOOPBACK_HOSTS
 from coterie.runs.find_run import is_run
 
 if TYPE_CHECKING:

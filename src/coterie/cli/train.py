@@ -30,7 +30,7 @@ from coterie.cli.output import (
     screen_factory,
 )
 from coterie.errors import CoterieError, JobError
-from coterie.machine.local_address import LOOPBACK_HOSTS
+from coterie.machine.addresses import LOOPBACK_HOSTS
 from coterie.runs.event_text import Event, EventCallback
 from coterie.tracebacks import split_traceback
 

@@ -125,7 +125,7 @@ def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
 
 def _reachable_address(listen: str) -> str:
     """This machine's address, unless the job has one that others reach."""
-    from coterie.machine.local_address import LOOPBACK_HOSTS, local_address
+    from coterie.machine.addresses import LOOPBACK_HOSTS, local_address
 
     host, _, port = listen.rpartition(":")
     if host not in (*LOOPBACK_HOSTS, "0.0.0.0", "*"):

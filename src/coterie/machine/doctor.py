@@ -20,7 +20,7 @@ from typing import Any, Literal
 
 import psutil
 
-from coterie.machine.listen_address import parse_listen_address
+from coterie.machine.addresses import parse_listen_address
 from coterie.machine.resources import Gpu, MachineResources, achieved_cores, read_resources
 from coterie.machine.throttle import can_throttle
 

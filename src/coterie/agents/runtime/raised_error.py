@@ -13,8 +13,7 @@ import torch
 
 from coterie.agents.profiling.speed import fitting_fraction
 from coterie.errors import CoterieError, TrainingError, UserCodeError, quoted
-from coterie.machine.out_of_memory import is_out_of_memory
-from coterie.machine.torch_device import free_bytes
+from coterie.machine.torch_device import free_bytes, is_out_of_memory
 from coterie.tasks.references import remedy_for
 from coterie.tracebacks import describe_error, root_of, traceback_of
 from coterie.training.learner import ModelLearner

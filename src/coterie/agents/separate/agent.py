@@ -19,8 +19,7 @@ from coterie.agents.separate.affinity_probe import (
     AffinityProbe,
     can_teach,
 )
-from coterie.agents.separate.learner_slot import LearnerSlot, Messages
-from coterie.agents.separate.make_student import make_student
+from coterie.agents.separate.learner_slot import LearnerSlot, Messages, make_student
 from coterie.agents.separate.task_learner import TaskStudent
 from coterie.agents.separate.transfer_settings import (
     MeteredUpdateStore,

@@ -1,4 +1,4 @@
-"""One learner of an agent with separate tasks: its share of the time, and what it reported."""
+"""Builds the learner for a separate task, and tracks its share of the agent's time."""
 
 from __future__ import annotations
 
@@ -6,12 +6,24 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from coterie.agents.separate.acting.networks import NetworkStudent, OffPolicyStudent
+from coterie.agents.separate.acting.student import ActingStudent
+from coterie.agents.separate.acting.tables import TabularStudent
 from coterie.agents.separate.affinity_probe import AffinityProbe
-from coterie.agents.separate.task_learner import TaskStudent
+from coterie.agents.separate.task_learner import StudentSettings, TaskStudent
 from coterie.config.best_metric import BestMetric
+from coterie.config.job import Job
+from coterie.config.knowledge import KnowledgeSettings
+from coterie.config.task_specs import SeparateSpec
 from coterie.knowledge.exchange import KnowledgeExchange
 from coterie.runs.best_weights import BestScore, best_file
 from coterie.runs.limits import RecentLoss
+from coterie.tasks.multi_agent import IPPO
+from coterie.tasks.reinforcement import PPO
+from coterie.tasks.reinforcement.base import ReinforcementTask
+from coterie.tasks.reinforcement.replay_task import ReplayTask
+from coterie.tasks.reinforcement.table_task import QLearning
+from coterie.training.learner import LearnerSetup
 from coterie.training.serialization import tensor_parts
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import DataWarning, WireMessage
@@ -88,3 +100,39 @@ class LearnerSlot:
         if not parts:
             return []
         return [*split_file(self.student.num_steps, best_file(self.student.task), *parts)]
+
+
+def make_student(
+    job: Job, name: str, setup: LearnerSetup, sharing: KnowledgeSettings | None
+) -> TaskStudent:
+    """An untrained learner of a job, ready for the tests that `sharing` asks for."""
+    assert isinstance(job.task, SeparateSpec)
+    task = job.task.students[name]
+    held_out = sharing.held_out if sharing and sharing.acceptance == "held-out" else 0.0
+    num_recent = sharing.every_steps * job.batch if sharing else 0
+    test_steps = sharing.test_steps if sharing else 0
+    settings = StudentSettings(
+        name,
+        task,
+        job.batch,
+        job.seed,
+        held_out,
+        tuple(job.task.tasks[task].classes or ()),
+        plays_tests=bool(held_out or (sharing and "policies" in sharing.transfer_methods)),
+        num_recent=num_recent,
+        test_steps=num_recent // 2 if test_steps == "auto" else test_steps,
+    )
+    return _student_class(setup.task)(setup, settings)
+
+
+def _student_class(task: object) -> type[TaskStudent]:
+    match task:
+        case QLearning():
+            return TabularStudent
+        case ReplayTask():
+            return OffPolicyStudent
+        case PPO(is_recurrent=False) if not isinstance(task, IPPO):
+            return NetworkStudent
+        case ReinforcementTask():
+            return ActingStudent
+    return TaskStudent

@@ -15,11 +15,11 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.agents.user_loop.gradient_clipping import Clip, take_over_clipping
-from coterie.agents.user_loop.loader_proxy import LoaderProxy
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
-from coterie.agents.user_loop.optimizer_proxy import (
+from coterie.agents.user_loop.proxies import (
     GradientVersions,
+    LoaderProxy,
     OptimizerProxy,
     gradient_versions,
 )

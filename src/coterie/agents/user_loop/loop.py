@@ -26,7 +26,7 @@ from coterie.agents.user_loop.handoff import (
     ThreadHandoff,
 )
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights, split_batch
-from coterie.agents.user_loop.optimizer_proxy import (
+from coterie.agents.user_loop.proxies import (
     GradientVersions,
     OptimizerProxy,
     gradient_versions,

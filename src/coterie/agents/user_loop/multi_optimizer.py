@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.user_loop.loop import ScriptLoop
-from coterie.agents.user_loop.optimizer_proxy import (
+from coterie.agents.user_loop.proxies import (
     GradientVersions,
     OptimizerProxy,
     gradient_versions,

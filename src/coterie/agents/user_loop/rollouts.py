@@ -11,7 +11,7 @@ from typing import Any, cast
 
 from torch.utils.data import DataLoader
 
-from coterie.agents.user_loop.optimizer_proxy import OptimizerProxy
+from coterie.agents.user_loop.proxies import OptimizerProxy
 from coterie.errors import JobError
 
 

@@ -46,8 +46,7 @@ from coterie.config.job import Job
 from coterie.config.trackers import tracker_names
 from coterie.errors import CoterieError, JobError, TrainingError, quoted
 from coterie.machine.cpu_quota import make_cores_reader
-from coterie.machine.out_of_memory import is_out_of_memory
-from coterie.machine.torch_device import fork_random_state
+from coterie.machine.torch_device import fork_random_state, is_out_of_memory
 from coterie.tracebacks import describe_error
 from coterie.training.learner import ModelLearner
 from coterie.training.random_state import repeatable

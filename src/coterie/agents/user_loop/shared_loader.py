@@ -18,10 +18,10 @@ import torch
 from torch.utils.data import DataLoader, SequentialSampler
 
 from coterie.agents.user_loop.handoff import StartWorker
-from coterie.agents.user_loop.loader_proxy import LoaderProxy
 from coterie.agents.user_loop.loop import ScriptLoop
 from coterie.agents.user_loop.micro_batches import split_batch
 from coterie.agents.user_loop.prefetch import BatchFetcher, fetch_batch
+from coterie.agents.user_loop.proxies import LoaderProxy
 from coterie.errors import JobError
 from coterie.tasks.loss_weights import script_weight
 from coterie.tasks.passes import Streamed

@@ -17,7 +17,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, RandomSampler, SequentialSampler
 
-from coterie.agents.user_loop.loader_proxy import LoaderProxy
 from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.multi_optimizer import (
     JointStep,
@@ -25,6 +24,7 @@ from coterie.agents.user_loop.multi_optimizer import (
     SharedOptimizerPart,
     optimizers_of,
 )
+from coterie.agents.user_loop.proxies import LoaderProxy
 from coterie.agents.user_loop.schedules import find_schedulers
 from coterie.agents.user_loop.summed_loss import Reduction
 from coterie.errors import JobError

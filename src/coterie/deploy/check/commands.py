@@ -18,8 +18,7 @@ from coterie.deploy.check.references import Namespace
 from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.manifest_yaml import Fields
 from coterie.errors import CoterieError, JobError
-from coterie.machine.listen_address import parse_join_address, parse_listen_address
-from coterie.machine.local_address import LOOPBACK_HOSTS
+from coterie.machine.addresses import LOOPBACK_HOSTS, parse_join_address, parse_listen_address
 from coterie.transport.control.key_files import make_key_files
 
 FILE_OPTIONS = ("path", "key", "token_file", "tls_cert", "tls_key")

@@ -30,7 +30,7 @@ from coterie.engines.ray.placement import (
     plan_placements,
 )
 from coterie.errors import JobError, JoinError
-from coterie.machine.local_address import LOOPBACK_HOSTS, local_address
+from coterie.machine.addresses import LOOPBACK_HOSTS, local_address
 from coterie.machine.resources import granted_cores, visible_gpus
 
 AccessReply = Literal["accepted", "refused", "silent"]

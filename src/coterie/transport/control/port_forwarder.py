@@ -12,7 +12,7 @@ import threading
 from contextlib import suppress
 
 from coterie.errors import JobError
-from coterie.machine.listen_address import parse_listen_address
+from coterie.machine.addresses import parse_listen_address
 from coterie.transport.control.greeting import (
     SIGNATURE_BYTES,
     is_for_server,

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.agents.separate.make_student import make_student
+from coterie.agents.separate.learner_slot import make_student
 from coterie.agents.separate.transfer_settings import make_exchange_rules, make_transfer_methods
 from coterie.config.job import parse_job
 from coterie.knowledge import KnowledgeExchange

@@ -1,22 +1,27 @@
-"""A learner with a table of values, which shares that table or its transitions.
+"""A tabular learner that shares its Q-table or its transitions.
 
-Legend of shape suffixes: S states, A choices, E entries (S × A).
+Transitions are sent as rows of 13 bytes, and equal transitions share a row. A move is one number
+that encodes the state, the action, the next state and whether the episode has ended.
+
+Shape suffixes: S states, A actions, E entries (S × A), K rows, T transitions.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 
-from coterie.agents.separate.acting.step_rows import rows_of, steps_of
 from coterie.agents.separate.acting.student import ActingStudent
 from coterie.agents.separate.task_learner import StudentSettings
-from coterie.tasks.reinforcement.table_collector import TableCollector
+from coterie.errors import KnowledgeUpdateError
+from coterie.knowledge.experience_sharing import MAX_REPEATS, PRIORITY, REPEATS
+from coterie.tasks.reinforcement.table_collector import Step, TableCollector
 from coterie.training.learner import LearnerSetup
 
 
@@ -68,3 +73,55 @@ class TabularStudent(ActingStudent):
     def restore(self, kept: Any) -> None:
         self.place(kept[0])
         self.place_visits(kept[1])
+
+
+MOVES, REWARDS = "moves", "rewards"
+
+
+def rows_of(
+    steps: Sequence[Step],
+    errors: Sequence[float],
+    table_shape: tuple[int, ...],
+    max_repeats: int = MAX_REPEATS,
+) -> dict[str, Tensor]:
+    """Equal steps share a row, whose priority is the sum of the sizes of their errors."""
+    sizes_by_step: dict[Step, list[float]] = {}
+    for step, error in zip(steps, errors, strict=True):
+        sizes_by_step.setdefault(step, []).append(abs(error))
+    rows = [
+        (step, sizes[first : first + max_repeats])
+        for step, sizes in sizes_by_step.items()
+        for first in range(0, len(sizes), max_repeats)
+    ]
+    states_K, choices_K, rewards_K, *outcomes = np.reshape([step for step, _ in rows], (-1, 5)).T
+    parts = [part_K.astype(np.int64) for part_K in (states_K, choices_K, *outcomes)]
+    return {
+        MOVES: torch.tensor(np.ravel_multi_index(parts, _move_shape(table_shape))),
+        REWARDS: torch.tensor(rewards_K, dtype=torch.float32),
+        REPEATS: torch.tensor([len(sizes) for _, sizes in rows], dtype=torch.uint8),
+        PRIORITY: torch.tensor([sum(sizes) for _, sizes in rows]),
+    }
+
+
+def steps_of(rows: Mapping[str, Tensor], table_shape: tuple[int, ...]) -> Iterator[Step]:
+    """The steps that rows stand for; KnowledgeUpdateError for those of a larger table.
+
+    Repeats are spread evenly: one after the other, they would make a table forget the other
+    outcomes of their choice.
+    """
+    moves_K, repeats_K = rows[MOVES].numpy(), rows[REPEATS].long().numpy()
+    shape = _move_shape(table_shape)
+    if ((moves_K < 0) | (moves_K >= math.prod(shape))).any():
+        raise KnowledgeUpdateError(f"expected moves among {shape[0]:,} states, found others")
+    states_K, choices_K, reached_K, is_over_K = np.unravel_index(moves_K, shape)
+    columns = (states_K, choices_K, rows[REWARDS].numpy(), reached_K, is_over_K == 1)
+    steps = list(zip(*(column_K.tolist() for column_K in columns), strict=True))
+    row_T = np.arange(len(steps)).repeat(repeats_K)
+    repeat_T = np.arange(len(row_T)) - (repeats_K.cumsum() - repeats_K)[row_T]
+    order_T = ((repeat_T + 0.5) / repeats_K[row_T]).argsort(kind="stable")
+    return (steps[row] for row in row_T[order_T].tolist())
+
+
+def _move_shape(table_shape: tuple[int, ...]) -> tuple[int, ...]:
+    num_states, num_choices = table_shape
+    return num_states, num_choices, num_states, 2

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import socket
+
 import pytest
 
-from coterie.errors import JobError
-from coterie.machine.listen_address import parse_join_address, parse_listen_address
+from coterie.errors import JobError, JoinError
+from coterie.machine import addresses as local_address
+from coterie.machine.addresses import address_towards, parse_join_address, parse_listen_address
 
 INVALID = {
     "no port": ("192.0.2.7", "expected HOST:PORT with a port of"),
@@ -39,3 +42,17 @@ def test_nobody_can_connect_to_all_addresses_or_a_free_port():
     for address in ("*:7000", "lab:0"):
         with pytest.raises(JobError, match=r"a port of 1\.\.65535"):
             parse_join_address(address)
+
+
+def test_an_unknown_host_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(peer: tuple[str, int]) -> str:
+        raise socket.gaierror(-2, "Name or service not known")
+
+    monkeypatch.setattr(local_address, "local_address", fail)
+    with pytest.raises(JoinError, match="at lab:7000, found none: Name or service not known; use"):
+        address_towards("lab:7000")
+
+
+def test_an_address_without_a_port_is_refused() -> None:
+    with pytest.raises(JobError, match="expected HOST:PORT"):
+        address_towards("lab")

@@ -1,9 +1,9 @@
-"""A base for objects that a script holds in place of its optimizer."""
+"""Base classes for the objects that a script holds in place of its optimizer and DataLoader."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, ClassVar
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -37,3 +37,19 @@ class OptimizerProxy(NeedsUnscaledGradients, Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load it into the optimizer."""
         self._inner.load_state_dict(state_dict)
+
+
+class LoaderProxy:
+    """Reads and sets public attributes, such as `collate_fn`, on the wrapped DataLoader."""
+
+    _loader: Any
+    _own_attributes: ClassVar[tuple[str, ...]] = ()  # public, but stored on the wrapper
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name.startswith("_") or name in self._own_attributes:
+            super().__setattr__(name, value)
+        else:
+            setattr(self._loader, name, value)

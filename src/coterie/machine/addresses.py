@@ -1,10 +1,11 @@
-"""Parses HOST:PORT: where a coordinator listens, and where agents find one."""
+"""Parses HOST:PORT addresses, and finds the address at which other machines reach this one."""
 
 from __future__ import annotations
 
 import re
+import socket
 
-from coterie.errors import JobError
+from coterie.errors import JobError, JoinError
 
 MAX_PORT = (1 << 16) - 1
 
@@ -52,3 +53,33 @@ def _parse(address: str, ports: range, advice: str, no_host: str = "") -> tuple[
             f"{advice}"
         )
     return host, int(port)
+
+
+LOOPBACK_HOSTS = ("127.0.0.1", "localhost")
+UNUSED_ADDRESS = ("192.0.2.1", 9)  # no machine has it (RFC 5737): the default route leads there
+
+
+def local_address(peer: tuple[str, int] = UNUSED_ADDRESS) -> str:
+    """This machine's address on the route to a peer; OSError if there is no route. Sends nothing.
+
+    >>> local_address(("127.0.0.1", 9))
+    '127.0.0.1'
+    """
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect(peer)
+        return str(probe.getsockname()[0])
+
+
+def address_towards(endpoint: str) -> str:
+    """This machine's address on the route to a coordinator; JoinError if there is none.
+
+    >>> address_towards("127.0.0.1:7000")
+    '127.0.0.1'
+    """
+    try:
+        return local_address(parse_join_address(endpoint))
+    except OSError as error:
+        raise JoinError(
+            f"expected a way to the coordinator at {endpoint}, found none: "
+            f"{error.strerror or error}; use the address that the run printed"
+        ) from error
