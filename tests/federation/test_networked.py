@@ -9,6 +9,7 @@ from coterie.errors import JoinError
 from coterie.federation import networked
 from coterie.federation.connection import FederationConnection
 from coterie.federation.messages import Receipt, Train
+from coterie.federation.networked import load_or_make_guest_keys
 from coterie.federation.roster import Expected, Roster, Wait
 from coterie.federation.terms import Terms
 from coterie.transport.control.channel import check_join_key
@@ -99,3 +100,13 @@ def test_a_silent_guest_is_lost_and_returns_with_its_next_sign_of_life(host, mon
 def test_an_agent_is_told_to_bring_data(host):
     with pytest.raises(JoinError, match="add --data"):
         host.result_of(lambda: check_join_key(host.endpoint, host.key, "pi", 60))
+
+
+def test_guests_are_added_removed_and_given_new_keys_while_others_keep_theirs(tmp_path):
+    secret, before = load_or_make_guest_keys(tmp_path, ["ann", "bob", "cy"])
+    (tmp_path / "bob.guest.key").unlink()
+    same_secret, after = load_or_make_guest_keys(tmp_path, ["ann", "bob", "di"])
+    assert (same_secret, after["ann"]) == (secret, before["ann"])
+    assert after.keys() == {"ann", "bob", "di"}
+    assert len({*before.values(), *after.values()}) == 5
+    assert {path.stat().st_mode & 0o077 for path in tmp_path.iterdir()} == {0}

@@ -10,6 +10,7 @@ from torch.utils.data import TensorDataset
 import coterie
 from coterie.errors import CoterieError
 from coterie.federation.messages import SecureStep
+from coterie.federation.private_rounds import Suspects
 from coterie.runs import checkpoint
 from coterie.sync.privacy import mechanism
 from tests.support.federations import SmallFederation, net, samples, small_task
@@ -181,3 +182,16 @@ def test_a_shared_model_keeps_nothing_of_a_simulated_guest():
     federation = SmallFederation(model=remembering, privacy=GUEST)
     federation.play()
     assert federation.owner.weights(federation.state)["largest"] == 0
+
+
+@pytest.mark.parametrize("bad", ["a", "j", "ce", "abi"])
+def test_all_honest_guests_are_cleared_and_only_others_named(bad):
+    suspects, named, cleared = Suspects(), set(), set()
+    for _ in range(80):
+        cohort = suspects.admit(set("abcdefghij") - named, 5)
+        assert len(cohort) >= 5
+        if cohort & set(bad):
+            named.add(suspects.accuse(cohort))
+        else:
+            suspects.clear(cleared := cohort)
+    assert (named - {None}, cleared) == (set(bad), set("abcdefghij") - set(bad))

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import functools
 import math
+import random
 from collections import deque
+from collections.abc import Collection
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
@@ -24,7 +26,6 @@ from coterie.federation.messages import Receipt, Refusal, SecureStep, Update
 from coterie.federation.roster import Expected, Log, Wait, Waits
 from coterie.federation.rounds import PlainRounds, RoundResult, Rounds
 from coterie.federation.state import FederationState
-from coterie.federation.suspects import Suspects
 from coterie.federation.terms import num_clipped, summed_norm
 from coterie.federation.validation import check_update
 from coterie.sync.privacy.accountant import Releases, budget_of, check_one_round, noise_of
@@ -150,6 +151,39 @@ class NoisyRounds(_SummedRounds):
                 f"last {len(shares)} rounds, so the privacy budget was being spent on noise. Raise "
                 "`federation.deadline_s`, and continue with `--resume`."
             )
+
+
+class Suspects:
+    """All members of a spoiled sum are suspects, and all of a good one are cleared.
+
+    Cohorts take as few suspects as they need; once enough are cleared, one at a time.
+    """
+
+    def __init__(self) -> None:
+        self._names: set[str] = set()
+        self._was_spoiled = False
+        self._generator = random.Random(0)
+
+    def admit(self, candidates: Collection[str], num_needed: int) -> set[str]:
+        """Those from whom the next cohort is drawn."""
+        cleared, suspects = set(candidates) - self._names, sorted(self._names & set(candidates))
+        # None after a spoiled sum, so that the run goes on at least at every second try.
+        num = max(num_needed - len(cleared), 0 if self._was_spoiled else 1)
+        return cleared.union(self._generator.sample(suspects, min(num, len(suspects))))
+
+    def clear(self, members: Collection[str]) -> None:
+        """Their sum was good."""
+        self._names -= set(members)
+        self._was_spoiled = False
+
+    def accuse(self, members: Collection[str]) -> str | None:
+        """Their sum was spoiled; the only suspect among them, if there is just one."""
+        suspects, is_again = self._names & set(members), self._was_spoiled
+        self._was_spoiled = True
+        if len(suspects) == 1 and not is_again:
+            return suspects.pop()
+        self._names |= set(members)
+        return None
 
 
 class SecureRounds(_SummedRounds):

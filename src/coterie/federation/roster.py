@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Generator, Mapping
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, TypeVar
 
 from coterie.federation.messages import (
@@ -15,12 +16,47 @@ from coterie.federation.messages import (
     Refusal,
     decode,
 )
-from coterie.federation.reputation import Reputation
 
 MAX_EVENTS = 20  # about one guest in a round, so that it cannot fill the disk
 
 T = TypeVar("T")
 Log = Callable[..., object]  # takes the kind and fields of an event
+MAX_STRIKES = 3
+FORGIVEN_STRIKES = 0.25  # for each update that counts
+QUARANTINE_ROUNDS = 5  # the first time; each further one is twice as long
+
+
+@dataclass(frozen=True)
+class Reputation:
+    """Three refusals lead to quarantine; after it, on probation, a single one does.
+
+    >>> reputation = Reputation().refused().refused().refused()
+    >>> reputation.rounds_left
+    5
+    >>> for _ in range(5):
+    ...     reputation = reputation.after_round()
+    >>> reputation.refused().rounds_left, reputation.counted().refused().rounds_left
+    (10, 0)
+    """
+
+    strikes: float = 0.0
+    rounds_left: int = 0  # of quarantine
+    num_quarantines: int = 0
+
+    def refused(self) -> Reputation:
+        """After a message that no honest guest sends."""
+        if self.strikes + 1 < MAX_STRIKES:
+            return replace(self, strikes=self.strikes + 1)
+        num_rounds = QUARANTINE_ROUNDS << self.num_quarantines
+        return Reputation(MAX_STRIKES - 1, num_rounds, self.num_quarantines + 1)
+
+    def counted(self) -> Reputation:
+        """After an update that passed all checks."""
+        return replace(self, strikes=max(0.0, self.strikes - FORGIVEN_STRIKES))
+
+    def after_round(self) -> Reputation:
+        """After a round that it had to sit out."""
+        return replace(self, rounds_left=self.rounds_left - 1)
 
 
 class Wait(NamedTuple):

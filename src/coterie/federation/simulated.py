@@ -10,10 +10,20 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Any
 
+import torch
+
+from coterie.config.federation import Attack
 from coterie.errors import JobError, TrainingError
-from coterie.federation.attacks import tamper
+from coterie.federation.compression import Compression
 from coterie.federation.guest import Guest
-from coterie.federation.messages import FederationMessage, Notice, Train, encode
+from coterie.federation.messages import (
+    MAX_SAMPLES,
+    FederationMessage,
+    Notice,
+    Train,
+    Update,
+    encode,
+)
 from coterie.federation.owner import OwnerAgent, on_data
 from coterie.federation.private_guest import make_guest
 from coterie.federation.roster import Roster, Wait
@@ -25,6 +35,7 @@ from coterie.tasks.samples import resolve_dataset
 from coterie.training.state_guard import StateGuard, task_functions
 
 STEPS_PER_S = 100  # of a guest of speed 1
+STRENGTH = 10  # times the honest update: harmful, and too short to be refused
 
 
 def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[str, GuestData]:
@@ -147,3 +158,20 @@ class SimulatedLink:
                 num_steps = settings.num_steps(self.guests[name].task.num_train, batch)
                 done_s += num_steps / (STEPS_PER_S * self._simulation.speeds.get(name, 1.0))
             heapq.heappush(self._at_work, (done_s, next(self._numbers), name, request))
+
+
+def tamper(
+    attack: Attack, honest: FederationMessage, uploads: Compression, round_number: int
+) -> FederationMessage | None:
+    """Return what an attacker sends in place of an honest response, or None for nothing."""
+    if attack == "silent":
+        return None
+    if not isinstance(honest, Update) or not honest.payload:
+        return honest
+    update_N = uploads.decode(honest.payload, round_number)
+    if attack == "noise":
+        update_N = torch.randn_like(update_N) * update_N.square().mean().sqrt()
+    factor = {"nan": torch.nan, "huge-weight": -1}.get(attack, -STRENGTH)
+    claim = {"num_samples": MAX_SAMPLES} if attack == "huge-weight" else {}
+    payload, _ = uploads.encode(update_N * factor, round_number)
+    return honest.model_copy(update={"payload": payload, **claim})

@@ -10,7 +10,7 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.federation.reputation import Reputation
+from coterie.federation.roster import Reputation
 from coterie.training.serialization import pack_state, unpack_state
 
 

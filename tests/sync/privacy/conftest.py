@@ -5,4 +5,4 @@ import pytest
 
 @pytest.fixture
 def seeded(monkeypatch):
-    monkeypatch.setattr("coterie.sync.privacy.randomness.urandom", random.Random(0).randbytes)
+    monkeypatch.setattr("coterie.sync.privacy.mechanism.urandom", random.Random(0).randbytes)
