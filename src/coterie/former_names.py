@@ -106,6 +106,7 @@ ATTRIBUTES: Mapping[str, Renames] = {
     "PPO": _PPO,
     "ReinforcementTask": _DISCOUNT,
     "ReplayTask": _REPLAY,
+    "ScriptAgent": {"passes": "epochs", "tell": "report_loss"},
 }
 
 # Keys of job files, by the path of their section.

@@ -32,7 +32,7 @@ model = shop.net()
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 loader = DataLoader(shop.from_disk(512, 1.0), batch_size=64, shuffle=True)
 model, optimizer, loader = me.prepare(model, optimizer, loader)
-for epoch in me.passes(int(sys.argv[1])):
+for epoch in me.epochs(int(sys.argv[1])):
     for x, y in loader:
         loss = F.cross_entropy(model(x), y)
         loss.backward()

@@ -21,7 +21,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 2)
 model, optimizer, loader = me.prepare(model, optimizer, DataLoader(shop.from_disk(), 64))
 SCORES = [0.5, 0.946, 0.7, 0.944]
-for number in me.passes(4):
+for number in me.epochs(4):
     for inputs, targets in loader:
         torch.nn.functional.cross_entropy(model(inputs), targets).backward()
         optimizer.step()

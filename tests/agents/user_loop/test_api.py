@@ -17,6 +17,7 @@ import coterie
 from coterie.agents.user_loop import api
 from coterie.agents.user_loop.gradient_accumulation import AccumulatingLoader
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
+from coterie.agents.user_loop.script import GroupAgent
 from coterie.errors import CheckpointError, JobError
 from tests.support.stand_in_gpu import stand_in_gpu
 
@@ -67,10 +68,10 @@ def test_alone_no_step_calls_anything_of_ours(monkeypatch: pytest.MonkeyPatch) -
 def test_alone_the_only_agent_prints(capsys: pytest.CaptureFixture[str]) -> None:
     me = coterie.join()
     assert (me.is_first, me.should_stop, me.device) == (True, False, "cpu")
-    me.tell(0.5)
+    me.report_loss(0.5)
     me.print("loss", 0.5)
     assert capsys.readouterr().out == "loss 0.5\n"
-    assert list(me.passes(3)) == [0, 1, 2]
+    assert list(me.epochs(3)) == [0, 1, 2]
 
 
 def test_alone_gradients_are_clipped_before_every_step_from_then_on() -> None:
@@ -217,3 +218,11 @@ def test_alone_an_accumulating_loader_uses_a_new_collate_function() -> None:
     _, _, loader, _ = coterie.join().prepare(*things(), accumulate=2)
     loader.collate_fn = len
     assert list(loader) == [2, 2]
+
+
+def test_the_former_names_of_epochs_and_report_loss_work():
+    me = coterie.join()
+    assert list(me.passes(2)) == list(me.epochs(2)) == [0, 1]
+    assert type(me).tell is type(me).report_loss
+    assert GroupAgent.passes is GroupAgent.epochs
+    assert GroupAgent.tell is GroupAgent.report_loss

@@ -44,11 +44,11 @@ model, optimizer, loader = me.prepare(model, optimizer, DataLoader(pairs, batch_
 """
 LOOP = """
 num = 0
-for number in me.passes(int(sys.argv[1])):
+for number in me.epochs(int(sys.argv[1])):
     for x, y in loader:
         loss = torch.nn.functional.cross_entropy(model(x), y)
         loss.backward()
-        me.tell(loss)
+        me.report_loss(loss)
         optimizer.step()
         num += len(x)
     me.print("pass", number, num)
@@ -209,14 +209,14 @@ def test_a_batch_read_before_the_loop_is_still_learned(tmp_path: Path) -> None:
 def test_an_endless_loop_ends_with_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop, "MAX_LATE_EPOCHS", 3)
     orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
-    endless = LOOP.replace("for number in me.passes(int(sys.argv[1]))", "while number := 1")
+    endless = LOOP.replace("for number in me.epochs(int(sys.argv[1]))", "while number := 1")
     assert run(tmp_path, HEAD + endless, orders) == "the script ended"
     assert orders.kinds()[-1] == "goodbye"
 
 
 def test_scripts_agree_on_plain_values_at_each_place_of_an_epoch(tmp_path: Path) -> None:
     body = """
-for number in me.passes(2):
+for number in me.epochs(2):
     for x, y in loader:
         model(x).sum().backward()
         optimizer.step()
@@ -348,7 +348,7 @@ def test_a_file_with_a_scheduler_loads_without_one(tmp_path: Path) -> None:
 
 PLAIN_LOOP = """
 print("before")
-for number in me.passes(2):
+for number in me.epochs(2):
     for x, y in loader:
         loss = torch.nn.functional.cross_entropy(model(x), y)
         loss.backward()
@@ -455,7 +455,7 @@ me.print(loss.item())
 
 def test_an_error_without_a_batch_ends_that_agent_alone(tmp_path: Path) -> None:
     orders = Orders(STOP)  # not needed, or interrupted
-    run(tmp_path, HEAD + PASSES.format("me.passes(3)"), orders)
+    run(tmp_path, HEAD + PASSES.format("me.epochs(3)"), orders)
     unused, bye = orders.sent[-2:]
     assert isinstance(unused, ScriptEndedEarly)
     assert unused.reason == (
@@ -587,7 +587,7 @@ def trained_state(folder: Path, text: str) -> list[messages.StateChunk]:
 
 SAVE = "torch.save(model.state_dict(), sys.argv[2])\n"
 LEFT_OUT = messages.Membership(version=1, members=("agent-1",), store_endpoint="")
-RANGE_LOOP = LOOP.replace("me.passes(", "range(")
+RANGE_LOOP = LOOP.replace("me.epochs(", "range(")
 
 
 @pytest.mark.parametrize("body", [LOOP, RANGE_LOOP])

@@ -30,7 +30,7 @@ def loop(track="tensorboard"):
     model, sgd, loader = me.prepare(*things, accumulate=2)
     for number, batch in enumerate(loader):
         model(batch).sum().backward()
-        me.tell(number / 10)
+        me.report_loss(number / 10)
         sgd.step()
         sgd.zero_grad()
 

@@ -19,7 +19,7 @@ model = torch.nn.Linear(4, 1)
 loader = torch.utils.data.DataLoader(torch.eye(4).repeat(2, 1), batch_size=4)
 me = coterie.join(track="tensorboard")
 model, sgd, loader = me.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), loader)
-for epoch in me.passes(3):
+for epoch in me.epochs(3):
     for batch in loader:
         loss = model(batch).square().mean()
         loss.backward()

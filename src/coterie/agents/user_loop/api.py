@@ -30,6 +30,7 @@ from coterie.agents.user_loop.tracked_script import TrackedScript, open_run
 from coterie.agents.user_loop.wrappers import DeviceLoader, PreparedObjects
 from coterie.config.installed import installed_trackers
 from coterie.errors import CheckpointError, JobError
+from coterie.former_names import with_former_attributes
 from coterie.machine.torch_device import best_device
 from coterie.tasks.passes import Streamed
 from coterie.training.serialization import copy_to_cpu, pack_state, unpack_state
@@ -39,6 +40,7 @@ T = TypeVar("T")
 current_agent: ContextVar[Callable[[], ScriptAgent]] = ContextVar("current_agent")
 
 
+@with_former_attributes
 class ScriptAgent(ABC):
     """One agent, as its script uses it."""
 
@@ -61,7 +63,7 @@ class ScriptAgent(ABC):
         """Whether the run has ended, so that the script should end, too."""
 
     @abstractmethod
-    def tell(self, loss: Tensor | float) -> None:
+    def report_loss(self, loss: Tensor | float) -> None:
         """Report the loss of the current batch for the run's screen; this is optional."""
 
     @abstractmethod
@@ -151,7 +153,7 @@ class ScriptAgent(ABC):
         """Print a line on the run's screen; `end` counts where a script runs alone."""
 
     @abstractmethod
-    def passes(self, num: int) -> Iterator[int]:
+    def epochs(self, num: int) -> Iterator[int]:
         """The numbers of `num` epochs, from the current one of the other agents."""
 
     def rollouts(
@@ -251,10 +253,10 @@ class SingleAgent(ScriptAgent):
     _scores: SingleScores | None = None
     _trackers: Sequence[str] = ()
 
-    def tell(self, loss: Tensor | float) -> None:
+    def report_loss(self, loss: Tensor | float) -> None:
         """There is no screen to report to, but there may be trackers."""
         if isinstance(self._scores, TrackedScript):
-            self._scores.tell(loss)
+            self._scores.report_loss(loss)
 
     def _track(self, trackers: str | Sequence[str]) -> None:
         self._trackers = installed_trackers(trackers)
@@ -272,7 +274,7 @@ class SingleAgent(ScriptAgent):
         """Print it."""
         print(text, end=end, flush=True)
 
-    def passes(self, num: int) -> Iterator[int]:
+    def epochs(self, num: int) -> Iterator[int]:
         """All epochs."""
         return iter(range(num))
 

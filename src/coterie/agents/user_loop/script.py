@@ -152,7 +152,7 @@ class GroupAgent(ScriptAgent):
         status = self.status
         return ScriptStatus.IDLE if is_idle and status is ScriptStatus.CURRENT else status
 
-    def tell(self, loss: Tensor | float) -> None:
+    def report_loss(self, loss: Tensor | float) -> None:
         if self._loop is not None:
             self._loop.loss = loss.item() if isinstance(loss, Tensor) else loss
 
@@ -181,9 +181,9 @@ class GroupAgent(ScriptAgent):
         agreed: T = json.loads(self._context.execute(effects.ShareValue(key, text)))
         return agreed
 
-    def passes(self, num: int) -> Iterator[int]:
+    def epochs(self, num: int) -> Iterator[int]:
         if self._loop is None:
-            raise JobError("expected me.prepare before me.passes, found none; move it up")
+            raise JobError("expected me.prepare before me.epochs, found none; move it up")
         self._loop.end_peek()
         self._loop.num_epochs = self._loop.start_worker(self._start_worker)
         for number in range(self._loop.num_epochs, num):
@@ -202,7 +202,7 @@ class GroupAgent(ScriptAgent):
         return self._iterate_rollouts(loop, num)
 
     def _iterate_rollouts(self, loop: ScriptLoop, num: int) -> Iterator[tuple[int, int]]:
-        for number in self.passes(num):
+        for number in self.epochs(num):
             loop.enter_epoch(self._start_worker)
             while (steps := loop.next_batch()) is not None:
                 yield number, len(steps)

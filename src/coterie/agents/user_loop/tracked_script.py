@@ -62,7 +62,7 @@ class TrackedScript(SingleScores):
         open_run.callback(self._finish, prepared.uncompiled_model)
         open_run.enter_context(optimizer.register_step_post_hook(self._count_step))
 
-    def tell(self, loss: Tensor | float) -> None:
+    def report_loss(self, loss: Tensor | float) -> None:
         """Take this as the loss of the step, in place of what `backward` was called on."""
         self._told = SeenLoss()
         value = loss if isinstance(loss, Tensor) else torch.tensor(loss, dtype=torch.float64)
