@@ -20,9 +20,15 @@ import zmq.utils.monitor
 
 import coterie
 from coterie.errors import JobError, JoinError, TrainingError
-from coterie.transport.control import channel, handshake, sockets
+from coterie.transport.control import channel, handshake
 from coterie.transport.control.admission import Admission
-from coterie.transport.control.channel import ControlClient, ControlServer, Inbox, check_join_key
+from coterie.transport.control.channel import (
+    MAX_UNSENT_BYTES,
+    ControlClient,
+    ControlServer,
+    Inbox,
+    check_join_key,
+)
 from coterie.transport.control.encoding import MAX_FRAME_BYTES, BadMessage, encode
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import (
@@ -34,7 +40,6 @@ from coterie.transport.control.messages import (
     Stop,
     WhoAreYou,
 )
-from coterie.transport.control.sockets import MAX_UNSENT_BYTES
 from coterie.transport.data.relay import RelayServer, ServerTransport
 
 DEADLINE_S = 20.0  # bounds a test that hangs; none waits for it otherwise
@@ -49,7 +54,6 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Frequent heartbeats, and no lingering."""
     monkeypatch.setattr(channel, "HEARTBEAT_S", 0.01)
     monkeypatch.setattr(channel, "LINGER_MS", 0)
-    monkeypatch.setattr(sockets, "LINGER_MS", 0)
 
 
 @pytest.fixture
@@ -481,7 +485,7 @@ def test_a_connected_coordinator_may_answer_late(
 
 
 def test_a_wrong_key_is_noticed_within_two_seconds() -> None:
-    assert handshake.MAX_FAILURES * sockets.RECONNECT_MS < 2000
+    assert handshake.MAX_FAILURES * channel.RECONNECT_MS < 2000
 
 
 @pytest.mark.parametrize("kind", [zmq.DEALER, zmq.REQ, zmq.ROUTER])

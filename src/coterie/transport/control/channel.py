@@ -15,11 +15,14 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import zmq
+from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import JoinError, TrainingError
+from coterie.machine.borrowed_socket import borrowed_socket
 from coterie.runs.liveness import clear_mark, mark_alive
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.compatibility import incompatibility
@@ -31,7 +34,7 @@ from coterie.transport.control.encoding import (
     encode,
     encode_refusal,
 )
-from coterie.transport.control.handshake import Handshake
+from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import (
     HEARTBEAT_S,
@@ -44,28 +47,21 @@ from coterie.transport.control.messages import (
     Stop,
     WireMessage,
 )
-from coterie.transport.control.sockets import (
-    CLOSE_FRAME,
-    ENCRYPTION_BYTES,
-    LINGER_MS,
-    Dealer,
-    Listener,
-    Options,
-    limit_unsent_bytes,
-    open_outbox,
-)
+from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
 
-SOCKET_OPTIONS: Options = {
-    zmq.MAXMSGSIZE: MAX_FRAME_BYTES + ENCRYPTION_BYTES,
-    zmq.HEARTBEAT_TIMEOUT: 8000,
-    zmq.CONNECT_TIMEOUT: 1000,
-    zmq.SNDHWM: 0,
-}
+# ZeroMQ pings idle connections and reconnects without an answer: TCP alone would wait for minutes.
+PING_INTERVAL_MS, PING_TIMEOUT_MS, CONNECT_TIMEOUT_MS, RECONNECT_MS = 2000, 8000, 1000, 200
+LINGER_MS = 1000  # to send queued messages after closing
+ENCRYPTION_BYTES = 1 << 10  # at most, around a frame
+MAX_QUEUED_MESSAGES = 64  # received from one agent; it then waits before it sends more
+CLOSE_FRAME = b""  # no message has an empty frame
 REPEAT_S = 1.0  # between requests for a shared value
 COORDINATOR_TIMEOUT_S = 120.0  # without any message, after which an agent gives up
 CONNECT_TIMEOUT_S = 15.0  # without a connection, after which nothing is expected at an address
 
 _PROCESS_TOKEN = secrets.token_hex(8)  # identifies this process when it reconnects
+
+MAX_UNSENT_BYTES = 1 << 14
 
 
 class Inbox:
@@ -118,8 +114,9 @@ class ControlClient:
         self.last_received_s = time.monotonic()
         self.memory_bytes: Callable[[], int] = lambda: 0  # for heartbeats; 0 discloses nothing
         self._endpoint = endpoint
-        self._outgoing = open_outbox()
-        self._context = self._outgoing.context
+        self._context = _unbounded_context()
+        self._outgoing = self._context.socket(zmq.PUSH)
+        self._outgoing.bind("inproc://outgoing")
         self._send_lock = threading.Lock()  # ZeroMQ sockets are not thread-safe
         self._shared_values: dict[str, str] = {}
         self._has_shared_value = threading.Condition()
@@ -188,14 +185,17 @@ class ControlClient:
         self._context.destroy(linger=0)
 
     def _run(self, key: JoinKey, identity: str) -> None:
-        link = Dealer(
-            self._context, self._endpoint, key, identity, SOCKET_OPTIONS, limit_unsent_bytes
-        )
-        dealer, outgoing, handshakes = link.socket, link.outgoing, link.handshakes
+        dealer = self._make_socket(key, identity)
+        handshakes = HandshakeMonitor(dealer, on_connection=limit_unsent_bytes)
+        dealer.connect(f"tcp://{self._endpoint}")
+        outgoing = self._context.socket(zmq.PULL)
+        outgoing.connect("inproc://outgoing")
+        poller = zmq.Poller()
+        for source in (dealer, outgoing, handshakes.socket):
+            poller.register(source, zmq.POLLIN)
         next_heartbeat_s = self.last_received_s = time.monotonic()
         while True:
-            wait_ms = max(1, int(1000 * (next_heartbeat_s - time.monotonic())))
-            ready = dict(link.poller.poll(wait_ms))
+            ready = dict(poller.poll(max(1, int(1000 * (next_heartbeat_s - time.monotonic())))))
             if handshakes.socket in ready:
                 self._on_handshake(handshakes.read())
             if outgoing in ready:
@@ -214,6 +214,16 @@ class ControlClient:
                 self._check_silence()
         was_refused = bool(self.disconnect_reason) and not self._was_accepted
         dealer.close(linger=0 if was_refused else LINGER_MS)
+
+    def _make_socket(self, key: JoinKey, identity: str) -> zmq.Socket[bytes]:
+        dealer = self._context.socket(zmq.DEALER)
+        dealer.identity = identity.encode()
+        dealer.curve_serverkey = key.server_public
+        dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
+        dealer.heartbeat_ivl, dealer.heartbeat_timeout = PING_INTERVAL_MS, PING_TIMEOUT_MS
+        dealer.maxmsgsize = MAX_FRAME_BYTES + ENCRYPTION_BYTES
+        dealer.connect_timeout, dealer.reconnect_ivl = CONNECT_TIMEOUT_MS, RECONNECT_MS
+        return dealer
 
     def _computing_s(self) -> float:
         since_s = self.computing_since_s
@@ -307,15 +317,31 @@ def check_join_key(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> 
         )
 
 
-class ControlServer(Listener):
+class ControlServer:
     """The coordinator's end: one port, open to agents that `admission` admits."""
 
     def __init__(
         self, listen: str, keys: CoordinatorKeys, admission: Admission | None = None
     ) -> None:
+        listen_socket = open_listen_socket(listen)
+        self._context = _unbounded_context()
         own_key = keys.join_key.agent_public
         self._admission = admission or Admission(frozenset({own_key}), own_key=own_key)
-        super().__init__(listen, keys.server_secret, self._admission, SOCKET_OPTIONS)
+        self._authenticator = ThreadAuthenticator(self._context)
+        self._authenticator.start()
+        self._authenticator.configure_curve_callback(
+            domain="*", credentials_provider=self._admission
+        )
+        self._socket = router = self._context.socket(zmq.ROUTER)
+        router.curve_server, router.curve_secretkey = True, keys.server_secret
+        router.router_handover = True
+        router.linger = LINGER_MS
+        router.maxmsgsize = MAX_FRAME_BYTES + ENCRYPTION_BYTES
+        router.rcvhwm = MAX_QUEUED_MESSAGES
+        router.heartbeat_ivl, router.heartbeat_timeout = PING_INTERVAL_MS, PING_TIMEOUT_MS
+        control_port = router.bind_to_random_port(f"tcp://{LOOPBACK}")
+        self.port_forwarder = PortForwarder(listen_socket, control_port)
+        self.endpoint = self.port_forwarder.endpoint  # host:port
 
     def wait(self, timeout_s: float, wakeup: socket.socket) -> None:
         """Wait for a message, for a byte on `wakeup`, or for the timeout."""
@@ -354,8 +380,33 @@ class ControlServer(Listener):
         """Ask an agent to leave, whatever its version."""
         self._socket.send_multipart([identity, *encode_refusal(reason)])
 
+    def close(self) -> None:
+        """Send what is queued, then close the port."""
+        self._socket.close(linger=LINGER_MS)
+        self._authenticator.stop()
+        self._context.term()
+        self.port_forwarder.close()
+
 
 def _send_if_connected(dealer: zmq.Socket[bytes], frames: list[bytes] | list[zmq.Frame]) -> None:
     # After a refusal ZeroMQ does not reconnect, so a blocking send would never return.
     with contextlib.suppress(zmq.Again):
         dealer.send_multipart(frames, zmq.NOBLOCK)
+
+
+def _unbounded_context() -> zmq.Context[zmq.Socket[bytes]]:
+    """A context with unlimited queues: by default the 1001st message blocks or is lost."""
+    context = zmq.Context()
+    context.setsockopt(zmq.SNDHWM, 0)
+    return context
+
+
+def limit_unsent_bytes(descriptor: int) -> None:
+    """Have a TCP connection accept data only as it sends them, where the system can.
+
+    Unlike a small send buffer, this leaves the bytes on their way unlimited, and so the speed.
+    """
+    if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is None:
+        return
+    with suppress(OSError), borrowed_socket(descriptor) as connection:  # it may be closed by now
+        connection.setsockopt(socket.IPPROTO_TCP, option, MAX_UNSENT_BYTES)

@@ -18,31 +18,20 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import zmq
+from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.runs.liveness import mark_alive
+from coterie.transport.control import channel
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.encoding import encode_refusal
-from coterie.transport.control.handshake import Handshake
+from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.sockets import (
-    CLOSE_FRAME,
-    ENCRYPTION_BYTES,
-    LINGER_MS,
-    MAX_QUEUED_MESSAGES,
-    Dealer,
-    Listener,
-    Options,
-    open_outbox,
-)
+from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
 
 CHUNK_BYTES = 1 << 16
 HEARTBEAT_S = 1.0
-SOCKET_OPTIONS: Options = {
-    zmq.MAXMSGSIZE: CHUNK_BYTES + ENCRYPTION_BYTES,
-    zmq.HEARTBEAT_TIMEOUT: 30_000,
-    zmq.CONNECT_TIMEOUT: 5000,  # Otherwise TCP notices a restored link only after a minute.
-    zmq.RCVHWM: MAX_QUEUED_MESSAGES,
-}
+PING_TIMEOUT_MS = 30_000
+CONNECT_TIMEOUT_MS = 5000  # else TCP tries a link that has returned only a minute later
 QUEUED_MESSAGES = 4  # for a guest that does not read; further ones are discarded
 # ZeroMQ limits frames, but keeps any number of them until their message ends. More than its queue
 # and the buffers of TCP hold.
@@ -100,16 +89,26 @@ class Arrival(NamedTuple):
     message: bytes | Oversized | None
 
 
-class GuestServer(Listener):
+class GuestServer:
     """The federation's end: one port, open to the holders of some keys."""
 
     def __init__(
         self, listen: str, secret: bytes, names: Mapping[bytes, str], max_bytes: int
     ) -> None:
+        listen_socket = open_listen_socket(listen)
         self._names = names  # by public key
         self._joiners = {name: ChunkJoiner(max_bytes) for name in names.values()}
-        options = {**SOCKET_OPTIONS, zmq.SNDHWM: QUEUED_MESSAGES * (max_bytes // CHUNK_BYTES + 1)}
-        super().__init__(listen, secret, Admission(frozenset(names)), options, MAX_UNREAD_BYTES)
+        self._context = zmq.Context()
+        self._authenticator = ThreadAuthenticator(self._context)
+        self._authenticator.start()
+        self._authenticator.configure_curve_callback("*", Admission(frozenset(names)))
+        self._socket = router = _make_socket(self._context, zmq.ROUTER)
+        router.curve_server, router.curve_secretkey = True, secret
+        router.router_handover = True
+        router.sndhwm = QUEUED_MESSAGES * (max_bytes // CHUNK_BYTES + 1)
+        port = router.bind_to_random_port(f"tcp://{LOOPBACK}")
+        self._forwarder = PortForwarder(listen_socket, port, MAX_UNREAD_BYTES)
+        self.endpoint = self._forwarder.endpoint
 
     def receive(self, timeout_s: float) -> Arrival | None:
         """What arrives next; None after the timeout."""
@@ -120,7 +119,7 @@ class GuestServer(Listener):
             self._socket.recv_multipart()
             return None
         with suppress(OSError, zmq.ZMQError):  # the connection is gone
-            self.port_forwarder.mark_read(_source_port(chunk))
+            self._forwarder.mark_read(_source_port(chunk))
         if chunk.bytes.startswith(_OF_AGENTS):
             refusal = encode_refusal("a federation, which takes guests only; add --data FILE")
             self._socket.send_multipart([connection, *refusal])
@@ -133,6 +132,13 @@ class GuestServer(Listener):
         for chunk in chunks_of(message):
             self._socket.send_multipart([connection, chunk])
 
+    def close(self) -> None:
+        """Send what is queued, then close the port."""
+        self._socket.close(linger=channel.LINGER_MS)
+        self._authenticator.stop()
+        self._context.term()
+        self._forwarder.close()
+
 
 class GuestClient:
     """A guest's end: one outbound connection, which a thread keeps alive and renews."""
@@ -140,8 +146,10 @@ class GuestClient:
     def __init__(self, endpoint: str, key: JoinKey, max_bytes: int) -> None:
         self.joiner = ChunkJoiner(max_bytes)
         self._inbox: queue.SimpleQueue[bytes | Oversized | Handshake] = queue.SimpleQueue()
-        self._outgoing = open_outbox()
-        self._context = self._outgoing.context
+        self._context = zmq.Context()
+        self._context.setsockopt(zmq.SNDHWM, 0)
+        self._outgoing = self._context.socket(zmq.PUSH)
+        self._outgoing.bind("inproc://outgoing")
         self._thread = threading.Thread(target=self._run, args=(endpoint, key), daemon=True)
         self._thread.start()
 
@@ -158,7 +166,7 @@ class GuestClient:
 
     def close(self) -> None:
         """Send what is queued, then disconnect."""
-        self._outgoing.send(CLOSE_FRAME)
+        self._outgoing.send(channel.CLOSE_FRAME)
         self._thread.join()
         self._context.destroy(linger=0)
 
@@ -167,18 +175,27 @@ class GuestClient:
             self._inbox.put(received)
 
     def _run(self, endpoint: str, key: JoinKey) -> None:
-        link = Dealer(self._context, endpoint, key, secrets.token_hex(16), SOCKET_OPTIONS)
-        dealer, outgoing, handshakes = link.socket, link.outgoing, link.handshakes
-        next_heartbeat_s = 0.0
+        dealer = _make_socket(self._context, zmq.DEALER)
+        dealer.identity = secrets.token_hex(16).encode()
+        dealer.curve_serverkey = key.server_public
+        dealer.curve_publickey, dealer.curve_secretkey = key.agent_public, key.agent_secret
+        dealer.reconnect_ivl, dealer.connect_timeout = channel.RECONNECT_MS, CONNECT_TIMEOUT_MS
+        handshakes = HandshakeMonitor(dealer)
+        dealer.connect(f"tcp://{endpoint}")
+        outgoing = self._context.socket(zmq.PULL)
+        outgoing.connect("inproc://outgoing")
+        poller, next_heartbeat_s = zmq.Poller(), 0.0
+        for source in (dealer, outgoing, handshakes.socket):
+            poller.register(source, zmq.POLLIN)
         while True:
-            ready = dict(link.poller.poll(int(1000 * HEARTBEAT_S)))
+            ready = dict(poller.poll(int(1000 * HEARTBEAT_S)))
             if handshakes.socket in ready:
                 self._inbox.put(handshakes.read())
             with suppress(zmq.Again):  # the key was refused
                 if dealer in ready:
                     self._take(dealer.recv(zmq.NOBLOCK))
                 if outgoing in ready:
-                    if (message := outgoing.recv()) == CLOSE_FRAME:
+                    if (message := outgoing.recv()) == channel.CLOSE_FRAME:
                         break
                     for chunk in chunks_of(message):
                         dealer.send(chunk, zmq.NOBLOCK)
@@ -187,7 +204,7 @@ class GuestClient:
                     dealer.send(b"", zmq.NOBLOCK)
                     mark_alive()
         dealer.disable_monitor()
-        dealer.close(linger=LINGER_MS)
+        dealer.close(linger=channel.LINGER_MS)
 
 
 def _source_port(frame: zmq.Frame) -> int:
@@ -196,3 +213,11 @@ def _source_port(frame: zmq.Frame) -> int:
         return int(source.getpeername()[1]) if source.family == socket.AF_INET else 0
     finally:
         source.detach()  # it is ZeroMQ's
+
+
+def _make_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:
+    made = context.socket(kind)
+    made.maxmsgsize = CHUNK_BYTES + channel.ENCRYPTION_BYTES
+    made.heartbeat_ivl, made.heartbeat_timeout = channel.PING_INTERVAL_MS, PING_TIMEOUT_MS
+    made.rcvhwm = channel.MAX_QUEUED_MESSAGES
+    return made

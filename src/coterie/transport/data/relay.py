@@ -18,14 +18,13 @@ from zmq.auth.thread import ThreadAuthenticator
 
 from coterie.errors import JoinError
 from coterie.transport.control.admission import Admission
-from coterie.transport.control.channel import Inbox
+from coterie.transport.control.channel import LINGER_MS, Inbox
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.greeting import name_of_identity, padded_identity
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import KEY_LENGTH, JoinKey, is_key
 from coterie.transport.control.messages import SERVER
 from coterie.transport.control.port_forwarder import LOOPBACK
-from coterie.transport.control.sockets import LINGER_MS
 from coterie.transport.data.relay_chunks import (
     ACK,
     HELLO,
