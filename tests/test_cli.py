@@ -117,7 +117,7 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 
 
 MODEL = ("--step", "--model", "--device", "--use")
-LEARN = ("--agents", "--speeds", "--strategy", "--name", "--seed", "--dashboard")
+LEARN = ("--epochs", "--agents", "--speeds", "--strategy", "--name", "--seed", "--dashboard")
 
 
 def test_commands_and_their_options_are_frozen() -> None:
@@ -176,7 +176,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("--set", "--engine", "--runs", "--json"),
         ],
         "simulate": [
-            *("path", "--cluster", "--set", "--kill", "--failures", "--dashboard"),
+            *("path", "--cluster", "--set", "--epochs", "--kill", "--failures", "--dashboard"),
             *("--runs", "--json"),
         ],
         "join": [
@@ -212,6 +212,12 @@ class TestMain:
     def test_version(self) -> None:
         result = coterie("--version")
         assert (result.exit_code, result.stdout.split()[0]) == (0, "coterie")
+
+    def test_help_lists_every_command_in_its_section(self) -> None:
+        listed = re.findall(r"^╭─ ([\w ]+) ─|^│ ([a-z]+) ", coterie("--help").stdout, re.MULTILINE)
+        sections = cli.COMMANDS_BY_SECTION.items()
+        expected = [word for section, names in sections for word in (section, *names)]
+        assert ["".join(each) for each in listed] == ["Options", *expected]
 
     def test_help_and_explain_load_no_torch(self, tmp_path: Path) -> None:
         write_run(tmp_path / "runs" / "first", {"kind": "run"})
@@ -408,6 +414,15 @@ class TestTrain:
         assert launch.job is not None
         assert (launch.job.name, launch.job.batch, launch.job.seed) == ("first", 32, 7)
         assert (launch.runs, launch.resume) == (runs, None)
+
+    @pytest.mark.parametrize("command", ["train", "up"])
+    def test_epochs_replaces_that_limit_and_keeps_the_others(
+        self, command: str, launch: FakeLaunch, path: Path
+    ) -> None:
+        coterie(command, path, "--epochs", 7, "--set", "until.minutes=2")
+        assert launch.job is not None
+        assert launch.job.until == {"epochs": 7, "minutes": 2}
+        assert coterie(command, path, "--epochs", 0).exit_code == 2
 
     @pytest.mark.parametrize("code", [0, 1, 130])
     def test_ends_as_the_run_ended(self, code: int, launch: FakeLaunch, path: Path) -> None:
@@ -712,6 +727,18 @@ class TestUp:
         assert fake.job.script.args == ["--lr", "0.1"]
         assert fake.job.agents.remote == 1
         assert fake.job.agents.join_timeout_s == (86_400 if command == "up" else 300)
+
+    @pytest.mark.parametrize("command", ["up", "run"])
+    def test_epochs_after_a_script_belongs_to_the_script(
+        self, command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        script, fake = tmp_path / "train.py", FakeLaunch()
+        script.write_text("import coterie")
+        monkeypatch.setattr("coterie.launch.choose_trainer.launch", fake)
+        coterie(command, script, "--epochs", 5)
+        assert (fake.job.script.args, fake.job.until) == (["--epochs", "5"], {})
+        coterie(command, "--epochs", 5, script)
+        assert (fake.job.script.args, fake.job.until) == ([], {"epochs": 5})
 
     @pytest.mark.parametrize("command", ["up", "run"])
     def test_unknown_options_before_the_script_are_refused(self, command: str) -> None:

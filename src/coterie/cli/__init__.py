@@ -11,9 +11,10 @@ import io
 import os
 import sys
 from contextlib import suppress
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+from typer.core import TyperGroup
 
 from coterie import __version__
 from coterie.cli import (
@@ -39,11 +40,42 @@ from coterie.cli import (
 from coterie.cli.process_exit import exit_process
 from coterie.machine.huge_pages import request_huge_pages
 
-# Python's own tracebacks: those of typer would print the user's values.
+# The commands of each section of `coterie --help`, in the order in which they are listed.
+COMMANDS_BY_SECTION = {
+    "Train": ("demo", "init", "train", "run", "examples"),
+    "Use a trained model": ("predict", "serve", "export", "evaluate"),
+    "Inspect runs": (
+        "runs",
+        "dashboard",
+        "top",
+        "logs",
+        "plot",
+        "explain",
+        "track",
+        "audit",
+        "graph",
+    ),
+    "Train on several machines": ("up", "join", "federate", "doctor"),
+    "Plan a cluster": ("plan", "simulate", "place"),
+    "Deploy and configure": ("deploy", "keys", "health", "schema"),
+}
+SECTIONS = {name: section for section, names in COMMANDS_BY_SECTION.items() for name in names}
+
+
+class _OrderedCommands(TyperGroup):
+    """Lists commands by section. Typer would put those with subcommands last."""
+
+    def list_commands(self, ctx: Any) -> list[str]:
+        return [*SECTIONS, *(name for name in self.commands if name not in SECTIONS)]
+
+
 app = typer.Typer(
+    cls=_OrderedCommands,
     no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    epilog=f"The manual begins with {examples.shipped_folder('docs') / 'start.md'}",
+    rich_markup_mode="markdown",
+    pretty_exceptions_enable=False,  # Typer's tracebacks would print the user's values.
+    epilog="Run `coterie COMMAND --help` for the options of a command. "
+    f"The manual is in `{examples.shipped_folder('docs')}`.",
 )
 
 
@@ -88,19 +120,19 @@ def coterie(
     """Train PyTorch models on unequal machines that come and go."""
 
 
-for module in (init, examples, train, evaluate, inspect_run, plot, predict, export, plan):
-    for command in module.COMMANDS:
-        app.command()(command)
-app.command()(join.join)
-app.command()(federate.federate)
-app.command()(dashboard.dashboard)
-app.command()(serve.serve)
-app.command()(containers.keys)
-app.command()(containers.health)
-app.command(context_settings=up.CONTEXT_SETTINGS)(up.up)
-app.command(context_settings=run.CONTEXT_SETTINGS)(run.run)
-app.add_typer(runs.app, name="runs")
-app.add_typer(deploy.app, name="deploy")
-app.command(hidden=True)(join.stand_by)
-app.command(hidden=True)(serve.replica)
-app.command(hidden=True)(serve.stage)
+for command in (
+    *(init.init, init.schema, examples.examples, train.demo, train.train, join.join),
+    *(federate.federate, predict.predict, serve.serve, export.export, evaluate.evaluate),
+    *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
+    *(inspect_run.graph, inspect_run.doctor, dashboard.dashboard, plot.plot, plot.track),
+    *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
+):
+    app.command(rich_help_panel=SECTIONS[command.__name__])(command)
+app.command(rich_help_panel=SECTIONS["run"], context_settings=run.CONTEXT_SETTINGS)(run.run)
+app.command(cls=up.UpCommand, rich_help_panel=SECTIONS["up"], context_settings=up.CONTEXT_SETTINGS)(
+    up.up
+)
+app.add_typer(runs.app, name="runs", rich_help_panel=SECTIONS["runs"])
+app.add_typer(deploy.app, name="deploy", rich_help_panel=SECTIONS["deploy"])
+for internal_command in (join.stand_by, serve.replica, serve.stage):
+    app.command(hidden=True)(internal_command)

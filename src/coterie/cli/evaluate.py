@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -51,6 +50,3 @@ def evaluate(
         if render is not None:
             lines.append(f"images   {render}, {num_images} of them")
         write_output({**found, "episodes": episodes, "weights": str(agent.weights)}, lines)
-
-
-COMMANDS: tuple[Callable[..., None], ...] = (evaluate,)

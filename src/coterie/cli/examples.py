@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-from collections.abc import Callable
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Annotated
@@ -93,6 +92,3 @@ def _text(path: Path) -> str:
     """The file that says what an example is: of a folder, its README or first YAML file."""
     file = next(iter([*path.glob("README.md"), *sorted(path.glob("*.yaml"))]), path)
     return file.read_text(encoding="utf-8")
-
-
-COMMANDS: tuple[Callable[..., None], ...] = (examples,)

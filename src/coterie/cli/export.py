@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
@@ -81,6 +80,3 @@ def _export_folder(
     check_outputs(replaced, [found.path, *read])
     opener = export_folder(trained, folder, options.use_keys.get("tokenizer"))
     return {"path": str(folder), "opens_with": opener}, [f"Wrote {folder}. It opens with {opener}"]
-
-
-COMMANDS: tuple[Callable[..., None], ...] = (export,)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -103,6 +103,3 @@ def schema(
 
         written = json_schema(Job if file is SchemaKind.JOB else Cluster)
         write_output(written, [json.dumps(written, indent=2)])
-
-
-COMMANDS: tuple[Callable[..., None], ...] = (init, schema)

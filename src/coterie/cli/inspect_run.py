@@ -227,6 +227,3 @@ def logs(
             return
         transcript = log_lines.read_transcript(folder, agent)
         write_output({"folder": str(folder), **transcript.as_dict()}, transcript.lines())
-
-
-COMMANDS: tuple[Callable[..., None], ...] = (doctor, explain, graph, audit, top, logs)

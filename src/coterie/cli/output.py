@@ -49,6 +49,15 @@ Overrides = Annotated[
     typer.Option("--set", metavar="KEY=VALUE", help="Override a key, as a.b=value; repeatable."),
 ]
 
+Epochs = Annotated[
+    float | None,
+    typer.Option(
+        metavar="N",
+        help="Stop after N epochs in total, including those before a resume. This sets "
+        "`until.epochs`. The job's other limits still apply, and the first one reached ends "
+        "the run.",
+    ),
+]
 EngineOverrides = Annotated[
     list[str] | None,
     typer.Option(

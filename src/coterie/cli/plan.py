@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -15,6 +15,7 @@ from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
     AsJson,
     ClusterFile,
+    Epochs,
     JobFile,
     Overrides,
     RunsFolder,
@@ -164,6 +165,7 @@ def place(
 class SimulateOptions:
     """Which machines of a simulation fail, and where it is shown."""
 
+    epochs: Epochs = None
     kill: Annotated[
         list[str] | None,
         typer.Option(metavar="NAME@SECONDS", help="Kill a machine at this time; repeatable."),
@@ -189,7 +191,8 @@ def simulate(
         from coterie.config.job import load_job
         from coterie.engines.simulation import plan_and_simulate as planning
 
-        job, described = load_job(path, overrides or ()), load_cluster(cluster)
+        epochs = [] if options.epochs is None else [f"until.epochs={options.epochs}"]
+        job, described = load_job(path, [*epochs, *(overrides or ())]), load_cluster(cluster)
         kills = tuple(map(planning.parse_kill, options.kill or ()))
         with (
             lazy_screen(screen_factory(as_json, as_lines=False)) as on_screen,
@@ -199,6 +202,3 @@ def simulate(
                 job, described, runs, show, kills, 1.0 if options.failures else 0.0
             )
         exit_with_summary(summary, exit_code, write_output)
-
-
-COMMANDS: tuple[Callable[..., None], ...] = (plan, place, simulate)

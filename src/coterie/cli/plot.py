@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import Annotated
 
@@ -80,6 +79,3 @@ def track(
         sent = [name for name in names if name not in failed]
         write_output({"sent": sent, "failed": failed}, [f"Sent {folder} to {n}." for n in sent])
         raise typer.Exit(EXIT_FAILED if failed else 0)
-
-
-COMMANDS: tuple[Callable[..., None], ...] = (plot, track)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -89,6 +88,3 @@ def _predict(
             answers = list(predict_test_samples(model, source, runs))
     check_outputs(outputs, read)
     return model, answers
-
-
-COMMANDS: tuple[Callable[..., None], ...] = (predict,)

@@ -19,6 +19,7 @@ from coterie.cli.output import (
     AsJson,
     AsLines,
     EngineOverrides,
+    Epochs,
     JobFile,
     RunsFolder,
     WriteOutput,
@@ -45,7 +46,7 @@ ResumeFromOption = Annotated[
 ]
 
 
-KEYS = {"agents": "agents.local", "speeds": "agents.speeds"}  # of options with another name
+JOB_KEYS = {"epochs": "until.epochs", "agents": "agents.local", "speeds": "agents.speeds"}
 
 
 @dataclass(frozen=True)
@@ -56,6 +57,7 @@ class LearnOptions:
     ['agents.speeds=[4.0, 2.0, 1.0]', 'agents.local=3', 'seed=7']
     """
 
+    epochs: Epochs = None
     agents: Annotated[
         int | None, typer.Option(min=0, help="Agents to start here; by default one per GPU.")
     ] = None
@@ -79,9 +81,9 @@ class LearnOptions:
             values["speeds"] = _parse_speeds(self.speeds)
             if self.agents is None:
                 values["agents"] = len(values["speeds"])
-        order = ("speeds", "agents", "strategy", "name", "seed")
+        order = ("epochs", "speeds", "agents", "strategy", "name", "seed")
         return [
-            f"{KEYS.get(name, name)}={write_inline(values[name])}"
+            f"{JOB_KEYS.get(name, name)}={write_inline(values[name])}"
             for name in order
             if values[name] is not None
         ]
@@ -194,9 +196,6 @@ def run_job(
     if may_resume and (command := result.resume_command):
         write_output(None, [f"to resume: {command}"])
     exit_with_summary(result.summary, result.exit_code, write_output)
-
-
-COMMANDS: tuple[Callable[..., None], ...] = (demo, train)
 
 
 def with_join_instructions(

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import dropwhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from coterie.cli.containers import RestartOptions
 from coterie.cli.option_groups import expand_options
@@ -34,6 +36,19 @@ if TYPE_CHECKING:
 
 CONTEXT_SETTINGS = {"ignore_unknown_options": True}  # they are the script's
 ONE_DAY_S = 86_400.0  # for other agents to join, unless the job sets a time
+
+
+class UpCommand(TyperCommand):
+    """Leaves an `--epochs` that follows a script to that script, as earlier releases did."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        script_words = dropwhile(lambda word: not word.endswith(".py"), args)
+        ctx.meta[__name__] = any(word.partition("=")[0] == "--epochs" for word in script_words)
+        return super().parse_args(ctx, args)
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        params = super().get_params(ctx)
+        return [each for each in params if each.name != "epochs" or not ctx.meta.get(__name__)]
 
 
 @dataclass(frozen=True)
