@@ -34,7 +34,7 @@ def start(bed: Bed, folder: Path, stages: str) -> tuple[Iterator[str], int, byte
     command += ["--listen", f"{host}:0", "--stages", stages] if stages else []
     lines = bed.run("device", command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT).stdout
     assert lines is not None
-    next(line for line in lines if "answers at" in line)
+    next(line for line in lines if line.startswith("Serving "))
     return lines, port, request
 
 

@@ -121,7 +121,7 @@ def test_ray_serve_answers_with_the_newest_weights(desk: Any, home: Path) -> Non
     run = make_run(desk.runs)
     ray = ("--engine", "ray", "--ray-address", "local", "--ship")
     server = desk.start("serve", "double", *ray, "--port", 0, "--runs", desk.runs)
-    url = next(line for line in server.stdout if "answers at" in line).split()[5].rstrip(";")
+    url = next(line for line in server.stdout if "Serving " in line).split()[5]
     assert infer(url) == [2, 4]
     save_weights(run, 3)
     while infer(url) != [3, 6]:

@@ -1,4 +1,4 @@
-"""The command line. Each command loads the packages that it needs when it runs.
+"""The `coterie` command line. Each command imports what it needs when it runs.
 
 >>> from typer.testing import CliRunner
 >>> CliRunner().invoke(app, ["--version"]).output.split()[0]
@@ -80,7 +80,7 @@ app = typer.Typer(
 
 
 def main() -> None:
-    """Run the command line; the entry point of the `coterie` script."""
+    """Run the command line. This is the entry point of the `coterie` script."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             # Windows pipes lack some characters; logs are read while their process runs.
@@ -94,10 +94,10 @@ def main() -> None:
 
 
 def _let_threads_sleep_if_busy() -> None:
-    """Have torch's threads sleep while they wait for one another, where others want the cores too.
+    """Make torch's idle threads sleep instead of spinning if the machine is overloaded.
 
-    They spin otherwise, for as long as a thread that has no core is late: small steps then take 30
-    times as long. OpenMP reads this when torch is loaded, and agents inherit it.
+    Spinning threads take the core from the thread that they wait for, which can make small steps 30
+    times slower. OpenMP reads the setting when torch is imported, and agents inherit it.
     """
     with suppress(AttributeError, OSError):  # not on all systems
         if os.getloadavg()[0] > (os.cpu_count() or 1):
@@ -114,10 +114,15 @@ def _print_version(is_wanted: bool) -> None:
 def coterie(
     version: Annotated[
         bool,
-        typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version."),
+        typer.Option(
+            "--version", callback=_print_version, is_eager=True, help="Show the version and exit."
+        ),
     ] = False,
 ) -> None:
-    """Train PyTorch models on unequal machines that come and go."""
+    """Train and serve PyTorch models on unequal, unreliable machines.
+
+    Try `coterie demo`, or start your own job with `coterie init`.
+    """
 
 
 for command in (

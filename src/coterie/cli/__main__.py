@@ -1,4 +1,4 @@
-"""Runs the command line as `python -m coterie.cli`; engines start agents with it."""
+"""Runs the command line as `python -m coterie.cli`, which is how engines start agents."""
 
 from coterie.cli import main
 

@@ -1,4 +1,4 @@
-"""The command dashboard, and the option --dashboard of commands that learn or serve."""
+"""The `dashboard` command, and the `--dashboard` option of other commands."""
 
 from __future__ import annotations
 
@@ -36,57 +36,73 @@ if TYPE_CHECKING:
 
 PACKAGES = ("starlette", "orjson", "prometheus_client", "uvicorn")
 DEFAULT_PORT = 8900
-VARIABLES = "COTERIE_DASHBOARD_"  # then HOST, PORT, TOKEN or TOKEN_FILE
+VARIABLES = "COTERIE_DASHBOARD_"  # followed by HOST, PORT, TOKEN or TOKEN_FILE
 
 WithDashboard = Annotated[
-    bool, typer.Option("--dashboard", help="Show the run in a browser while it goes on.")
+    bool,
+    typer.Option("--dashboard", help="Show the run in a browser while this command is running."),
 ]
 
 
 @dataclass(frozen=True)
 class DashboardOptions:
-    """Where a dashboard listens, and for whom; the environment says what options leave open."""
+    """The dashboard's address and access control. Environment variables supply the defaults."""
 
-    host: Annotated[str, typer.Option(help="To listen on; by default 127.0.0.1.")] = ""
+    host: Annotated[str, typer.Option(help="The address to listen on. Defaults to 127.0.0.1.")] = ""
     port: Annotated[
         int | None,
-        typer.Option(min=0, max=MAX_PORT, help="To listen on; by default 8900, or any free one."),
+        typer.Option(
+            min=0,
+            max=MAX_PORT,
+            help="The port to listen on. Defaults to 8900, or to any free port if that one is "
+            "in use.",
+        ),
     ] = None
     token_file: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Holds the token that viewers need; made if missing."),
+        typer.Option(
+            metavar="FILE",
+            help="A file with the access token that viewers need. It is created if it does not "
+            "exist.",
+        ),
     ] = None
     tls_cert: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="A certificate in PEM, for https.")
+        Path | None,
+        typer.Option(metavar="FILE", help="A certificate in PEM format. Turns on HTTPS."),
     ] = None
     tls_key: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Its key, if that is in another file.")
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="The certificate's private key, if it is in a separate file."
+        ),
     ] = None
 
     def given_token(self) -> str:
-        """The token of a file or the environment; empty if there is none."""
+        """Return the token from a file or the environment, or "" if there is none."""
         from coterie.serving.http.access import TOKEN, Access
 
         if file := self.token_file or _variable("TOKEN_FILE"):
             return Access.choose(self.host, Path(file)).token
         if (token := _variable("TOKEN")) and not re.fullmatch(TOKEN, token):
             raise JobError(
-                f"expected at least 8 letters, digits and signs in {VARIABLES}TOKEN, found "
-                "something else; correct it, or unset it to have a token made"
+                f"{VARIABLES}TOKEN must consist of at least 8 letters, digits or punctuation "
+                "marks. Correct it, or unset it to get a generated token."
             )
         return token
 
     def listen(self) -> Endpoint:
-        """Listen on the wanted port; if none is wanted, on the usual one or any other."""
+        """Listen on the requested port, or else on the default port or any free one."""
         if self.port is not None:
             return self._listen_on(self.port)
         if not (port := _variable("PORT")) or port.startswith("tcp:"):
-            # The latter is set by Kubernetes beside a service that is called coterie-dashboard.
+            # Kubernetes sets tcp://... if there is a service named coterie-dashboard.
             with suppress(JobError):
                 return self._listen_on(DEFAULT_PORT)
             return self._listen_on(0)
         if not (port.isdecimal() and int(port) <= MAX_PORT):
-            raise JobError(f"expected 0..{MAX_PORT} in {VARIABLES}PORT, found {port!r}; correct it")
+            raise JobError(
+                f"{VARIABLES}PORT must be a number from 0 to {MAX_PORT}, but it is {port!r}."
+            )
         return self._listen_on(int(port))
 
     def _listen_on(self, port: int) -> Endpoint:
@@ -104,7 +120,7 @@ def dashboard(
         list[str] | None,
         typer.Argument(
             metavar="[RUN]...",
-            help="Names or folders of runs; by default all.",
+            help="The names or folders of the runs to show. Defaults to all runs.",
             autocompletion=complete_run,
         ),
     ] = None,
@@ -112,14 +128,20 @@ def dashboard(
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Show runs in a browser, while they go on or afterwards, until Ctrl-C or SIGTERM."""
+    """Show running and finished runs in a browser.
+
+    The dashboard also serves Prometheus metrics at `/metrics`. Stop it with Ctrl-C or SIGTERM.
+
+        coterie dashboard
+        coterie dashboard digits digits-2
+    """
     with command_output(as_json) as write_output, suppress(KeyboardInterrupt):
         folders = [find_run(name, runs) for name in names or ()]
         catalog = _catalog(folders, None if folders else runs)
-        with _answering(catalog, options) as url:
+        with _serving(catalog, options) as url:
             signal.signal(signal.SIGTERM, signal.default_int_handler)
-            empty = [] if catalog.folders() else [f"There is no run in {runs} yet."]
-            end = "Ctrl-C ends the dashboard; runs go on."
+            empty = [] if catalog.folders() else [f"There are no runs in {runs} yet."]
+            end = "Press Ctrl-C to close the dashboard. This does not stop any run."
             write_output({"url": url}, [f"Dashboard: {url}", *empty, end])
             while True:
                 mark_alive()
@@ -128,12 +150,12 @@ def dashboard(
 
 @contextmanager
 def open_dashboard(is_wanted: bool, write_output: WriteOutput) -> Iterator[Callable[[Path], None]]:
-    """A dashboard beside a command, if it is wanted: the function that shows a run folder in it."""
+    """Start a dashboard if it is wanted, and yield a function that adds a run folder to it."""
     if not is_wanted:
         yield lambda folder: None
         return
     catalog = _catalog([], None)
-    with _answering(catalog, DashboardOptions(), is_beside=True) as url:
+    with _serving(catalog, DashboardOptions(), is_beside=True) as url:
         write_output(None, [f"Dashboard: {url}"])
         yield catalog.add
 
@@ -142,7 +164,7 @@ def open_dashboard(is_wanted: bool, write_output: WriteOutput) -> Iterator[Calla
 def events_to_dashboard(
     is_wanted: bool, show: EventCallback, write_output: WriteOutput
 ) -> Iterator[EventCallback]:
-    """Show events and, if it is wanted, their run in a dashboard."""
+    """Yield a callback that shows events and adds their run to a dashboard if one is wanted."""
     with open_dashboard(is_wanted, write_output) as show_run:
 
         def show_event(event: dict[str, Any]) -> None:
@@ -168,10 +190,10 @@ def _catalog(folders: list[Path], runs: Path | None) -> RunCatalog:
 
 
 @contextmanager
-def _answering(
+def _serving(
     catalog: RunCatalog, options: DashboardOptions, is_beside: bool = False
 ) -> Iterator[str]:
-    """Answer browsers; the link, with the token unless that is the user's own secret."""
+    """Serve the dashboard and yield its link, which includes the token only if it was generated."""
     from coterie.monitor.dashboard.app import Dashboard
     from coterie.monitor.dashboard.server import running
 
@@ -180,9 +202,9 @@ def _answering(
     except JobError as error:
         if not is_beside:
             raise
-        # The advice names options, which other commands lack or use for something else.
-        found = str(error).partition("; ")[0]
-        raise JobError(f"--dashboard: {found}; correct the variables {VARIABLES}*") from None
+        # Drop the remedy. It names options that other commands lack or use for something else.
+        problem = re.split(r"; |\. (?=[A-Z])", str(error))[0].rstrip(".")
+        raise JobError(f"--dashboard: {problem}. Check the variables {VARIABLES}*.") from None
     token = given or secrets.token_urlsafe(16)
     link = f"{endpoint.url}/" if given else f"{endpoint.url}/#token={token}"
     with running(Dashboard(catalog, token), endpoint.sock, endpoint.certificate, endpoint.key):

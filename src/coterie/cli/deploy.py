@@ -1,4 +1,4 @@
-"""The commands that write and check files for clusters."""
+"""The `deploy` commands, which write and check files for Kubernetes and Slurm."""
 
 from __future__ import annotations
 
@@ -17,21 +17,28 @@ from coterie.errors import EXIT_FAILED
 
 CHECK_PACKAGES = ("kubernetes_validate", "celpy", "orjson", "prometheus_client")
 
-app = typer.Typer(no_args_is_help=True, help="Write and check files for Kubernetes and Slurm.")
+app = typer.Typer(
+    no_args_is_help=True, help="Write and check deployment files for Kubernetes and Slurm."
+)
 
 
 @app.command()
 @expand_options(KubernetesOptions)
 def kubernetes(
     source: Annotated[
-        str, typer.Argument(metavar="JOB|RUN", help="A job or script to train, or a run to serve.")
+        str,
+        typer.Argument(metavar="JOB|RUN", help="A job file or script to train, or a run to serve."),
     ],
     out: OutFolder,
     options: KubernetesOptions,
     args: ScriptArguments = None,
     as_json: AsJson = False,
 ) -> None:
-    """Write YAML that trains a job or serves a run, for `kubectl apply -k`."""
+    """Write Kubernetes manifests that train a job or serve a run.
+
+    coterie deploy kubernetes job.yaml --out k8s
+    kubectl apply -k k8s
+    """
     with command_output(as_json) as write_output:
         from coterie.cli.deploy_kubernetes import write_deployment
         from coterie.deploy.kubernetes.generate import INSTRUCTIONS_FILE
@@ -47,18 +54,27 @@ def kubernetes(
 @app.command()
 def check(
     ctx: typer.Context,
-    path: Annotated[Path, typer.Argument(metavar="DIR", help="A folder, or one file.")],
+    path: Annotated[
+        Path, typer.Argument(metavar="DIR", help="A folder of manifests, or a single file.")
+    ],
     version: Annotated[
         str,
-        typer.Option("--kubernetes", metavar="1.34", help="Its version; by default the newest."),
+        typer.Option(
+            "--kubernetes",
+            metavar="1.34",
+            help="The Kubernetes version to check against. Defaults to the newest known version.",
+        ),
     ] = "",
     crds: Annotated[
         list[Path] | None,
-        typer.Option(metavar="PATH", help="Definitions of custom resources; repeatable."),
+        typer.Option(
+            metavar="PATH",
+            help="A file or folder with custom resource definitions. Can be repeated.",
+        ),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
-    """Check files for Kubernetes without a cluster: schemas, references and commands."""
+    """Check the schemas, references and commands of Kubernetes manifests, without a cluster."""
     with command_output(as_json) as write_output:
         from coterie.config.installed import require_package
 
@@ -74,19 +90,30 @@ def check(
 
 @dataclass(frozen=True)
 class SlurmOptions(DeployOptions):
-    """What Slurm is asked for."""
+    """The resources to request from Slurm."""
 
     nodes: Annotated[
-        int | None, typer.Option(min=1, help="By default enough for the job's agents.")
+        int | None,
+        typer.Option(
+            min=1, help="The number of nodes. Defaults to enough nodes for the job's agents."
+        ),
     ] = None
-    gpus: Annotated[int, typer.Option(min=0, help="Of each node; each gets an agent.")] = 0
+    gpus: Annotated[
+        int, typer.Option(min=0, help="The number of GPUs per node. Each GPU gets one agent.")
+    ] = 0
     minutes: Annotated[
-        int, typer.Option(min=5, help="The time limit; the run then saves, and queues again.")
+        int,
+        typer.Option(
+            min=5,
+            help="Slurm's time limit in minutes. When it is reached, the run saves a checkpoint "
+            "and is requeued.",
+        ),
     ] = 240
     sbatch: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="NAME=VALUE", help="An option of sbatch, as partition=gpu; repeatable."
+            metavar="NAME=VALUE",
+            help="Another option for sbatch, such as `partition=gpu`. Can be repeated.",
         ),
     ] = None
 
@@ -94,13 +121,16 @@ class SlurmOptions(DeployOptions):
 @app.command()
 @expand_options(SlurmOptions)
 def slurm(
-    path: Annotated[Path, typer.Argument(metavar="JOB", help="The job file, or a script.")],
+    path: Annotated[Path, typer.Argument(metavar="JOB", help="A job file or a script.")],
     options: SlurmOptions,
     args: ScriptArguments = None,
     out: OutFolder = Path("slurm"),
     as_json: AsJson = False,
 ) -> None:
-    """Write a batch script that trains a job on several nodes, for `sbatch`."""
+    """Write a Slurm batch script that trains a job on several nodes.
+
+    coterie deploy slurm job.yaml --nodes 2 --gpus 4
+    """
     with command_output(as_json) as write_output:
         from coterie.cli.protect_inputs import check_outputs
         from coterie.deploy.output_folder import write_folder
@@ -111,18 +141,15 @@ def slurm(
         allocation = Allocation(options.nodes, options.gpus, options.minutes, options.sbatch or ())
         places = Places(sys.executable, out.resolve(), options.runs.resolve())
         files = slurm_files(job, needs, allocation, places)
-        if options.force:  # otherwise only generated files are replaced
+        if options.force:  # Without it, only generated files are replaced.
             check_outputs([out / name for name in files], [path])
         write_folder(out, lambda keys: files, (), options.force)
         run = places.runs / job.name
-        state = (
-            "exists, and is continued; for a new one add --set name=NAME"
-            if run.exists()
-            else "is new"
-        )
+        resumed = "already exists and will be resumed. For a new run, add --set name=NAME"
+        state = resumed if run.exists() else "is new"
         lines = [
             f"Resources of an agent: {needs.describe()}.",
-            f"All nodes have to see {places.folder}, {job.root} and {places.python}.",
+            f"Every node must be able to read {places.folder}, {job.root} and {places.python}.",
             f"The run {run} {state}.",
             f"Submit it with: sbatch {shlex.quote(str(out / SCRIPT_FILE))}",
         ]

@@ -1,4 +1,4 @@
-"""Reads a container's command line as this version would, without running it."""
+"""Validates the command line of a container without running it."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from coterie.serving.http.routes import OPEN_PATHS
 
 
 def this_program(root_command: Any) -> Program:
-    """What the commands, the server and its application for Ray accept."""
+    """Describe the commands, Ray Serve arguments and open routes that this version accepts."""
     return Program(partial(parse_command, root_command), _parse_application, OPEN_PATHS)
 
 
 def parse_command(command: Any, words: Sequence[str]) -> dict[str, Any]:
-    """The values of a command's options and arguments; raises JobError."""
-    # The options of groups are never parsed: that alone would print, or install completion.
+    """Return the parsed options and arguments of a command line, or raise JobError."""
+    # Never parse a group's options, since parsing alone prints help or installs completion.
     while inner := getattr(command, "commands", None):
         name, *words = words or [""]
         if name in ("--help", "--version") or (name not in inner and _runs_alone(command, name)):
@@ -35,7 +35,7 @@ def parse_command(command: Any, words: Sequence[str]) -> dict[str, Any]:
         return {}
     try:
         options: dict[str, Any] = command.make_context(command.name, list(words)).params
-    except Exception as error:  # the class of usage errors depends on the version of typer
+    except Exception as error:  # The class of usage errors depends on Typer's version.
         if not hasattr(error, "format_message"):
             raise
         raise JobError(f"coterie {command.name}: {error.format_message()}") from None
@@ -48,12 +48,12 @@ def _runs_alone(group: Any, word: str) -> bool:
 
 
 def _check_options(command: Any, options: dict[str, Any]) -> None:
-    """What commands refuse only once they run."""
+    """Raise JobError for mistakes that a command would otherwise report only when it runs."""
     if command.name == "up" and options["args"] and not str(options["path"]).endswith(".py"):
         known = [name for parameter in command.params for name in parameter.opts]
         raise JobError(unknown("an option of coterie up", options["args"][0], known))
     if command.name == "join" and not (options["key"] or options["data"]):
-        raise JobError("expected a key for coterie join, found none; add --key")
+        raise JobError("coterie join needs a key. Add --key.")
     if command.name == "serve":
         ServeOptions(**{each.name: options[each.name] for each in fields(ServeOptions)}).check()
         normalize_step(options["step"])

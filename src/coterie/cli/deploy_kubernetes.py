@@ -39,7 +39,7 @@ def write_deployment(
     """Write the files that train a job, or serve a run."""
     job = options.load_job(Path(source), args) if source.endswith(JOB_SUFFIXES) else None
     if args and job is None:
-        raise JobError(f"expected nothing after the run, found {' '.join(args)}; leave that out")
+        raise JobError(f"A run takes no arguments, but got {' '.join(args)}. Remove them.")
     guests = job.federation.names if job and job.federation and not options.serve else ()
     options.check(is_job=job is not None, has_guests=bool(guests))
     work: Training | Serving
@@ -64,7 +64,7 @@ def write_deployment(
 
     def make_files(keys: Files) -> Files:
         files = generate(settings, work, contexts, keys)
-        if options.force:  # otherwise only generated files are replaced
+        if options.force:  # Without it, only generated files are replaced.
             check_outputs([out / name for name in files], [Path(source)])
         return files
 
@@ -87,12 +87,12 @@ def _settings(
         gpu=options.gpu,
         storage_class=options.storage_class,
         shared_volume=options.shared_volume,
-        needs=find_needs(),  # last, since it takes seconds
+        needs=find_needs(),  # This is last because it takes seconds.
     )
 
 
 def _origins(options: KubernetesOptions) -> tuple[str, ...]:
-    """An edge node has to start its pods without the cloud's volumes and stores."""
+    """Return the allowed file sources. Edge nodes cannot rely on cloud volumes or stores."""
     return ("image", "node", *(() if options.using == "kubeedge" else ("volume", "store")))
 
 
@@ -137,7 +137,7 @@ def _with_options(serving: Serving, options: KubernetesOptions) -> Serving:
     most = options.max_replicas or max(serving.max_replicas, options.replicas or 1)
     least = options.replicas or min(serving.min_replicas, most)
     if least > most:
-        raise JobError(f"expected --max-replicas of at least {least}, found {most}; raise it")
+        raise JobError(f"--max-replicas must be at least {least}, but it is {most}.")
     with_overrides({}, options.use or (), "--use")  # raises for a malformed one
     return replace(
         serving,
@@ -153,12 +153,15 @@ def _with_options(serving: Serving, options: KubernetesOptions) -> Serving:
 def _code_context(root: Path, out: Path, runs: Path) -> BuildContext:
     if out == root:
         raise JobError(
-            "expected the keys apart from an image's code, found one folder; change --out"
+            "--out is the folder with your code, so the keys would end up in the image. Choose "
+            "another --out."
         )
     try:
         return BuildContext("code", root, public_paths(root, (out, runs)), CODE)
     except OSError as error:
-        raise JobError(f"expected to read the code's folder, found: {error}; move that") from None
+        raise JobError(
+            f"Cannot read the folder with your code: {error}. Make that file readable, or move it."
+        ) from None
 
 
 def _weights_context(found: Source, serving: Serving) -> BuildContext:

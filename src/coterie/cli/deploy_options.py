@@ -1,4 +1,4 @@
-"""What the commands that write a deployment share: the job, its needs, and the folder."""
+"""The options of the `deploy` commands."""
 
 from __future__ import annotations
 
@@ -19,47 +19,65 @@ if TYPE_CHECKING:
     from coterie.deploy.needs import Needs
 
 MIN_MEMORY_MIB = 256  # torch alone takes about as much
-OutFolder = Annotated[Path, typer.Option("--out", metavar="DIR", help="The folder to write.")]
+OutFolder = Annotated[
+    Path, typer.Option("--out", metavar="DIR", help="The folder to write the files to.")
+]
 ScriptArguments = Annotated[
-    list[str] | None, typer.Argument(metavar="[-- ARGS]", help="Arguments of a script.")
+    list[str] | None,
+    typer.Argument(metavar="[-- ARGS]", help="Arguments for the script. Put `--` before them."),
 ]
 
 
-FROM = "image, volume:CLAIM/PATH, s3://... or gs://..."
-_NAME = (r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?", "a name of small letters, digits, '-' and '.'")
-FORMS = {  # of an option's value, as a pattern and in words
+FROM = "image, volume:CLAIM/PATH, s3://BUCKET/PATH or gs://BUCKET/PATH."
+_NAME = (
+    r"[a-z0-9]([-a-z0-9.]{0,251}[a-z0-9])?",
+    "a name of lowercase letters, digits, '-' and '.'",
+)
+FORMS = {  # The valid values of each option, as a pattern and in words.
     "using": ("kuberay|kubeedge", "kuberay or kubeedge"),
     "image": (r"[a-z0-9](?!.*//)[-\w./:@]*", "an image, such as registry.example/team/coterie:1"),
-    "namespace": (r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?", "a name of small letters, digits and '-'"),
-    "guest_data": (r"(/(?!\.\.)[^/]+){2,}", "a path in a folder of the nodes, as /srv/rows.csv"),
+    "namespace": (
+        r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?",
+        "a name of lowercase letters, digits and '-'",
+    ),
+    "guest_data": (
+        r"(/(?!\.\.)[^/]+){2,}",
+        "a path inside a folder on the nodes, such as /srv/rows.csv",
+    ),
     **dict.fromkeys(("pull_secret", "store_secret", "storage_class"), _NAME),
 }
 
 
 @dataclass(frozen=True)
 class DeployOptions:
-    """Options for any cluster."""
+    """The options that Kubernetes and Slurm have in common."""
 
     overrides: Overrides = None
     memory: Annotated[
-        str, typer.Option(metavar="4Gi", help="Of an agent or server; by default it is measured.")
+        str,
+        typer.Option(
+            metavar="4Gi", help="The memory of each agent or server. By default it is measured."
+        ),
     ] = ""
     cpus: Annotated[
-        int | None, typer.Option(min=1, help="Of an agent or server; by default it is measured.")
+        int | None,
+        typer.Option(
+            min=1, help="The number of cores of each agent or server. By default it is measured."
+        ),
     ] = None
-    force: Annotated[bool, typer.Option("--force", help="Replace files that you have changed.")] = (
-        False
-    )
+    force: Annotated[
+        bool, typer.Option("--force", help="Overwrite generated files that you have edited.")
+    ] = False
     runs: RunsFolder = DEFAULT_RUNS_FOLDER
 
     def load_job(self, path: Path, args: Sequence[str]) -> Job:
-        """The job of a file or script."""
+        """Load a job file, or build the job that runs a script."""
         from coterie.cli.up import load_job_or_script
 
         return load_job_or_script(path, args, self.overrides or ())
 
     def job_needs(self, job: Job, on_gpu: bool) -> Needs:
-        """Those of an agent: by the job's newest run, or else by a few steps."""
+        """Estimate an agent's resources from the job's newest run, or by training a few steps."""
 
         def measure() -> Needs:
             if found := _needs_of_newest_run(job, self.runs):
@@ -71,27 +89,29 @@ class DeployOptions:
         return self.needs(measure, on_gpu)
 
     def needs(self, measure: Callable[[], Needs], on_gpu: bool) -> Needs:
-        """What is given; without --memory, what is measured."""
+        """Return the resources that the options give, or measure them if `--memory` is missing."""
         from coterie.deploy.needs import CUDA_BYTES, Needs
         from coterie.deploy.quantities import MIB, parse_quantity
 
         if self.memory:
             if (num_bytes := int(parse_quantity(self.memory))) < MIN_MEMORY_MIB * MIB:
                 raise JobError(
-                    f"expected --memory of at least {MIN_MEMORY_MIB}Mi, found {self.memory}; "
-                    "write it as 512Mi or 4Gi"
+                    f"--memory must be at least {MIN_MEMORY_MIB}Mi, but it is {self.memory}. "
+                    "Include the unit, as in 512Mi or 4Gi."
                 )
             return Needs(num_bytes, self.cpus or 1, 0, "as given")
         try:
             found = measure()
-        except Exception as error:  # of the user's code, whose data may be on the cluster only
-            raise JobError(f"{quoted(error)}; to do without measuring, give --memory") from error
+        except Exception as error:  # The user's data may exist only on the cluster.
+            raise JobError(
+                f"{quoted(error).rstrip('.')}. Pass --memory to skip the measurement."
+            ) from error
         memory_bytes = found.memory_bytes + CUDA_BYTES * on_gpu
         return replace(found, memory_bytes=memory_bytes, cores=self.cpus or found.cores)
 
 
 def _needs_of_newest_run(job: Job, runs: Path) -> Needs | None:
-    """Only a run of the same task counts, which is newer than its code."""
+    """Return the resources of the newest run that trained the same task with the current code."""
     from coterie.config.job import load_job
     from coterie.config.user_code import read_sources
     from coterie.deploy.needs import needs_of_run
@@ -100,7 +120,7 @@ def _needs_of_newest_run(job: Job, runs: Path) -> Needs | None:
     same = {"task", "script", "optimizer", "batch", "root"}
     edited_s = max((Path(job.root, name).stat().st_mtime for name in read_sources(job)), default=0)
     for folder in (each for each in runs_in(runs) if each.name.startswith(job.name)):
-        with suppress(CoterieError, OSError):  # a damaged run is of no concern here
+        with suppress(CoterieError, OSError):  # Skip damaged runs.
             path = folder / "job.yaml"
             is_same = load_job(path).model_dump(include=same) == job.model_dump(include=same)
             if is_same and path.stat().st_mtime >= edited_s:
@@ -110,65 +130,144 @@ def _needs_of_newest_run(job: Job, runs: Path) -> Needs | None:
 
 @dataclass(frozen=True)
 class KubernetesOptions(DeployOptions):
-    """What runs where, and how it gets there."""
+    """The options of `coterie deploy kubernetes`."""
 
     using: Annotated[
         str,
-        typer.Option(metavar="kuberay|kubeedge", help="What the cluster has beyond Kubernetes."),
+        typer.Option(
+            metavar="kuberay|kubeedge",
+            help="Deploy on KubeRay or KubeEdge instead of plain Kubernetes.",
+        ),
     ] = ""
-    name: Annotated[str, typer.Option(help="Of the objects; by default the job's or run's.")] = ""
-    namespace: Annotated[str, typer.Option(help="By default that of kubectl.")] = ""
-    image: Annotated[str, typer.Option(help="That pods run: Coterie's, or built on it.")] = ""
-    pull_secret: Annotated[str, typer.Option(help="The Secret for the image's registry.")] = ""
-    code: Annotated[str, typer.Option(metavar="FROM", help=f"files (a ConfigMap), {FROM}")] = (
-        "files"
-    )
-    data: Annotated[str, typer.Option(metavar="FROM", help=f"For /data: node:/PATH, {FROM}")] = (
-        "image"
-    )
+    name: Annotated[
+        str,
+        typer.Option(
+            help="The name of the Kubernetes objects. Defaults to the name of the job or run."
+        ),
+    ] = ""
+    namespace: Annotated[
+        str, typer.Option(help="An existing namespace. Defaults to kubectl's current namespace.")
+    ] = ""
+    image: Annotated[
+        str,
+        typer.Option(help="The container image. It must be Coterie's image, or be built on it."),
+    ] = ""
+    pull_secret: Annotated[
+        str, typer.Option(help="The Secret with the credentials for the image's registry.")
+    ] = ""
+    code: Annotated[
+        str,
+        typer.Option(metavar="FROM", help=f"Where pods get your code: files (a ConfigMap), {FROM}"),
+    ] = "files"
+    data: Annotated[
+        str,
+        typer.Option(
+            metavar="FROM", help=f"Where pods get the contents of /data: node:/PATH, {FROM}"
+        ),
+    ] = "image"
     store_secret: Annotated[
-        str, typer.Option(help="The Secret with variables for the object store.")
+        str, typer.Option(help="The Secret with the environment variables for an object store.")
     ] = ""
-    gpu: Annotated[bool, typer.Option("--gpu", help="A GPU for each agent or server.")] = False
-
-    agents: Annotated[int | None, typer.Option(min=1, help="By default the job's, or 2.")] = None
-    storage_class: Annotated[str, typer.Option(help="Of the volume with the run folder.")] = ""
-    shared_volume: Annotated[
-        bool, typer.Option("--shared-volume", help="Several nodes can mount that volume at once.")
+    gpu: Annotated[
+        bool, typer.Option("--gpu", help="Request one GPU for each agent or server.")
     ] = False
-    dashboard: Annotated[bool, typer.Option("--dashboard", help="Add a dashboard.")] = False
+
+    agents: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            help="Training: the number of agents to start with. Defaults to the job's number, "
+            "or 2.",
+        ),
+    ] = None
+    storage_class: Annotated[
+        str,
+        typer.Option(help="Training: the storage class of the volume that holds the run folder."),
+    ] = ""
+    shared_volume: Annotated[
+        bool,
+        typer.Option(
+            "--shared-volume",
+            help="Training: declare that several nodes can mount that volume at the same time.",
+        ),
+    ] = False
+    dashboard: Annotated[
+        bool, typer.Option("--dashboard", help="Training: also deploy a dashboard.")
+    ] = False
     keep_cluster: Annotated[
-        bool, typer.Option("--keep-cluster", help="Train on a RayCluster that outlives the run.")
+        bool,
+        typer.Option(
+            "--keep-cluster",
+            help="Training on KubeRay: use a RayCluster that remains after the run has ended.",
+        ),
     ] = False
     address: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="At which guests reach the cluster.")
+        str,
+        typer.Option(
+            metavar="HOST:PORT", help="Federations: the address at which guests reach the cluster."
+        ),
     ] = ""
     guest_data: Annotated[
-        str, typer.Option(metavar="PATH", help="Of a guest's data on its edge node.")
+        str,
+        typer.Option(
+            metavar="PATH",
+            help="KubeEdge: the guest's data file on each edge node, whose folder is mounted. "
+            "Defaults to /var/lib/coterie/data/data.yaml.",
+        ),
     ] = ""
 
     serve: Annotated[
-        bool, typer.Option("--serve", help="Serve what the job's training writes in the cluster.")
+        bool, typer.Option("--serve", help="Serve the model that this job trains in the cluster.")
     ] = False
-    weights: Annotated[str, typer.Option(metavar="FROM", help=f"The served folder: {FROM}")] = ""
-    step: Annotated[str, typer.Option(metavar="best|latest|N", help="The weights to use.")] = "best"
+    weights: Annotated[
+        str,
+        typer.Option(
+            metavar="FROM",
+            help=f"Serving: where pods get the run folder. Defaults to image. Choose {FROM}",
+        ),
+    ] = ""
+    step: Annotated[
+        str,
+        typer.Option(
+            metavar="best|latest|N",
+            help="Serving: use the best weights, the latest weights, or those of step N.",
+        ),
+    ] = "best"
     model: Annotated[
-        str, typer.Option(metavar="MODULE:CALLABLE", help="What makes the model of a script.")
+        str,
+        typer.Option(
+            metavar="MODULE:CALLABLE",
+            help="Serving: the function or class that builds the model, for runs of a script.",
+        ),
     ] = ""
     use: Annotated[
-        list[str] | None, typer.Option(metavar="KEY=VALUE", help="How raw input is read.")
+        list[str] | None,
+        typer.Option(
+            metavar="KEY=VALUE",
+            help="Serving: how raw input is read, like `task.use` in a job. Can be repeated.",
+        ),
     ] = None
-    replicas: Annotated[int | None, typer.Option(min=1, help="The fewest; by default 2.")] = None
-    max_replicas: Annotated[int | None, typer.Option(min=1, help="By default 10.")] = None
+    replicas: Annotated[
+        int | None,
+        typer.Option(min=1, help="Serving: the minimum number of replicas. Defaults to 2."),
+    ] = None
+    max_replicas: Annotated[
+        int | None,
+        typer.Option(min=1, help="Serving: the maximum number of replicas. Defaults to 10."),
+    ] = None
     scale_on_requests: Annotated[
-        bool, typer.Option("--scale-on-requests", help="Scale on waiting samples, beside CPUs.")
+        bool,
+        typer.Option(
+            "--scale-on-requests",
+            help="Serving: autoscale on the number of waiting samples as well as on CPU use.",
+        ),
     ] = False
 
     def check(self, is_job: bool, has_guests: bool) -> None:
         """Raise JobError for a malformed value, or an option that would have no effect."""
         for name, (pattern, words) in FORMS.items():
             if (value := getattr(self, name)) and not re.fullmatch(pattern, value, re.ASCII):
-                raise JobError(f"expected for {_flag(name)} {words}, found {value!r}; correct it")
+                raise JobError(f"{_flag(name)} must be {words}, but it is {value!r}.")
         trains, at_edge = is_job and not self.serve, self.using == "kubeedge"
         has_store = any("://" in each for each in (self.code, self.data, self.weights))
         for names, applies, case in (
@@ -188,9 +287,7 @@ class KubernetesOptions(DeployOptions):
                     and (value := getattr(self, name))
                     and value != getattr(type(self), name)
                 ):
-                    raise JobError(
-                        f"expected {_flag(name)} for {case} only, found another case; remove it"
-                    )
+                    raise JobError(f"{_flag(name)} applies only to {case}. Remove it.")
 
 
 def _flag(name: str) -> str:

@@ -1,4 +1,4 @@
-"""The command evaluate, which tests a trained agent."""
+"""The `evaluate` command for reinforcement learning runs."""
 
 from __future__ import annotations
 
@@ -20,19 +20,35 @@ from coterie.errors import JobError
 
 def evaluate(
     run: RunName,
-    episodes: Annotated[int, typer.Option(min=1, help="How many fresh episodes to play.")] = 100,
+    episodes: Annotated[int, typer.Option(min=1, help="The number of episodes to play.")] = 100,
     render: Annotated[
-        Path | None, typer.Option(metavar="FILE.gif", help="Record an episode in images.")
+        Path | None,
+        typer.Option(
+            metavar="FILE.gif",
+            help="Record the first episode as an animated GIF. This needs the `images` extra "
+            "and the environment's rendering library.",
+        ),
     ] = None,
-    seed: Annotated[int, typer.Option(min=0, help="Of the episodes.")] = 0,
-    task: Annotated[str, typer.Option(metavar="NAME", help="Which of separate tasks.")] = "",
+    seed: Annotated[int, typer.Option(min=0, help="The random seed of the episodes.")] = 0,
+    task: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME", help="The task to evaluate, if the run trained separate tasks."
+        ),
+    ] = "",
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Test the agent of a run on fresh episodes, without exploration."""
+    """Evaluate a reinforcement learning policy on new episodes.
+
+    The policy uses the run's best weights and does not explore. With `--json`, the result has
+    `return`, `spread`, `length` and `success`, which is null if the environment does not report it.
+
+        coterie evaluate cartpole --episodes 100 --render pole.gif
+    """
     with command_output(as_json) as write_output:
         if render is not None and render.suffix.lower() != ".gif":
-            raise JobError(f"--render: expected a file that ends in .gif, found {render}")
+            raise JobError(f"--render needs a file name that ends in .gif, but got {render}.")
         folder = find_run(run, runs)
         from coterie.launch.evaluate import USUAL_SCORES, TrainedAgent
 
@@ -48,5 +64,5 @@ def evaluate(
         if found["success"] is not None:
             lines.insert(1, f"success  {found['success']:.0%}")
         if render is not None:
-            lines.append(f"images   {render}, {num_images} of them")
+            lines.append(f"video    {render} ({num_images} frames)")
         write_output({**found, "episodes": episodes, "weights": str(agent.weights)}, lines)

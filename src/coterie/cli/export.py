@@ -1,4 +1,4 @@
-"""The command export, which writes a trained model for other programs."""
+"""The `export` command, which writes a trained model for other programs."""
 
 from __future__ import annotations
 
@@ -15,8 +15,6 @@ from coterie.cli.protect_inputs import check_outputs, recording_reads
 
 
 class ExportFormat(StrEnum):
-    """What other programs can open."""
-
     SAFETENSORS = "safetensors"
     TORCH_EXPORT = "torch-export"
     ONNX = "onnx"
@@ -26,16 +24,25 @@ class ExportFormat(StrEnum):
 @expand_options(ModelOptions)
 def export(
     source: Source,
-    to: Annotated[ExportFormat, typer.Option(help="The format.")],
+    to: Annotated[ExportFormat, typer.Option(help="The format to export to.")],
     options: ModelOptions = ModelOptions(),
     out: Annotated[
         Path | None,
-        typer.Option(metavar="PATH", help="What to write; by default named after the run."),
+        typer.Option(
+            metavar="PATH",
+            help="The file or folder to write. By default it is named after the run.",
+        ),
     ] = None,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Write a trained model as a file that opens without Coterie, and check its answers."""
+    """Export a model to safetensors, torch.export, ONNX or Hugging Face.
+
+    The result can be loaded without Coterie. An exported file is checked against the outputs of the
+    original model.
+
+        coterie export digits --to onnx
+    """
     with command_output(as_json) as write_output:
         if to is ExportFormat.HUGGINGFACE:
             write_output(*_export_folder(source, options, out, runs))
@@ -57,8 +64,9 @@ def export(
                 "notes": list(found.notes),
             },
             [
-                f"Wrote {found.path}, and {found.description}, which says what it reads.",
-                f"Its answers differ from the model's by {found.largest_difference:.2g} at most.",
+                f"Wrote {found.path}. Its inputs are described in {found.description}.",
+                "Its outputs differ from the original model's by at most "
+                f"{found.largest_difference:.2g}.",
                 *found.notes,
             ],
         )
@@ -67,7 +75,7 @@ def export(
 def _export_folder(
     source: str, options: ModelOptions, out: Path | None, runs: Path
 ) -> tuple[dict[str, Any], list[str]]:
-    """Write a folder for `from_pretrained`; what to say of it, as JSON and as text."""
+    """Write a folder for `from_pretrained`, and return the report as JSON data and as lines."""
     from coterie.serving.export_folder import export_folder
     from coterie.serving.load import load_trained
     from coterie.serving.source import Source as ModelSource
@@ -79,4 +87,4 @@ def _export_folder(
     replaced = [folder, *folder.glob("*config.json"), *folder.glob("*.safetensors")]
     check_outputs(replaced, [found.path, *read])
     opener = export_folder(trained, folder, options.use_keys.get("tokenizer"))
-    return {"path": str(folder), "opens_with": opener}, [f"Wrote {folder}. It opens with {opener}"]
+    return {"path": str(folder), "opens_with": opener}, [f"Wrote {folder}. Load it with {opener}"]

@@ -1,4 +1,4 @@
-"""The command federate."""
+"""The `federate` command."""
 
 from __future__ import annotations
 
@@ -39,7 +39,11 @@ class FederateFlags(RestartOptions):
     """The options of a federated run."""
 
     simulate: Annotated[
-        bool, typer.Option("--simulate", help="Simulate the guests in this process.")
+        bool,
+        typer.Option(
+            "--simulate",
+            help="Simulate all guests in this process instead of waiting for real ones.",
+        ),
     ] = False
     dashboard: WithDashboard = False
     changed_keys: Overrides = None
@@ -55,7 +59,13 @@ def federate(
     as_json: AsJson = False,
     as_lines: AsLines = False,
 ) -> None:
-    """Open a run for guests, who learn on data of their own."""
+    """Start federated training with guests who keep their data.
+
+    The command prints how guests join. Limit the run with `until.rounds` or `until.minutes`.
+
+        coterie federate job.yaml --simulate
+        coterie federate job.yaml --set listen=0.0.0.0:7000
+    """
     with command_output(as_json) as write_output:
         job = options.with_keys(_load_job(path, options.changed_keys or []))
         resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
@@ -80,7 +90,7 @@ def federate(
 
 
 def _load_job(path: Path, overrides: list[str]) -> Job:
-    """The job, checked as far as that needs no torch."""
+    """Load the job, and run the checks that do not need torch."""
     from coterie.config.installed import check_installed
     from coterie.config.job import load_job
     from coterie.config.named_code import check_named_code
@@ -88,7 +98,8 @@ def _load_job(path: Path, overrides: list[str]) -> Job:
     job = load_job(path, overrides)
     if job.federation is None:
         raise JobError(
-            f"{path}: expected the key federation, found none; add federation: {{guests: 3}}"
+            f"{path} has no `federation` key. Add one, such as `federation: {{guests: 3}}`, or "
+            "use coterie train."
         )
     check_named_code(job)
     check_installed(job)
@@ -107,13 +118,13 @@ def _invitation(event: Event, job: Job) -> list[str]:
     files = read_sources(Terms.of(job).job_at(job.root))
     key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
     who = (
-        "Only guests on this machine (set listen for others)"
+        "Only guests on this machine (set `listen` to admit others)"
         if host in LOOPBACK_HOSTS
         else "Guests"
     )
     return [
         f"Give each guest its own secret key, {folder / guest_key_file('NAME')}"
         + (f", and {', '.join(files)}." if files else "."),
-        f"{who} can join at any time, as in:",
+        f"{who} can join at any time, for example with:",
         f"  coterie join {address} --key {key} --data my_data.yaml",
     ]

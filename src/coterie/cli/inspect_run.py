@@ -1,4 +1,4 @@
-"""Commands that read: doctor for this machine; explain, graph, audit, top and logs for runs."""
+"""The read-only commands: `doctor`, `explain`, `graph`, `audit`, `top` and `logs`."""
 
 from __future__ import annotations
 
@@ -29,11 +29,15 @@ from coterie.errors import JobError
 
 def doctor(
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Check whether a run could listen there.")
+        str,
+        typer.Option(metavar="HOST:PORT", help="Check whether a run could listen on this address."),
     ] = "127.0.0.1:0",
     as_json: AsJson = False,
 ) -> None:
-    """Check this machine: its resources, problems, and how to fix them."""
+    """Check this machine for problems and suggest fixes.
+
+    Exits with 1 if it finds a problem that would make runs fail.
+    """
     with command_output(as_json) as write_output:
         from coterie.machine.doctor import examine
 
@@ -47,7 +51,11 @@ def explain(
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Show each decision of a run, its reasons and its outcome."""
+    """Explain why a run chose its strategy and batch sizes.
+
+    For each plan, this shows the measurements, the alternatives, and how well the prediction held.
+    For separate tasks, it lists the knowledge updates.
+    """
     with command_output(as_json) as write_output:
         from coterie.monitor import agent_report, knowledge_report
         from coterie.planner import explain as decision_report
@@ -70,7 +78,7 @@ def explain(
                 **knowledge_fields,
                 **learned_fields,
             },
-            lines or ["No decision in this run yet."],
+            lines or ["This run has not made a plan yet."],
         )
 
 
@@ -78,12 +86,20 @@ def graph(
     run: RunName,
     out: Annotated[
         Path | None,
-        typer.Option("--out", metavar="FILE", help="Write a .json, .graphml or .png file."),
+        typer.Option(
+            "--out",
+            metavar="FILE",
+            help="Write the graph to a .json, .graphml or .png file. PNG needs matplotlib.",
+        ),
     ] = None,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Show which separate tasks taught which, or which tasks of one model harm one another."""
+    """Show how the tasks of a run help or hurt one another.
+
+    For separate tasks, the graph shows which task taught which. For a multi-task model, it shows
+    how a step on one task changes the losses of the others, which needs the job's code and data.
+    """
     with command_output(as_json) as write_output:
         if out is not None and out.suffix == ".png":
             from coterie.config.installed import require_package
@@ -106,7 +122,7 @@ class _GraphView(NamedTuple):
 
 
 def _interference_view(folder: Path) -> _GraphView | None:
-    """How the tasks of one model help or harm one another; None for other jobs."""
+    """Measure the interference among a multi-task model's tasks. Other jobs give None."""
     from coterie.config.job import load_job
     from coterie.config.task_specs import MultiSpec
 
@@ -129,7 +145,7 @@ def _interference_view(folder: Path) -> _GraphView | None:
 
 
 def _transfer_view(folder: Path) -> _GraphView:
-    """Which tasks sent knowledge updates to which."""
+    """Build the graph of the knowledge updates among separate tasks."""
     from coterie.monitor.knowledge_report import TransferGraph
     from coterie.runs.event_log import StoredEvents
 
@@ -150,7 +166,12 @@ def audit(
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Check that each sample of each finished epoch was trained exactly once."""
+    """Check that every epoch used each sample exactly once.
+
+    This reads the event log, and exits with 1 if samples of a finished epoch were lost, repeated or
+    not recorded. Separate tasks are checked by their counts of samples and epochs. Single-device
+    runs of the first release did not record their samples.
+    """
     with command_output(as_json) as write_output:
         from coterie.runs.audit import audit as audit_events
         from coterie.runs.event_log import StoredEvents
@@ -168,7 +189,7 @@ def audit(
         }
         lines = [finding.summary for finding in sample_audit.epoch_audits]
         lines += [finding.summary for finding in sample_audit.learner_audits]
-        write_output(report, lines or ["No finished epoch in this run yet."])
+        write_output(report, lines or ["This run has not finished an epoch yet."])
         raise typer.Exit(0 if sample_audit.is_exact else 1)
 
 
@@ -177,11 +198,18 @@ def top(
         str | None,
         typer.Argument(metavar="RUN", help=RUN_HELP, autocompletion=complete_run),
     ] = None,
-    once: Annotated[bool, typer.Option("--once", help="Print the present state and end.")] = False,
+    once: Annotated[
+        bool, typer.Option("--once", help="Print the current state once and exit.")
+    ] = False,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Watch a run, by default the newest: agents, speeds, progress and events."""
+    """Watch a run in the terminal.
+
+    Shows the progress, the plan, each agent's speed and waiting time, and recent events. It
+    defaults
+    to the newest run, and Ctrl-C does not stop the run.
+    """
     with command_output(as_json) as write_output:
         from rich.console import Console
 
@@ -198,27 +226,34 @@ def top(
                 run_view.render_run(run_view.read_run_view(folder / EVENTS_FILE), console.width)
             )
         else:
-            with suppress(KeyboardInterrupt):  # Ctrl-C ends the display, not the run
+            with suppress(KeyboardInterrupt):  # Ctrl-C closes the display and leaves the run alone.
                 run_view.LiveRunView(folder / EVENTS_FILE).watch(console)
 
 
 def logs(
     run: RunName,
     agent: Annotated[
-        str | None, typer.Option(metavar="NAME", help="Only this agent, or coordinator.")
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Show only this agent, `coordinator`, or `hub` (the parameter server).",
+        ),
     ] = None,
     follow: Annotated[
-        bool, typer.Option("--follow", help="Print new lines until the run ends.")
+        bool, typer.Option("--follow", help="Keep printing new lines until the run ends.")
     ] = False,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Print a run's events, and the output of its agents and coordinator."""
+    """Print a run's events and the output of its processes.
+
+    This includes the measurements that the live screen leaves out. Join keys are hidden.
+    """
     with command_output(as_json) as write_output:
         from coterie.monitor import log_lines
 
         if follow and as_json:
-            raise JobError("expected one of --follow and --json, found both; leave out --follow")
+            raise JobError("--follow cannot be combined with --json. Use one of them.")
         folder = find_run(run, runs)
         if follow:
             with suppress(KeyboardInterrupt):

@@ -1,4 +1,4 @@
-"""`coterie join --data`: a guest reads the terms of a federation, agrees, and takes part."""
+"""The `join` command, which adds this machine to a run as an agent or as a guest."""
 
 from __future__ import annotations
 
@@ -30,52 +30,64 @@ if TYPE_CHECKING:
 
 AGENT_MODULE = "coterie.agents.process"
 _NOT_FOR_GUESTS = (
-    "expected neither --accept-code nor --name with --data, found one; leave it out: a guest runs "
-    "its own code, and is named by its key"
+    "--accept-code and --name cannot be combined with --data. A guest runs its own code and "
+    "gets its name from its key."
 )
 
 
 @dataclass(frozen=True)
 class GuestOptions:
-    """What of this machine a guest may use."""
+    """The options of `coterie join` that apply to guests."""
 
-    root: Annotated[Path, typer.Option(metavar="DIR", help="The folder of the task's code.")] = (
-        Path()
-    )
+    root: Annotated[
+        Path, typer.Option(metavar="DIR", help="The folder that contains the task's code.")
+    ] = Path()
     threads: Annotated[
-        int, typer.Option(help="Threads to compute with; by default one per core.")
+        int, typer.Option(help="The number of compute threads. 0 uses one per core.")
     ] = 0
     allow: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="MODULE", help="An installed module that the run may name; repeatable."
+            metavar="MODULE",
+            help="An installed module that the run may call in addition to its own code. Can be "
+            "repeated, and `'*'` allows all modules.",
         ),
     ] = None
     data: Annotated[
         str | None,
-        typer.Option(metavar="FILE", help="Join a federation as a guest, with these data."),
+        typer.Option(
+            metavar="FILE",
+            help="Join a federation as a guest, and train on the data in this file. The data "
+            "stays on this machine.",
+        ),
     ] = None
     yes: Annotated[
-        bool, typer.Option("--yes", help="Agree to a federation's terms without being asked.")
+        bool, typer.Option("--yes", help="Accept the federation's terms without being asked.")
     ] = False
     wait: Annotated[
-        bool, typer.Option("--wait", help="Wait until the run is there, however long.")
+        bool, typer.Option("--wait", help="Wait until the run is reachable, without a time limit.")
     ] = False
     edge: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Keep a model to serve here, and learn while cut off."),
+        typer.Option(
+            metavar="DIR",
+            help="Join as an edge guest, which keeps a model for serving in this folder and "
+            "continues to train while it is offline.",
+        ),
     ] = None
     runs: RunsFolder = DEFAULT_RUNS_FOLDER
 
 
 @dataclass(frozen=True)
 class LendOptions(GuestOptions):
-    """What of this machine an agent may use."""
+    """The options of `coterie join`, including those that apply only to agents."""
 
     accept_code: Annotated[
         bool,
         typer.Option(
-            "--accept-code", help="Run the code that the run sends; it can do anything you can."
+            "--accept-code",
+            help="Run the code that the run sends. That code can do anything that your user "
+            "account can do.",
         ),
     ] = False
 
@@ -87,15 +99,25 @@ def join(
     ],
     key: Annotated[
         str | None,
-        typer.Option(metavar="KEY", help="The printed key, its file, or - to be asked."),
+        typer.Option(
+            metavar="KEY",
+            help="The key that the run printed, the path of a key file, or `-` to type the key "
+            "at a prompt. Other users of this machine can see command lines.",
+        ),
     ] = None,
     name: Annotated[
-        str | None, typer.Option(help="The agent's name; by default the machine's.")
+        str | None, typer.Option(help="The name of this agent. Defaults to the host name.")
     ] = None,
     options: LendOptions = LendOptions(),
     beside: Annotated[str, typer.Option(metavar="PID@DUTY", hidden=True)] = "0@1",
 ) -> None:
-    """Join a run on another machine: as an agent, or with --data as a guest."""
+    """Add this machine to a run, a federation or a server.
+
+    Use the address and key that `coterie up`, `coterie federate` or `coterie serve --listen`
+    printed. A guest of a federation passes `--data`, and keeps its model in the `--runs` folder.
+
+        coterie join 192.0.2.7:7000 --key join.key --root path/to/code
+    """
     with command_output(as_json=False):
         parse_join_address(endpoint)
         if options.data is not None or options.edge:
@@ -113,7 +135,7 @@ def join(
         import_torch(AGENT_MODULE)
         from coterie.agents import process as agent
 
-        allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # its own run's
+        allowed_modules = ("*",) if int(pid) else tuple(options.allow or ())  # started by the run
         join_settings = agent.JoinSettings(
             *(endpoint, join_key, options.root, watch, options.accept_code, allowed_modules),
             serve=_serve,
@@ -123,7 +145,7 @@ def join(
 
 
 def _serve(offer: Mapping[str, Any], root: Path, key: JoinKey, name: str, forwarder: str) -> str:
-    """Answer requests for the server that this machine has joined."""
+    """Run a replica for the server that this machine has joined."""
     from coterie.config.installed import require_package
 
     for package in ("orjson", "prometheus_client"):
@@ -141,7 +163,7 @@ def stand_by(
     threads: Annotated[int, typer.Option()] = 0,
     beside: Annotated[int, typer.Option()] = 0,
 ) -> None:
-    """Build the task and wait, as a spare, to replace an agent that dies."""
+    """Build the task and wait as a spare agent that can replace a failed one."""
     with command_output(as_json=False):
         watch = _watch_parent(beside)
         import_torch(AGENT_MODULE)
@@ -155,7 +177,7 @@ def stand_by(
 
 
 def _choose_name(name: str | None) -> str:
-    """The name of an agent: by default its machine's. Raises JoinError if it cannot have it."""
+    """Return the agent's name, by default the host name, or raise JoinError if it is invalid."""
     from coterie.transport.control.agent_name import check_agent_name, to_agent_name
 
     if name is None:
@@ -165,11 +187,11 @@ def _choose_name(name: str | None) -> str:
 
 
 def _read_key(text_or_path: str | None) -> Path | JoinKey:
-    """The key of --key: its text, its file, or `-` to read it from the terminal."""
+    """Interpret `--key` as the key itself, as a path, or as `-` for standard input."""
     from coterie.transport.control.keys import JoinKey
 
     if not text_or_path:
-        raise JobError("expected a key, found none; add --key with the one that the run has given")
+        raise JobError("A key is needed to join. Add --key with the key that the run printed.")
     if text_or_path == "-":
         return JoinKey.parse(getpass.getpass("join key: ") if sys.stdin.isatty() else input())
     return (
@@ -178,7 +200,7 @@ def _read_key(text_or_path: str | None) -> Path | JoinKey:
 
 
 def _check_access(endpoint: str, key: Path | JoinKey, name: str, waits: bool) -> None:
-    """Check the key before torch is loaded, which takes long."""
+    """Check the key before the slow import of torch."""
     from coterie.machine.addresses import address_towards
     from coterie.transport.control import channel
     from coterie.transport.control.keys import JoinKey
@@ -186,12 +208,12 @@ def _check_access(endpoint: str, key: Path | JoinKey, name: str, waits: bool) ->
     join_key = key if isinstance(key, JoinKey) else JoinKey.read(key)
     if waits:
         wait_until(lambda: is_listening(endpoint), f"a run at {endpoint}")
-    address_towards(endpoint)  # an unknown host is reported at once
+    address_towards(endpoint)  # This reports an unknown host immediately.
     channel.check_join_key(endpoint, join_key, name, channel.CONNECT_TIMEOUT_S)
 
 
 def _watch_parent(parent_pid: int) -> ProcessWatchdog:
-    """Watch the process that started this one, also while torch is loaded."""
+    """Start watching the parent process, so that its exit is noticed even during imports."""
     from coterie.machine.parent_process import ProcessWatchdog
 
     watch = ProcessWatchdog(parent_pid)
@@ -203,19 +225,19 @@ def _watch_parent(parent_pid: int) -> ProcessWatchdog:
 def join_as_guest(
     endpoint: str, read_key: Callable[[str | None], Path | JoinKey], options: GuestOptions
 ) -> None:
-    """Take part in a federation; `read_key` is given the key file that the data file names."""
+    """Join a federation. `read_key` receives the key file that the data file names, if any."""
     from coterie.config.guest_data import load_guest_data
     from coterie.federation.connection import FederationConnection
     from coterie.federation.terms import describe_terms
     from coterie.transport.control.keys import JoinKey
 
     if options.data is None:
-        raise JobError("expected --data beside --edge, found none; name this node's data")
+        raise JobError("--edge needs --data. Pass the data file of this node.")
     file = load_guest_data(options.data)
     key = read_key(file.key and str(Path(file.root, file.key)))
     key = JoinKey.read(key) if isinstance(key, Path) else key
     if not (options.wait or options.edge):
-        address_towards(endpoint)  # an unknown host is reported at once
+        address_towards(endpoint)  # This reports an unknown host immediately.
     with closing(FederationConnection(endpoint, key, print)) as connection:
         agreed = _find_terms(endpoint, connection, options)
         name, terms = agreed.name, agreed.terms
@@ -254,7 +276,7 @@ def _take_part(
 def _find_terms(
     endpoint: str, connection: FederationConnection, options: GuestOptions
 ) -> AgreedTerms:
-    """The federation's terms; for an edge agent that cannot reach it, the last ones."""
+    """Fetch the federation's terms. An offline edge guest uses the terms that it stored."""
     from coterie.federation.connection import OutOfReach
     from coterie.federation.edge_terms import AgreedTerms
 
@@ -266,7 +288,7 @@ def _find_terms(
     except OutOfReach:
         if kept is None:
             raise
-        print(f"{endpoint} is out of reach; going on with the terms of the last time.")
+        print(f"{endpoint} is unreachable. Continuing with the terms that were accepted last time.")
         return kept
     return AgreedTerms(run_id=connection.run_id, name=name, terms=terms)
 
@@ -276,17 +298,19 @@ def _check_code(root: Path, expected_digests: dict[str, str]) -> None:
 
     try:
         check_same_code(root, expected_digests)
-    except JobError:  # whose advice is for agents, which may accept code
+    except JobError:  # Its message suggests --accept-code, which guests cannot use.
         raise JobError(
-            f"expected the federation's {', '.join(expected_digests)} in {root.resolve()}, found "
-            "missing or other files; get them from its owner, read them, and name their folder "
-            "with --root"
+            f"The federation needs {', '.join(expected_digests)}, but in {root.resolve()} these "
+            "files are missing or differ. Get them from the federation's owner, review them, "
+            "and pass their folder with --root."
         ) from None
 
 
 def _ask_consent() -> None:
     if not sys.stdin.isatty():
-        raise JoinError("expected your consent, found no terminal to ask at; add --yes")
+        raise JoinError(
+            "There is no terminal on which to ask for your consent. Add --yes to accept the terms."
+        )
     if not typer.confirm("Do you agree?"):
         print("Nothing was sent.")
         raise typer.Exit(1)

@@ -1,4 +1,4 @@
-"""What commands that use a trained model share: which one, and how it reads raw input."""
+"""The options of the commands that load a trained model."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Source = Annotated[
     str,
     typer.Argument(
         metavar="RUN",
-        help="A run, or weights in a file or folder.",
+        help="The name or folder of a run, or a file or folder with weights.",
         autocompletion=complete_run,
     ),
 ]
@@ -26,29 +26,48 @@ Source = Annotated[
 
 @dataclass(frozen=True)
 class ModelOptions:
-    """Which weights are used, of what model, where, and on what input."""
+    """Selects the weights, the model class, the device and the preprocessing."""
 
-    step: Annotated[str, typer.Option(metavar="best|latest|N", help="The weights to use.")] = "best"
+    step: Annotated[
+        str,
+        typer.Option(
+            metavar="best|latest|N",
+            help="Use the best weights, the latest weights, or those of step N.",
+        ),
+    ] = "best"
     model: Annotated[
-        str, typer.Option(metavar="MODULE:CALLABLE", help="What makes the model of a script.")
+        str,
+        typer.Option(
+            metavar="MODULE:CALLABLE",
+            help="The function or class that builds the model, such as `nets:Net`. It is needed "
+            "if no job file names one, as for runs of a script.",
+        ),
     ] = ""
-    device: Annotated[str, typer.Option(help="To compute on; by default a GPU if any.")] = ""
+    device: Annotated[
+        str,
+        typer.Option(
+            help="The device to compute on, such as `cpu` or `cuda:0`. Defaults to a GPU if "
+            "there is one."
+        ),
+    ] = ""
     use: Annotated[
         list[str] | None,
         typer.Option(
-            metavar="KEY=VALUE", help="How raw input is read, as task.use in a job; repeatable."
+            metavar="KEY=VALUE",
+            help="How raw input is read, like `task.use` in a job. An example is "
+            "`classes=[cat,dog]`. Can be repeated.",
         ),
     ] = None
 
     @property
     def use_keys(self) -> dict[str, Any]:
-        """What --use sets."""
+        """The settings that `--use` gives."""
         from coterie.config.overrides import with_overrides
 
         return with_overrides({}, self.use or (), "--use")
 
     def open_model(self, source: str, runs: Path) -> OpenedModel:
-        """The trained model that answers raw input."""
+        """Load the trained model together with its preprocessing."""
         from coterie.serving.open import open_model
 
         return open_model(

@@ -1,4 +1,4 @@
-"""Lets commands share options: a dataclass whose fields are the options."""
+"""Lets commands share options that are declared as the fields of a dataclass."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ Command = Callable[..., None]
 
 
 def expand_options(options_class: type[Any]) -> Callable[[Command], Command]:
-    """Replace a command's parameter of this dataclass by one option for each of its fields.
+    """Replace a command's parameter of this dataclass type with one option per field.
 
     >>> from dataclasses import dataclass
     >>> @dataclass(frozen=True)

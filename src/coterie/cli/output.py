@@ -1,4 +1,4 @@
-"""What commands share: options, output as text or JSON, errors, and finding a run."""
+"""What all commands share: common options, text and JSON output, errors, and finding runs."""
 
 from __future__ import annotations
 
@@ -26,27 +26,46 @@ from coterie.runs.find_run import runs_in as runs_in
 if TYPE_CHECKING:
     from coterie.monitor.screen import Screen
 
-# Takes the output as JSON data and as lines. With --json, lines without data go to stderr.
+# Receives the output both as JSON data and as lines. With --json, lines without data go to stderr.
 WriteOutput = Callable[[Mapping[str, Any] | None, Sequence[str]], None]
-RunsFolder = Annotated[Path, typer.Option("--runs", metavar="DIR", help="The folder of all runs.")]
-AsJson = Annotated[bool, typer.Option("--json", help="End with one line of JSON.")]
-AsLines = Annotated[bool, typer.Option("--plain", help="Print events line by line.")]
+RunsFolder = Annotated[
+    Path, typer.Option("--runs", metavar="DIR", help="The folder that contains the run folders.")
+]
+AsJson = Annotated[
+    bool,
+    typer.Option(
+        "--json",
+        help="Print the result, or the error, as one line of JSON on stdout. All other "
+        "output goes to stderr.",
+    ),
+]
+AsLines = Annotated[
+    bool,
+    typer.Option("--plain", help="Print log lines instead of the live screen, even on a terminal."),
+]
 
 RUN_HELP = "The name or folder of a run."
 
 
 def complete_run(ctx: typer.Context, incomplete: str) -> list[str]:
-    """Names of runs for shell completion, the newest first."""
+    """List run names for shell completion, newest first."""
     names = [folder.name for folder in runs_in(ctx.params.get("runs") or DEFAULT_RUNS_FOLDER)]
     return [name for name in names if name.startswith(incomplete)]
 
 
 RunName = Annotated[str, typer.Argument(metavar="RUN", help=RUN_HELP, autocompletion=complete_run)]
 JobFile = Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The job file.")]
-ClusterFile = Annotated[Path, typer.Option(metavar="FILE", help="The cluster file.")]
+ClusterFile = Annotated[
+    Path, typer.Option(metavar="FILE", help="The YAML file that describes the cluster.")
+]
 Overrides = Annotated[
     list[str] | None,
-    typer.Option("--set", metavar="KEY=VALUE", help="Override a key, as a.b=value; repeatable."),
+    typer.Option(
+        "--set",
+        metavar="KEY=VALUE",
+        help="Override a key of the job, such as `batch=128` or `until.minutes=5`. Can be "
+        "repeated.",
+    ),
 ]
 
 Epochs = Annotated[
@@ -63,14 +82,16 @@ EngineOverrides = Annotated[
     typer.Option(
         *("--set", "--engine"),
         metavar="KEY=VALUE",
-        help="Override a key, as a.b=value; --engine ray is --set engine.kind=ray.",
+        help="Override a key of the job, such as `batch=128`. Can be repeated, and takes "
+        "precedence over the other options. `--engine ray` is short for `--set "
+        "engine.kind=ray`, which trains on a Ray cluster.",
     ),
 ]
 ENGINE_KINDS = ("local", "ray")
 
 
 def parse_overrides(arguments: Sequence[str]) -> list[str]:
-    """The overrides of --set and --engine, in order.
+    """Return the overrides that `--set` and `--engine` give, in order.
 
     >>> parse_overrides(["ray", "batch=32"])
     ['engine.kind=ray', 'batch=32']
@@ -78,8 +99,8 @@ def parse_overrides(arguments: Sequence[str]) -> list[str]:
     for argument in arguments:
         if "=" not in argument and argument not in ENGINE_KINDS:
             raise JobError(
-                f"--set: expected a.b=value, found {argument!r}; "
-                f"--engine takes {' or '.join(ENGINE_KINDS)}"
+                "--set needs KEY=VALUE, such as batch=128, and --engine needs "
+                f"{' or '.join(ENGINE_KINDS)}, but got {argument!r}."
             )
     return [
         f"engine.kind={argument}" if argument in ENGINE_KINDS else argument
@@ -88,12 +109,12 @@ def parse_overrides(arguments: Sequence[str]) -> list[str]:
 
 
 def reject_option(ctx: typer.Context, arguments: Any) -> Any:
-    """Refuse an unknown option before the script; those after it belong to the script."""
+    """Reject an unknown option before the script. Options after it belong to the script."""
     first, *others = map(str, arguments if isinstance(arguments, list) else [arguments])
     if first == "-m":
         module = next(iter(others), "NAME")
         ctx.fail(
-            f"expected a script, found the module {module}; name a file that holds: import runpy; "
+            f"Coterie cannot run modules with -m. Pass a script that contains: import runpy; "
             f'runpy.run_module("{module}", run_name="__main__")'
         )
     if first.startswith("-"):
@@ -106,17 +127,17 @@ def reject_option(ctx: typer.Context, arguments: Any) -> Any:
 def exit_with_summary(
     summary: Mapping[str, Any], exit_code: int, write_output: WriteOutput
 ) -> NoReturn:
-    """Print a run's summary as JSON if asked for, its error to stderr, and end with its code."""
+    """Print the run's JSON summary if requested and any error, and exit with the run's code."""
     if "error" in summary:
         summary = {**summary, "error": hide_secrets(str(summary["error"]))}
-    write_output(summary, ())  # as text, the screen has shown it
+    write_output(summary, ())  # The screen has already shown it as text.
     if "error" in summary:
         print_error(str(summary["error"]))
     raise typer.Exit(exit_code)
 
 
 def screen_factory(as_json: bool, as_lines: bool) -> Callable[[], Screen]:
-    """A function that opens the screen for a run's events."""
+    """Return a function that opens the screen for a run's events."""
     from rich.console import Console
 
     from coterie.monitor.screen import PlainScreen, choose_screen
@@ -128,7 +149,7 @@ def screen_factory(as_json: bool, as_lines: bool) -> Callable[[], Screen]:
 
 @contextmanager
 def lazy_screen(open_screen: Callable[[], Screen]) -> Iterator[EventCallback]:
-    """Open the screen with the first event, so that a refused job draws none."""
+    """Open the screen at the first event, so that a rejected job draws nothing."""
     with ExitStack() as exit_stack:
 
         @functools.cache
@@ -140,7 +161,7 @@ def lazy_screen(open_screen: Callable[[], Screen]) -> Iterator[EventCallback]:
 
 @contextmanager
 def command_output(as_json: bool) -> Iterator[WriteOutput]:
-    """The function that prints a command's output; a CoterieError becomes one line on stderr."""
+    """Yield the function that prints a command's output, and report a CoterieError in one line."""
     try:
         yield _write_json if as_json else _write_lines
     except CoterieError as error:
@@ -163,7 +184,7 @@ def _write_lines(value: Mapping[str, Any] | None, lines: Sequence[str]) -> None:
 
 
 def newest_run(name: str, runs: Path) -> Path:
-    """The folder of a job's last run; runs are called NAME, NAME-2, NAME-3 and so on."""
+    """Return the folder of a job's last run. Runs are named NAME, NAME-2, NAME-3 and so on."""
     numbered = re.compile(rf"{re.escape(name)}(?:-(\d+))?")
     found = {
         int(match[1] or 0): folder
@@ -172,16 +193,16 @@ def newest_run(name: str, runs: Path) -> Path:
     }
     if not found:
         raise JobError(
-            f"expected a run of {name} in {runs} to resume, found none; "
-            "leave out --resume to start one, or name its folder with --resume-from"
+            f"There is no run named {name} in {runs} to resume. Omit --resume to start a new "
+            "run, or pass a run folder with --resume-from."
         )
     saved = [number for number, folder in found.items() if (folder / "checkpoints").exists()]
     return found[max(saved or found)]
 
 
 def latest_run(runs: Path) -> Path:
-    """The folder of the run with the newest event."""
+    """Return the folder of the run that logged the most recent event."""
     found = runs_in(runs)
     if not found:
-        raise JobError(f"expected a run in {runs}, found none; name its folder, or set --runs")
+        raise JobError(f"There are no runs in {runs}. Pass a run folder, or set --runs.")
     return found[0]

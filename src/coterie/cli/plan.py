@@ -1,4 +1,4 @@
-"""The commands plan, place and simulate, for clusters that are described in a file."""
+"""The `plan`, `place` and `simulate` commands, which work on a description of a cluster."""
 
 from __future__ import annotations
 
@@ -32,54 +32,76 @@ if TYPE_CHECKING:
     from coterie.config.job import Job
 
 JobFiles = Annotated[
-    list[Path] | None, typer.Argument(metavar="JOB.yaml...", help="The job files.")
+    list[Path] | None, typer.Argument(metavar="JOB.yaml...", help="One or more job files.")
 ]
 MeasureOption = Annotated[
-    bool, typer.Option("--measure", help="Time a training step here, as that of speed 1.")
+    bool,
+    typer.Option(
+        "--measure",
+        help="Time a training step on this machine first, and use it as the step time of speed 1.",
+    ),
 ]
 ServeOption = Annotated[
-    bool, typer.Option("--serve", help="Plan how its model answers the cluster's requests instead.")
+    bool,
+    typer.Option(
+        "--serve",
+        help="Plan how the job's model would serve the cluster's requests, instead of "
+        "planning training.",
+    ),
 ]
 EpsilonOption = Annotated[
-    float | None, typer.Option(help="Say what this privacy budget means instead; needs no files.")
+    float | None,
+    typer.Option(
+        help="Explain what this differential privacy budget means. This needs neither a job "
+        "nor a cluster."
+    ),
 ]
 
 
 @dataclass(frozen=True)
 class PlanOptions:
-    """What is planned for a cluster."""
-
     measure: MeasureOption = False
     serve: ServeOption = False
     budget: Annotated[
         float | None,
-        typer.Option(metavar="PRICE", help="Say which machines pay off for this much an hour."),
+        typer.Option(
+            metavar="PRICE",
+            help="Choose the machines that are worth renting for this price per hour.",
+        ),
     ] = None
 
 
 @expand_options(PlanOptions)
 def plan(
     paths: JobFiles = None,
-    cluster: Annotated[Path | None, typer.Option(metavar="FILE", help="The cluster file.")] = None,
+    cluster: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="The YAML file that describes the cluster.")
+    ] = None,
     overrides: Overrides = None,
     options: PlanOptions = PlanOptions(),
     epsilon: EpsilonOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Predict how a job would run on a described cluster, and what more machines would bring.
+    """Predict how a job would run on a cluster that you describe.
 
-    Several jobs share its machines, by their priorities.
+    The result shows the strategy, the training time, and what one more machine would gain. Several
+    jobs share the machines according to their priorities.
+
+        coterie plan job.yaml --cluster cluster.yaml
     """
     with command_output(as_json) as write_output:
         if epsilon is not None and not cluster and options == PlanOptions():
             _plan_privacy(paths or [], epsilon, overrides or [], write_output)
-        elif epsilon is None and paths and cluster:
+        elif epsilon is not None:
+            raise JobError(
+                "--epsilon cannot be combined with --cluster, --measure, --serve or --budget."
+            )
+        elif paths and cluster:
             _plan_jobs(paths, cluster, overrides or [], options, write_output)
         else:
-            found = "both" if epsilon is not None else "no --cluster" if paths else "no job"
             raise JobError(
-                f"expected a plan for a cluster or for privacy, found {found}; write "
-                "coterie plan JOB.yaml --cluster FILE, or coterie plan --epsilon 8"
+                f"{'--cluster' if paths else 'A job file'} is missing. Run `coterie plan JOB.yaml "
+                "--cluster FILE`, or `coterie plan --epsilon 8`."
             )
 
 
@@ -102,12 +124,20 @@ def _plan_jobs(
     jobs = [load_job(path, overrides) for path in paths]
     if options.budget is not None and (options.serve or len(jobs) > 1):
         found = "--serve" if options.serve else f"{len(jobs)} jobs"
-        raise JobError(f"expected the training of one job with --budget, found {found}; plan one")
+        raise JobError(
+            f"--budget plans the training of a single job, so it cannot be used with {found}."
+        )
     if options.serve:
-        _plan_answers(jobs, described, write_output)
+        _plan_serving(jobs, described, write_output)
         return
     if options.measure and (busy := check_cores(achieved_cores(), granted_cores())):
-        write_output(None, [f"warning: steps are timed too slow: {busy.found}; {busy.fix}"])
+        write_output(
+            None,
+            [
+                f"Warning: this machine is busy, so the measured steps are too slow: {busy.found}; "
+                f"{busy.fix}"
+            ],
+        )
     loads = [planning.measure(job) if options.measure else None for job in jobs]
     if options.budget is not None:
         chosen = planning.plan_within(jobs[0], described, options.budget, loads[0])
@@ -129,30 +159,36 @@ def _plan_privacy(
     from coterie.config.validation import validate
 
     if len(paths) > 1 or (overrides and not paths):
-        raise JobError(f"expected one job to plan or to change, found {len(paths)}; name one")
+        raise JobError(
+            f"--epsilon takes one job file, or none if there is no --set, but got {len(paths)}."
+        )
     privacy = validate(Privacy, {"epsilon": epsilon}, "--epsilon", "privacy", "correct it")
     job = load_job(paths[0], [*overrides, f"privacy.epsilon={epsilon}"]) if paths else None
     privacy_plan = plan_privacy(job.privacy if job and job.privacy else privacy, job)
     write_output(asdict(privacy_plan), list(describe_privacy_plan(privacy_plan)))
 
 
-def _plan_answers(jobs: Sequence[Job], cluster: Cluster, write_output: WriteOutput) -> None:
+def _plan_serving(jobs: Sequence[Job], cluster: Cluster, write_output: WriteOutput) -> None:
     from coterie.capacity.serving_plan import describe_serving_plan
     from coterie.engines.simulation.plan_serving import plan_answers
 
     if len(jobs) > 1:
-        raise JobError(f"expected one job with --serve, found {len(jobs)}; plan them one by one")
+        raise JobError(f"--serve plans one job at a time, but got {len(jobs)} jobs.")
     serving_plan = plan_answers(jobs[0], cluster)
     write_output(serving_plan.as_dict(), list(describe_serving_plan(serving_plan)))
 
 
 def place(
     cluster: Annotated[
-        Path, typer.Argument(metavar="CLUSTER.yaml", help="The cluster file, with its requests.")
+        Path,
+        typer.Argument(
+            metavar="CLUSTER.yaml",
+            help="The YAML file that describes the cluster and its requests.",
+        ),
     ],
     as_json: AsJson = False,
 ) -> None:
-    """Choose the machines of a described cluster that answer its requests."""
+    """Choose which machines of a cluster should serve its requests."""
     with command_output(as_json) as write_output:
         from coterie.capacity.request_placement import describe_placement, place_requests
         from coterie.config.cluster import load_cluster
@@ -163,15 +199,19 @@ def place(
 
 @dataclass(frozen=True)
 class SimulateOptions:
-    """Which machines of a simulation fail, and where it is shown."""
-
     epochs: Epochs = None
     kill: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME@SECONDS", help="Kill a machine at this time; repeatable."),
+        typer.Option(
+            metavar="NAME@SECONDS",
+            help="Kill a machine at this simulated time, such as `laptop-2@30`. Can be repeated.",
+        ),
     ] = None
     failures: Annotated[
-        bool, typer.Option("--failures", help="Machines fail as often as the file says.")
+        bool,
+        typer.Option(
+            "--failures", help="Let machines fail at the rates that the cluster file gives."
+        ),
     ] = False
     dashboard: WithDashboard = False
 
@@ -185,7 +225,10 @@ def simulate(
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Simulate a job on a described cluster, with real gradients in virtual time."""
+    """Simulate a job on a cluster, with real gradients in virtual time.
+
+    coterie simulate job.yaml --cluster cluster.yaml --kill laptop-2@30
+    """
     with command_output(as_json) as write_output:
         from coterie.config.cluster import load_cluster
         from coterie.config.job import load_job

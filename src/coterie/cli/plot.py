@@ -1,4 +1,4 @@
-"""The commands plot, which draws and compares runs, and track, which sends one to trackers."""
+"""The `plot` and `track` commands."""
 
 from __future__ import annotations
 
@@ -23,15 +23,19 @@ RunNames = Annotated[
     list[str] | None,
     typer.Argument(
         metavar="[RUN]...",
-        help="Names or folders of runs; by default the newest.",
+        help="The names or folders of the runs. Defaults to the newest run.",
         autocompletion=complete_run,
     ),
 ]
 Metrics = Annotated[
     list[str] | None,
-    typer.Option(metavar="NAME", help="A curve, as accuracy or 'system/*'; repeatable."),
+    typer.Option(
+        metavar="NAME", help="A curve to draw, such as `accuracy` or `'system/*'`. Can be repeated."
+    ),
 ]
-OutFile = Annotated[Path, typer.Option(metavar="FILE", help="A .png, .svg, .pdf or .csv file.")]
+OutFile = Annotated[
+    Path, typer.Option(metavar="FILE", help="The file to write: .png, .svg, .pdf or .csv.")
+]
 
 
 def plot(
@@ -41,7 +45,13 @@ def plot(
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Draw loss and scores by step and by time; compare runs and their settings."""
+    """Plot loss and metrics, and compare runs.
+
+    Curves are drawn by step and by time. The command also prints each run's last values and the
+    settings in which the runs differ.
+
+        coterie plot digits digits-2 --out curve.svg
+    """
     with command_output(as_json) as write_output:
         from coterie.cli.protect_inputs import check_outputs
         from coterie.monitor.plots import comparison, files
@@ -62,12 +72,19 @@ def track(
     run: RunName,
     trackers: Annotated[
         list[str],
-        typer.Argument(metavar="TRACKER...", help="tensorboard, mlflow, trackio or wandb."),
+        typer.Argument(
+            metavar="TRACKER...", help="One or more of tensorboard, mlflow, trackio and wandb."
+        ),
     ],
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Send a run that has ended to experiment trackers, or what they lack of it."""
+    """Upload a finished run to experiment trackers.
+
+    Only what a tracker does not have yet is sent. Exits with 1 if a tracker fails.
+
+        coterie track digits tensorboard mlflow
+    """
     with command_output(as_json) as write_output:
         from coterie.config.installed import installed_trackers
         from coterie.runs.run_lock import check_unused

@@ -1,4 +1,4 @@
-"""The command predict, which answers the samples of files with a trained model."""
+"""The `predict` command."""
 
 from __future__ import annotations
 
@@ -24,19 +24,27 @@ def predict(
         list[Path] | None,
         typer.Argument(
             metavar="FILE",
-            help="Samples: .npy, .npz, .csv, .json, .jsonl, .txt or images; by default some of the "
-            "run's test data.",
+            help="The inputs: .npy, .npz, .csv, .json, .jsonl or .txt files, images, "
+            "or a folder of images. Defaults to ten samples of the run's test set.",
         ),
     ] = None,
     options: ModelOptions = ModelOptions(),
     out: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Write a .csv, .json or .jsonl file."),
+        typer.Option(
+            metavar="FILE",
+            help="Write the predictions to a .csv, .json or .jsonl file instead of printing them.",
+        ),
     ] = None,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Answer the samples of files with a trained model, as a table."""
+    """Run a trained model on files and print its predictions.
+
+    The predictions are printed as CSV. With `--json`, they include all output values.
+
+        coterie predict digits new.csv --out predictions.csv
+    """
     with command_output(as_json) as write_output:
         from coterie.serving.predictions import (
             as_csv,
@@ -67,7 +75,7 @@ def _predict(
     runs: Path,
     is_table: bool,
 ) -> tuple[OpenedModel, list[Prediction]]:
-    """Return the model and its predictions; raise JobError if `out` is one of their inputs."""
+    """Return the model and its predictions. Raise JobError if `out` is one of the inputs."""
     from coterie.data.images import list_images
     from coterie.serving.input_forms import read_files
     from coterie.serving.predictions import predict_files, predict_test_samples

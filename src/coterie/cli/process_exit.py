@@ -1,4 +1,4 @@
-"""Ends a command's process where Python's own shutdown would hang or abort."""
+"""Exits the process in cases where Python's own shutdown would hang or abort."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from typing import NoReturn
 
 
 def exit_process(system_exit: SystemExit) -> NoReturn:
-    """End this process with the code of `system_exit`.
+    """Exit with the code of `system_exit`.
 
-    A daemon thread that returned from torch's C++ code while Python shuts down would abort the
-    process (signal 6). After Ctrl-C no thread is waited for: it may need a lock that the
-    interrupted code never released.
+    A daemon thread that returns from torch's C++ code during Python's shutdown aborts the process
+    (signal 6). After Ctrl-C, no thread is joined, because it may need a lock that the interrupted
+    code never released.
     """
     if not _is_of_ctrl_c(system_exit):
         if not any(thread.daemon for thread in threading.enumerate()):

@@ -1,4 +1,4 @@
-"""Keeps a command's output from replacing a file that the command reads."""
+"""Prevents a command's output from overwriting a file that the command reads."""
 
 from __future__ import annotations
 

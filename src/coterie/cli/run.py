@@ -1,4 +1,4 @@
-"""The command run, for scripts with their own training loop."""
+"""The `run` command, for scripts that have their own training loop."""
 
 from __future__ import annotations
 
@@ -32,23 +32,24 @@ from coterie.cli.train import (
 )
 from coterie.errors import JobError
 
-# Options after the script are its own.
+# Options after the script belong to the script.
 CONTEXT_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
 
 
 @dataclass(frozen=True)
 class ScriptRunOptions(LearnOptions):
-    """The options of a script's run."""
-
     resume: ResumeOption = False
     resume_from: ResumeFromOption = None
     alone: Annotated[
-        bool, typer.Option("--alone", help="Run the script with plain Python, without agents.")
+        bool,
+        typer.Option(
+            "--alone", help="Run the script with plain Python, without agents or a run folder."
+        ),
     ] = False
     changed_keys: EngineOverrides = None
 
     def reject_run_options(self) -> None:
-        """Raise JobError for options that have no meaning beside --alone."""
+        """Raise JobError for options that have no effect with `--alone`."""
         changed_options = (
             f"--{f.name}" for f in fields(self) if getattr(self, f.name) != f.default
         )
@@ -59,10 +60,7 @@ class ScriptRunOptions(LearnOptions):
             set(given) == {"--alone", "--agents"} and self.agents == 1
         ):
             others = ", ".join(option for option in given if option != "--alone")
-            raise JobError(
-                f"expected no options for agents beside --alone, found {others}; leave them out, "
-                "or leave out --alone"
-            )
+            raise JobError(f"--alone starts no agents, so it cannot be combined with {others}.")
 
 
 @expand_options(ScriptRunOptions)
@@ -71,7 +69,7 @@ def run(
         list[str],
         typer.Argument(
             metavar="SCRIPT.py [ARGS]",
-            help="A script that calls coterie.join(), and its arguments.",
+            help="A script that calls `coterie.join()`, followed by its own arguments.",
             callback=reject_option,
         ),
     ],
@@ -79,7 +77,13 @@ def run(
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Run a script with its own training loop on several agents."""
+    """Run your own training script on several agents.
+
+    Coterie's options go before the script, and the script's own options go after it. `--epochs`
+    before the script can stop the script's loop early, but cannot extend it.
+
+        coterie run --agents 4 train.py --lr 0.1
+    """
     with command_output(as_json) as write_output:
         from coterie.launch.choose_trainer import script_job
 
@@ -94,7 +98,7 @@ def run(
 
 
 def run_plain_python(arguments: Sequence[str]) -> int:
-    """Run a script with plain Python, in place of this process if the system allows it."""
+    """Run a script with plain Python, replacing this process where the system allows it."""
     command = [sys.executable, *arguments]
     if os.name == "posix":
         os.execv(command[0], command)

@@ -1,4 +1,4 @@
-"""The command runs, which lists runs, and deletes them."""
+"""The `runs` command, which lists and deletes runs."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ app = typer.Typer(invoke_without_command=True)
 def list_runs(
     context: typer.Context, runs: RunsFolder = DEFAULT_RUNS_FOLDER, as_json: AsJson = False
 ) -> None:
-    """List runs with size, state and score; `rm` deletes some."""
+    """List runs with their state, size and score, or delete them."""
     if context.invoked_subcommand is not None:
         return
     with command_output(as_json) as write_output:
@@ -53,7 +53,10 @@ def rm(
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Delete runs with their checkpoints and best weights; files of yours in there stay."""
+    """Delete runs, including their checkpoints and best weights.
+
+    Your own files in a run folder are kept. A run that is in use cannot be deleted.
+    """
     with command_output(as_json) as write_output:
         from coterie.runs.overview import delete_run
 
@@ -61,11 +64,11 @@ def rm(
         lines: list[str] = []
         for folder in dict.fromkeys(_without_dots(find_run(name, runs)) for name in names):
             kept = left[str(folder)] = [path.name for path in delete_run(folder)]
-            more = f", but your own {', '.join(kept)}" if kept else ""
+            more = f", except for your own files: {', '.join(kept)}" if kept else ""
             lines.append(f"Deleted {folder}{more}.")
         write_output({"left": left}, lines)
 
 
 def _without_dots(folder: Path) -> Path:
-    """The folder with its name, also for `.`; links are not followed."""
+    """Return a path whose last part is the folder's name, without following links."""
     return folder if folder.name else folder.absolute()

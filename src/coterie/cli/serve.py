@@ -1,4 +1,4 @@
-"""The command serve, which answers requests with a trained model."""
+"""The `serve` command, and the hidden commands that start its replicas and stages."""
 
 from __future__ import annotations
 
@@ -52,7 +52,13 @@ def serve(
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Answer requests over HTTP with a trained model, until Ctrl-C or SIGTERM."""
+    """Serve a trained model over HTTP.
+
+    The server switches to newer weights as the run saves them. Stop it with Ctrl-C or SIGTERM.
+
+        coterie serve digits
+        coterie serve digits --host 0.0.0.0 --token-file digits.token
+    """
     with command_output(as_json) as write_output:
         from coterie.config.installed import require_package
 
@@ -87,7 +93,7 @@ def _has_weights(source: str, step: str, runs: Path) -> bool:
     try:
         found = sources.Source.find(source, runs)
     except JobError:
-        if is_run(source, runs):  # waiting would not mend it
+        if is_run(source, runs):  # Waiting would not fix this error.
             raise
         return False
     return bool(found.newest_version(step))
@@ -108,7 +114,7 @@ def _serve(session: ServeSession, source: sources.Source) -> None:
 
 
 def _serve_alone(session: ServeSession) -> None:
-    """Answer requests in this process."""
+    """Serve requests in this process."""
     from coterie.serving.http.server import Server
 
     with (
@@ -126,7 +132,7 @@ def replica(
     options: ServeOptions,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
 ) -> None:
-    """Answer what a server forwards that has started this process."""
+    """Serve the requests that the parent server forwards."""
     with command_output(as_json=False):
         from coterie.serving.http.access import Access
         from coterie.serving.replicas.replica import run_child_replica
@@ -139,7 +145,7 @@ def replica(
 def _application(
     source: str, options: ServeOptions, runs: Path, access: Access
 ) -> Iterator[ServingApp]:
-    """The application that answers, with newer weights as soon as there are."""
+    """Yield the serving application, which loads newer weights as soon as they appear."""
     from coterie.serving.http.app import ServingApp
     from coterie.serving.open import newest_version
     from coterie.serving.replacing import NewerModels
@@ -155,14 +161,14 @@ def _application(
 
 
 def serve_with_replicas(session: ServeSession, source: Source) -> None:
-    """Answer requests with several processes, until this one is told to end."""
+    """Serve requests with several replica processes until this process is stopped."""
     from coterie.serving.replicas.service import ReplicaService
 
     options = session.options
     if options.listen and options.use:
         raise JobError(
-            f"expected no --use beside --listen, found {options.use[0]}; set it under task.use in "
-            "the job.yaml of the run"
+            f"--use {options.use[0]} cannot be combined with --listen. Set it under task.use in "
+            "the run's job.yaml instead."
         )
     command = [sys.executable, "-m", "coterie.cli", "replica", session.source]
     command += _arguments(options, session.runs)
@@ -176,7 +182,7 @@ def run_front(
     name: str,
     open_pool: Callable[[], AbstractAsyncContextManager[ReplicaPool]],
 ) -> None:
-    """Pass requests to a pool that opens when the server begins; raises why it cannot."""
+    """Forward requests to a pool of replicas, and raise the pool's error if it fails to start."""
     from coterie.serving.http.body import BodyReader
     from coterie.serving.http.server import Server
     from coterie.serving.replicas.front import FrontApp
@@ -184,7 +190,7 @@ def run_front(
     limits = session.options.limits
     bodies = BodyReader(limits.max_body_bytes, limits.max_held_bytes)
     front = FrontApp(name, open_pool, bodies, session.access)
-    # Why it has not begun is told once, by whoever catches it.
+    # The caller reports a failed start, so uvicorn must not log it as well.
     logging.getLogger("uvicorn.error").addFilter(lambda _: front.pool is not None)
     try:
         with session.log.reporting(front.figures, front.replica_figures):
@@ -196,7 +202,7 @@ def run_front(
 
 
 def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
-    """The options of a replica."""
+    """Yield the command-line options of a replica."""
     for name in REPLICA_OPTIONS:
         if (value := getattr(options, name)) != "":
             yield f"--{name.replace('_', '-')}={value}"
@@ -205,7 +211,7 @@ def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
 
 
 def invite(session: ServeSession, source: Source) -> Invitation | None:
-    """Lets other machines join, and says how; None without --listen."""
+    """Return the invitation that lets other machines join, or None without `--listen`."""
     from coterie.serving.replicas.invitation import Invitation
 
     options = session.options
@@ -213,18 +219,18 @@ def invite(session: ServeSession, source: Source) -> Invitation | None:
         return None
     if options.model:
         raise JobError(
-            f"expected no --model beside --listen, found {options.model}; other machines build "
-            "what task.model names in the job.yaml of a run"
+            f"--model {options.model} cannot be combined with --listen. Other machines build the "
+            "model that task.model names in the run's job.yaml."
         )
 
     def show(endpoint: str, key: JoinKey) -> None:
         is_loopback = endpoint.rpartition(":")[0] in LOOPBACK_HOSTS
-        who = "Only processes of this machine" if is_loopback else "Other machines"
+        who = "Only processes on this machine" if is_loopback else "Other machines"
         code_option = " --accept-code" if options.ship else ""
         lines = [
-            f"{who} can help to answer at any time with:",
+            f"{who} can join as replicas at any time with:",
             f"  coterie join {endpoint} --key {shlex.quote(key.text())}{code_option}",
-            "Keep the key secret: it is all that they need to join.",
+            "Keep the key secret. Anyone who has it can join.",
         ]
         session.write_output(None, lines)
 
@@ -233,7 +239,7 @@ def invite(session: ServeSession, source: Source) -> Invitation | None:
 
 
 def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
-    """Answer requests with one process for each stage, until this one is told to end."""
+    """Serve requests with one process per pipeline stage until this process is stopped."""
     from coterie.serving.replacing import NewerModels
     from coterie.serving.stages.keeper import StageSettings
     from coterie.serving.stages.outline import Outline
@@ -264,7 +270,7 @@ def stage(
     options: ModelOptions,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
 ) -> None:
-    """Compute some layers for the server that has started this process."""
+    """Compute one pipeline stage for the parent server."""
     with command_output(as_json=False):
         import asyncio
 

@@ -1,4 +1,4 @@
-"""The options of the command serve, and what the parts of a server share."""
+"""The options of `coterie serve`, and the state that the parts of a server share."""
 
 from __future__ import annotations
 
@@ -21,96 +21,149 @@ if TYPE_CHECKING:
     from coterie.serving.open import OpenedModel
     from coterie.serving.serving_log import ServingLog
 
-OWN_REPLICAS = "replica-"  # begins the names of this machine's; their start is no news
-MAX_STAGES = 10  # that the planner considers
+OWN_REPLICAS = "replica-"  # The prefix of local replicas, whose start is not printed.
+MAX_STAGES = 10  # The planner considers no more.
 
 
 @dataclass(frozen=True)
 class ServeOptions(ModelOptions):
-    """Which model answers, where, whom, and how much."""
+    """The options of `coterie serve`."""
 
-    port: Annotated[int, typer.Option(min=0, max=65535, help="To listen on; 0 is any.")] = 8080
+    port: Annotated[
+        int, typer.Option(min=0, max=65535, help="The port to listen on. 0 picks a free port.")
+    ] = 8080
     host: Annotated[
-        str, typer.Option(help="To listen on; beyond this machine, clients need a token.")
+        str,
+        typer.Option(
+            help="The address to listen on. If other machines can reach it, clients need a token."
+        ),
     ] = "127.0.0.1"
-    name: Annotated[str, typer.Option(help="The model's name in URLs; by default the run's.")] = ""
+    name: Annotated[
+        str, typer.Option(help="The model's name in URLs. Defaults to the name of the run.")
+    ] = ""
     token_file: Annotated[
         Path | None,
-        typer.Option(metavar="FILE", help="Holds the token that clients need; made if missing."),
+        typer.Option(
+            metavar="FILE",
+            help="A file with the token that clients must send. It is created if it does not "
+            "exist.",
+        ),
     ] = None
     tls_cert: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="A certificate in PEM, for https.")
+        Path | None,
+        typer.Option(metavar="FILE", help="A certificate in PEM format. Turns on HTTPS."),
     ] = None
     tls_key: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Its key, if that is in another file.")
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="The certificate's private key, if it is in a separate file."
+        ),
     ] = None
-    max_batch: Annotated[int, typer.Option(min=1, help="Samples that the model gets at once.")] = 64
-    max_body_mb: Annotated[int, typer.Option(min=1, help="The size of a request.")] = 64
+    max_batch: Annotated[
+        int, typer.Option(min=1, help="The maximum number of samples in one forward pass.")
+    ] = 64
+    max_body_mb: Annotated[
+        int,
+        typer.Option(
+            min=1,
+            help="The maximum size of a request in megabytes. Larger requests get status 413.",
+        ),
+    ] = 64
     max_wait_s: Annotated[
-        float, typer.Option(min=0.0, help="The wait from which on new requests are refused.")
+        float,
+        typer.Option(
+            min=0.0,
+            help="New requests get status 503 while more than this many seconds of work are "
+            "queued.",
+        ),
     ] = 10.0
 
     replicas: Annotated[
-        int, typer.Option(metavar="N", min=1, help="Processes that answer, each with the model.")
+        int,
+        typer.Option(
+            metavar="N", min=1, help="The number of processes that each hold a copy of the model."
+        ),
     ] = 1
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Where machines connect that join, to answer.")
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Let other machines join at this address and serve requests too.",
+        ),
     ] = ""
     stages: Annotated[
-        str, typer.Option(metavar="N|auto", help="Processes or machines that share the layers.")
+        str,
+        typer.Option(
+            metavar="N|auto",
+            help="Split the model's layers over N processes, or over N machines with "
+            "`--listen`. `auto` chooses N from measured times.",
+        ),
     ] = "1"
     ship: Annotated[
-        bool, typer.Option("--ship", help="Send the job's code to machines with --accept-code.")
+        bool,
+        typer.Option(
+            "--ship", help="Send the job's code to machines that join with `--accept-code`."
+        ),
     ] = False
     engine: Annotated[
-        str, typer.Option(metavar="local|ray", help="What runs the replicas; ray is Ray Serve.")
+        str,
+        typer.Option(
+            metavar="local|ray", help="Run the replicas as local processes or on Ray Serve."
+        ),
     ] = "local"
     ray_address: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Of the Ray cluster; local starts one here.")
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="The address of the Ray cluster, or `local` to start one here. Defaults to the "
+            "cluster that this machine belongs to.",
+        ),
     ] = ""
-    wait: Annotated[bool, typer.Option("--wait", help="Wait until the run has weights.")] = False
+    wait: Annotated[bool, typer.Option("--wait", help="Wait until the run has saved weights.")] = (
+        False
+    )
     dashboard: WithDashboard = False
 
     def check(self) -> None:
-        """Raise JobError for options that do not go together."""
+        """Raise JobError for options that cannot be combined."""
         if self.engine not in ("local", "ray"):
-            raise JobError(f"expected local or ray for --engine, found {self.engine!r}; correct it")
+            raise JobError(f"--engine must be local or ray, but it is {self.engine!r}.")
         if (self.num_stages != 1 or self.listen) and self.engine == "ray":
             raise JobError(
-                "expected neither --stages nor --listen beside --engine ray, whose nodes hold the "
-                "whole model, found one; leave it out, or --engine"
+                "--engine ray does not support --stages or --listen, because each Ray node "
+                "holds the whole model."
             )
         if self.ray_address and self.engine != "ray":
-            raise JobError("expected --engine ray beside --ray-address, found none; add it")
+            raise JobError("--ray-address needs --engine ray.")
 
     @property
     def num_stages(self) -> int | None:
-        """Among how many the layers are shared; None leaves it to measured times."""
+        """The number of pipeline stages, or None to choose it from measured times."""
         if self.stages == "auto":
             return None
         if not self.stages.isdecimal() or not 1 <= int(self.stages) <= MAX_STAGES:
             raise JobError(
-                f"expected auto or a number from 1 to {MAX_STAGES} for --stages, found "
-                f"{self.stages!r}; correct it"
+                f"--stages must be auto or a number from 1 to {MAX_STAGES}, but it is "
+                f"{self.stages!r}."
             )
         return int(self.stages)
 
     @property
     def limits(self) -> Limits:
-        """What each process takes on."""
+        """The request limits of each serving process."""
         from coterie.serving.http.app import Limits
 
         return Limits(self.max_batch, self.max_wait_s, self.max_body_mb << 20)
 
     def open_model(self, source: str, runs: Path) -> OpenedModel:
-        """The trained model under the name that it is served by."""
+        """Load the trained model under the name that it is served with."""
         opened = super().open_model(source, runs)
         return replace(opened, name=self.name) if self.name else opened
 
 
 @dataclass(frozen=True)
 class ServeSession:
-    """What the parts of a server share."""
+    """The state that the parts of a server share."""
 
     source: str
     runs: Path
@@ -121,21 +174,21 @@ class ServeSession:
     write_output: WriteOutput
 
     def report(self, name: str, version: str) -> None:
-        """Say where the model answers, and what clients need."""
+        """Log and print the server's address and the token that clients need."""
         url, token = self.endpoint.url, self.access.token
         self.log.write("run", name=name, model=name, version=version, url=url)
         lines = [
-            f"{name}, step {version}, answers at {url}; try it there in a browser.",
-            f"Programs send inputs to {url}/v2/models/{name}/infer; Ctrl-C ends the server.",
+            f"Serving {name} (step {version}) at {url} (open it in a browser to try it)",
+            f"Send requests to {url}/v2/models/{name}/infer (press Ctrl-C to stop)",
         ]
-        if self.options.token_file:  # it outlives the server, and logs are collected
+        if self.options.token_file:  # Keep a long-lived token out of collected logs.
             lines.append(f"Clients need the token in {self.options.token_file}")
         elif token:
             lines.append(f"Clients need the token {token}")
         self.write_output({"url": url, "model": name, "version": version, "token": token}, lines)
 
     def tell(self, name: str, state: str, reason: str) -> None:
-        """Say that a process that answers has come or gone."""
+        """Log and print that a replica has joined or left."""
         self.log.write("agent", member=name, state=state, reason=reason)
         if state != "ready" or not name.startswith(OWN_REPLICAS):
             print(f"{name} {state}{reason and f': {reason}'}", file=sys.stderr, flush=True)

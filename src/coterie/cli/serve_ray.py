@@ -1,4 +1,4 @@
-"""The command serve with replicas that Ray Serve runs."""
+"""Runs the replicas of `coterie serve` on Ray Serve."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from coterie.serving.source import Source
 
 
 def serve_on_ray(session: ServeSession, source: Source) -> None:
-    """Answer requests on a Ray cluster, until this process is told to end."""
+    """Serve requests on a Ray cluster until this process is stopped."""
     options, host = session.options, _host(source, session.options)
     version = source.weights(options.step).version
     given = {
@@ -48,13 +48,13 @@ def serve_on_ray(session: ServeSession, source: Source) -> None:
 
 
 def _host(source: Source, options: ServeOptions) -> RunHost:
-    """With whole paths: Ray's processes have another working directory."""
+    """Build the run's host with absolute paths, since Ray's processes start in another folder."""
     job = source.job and source.job.model_copy(update={"root": os.path.abspath(source.root)})
     return RunHost(replace(source, path=source.path.resolve(), job=job), options.step, options.ship)
 
 
 def _find_cluster(address: str) -> str:
-    """The address of a cluster that can be used, with the environment that Ray reads on import."""
+    """Return the address of a usable cluster, and set the variables that Ray reads on import."""
     for package in ("ray", "fastapi"):
         require_package(package, "--engine ray")
     if Engine(kind="ray", address=address).address != LOCAL:
@@ -65,7 +65,7 @@ def _find_cluster(address: str) -> str:
 
 
 def _hand_over(endpoint: Endpoint) -> dict[str, Any]:
-    """Free an address; the options with which Ray's proxies take it."""
+    """Release the endpoint's address, and return the options with which Ray's proxies bind it."""
     endpoint.stand_in.close()
     endpoint.sock.close()
     options: dict[str, Any] = {"host": endpoint.host, "port": endpoint.port}

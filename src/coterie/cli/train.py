@@ -1,4 +1,4 @@
-"""The commands demo, train and join."""
+"""The `demo` and `train` commands, and the parts that all training commands share."""
 
 from __future__ import annotations
 
@@ -39,10 +39,14 @@ if TYPE_CHECKING:
     from coterie.config.job import Job
     from coterie.monitor.screen import Screen
 
-ResumeOption = Annotated[bool, typer.Option("--resume", help="Resume the newest run of this name.")]
+ResumeOption = Annotated[
+    bool, typer.Option("--resume", help="Resume the newest run that has this job's name.")
+]
 ResumeFromOption = Annotated[
     Path | None,
-    typer.Option("--resume-from", metavar="PATH", help="Resume this run or checkpoint."),
+    typer.Option(
+        "--resume-from", metavar="PATH", help="Resume from this run folder or checkpoint."
+    ),
 ]
 
 
@@ -51,7 +55,7 @@ JOB_KEYS = {"epochs": "until.epochs", "agents": "agents.local", "speeds": "agent
 
 @dataclass(frozen=True)
 class LearnOptions:
-    """Common settings; what is given overrides the job.
+    """Shortcuts for common job keys. An option that is given overrides the job file.
 
     >>> LearnOptions(speeds="4,2,1", seed=7).overrides()
     ['agents.speeds=[4.0, 2.0, 1.0]', 'agents.local=3', 'seed=7']
@@ -59,21 +63,37 @@ class LearnOptions:
 
     epochs: Epochs = None
     agents: Annotated[
-        int | None, typer.Option(min=0, help="Agents to start here; by default one per GPU.")
+        int | None,
+        typer.Option(
+            min=0,
+            help="The number of agents to start on this machine. Defaults to the job's number, "
+            "or one per GPU.",
+        ),
     ] = None
     speeds: Annotated[
         str | None,
-        typer.Option(metavar="4,2,1", help="Slow the agents here to these relative speeds."),
+        typer.Option(
+            metavar="4,2,1",
+            help="Slow down the local agents to these relative speeds, to imitate unequal "
+            "machines. Without `--agents`, one agent is started for each speed.",
+        ),
     ] = None
     strategy: Annotated[
-        str | None, typer.Option(help="How agents synchronise: a recipe or an expression.")
+        str | None,
+        typer.Option(
+            help="How agents synchronise: `auto`, a recipe such as `all-reduce` or "
+            "`diloco(32)`, or a chain of transforms."
+        ),
     ] = None
-    name: Annotated[str | None, typer.Option(help="The run's name.")] = None
-    seed: Annotated[int | None, typer.Option(help="Of weights and the order of samples.")] = None
+    name: Annotated[str | None, typer.Option(help="The name of the run.")] = None
+    seed: Annotated[
+        int | None,
+        typer.Option(help="The random seed for the initial weights and the order of samples."),
+    ] = None
     dashboard: WithDashboard = False
 
     def overrides(self) -> list[str]:
-        """The given options as overrides of keys."""
+        """Return the given options as `key=value` overrides."""
         from coterie.config.yaml_io import write_inline
 
         values = {f.name: getattr(self, f.name) for f in fields(LearnOptions)}
@@ -94,22 +114,27 @@ def _parse_speeds(text: str) -> list[float]:
         return [float(part) for part in text.strip("[]").split(",")]
     except ValueError:
         raise JobError(
-            f"--speeds: expected numbers such as 4,2,1, found {text!r}; correct them"
+            f"--speeds needs numbers separated by commas, such as 4,2,1, but got {text!r}."
         ) from None
 
 
 def demo(
     what: Annotated[
-        str, typer.Argument(metavar="[knowledge]", help="Show knowledge transfer instead.")
+        str,
+        typer.Argument(
+            metavar="[knowledge]", help="Pass `knowledge` to run the knowledge transfer demo."
+        ),
     ] = "",
     dashboard: WithDashboard = False,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
     as_lines: AsLines = False,
 ) -> None:
-    """Train digits on three unequal agents, one of which is killed and returns.
+    """Watch three unequal agents train together and survive a crash.
 
-    With `knowledge`: five agents with few labels each, with and without sharing knowledge.
+    The demo trains a digit classifier for about a minute. One agent is killed and rejoins.
+    `coterie demo knowledge` instead compares five agents with few labels each, training alone and
+    sharing knowledge.
     """
     with command_output(as_json) as write_output:
         name = f"demo-{datetime.now():%Y%m%d-%H%M%S}"
@@ -124,7 +149,9 @@ def demo(
             write_output(result.as_dict(), [result.describe()])
             return
         if what:
-            raise JobError(f"expected knowledge, or nothing, after demo, found {what!r}")
+            raise JobError(
+                f"There is no demo named {what!r}. Run `coterie demo` or `coterie demo knowledge`."
+            )
         from coterie.launch.demo import job
 
         run_job(job(name), runs, None, screen_factory(as_json, as_lines), write_output, dashboard)
@@ -132,8 +159,6 @@ def demo(
 
 @dataclass(frozen=True)
 class TrainOptions(RestartOptions, LearnOptions):
-    """The options of a job's run."""
-
     changed_keys: EngineOverrides = None
     resume: ResumeOption = False
     resume_from: ResumeFromOption = None
@@ -147,7 +172,15 @@ def train(
     as_json: AsJson = False,
     as_lines: AsLines = False,
 ) -> None:
-    """Train the task of a job file."""
+    """Train the model that a job file describes.
+
+    Ctrl-C saves a checkpoint and prints the command that resumes the run. A second Ctrl-C exits
+    without saving.
+
+        coterie train job.yaml --epochs 20
+        coterie train job.yaml --agents 3 --strategy 'local-sgd(8)'
+        coterie train job.yaml --resume --epochs 30
+    """
     with command_output(as_json) as write_output:
         from coterie.config.job import load_job
 
@@ -166,9 +199,9 @@ def train(
 
 
 def find_resume_path(name: str, runs: Path, resume: bool, resume_from: Path | None) -> Path | None:
-    """The run or checkpoint to resume, if any."""
+    """Return the run folder or checkpoint to resume from, or None for a new run."""
     if resume and resume_from is not None:
-        raise JobError("expected one of --resume and --resume-from, found both; leave out --resume")
+        raise JobError("--resume cannot be combined with --resume-from. Use one of them.")
     return newest_run(name, runs) if resume else resume_from
 
 
@@ -180,7 +213,7 @@ def run_job(
     write_output: WriteOutput,
     dashboard: bool = False,
 ) -> None:
-    """Run a job, show its events, and end with its exit code."""
+    """Run a job, show its events, and exit with its exit code."""
     from coterie.launch.choose_trainer import launch
     from coterie.machine.child_process import EXIT_INTERRUPTED
 
@@ -201,7 +234,7 @@ def run_job(
 def with_join_instructions(
     job: Job, show: EventCallback, write_output: WriteOutput
 ) -> EventCallback:
-    """Show a run's events and, if it takes remote agents, how they join."""
+    """Wrap an event callback so that it also prints how remote agents can join."""
 
     def show_instructions(event: dict[str, Any]) -> None:
         if event["kind"] == "run":
@@ -222,15 +255,17 @@ def _join_instructions(event: Event, job: Job) -> list[str]:
         key_text = shlex.quote(JoinKey.read(key_file).text())
     except CoterieError:  # the run has ended already
         key_text = key_file.name
-    if job.given_keys and minutes is None:  # they outlive the run, and logs are collected
+    if job.given_keys and minutes is None:  # Keep long-lived keys out of collected logs.
         key_text = shlex.quote(str(job.given_keys / RUN_KEY_FILE))
     is_loopback = event["endpoint"].rpartition(":")[0] in LOOPBACK_HOSTS
     who_can_join = (
-        "Only agents on this machine (set listen for others)" if is_loopback else "Other machines"
+        "Only agents on this machine (set `listen` to admit others)"
+        if is_loopback
+        else "Other machines"
     )
     time_limit = "" if minutes is None else f" It is valid for {minutes:g} min."
     return [
         f"{who_can_join} can join at any time with:",
         f"  coterie join {event['endpoint']} --key {key_text}{code_option}",
-        f"Keep the key secret: it is all that an agent needs to join.{time_limit}",
+        f"Keep the key secret. Anyone who has it can join.{time_limit}",
     ]

@@ -1,4 +1,4 @@
-"""The command up, which starts a run that other machines join."""
+"""The `up` command, which starts a run that other machines join."""
 
 from __future__ import annotations
 
@@ -34,8 +34,8 @@ from coterie.errors import JobError
 if TYPE_CHECKING:
     from coterie.config.job import Job
 
-CONTEXT_SETTINGS = {"ignore_unknown_options": True}  # they are the script's
-ONE_DAY_S = 86_400.0  # for other agents to join, unless the job sets a time
+CONTEXT_SETTINGS = {"ignore_unknown_options": True}  # They belong to the script.
+ONE_DAY_S = 86_400.0  # The default time to wait for remote agents.
 
 
 class UpCommand(TyperCommand):
@@ -53,25 +53,40 @@ class UpCommand(TyperCommand):
 
 @dataclass(frozen=True)
 class OpenRunOptions(RestartOptions, LearnOptions):
-    """The options of a run that others join."""
-
     wait: Annotated[
-        int, typer.Option(metavar="N", min=1, help="Start once this many others have joined.")
+        int,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Start training once this many remote agents have joined, or `agents.remote` "
+            "if that is larger.",
+        ),
     ] = 1
     listen: Annotated[
-        str, typer.Option(metavar="HOST:PORT", help="Where others connect; by default a free port.")
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="The address that other machines connect to. Defaults to this machine's "
+            "address and a free port.",
+        ),
     ] = ""
     ship: Annotated[
-        bool, typer.Option("--ship", help="Send the job's code to agents with --accept-code.")
+        bool,
+        typer.Option(
+            "--ship", help="Send the job's code to agents that join with `--accept-code`."
+        ),
     ] = False
     key_minutes: Annotated[
-        float | None, typer.Option(metavar="N", help="Minutes for which others can join.")
+        float | None,
+        typer.Option(
+            metavar="N", help="Let the printed key expire for new agents after N minutes."
+        ),
     ] = None
     resume: ResumeOption = False
     resume_from: ResumeFromOption = None
 
     def agent_settings(self, agents: Mapping[str, Any]) -> dict[str, Any]:
-        """The job's agents section with these options applied."""
+        """Return the job's `agents` section with these options applied."""
         given = {"key_minutes": self.key_minutes}
         remote, ship = max(agents["remote"], self.wait), agents["ship"] or self.ship
         given_settings = {key: value for key, value in given.items() if value is not None}
@@ -85,20 +100,27 @@ def up(
     path: Annotated[
         Path,
         typer.Argument(
-            metavar="JOB.yaml|SCRIPT.py", help="The job file, or a script.", callback=reject_option
+            metavar="JOB.yaml|SCRIPT.py", help="A job file or a script.", callback=reject_option
         ),
     ] = Path("job.yaml"),
     args: Annotated[
-        list[str] | None, typer.Argument(metavar="[ARGS]", help="Arguments of the script.")
+        list[str] | None, typer.Argument(metavar="[ARGS]", help="Arguments for the script.")
     ] = None,
     overrides: Overrides = None,
     options: OpenRunOptions = OpenRunOptions(),
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
-    """Start a run that other machines can join, and print the command for it."""
+    """Start a run that other machines can join.
+
+    The command prints the `coterie join` line for the other machines, and waits up to a day for the
+    first of them. More can join at any time. `--epochs` after a script is passed to the script.
+
+        coterie up job.yaml
+        coterie up train.py --lr 0.1
+    """
     with command_output(as_json) as write_output:
-        # No job is valid without local agents until it has remote ones.
+        # A job with no local agents is invalid until its remote agents have been added.
         common = replace(options, agents=options.agents or None)
         all_overrides = [*common.overrides(), *(overrides or ())]
         job = _open_to_others(
@@ -111,15 +133,15 @@ def up(
 
 
 def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
-    """The job of a file, or one that runs a script."""
+    """Load a job file, or build the job that runs a script."""
     if path.suffix == ".py":
         from coterie.launch.choose_trainer import script_job
 
         return script_job(path, args, {}, (f"agents.join_timeout_s={ONE_DAY_S}", *overrides))
     if args:
         raise JobError(
-            f"expected nothing after the job file {path}, found {' '.join(args)}; leave that out, "
-            "or name a script, which takes arguments"
+            f"The job file {path} takes no arguments, but got {' '.join(args)}. Only scripts "
+            "take arguments."
         )
     from coterie.config.job import load_job
 
@@ -127,7 +149,7 @@ def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]
 
 
 def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
-    """The job with remote agents, at an address that they reach."""
+    """Return the job with remote agents and an address that they can reach."""
     from coterie.config.job import parse_job
 
     job_data = options.with_keys(job).model_dump(by_alias=True)
@@ -139,7 +161,7 @@ def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
 
 
 def _reachable_address(listen: str) -> str:
-    """This machine's address, unless the job has one that others reach."""
+    """Replace a loopback or wildcard host with this machine's network address."""
     from coterie.machine.addresses import LOOPBACK_HOSTS, local_address
 
     host, _, port = listen.rpartition(":")
