@@ -24,5 +24,5 @@ def test_the_written_task_is_learned(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["", "my task", "nets:small:x", "nets.txt/"])
 def test_other_names_of_a_task_are_refused(text: str) -> None:
-    with pytest.raises(JobError, match="--task: expected a module, its file or MODULE:MODEL"):
+    with pytest.raises(JobError, match="--task must be a module, a file or MODULE:MODEL"):
         parse_task_option(text)

@@ -18,11 +18,6 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 MODELS = (Job, *get_args(AnySpec), CallableRef, SchedulerRef, Agents, Drill)
 
 
-def uncommented(text: str) -> str:
-    """The text with every default as a value: without its #."""
-    return re.sub(r"^(\s*)#(?=[^\s#]|  )", r"\1", text, flags=re.MULTILINE)
-
-
 def faults(value: Any, part: Any, whole: Any) -> list[str]:
     """The errors of a value by a JSON Schema; supports only keywords that ours use."""
     if "$ref" in part:
@@ -69,13 +64,9 @@ class TestJob:
         value = read_yaml((tmp_path / "first.yaml").read_text(), "job")
         assert faults(value, written, written) == []
 
-    def test_the_shown_defaults_are_correct(self, tmp_path: Path) -> None:
-        job = write_job(tmp_path / "first.yaml", "nets", (), "")
-        text = (tmp_path / "first.yaml").read_text()
-        data = read_yaml(uncommented(text), "uncommented")
-        assert data.keys() == Job.model_fields.keys()  # also for new keys
-        assert data["agents"].keys() == Agents.model_fields.keys()
-        assert Job.model_validate(data) == job
+    def test_the_file_is_short(self, tmp_path: Path) -> None:
+        write_job(tmp_path / "first.yaml", "nets", (), "", metrics=["accuracy"])
+        assert len((tmp_path / "first.yaml").read_text().splitlines()) <= 15
 
     @pytest.mark.parametrize("model", MODELS)
     def test_every_key_has_a_description(self, model: type[BaseModel]) -> None:
@@ -85,10 +76,10 @@ class TestJob:
     def test_existing_files_are_not_overwritten(self, tmp_path: Path) -> None:
         path = tmp_path / "first.yaml"
         path.write_text("mine")
-        with pytest.raises(JobError, match="found one there; choose another"):
+        with pytest.raises(JobError, match=r"already exists. Choose another"):
             write_job(path, "nets", (), "")
         assert path.read_text() == "mine"
-        with pytest.raises(CoterieError, match="found: No such file or directory"):
+        with pytest.raises(CoterieError, match=r"Cannot write .*: No such file or directory"):
             write_job(tmp_path / "no" / "first.yaml", "nets", (), "")
 
     def test_invalid_jobs_are_not_written(self, tmp_path: Path) -> None:
@@ -129,5 +120,5 @@ class TestSchema:
     def test_the_schema_accepts_generated_files(self, tmp_path: Path) -> None:
         written = json_schema(Job)
         write_job(tmp_path / "first.yaml", "nets", (), "")
-        value = read_yaml(uncommented((tmp_path / "first.yaml").read_text()), "job")
+        value = read_yaml((tmp_path / "first.yaml").read_text(), "job")
         assert faults(value, written, written) == []

@@ -1,4 +1,4 @@
-"""Writes the module that `coterie init` puts beside a job: it runs as it stands."""
+"""Writes the runnable starter task or environment that `coterie init` puts next to a job file."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coterie.config.reinforcement_specs import with_learning_defaults
 from coterie.config.template import write_values
 from coterie.errors import CoterieError, JobError
 
-TEXT = '''"""What is learned: a model, its data and a metric. Start it with: coterie train {job}"""
+TEXT = '''"""A model, its data and a metric. Train it with: coterie train {job}"""
 
 import torch
 from torch import nn
@@ -22,46 +22,46 @@ from torch.utils.data import TensorDataset
 
 
 def model():
-    """Your model goes here: any torch.nn.Module."""
+    """Return your model, which can be any torch.nn.Module."""
     return nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 2))
 
 
 def train_set(num=4096, seed=0):
-    """Your data goes here: any dataset of (input, target), such as torchvision's ImageFolder.
+    """Return your training data as any dataset of (input, target) pairs.
 
-    Until then: points, to be told apart by whether they lie in a circle.
+    This placeholder labels random points by whether they lie inside a circle.
     """
     points = torch.rand(num, 2, generator=torch.Generator().manual_seed(seed)) * 2 - 1
     return TensorDataset(points, (points.norm(dim=1) < 0.8).long())
 
 
 def test_set():
-    """Your held-out data goes here: the model is scored on it after each pass."""
+    """Return your held-out data. The model is evaluated on it after each epoch."""
     return train_set(1024, seed=1)
 
 
 def accuracy(predictions, targets):
-    """The part that is right; `metrics` in the job may name others, of which higher is better."""
+    """Return the fraction that is correct. `task.metrics` can name more metrics."""
     return (predictions.argmax(dim=1) == targets).double().mean().item()
 '''
 
 
 CARTPOLE = "CartPole-v1"
-ENVIRONMENT = "Environment"  # the class, where --task names only a module
-ENVIRONMENT_TEXT = '''"""Where an agent learns to act. Start it with: coterie train {job}"""
+ENVIRONMENT = "Environment"  # The class name if --task names only a module.
+ENVIRONMENT_TEXT = '''"""An environment. Train on it with: coterie train {job}"""
 
 import gymnasium
 import numpy as np
 
 
 class {name}(gymnasium.Env):
-    """Your environment goes here: any with Gymnasium's interface.
+    """Replace this with your own Gymnasium environment.
 
-    Until then: a corridor, to whose right end the agent has to find.
+    In this placeholder, the agent must walk to the right end of a corridor.
     """
 
     observation_space = gymnasium.spaces.Box(-1, 1, (1,))
-    action_space = gymnasium.spaces.Discrete(2)  # 0: to the left, 1: to the right
+    action_space = gymnasium.spaces.Discrete(2)  # 0 moves left, and 1 moves right.
 
     def reset(self, *, seed=None, options=None):
         super().reset(seed=seed)
@@ -81,7 +81,7 @@ class {name}(gymnasium.Env):
 
 
 def parse_task_option(text: str, default: str = "model") -> tuple[str, str]:
-    """Module and model of `--task`: a module, its file, or MODULE:MODEL.
+    """Split `--task`, which is a module, a file or MODULE:MODEL, into module and model name.
 
     >>> [parse_task_option(text) for text in ("nets", "nets.py", "nets:Small")]
     [('nets', 'model'), ('nets', 'model'), ('nets', 'Small')]
@@ -91,26 +91,26 @@ def parse_task_option(text: str, default: str = "model") -> tuple[str, str]:
     if re.fullmatch(r"\w+(\.\w+)*", module) and re.fullmatch(r"\w*", model):
         return module, model or default
     raise JobError(
-        f"--task: expected a module, its file or MODULE:MODEL, found {text!r}; such as my_task, "
-        "my_task.py or my_task:Net"
+        "--task must be a module, a file or MODULE:MODEL, such as my_task, my_task.py or "
+        f"my_task:Net, but it is {text!r}."
     )
 
 
 def names_in_module(folder: Path, module: str) -> set[str] | None:
-    """The names that a module beside the job defines at its top; None if there is none there."""
+    """Return the top-level names of a module in `folder`, or None if there is no such module."""
     path = folder.joinpath(*module.split("."))
     for file in (path.with_suffix(".py"), path / "__init__.py"):
         if file.is_file():
             try:
                 body = ast.parse(file.read_bytes()).body
-            except (SyntaxError, ValueError):  # reported when it runs
+            except (SyntaxError, ValueError):  # Training will report the error.
                 return {"model", "train_set", "test_set"}
             return {name for node in body for name in _bound_names(node)}
     return None
 
 
 def is_needed(task: object, module: str) -> bool:
-    """Whether a task names functions of a module that is not installed.
+    """Return whether a task refers to a module that is not installed.
 
     >>> is_needed({"model": "my_task:model"}, "my_task"), is_needed({"model": "m:net"}, "my_task")
     (True, False)
@@ -119,7 +119,7 @@ def is_needed(task: object, module: str) -> bool:
 
 
 def is_installed(module: str) -> bool:
-    """Whether Python finds the package of a module.
+    """Return whether Python can find a module's top-level package.
 
     >>> is_installed("json.decoder")
     True
@@ -128,13 +128,13 @@ def is_installed(module: str) -> bool:
 
 
 def write_module(folder: Path, module: str, model: str, job_name: str) -> Path:
-    """Write the module beside the job; CoterieError if that fails."""
+    """Write the starter task into `folder`, and return its path."""
     text = TEXT.replace("{job}", job_name).replace("def model():", f"def {model}():")
     return write_text(folder, module, text)
 
 
 def write_text(folder: Path, module: str, text: str) -> Path:
-    """Write a new module of this text into a folder; CoterieError if that fails."""
+    """Write a new module into `folder`, and return its path. Raise CoterieError on failure."""
     path = folder.joinpath(*module.split(".")).with_suffix(".py")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -142,7 +142,7 @@ def write_text(folder: Path, module: str, text: str) -> Path:
             file.write(text)
     except OSError as error:
         raise CoterieError(
-            f"expected to write {path}, found: {error.strerror or error}; choose another --task"
+            f"Cannot write {path}: {error.strerror or error}. Choose another --task."
         ) from error
     return path
 
@@ -161,17 +161,17 @@ def _bound_names(node: ast.stmt) -> list[str]:
 def write_agent_job(
     path: Path, task: str, overrides: Sequence[str], schema: str
 ) -> tuple[Job, Path | None]:
-    """Write a commented job file for CartPole, or for the environment that `--task` names.
+    """Write a reinforcement learning job for CartPole, or for the environment in `--task`.
 
-    Returns the job, and the module if it had to be written as well.
+    Returns the job, and the path of the environment's module if that was written too.
     """
     values: dict[str, Any] = {
         "name": path.stem,
         "task": {"kind": "reinforcement", "environment": CARTPOLE, "algorithm": "ppo"},
         "until": {"return": 475, "minutes": 5},
     }
-    values = dict(with_learning_defaults(values))  # shown, so that they can be changed
-    if is_name := re.fullmatch(r"[\w/.-]+-v\d+", task):  # of Gymnasium's
+    values = dict(with_learning_defaults(values))  # Write them out for editing.
+    if is_name := re.fullmatch(r"[\w/.-]+-v\d+", task):  # a Gymnasium ID
         values["task"]["environment"] = task
         values["until"] = values["until"] if task == CARTPOLE else {"minutes": 5}
     if is_name or not task:

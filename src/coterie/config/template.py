@@ -1,32 +1,31 @@
-"""Generates a commented job file, and JSON Schemas for editors, from the models of the files."""
+"""Writes the job file of `coterie init`, and the JSON Schemas for editors."""
 
 from __future__ import annotations
 
-import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from types import UnionType
-from typing import Annotated, Any, Union, get_args, get_origin
+from typing import Any
 
 from pydantic import BaseModel
-from pydantic.fields import FieldInfo
 
-from coterie.config.job import CallableRef, Job, parse_job
+from coterie.config.job import Job, parse_job
 from coterie.config.overrides import with_overrides
-from coterie.config.task_specs import kind_of
 from coterie.config.yaml_io import read_yaml, write_inline
 from coterie.errors import CoterieError, JobError
 
 SCHEMA_DIALECT = "https://json-schema.org/draft/2020-12/schema"
-WIDTH = 100
-HEADER = (
-    "A Coterie job; start it with: coterie train {name}",
-    "Lines such as #seed: 0 show defaults; remove the # to change them.",
-)
+HEADER = """\
+# Start this job with: coterie train {name}
+# The manual lists all other keys in reference/job-keys.md, and so does `coterie schema`."""
+COMMENTS = {
+    "task": "Code is named as module:function.",
+    "batch": "The global batch size, which is split among the agents.",
+    "until": "The run ends at the first limit: epochs, steps, minutes or a metric.",
+}
 
 
 def json_schema(model: type[BaseModel]) -> dict[str, Any]:
-    """The JSON Schema of a file, for editors.
+    """Return the JSON Schema of a file's model.
 
     >>> json_schema(Job)["required"]
     ['name', 'batch', 'until']
@@ -45,9 +44,9 @@ def write_job(
     model: str = "model",
     metrics: Sequence[str] = (),
 ) -> Job:
-    """Write a commented job file for a task in a module; returns the job.
+    """Write a job file for the supervised task in a module, and return the job.
 
-    The module has to define the model, `train_set`, `test_set` and metrics, unless overrides such
+    The module must define the model, `train_set`, `test_set` and the metrics, unless overrides such
     as `task.model=nets:small` name others. Raises JobError if the job is invalid or the file
     exists.
     """
@@ -69,85 +68,33 @@ def write_job(
 def write_values(
     path: Path, values: dict[str, Any], overrides: Sequence[str], editor_schema: str
 ) -> Job:
-    """Write a commented job file with these values and overrides; returns the job.
+    """Write a job file with these values and overrides, and return the job.
 
     Raises JobError if the job is invalid or the file exists.
     """
     values = with_overrides(values, overrides)
     source = " with --set ".join((str(path), *overrides))
-    parse_job(values, source)  # errors then refer to the values, not to the text
+    parse_job(values, source)  # Check first, so that errors refer to the values.
     text = job_text(path.name, values, editor_schema)
     _write_new(path, text)
     return parse_job(read_yaml(text, str(path)), str(path))
 
 
 def job_text(name: str, values: Mapping[str, Any], editor_schema: str = "") -> str:
-    """The text of a job file: the given keys, and all others with their defaults.
+    """Format the given keys as a job file. The task and the agents get one line per key.
 
-    >>> given = dict.fromkeys(["name", "task", "optimizer", "batch", "until"], 1)
-    >>> print(job_text("job.yaml", given).splitlines()[0])
-    # A Coterie job; start it with: coterie train job.yaml
+    >>> print(job_text("job.yaml", {"batch": 64}).splitlines()[-1])
+    batch: 64  # The global batch size, which is split among the agents.
     """
-    first = [f"# yaml-language-server: $schema={editor_schema}"] if editor_schema else []
-    header = [f"# {line.format(name=name)}" for line in HEADER]
-    return "\n".join([*first, *header, *_keys(Job, values, "\n")]) + "\n"
-
-
-def _keys(model: type[BaseModel], values: Mapping[str, Any], separator: str) -> Iterator[str]:
-    """Each key below its description; defaults as comments."""
-    for name, field in model.model_fields.items():
-        key = str(field.validation_alias or name)
-        description = " ".join((field.description or "").split())
-        yield separator + "\n".join(
-            textwrap.wrap(f"# {description}", WIDTH - 2, subsequent_indent="# ")
-        )
-        if key in values:
-            yield from _entry(key, values[key], field)
+    lines = [f"# yaml-language-server: $schema={editor_schema}"] if editor_schema else []
+    lines += [HEADER.format(name=name), ""]
+    for key, value in values.items():
+        comment = f"  # {COMMENTS[key]}" if key in COMMENTS else ""
+        if key in ("task", "agents") and isinstance(value, Mapping) and value:
+            lines += [f"{key}:{comment}", *(f"  {k}: {write_inline(v)}" for k, v in value.items())]
         else:
-            yield from (f"#{line}" for line in _entry(key, _default(field), field))
-
-
-def _entry(key: str, value: Any, field: FieldInfo) -> Iterator[str]:
-    nested_model = _nested_model(field.annotation, value)
-    if nested_model is None:
-        yield f"{key}: {write_inline(value)}"
-    else:
-        yield f"{key}:"
-        for entry in _keys(nested_model, value, ""):
-            yield from (f"  {line}" for line in entry.splitlines())
-
-
-def _nested_model(annotation: object, value: object) -> type[BaseModel] | None:
-    """The model whose keys to write on lines of their own; None for a value on one line."""
-    if not isinstance(value, Mapping):
-        return None
-    for model in _union_members(annotation):
-        if (
-            isinstance(model, type)
-            and issubclass(model, BaseModel)
-            and not issubclass(model, CallableRef)
-        ):
-            kind = model.model_fields.get("kind")
-            if kind is None or kind.default == kind_of(value):
-                return model
-    return None
-
-
-def _union_members(annotation: object) -> Iterator[object]:
-    """The types of a union, also within Annotated."""
-    if get_origin(annotation) in (Annotated, Union, UnionType):
-        for part in get_args(annotation):
-            yield from _union_members(part)
-    else:
-        yield annotation
-
-
-def _default(field: FieldInfo) -> Any:
-    found = field.get_default(call_default_factory=True)
-    if not isinstance(found, BaseModel):
-        return found
-    plain = found.model_dump(by_alias=True)
-    return plain["call"] if isinstance(found, CallableRef) and not found.kwargs else plain
+            lines.append(f"{key}: {write_inline(value)}{comment}")
+    return "\n".join(lines) + "\n"
 
 
 def _write_new(path: Path, text: str) -> None:
@@ -155,18 +102,15 @@ def _write_new(path: Path, text: str) -> None:
         with path.open("x", encoding="utf-8") as file:
             file.write(text)
     except FileExistsError:
-        raise JobError(
-            f"expected to write a new file at {path}, found one there; choose another name, or "
-            "remove it"
-        ) from None
+        raise JobError(f"{path} already exists. Choose another name, or remove the file.") from None
     except OSError as error:
         raise CoterieError(
-            f"expected to write {path}, found: {error.strerror or error}; choose another path"
+            f"Cannot write {path}: {error.strerror or error}. Choose another path."
         ) from error
 
 
 def _without_examples(part: Any) -> Any:
-    """A schema without the Python examples in its descriptions."""
+    """Remove the doctests from a schema's descriptions."""
     if isinstance(part, list):
         return [_without_examples(item) for item in part]
     if not isinstance(part, dict):
