@@ -283,7 +283,7 @@ class TestCluster:
         result = coterie("plan", self.JOB, "--cluster", self.HOME)
         assert result.exit_code == 0
         for words in (
-            "Chosen: ",
+            "Plan: ",
             "Until minutes: 2 min 00 s.",
             "One more laptop: ",
             "Bottleneck: ",
@@ -309,7 +309,7 @@ class TestCluster:
         monkeypatch.setattr(plan_and_simulate, "measure", lambda job: JobStepCost(0.5, 0.25))
         monkeypatch.setattr(resources, "achieved_cores", lambda: 0.01)
         result = coterie("plan", self.JOB, "--cluster", self.HOME, "--measure")
-        assert "warning: steps are timed too slow: 0.01 cores obtained" in result.stdout
+        assert "the measured steps are too slow: 0.01 cores obtained" in result.stdout
 
     def test_plan_allocates_machines_to_several_jobs(self) -> None:
         shared = EXAMPLES / "07_two_jobs"
@@ -451,8 +451,8 @@ class TestTrain:
     @pytest.mark.parametrize(
         ("words", "message"),
         [
-            (["--resume"], "expected a run of first in"),
-            (["--resume", "--resume-from", "x"], "found both; leave out --resume"),
+            (["--resume"], "no run named first in"),
+            (["--resume", "--resume-from", "x"], "--resume cannot be combined with --resume-from"),
             (["--set", "bacth=3"], "did you mean 'batch'?"),
         ],
     )
@@ -541,7 +541,7 @@ class TestRun:
     ) -> None:
         result = coterie("run", "--alone", *words, script)
         assert result.exit_code == 2
-        assert f"beside --alone, found {words[0]};" in result.stderr
+        assert f"cannot be combined with {words[0]}." in result.stderr
 
     def test_the_wrong_kind_of_file_is_refused_with_the_right_command(
         self, script: Path, path: Path
@@ -756,7 +756,7 @@ class TestUp:
         assert (launch.job.agents.local, launch.resume) == (3, runs / "first")
 
     def test_a_job_file_takes_no_arguments(self, launch: FakeLaunch, path: Path) -> None:
-        assert "found --lr 0.1; leave that out" in coterie("up", path, "--lr", 0.1).stderr
+        assert "takes no arguments, but got --lr 0.1" in coterie("up", path, "--lr", 0.1).stderr
 
     def test_the_jobs_settings_for_remote_agents_are_kept(
         self, launch: FakeLaunch, path: Path
@@ -815,7 +815,7 @@ class TestExplain:
 
     def test_a_run_without_decisions_says_so(self, runs: Path) -> None:
         write_run(runs / "first")
-        assert coterie("explain", "first", "--runs", runs).stdout.startswith("No decision")
+        assert coterie("explain", "first", "--runs", runs).stdout.endswith("made a plan yet.\n")
 
     def test_refuses_an_unknown_run_and_lists_others(self, runs: Path) -> None:
         write_run(runs / "second")
@@ -860,7 +860,7 @@ class TestAudit:
     def test_a_run_without_a_finished_epoch_says_so(self, runs: Path) -> None:
         write_run(runs / "first")
         result = coterie("audit", "first", "--runs", runs)
-        assert (result.exit_code, result.stdout[:20]) == (0, "No finished epoch in")
+        assert (result.exit_code, result.stdout) == (0, "This run has not finished an epoch yet.\n")
 
     @pytest.mark.parametrize(
         "event", [{"kind": "committed"}, {"kind": "committed", "data_epoch": 0, "leases": [1]}]
@@ -887,19 +887,19 @@ class TestInit:
         self, launch: FakeLaunch, tmp_path: Path
     ) -> None:
         reply = coterie("init", tmp_path / "job.yaml")
-        assert f"and {tmp_path / 'my_task.py'}, where your model" in reply.stdout
+        assert f"and {tmp_path / 'my_task.py'} for your model" in reply.stdout
         assert coterie("train", tmp_path / "job.yaml").exit_code == 0
         assert launch.job is not None
         assert launch.job.task.scores == ("accuracy",)
         (tmp_path / "my_task.py").write_text("from nets import model\ntrain_set = dict\n")
         reply = coterie("init", tmp_path / "second.yaml", "--task", "my_task.py")
-        assert "my_task still needs test_set." in reply.stdout
+        assert "my_task still needs to define test_set." in reply.stdout
         assert (tmp_path / "my_task.py").read_text().startswith("from nets")
 
     def test_never_overwrites(self, path: Path) -> None:
         result = coterie("init", path, "--json")
         assert (result.exit_code, path.read_text()) == (2, JOB)
-        assert "found one there" in last_json(result)["error"]
+        assert "already exists" in last_json(result)["error"]
 
 
 class TestExamplesCommand:
@@ -908,8 +908,8 @@ class TestExamplesCommand:
         reply = coterie("examples", "digits", "--to", tmp_path)
         assert (reply.exit_code, (tmp_path / "01_digits" / "job.yaml").exists()) == (0, True)
         reply = coterie("examples", "01_digits", "--to", tmp_path)
-        assert (reply.exit_code, "found one there" in reply.stderr) == (2, True)
-        assert "did you mean digits?" in coterie("examples", "digit").stderr
+        assert (reply.exit_code, "already exists" in reply.stderr) == (2, True)
+        assert "Did you mean digits?" in coterie("examples", "digit").stderr
 
     def test_says_how_to_start_it_and_copies_what_that_needs(self, tmp_path: Path) -> None:
         reply = last_json(coterie("examples", "cluster", "--to", tmp_path, "--json"))
@@ -941,7 +941,7 @@ class TestRuns:
         assert listed["second"]["state"] == "cut short"
         assert "f1 0.5" in coterie("runs", "--runs", runs).stdout
         reply = coterie("runs", "rm", "first", "link", "--runs", runs)
-        assert "but your own data, notes.txt." in reply.stdout
+        assert "except for your own files: data, notes.txt." in reply.stdout
         assert {path.name for path in (runs / "first").iterdir()} == {"data", "notes.txt"}
         assert [path.name for path in sorted(runs.iterdir())] == ["first", "second"]
 
@@ -972,7 +972,7 @@ class TestTop:
 
     def test_refuses_without_a_run(self, runs: Path) -> None:
         result = coterie("top", "--runs", runs)
-        assert (result.exit_code, "found none; name its folder" in result.stderr) == (2, True)
+        assert (result.exit_code, "There are no runs in" in result.stderr) == (2, True)
 
 
 class TestLogs:

@@ -109,9 +109,7 @@ def test_a_machine_that_is_too_small_for_the_model_is_left_out() -> None:
     small = PI.model_copy(update={"memory_gb": 1e-3})
     found = plan(Cluster(machines=[PC, small], links=ClusterLinks(default=FAST)))
     assert found.decision.chosen.shares.keys() == {"pc-1", "pc-2"}
-    assert any(
-        "pi is left out: the model and a sample do not fit" in w for w in describe_forecast(found)
-    )
+    assert any("pi is left out: there is not enough memory" in w for w in describe_forecast(found))
 
 
 def test_a_plan_is_what_a_run_begins_with(harness: type[CoordinatorHarness]) -> None:

@@ -34,9 +34,9 @@ def test_a_smaller_budget_needs_more_guests_and_shows_the_nearest_measurement():
 @pytest.mark.parametrize(
     ("words", "reason"),
     [
-        ([], "no job"),
-        ([JOB], "no --cluster"),
-        (["--epsilon=8", "--serve"], "both"),
+        ([], "A job file is missing"),
+        ([JOB], "--cluster is missing"),
+        (["--epsilon=8", "--serve"], "--epsilon cannot be combined"),
         (["--epsilon=0"], "0.01"),
         (["--epsilon=nan"], "nan"),
         (["--epsilon=8", JOB, "--set=federation.rule=median"], "plain mean"),

@@ -37,9 +37,9 @@ def test_it_listens_on_loopback_and_prints_only_a_token_that_it_made(
     [
         ("dashboard nowhere", {}, "found 'nowhere'"),
         ("dashboard --port {}", {}, "choose another with --port"),
-        ("dashboard", {"PORT": "http"}, "COTERIE_DASHBOARD_PORT, found 'http'"),
+        ("dashboard", {"PORT": "http"}, "COTERIE_DASHBOARD_PORT must be a number"),
         ("dashboard", {"TOKEN": "short"}, "at least 8"),
-        ("demo --dashboard", {"PORT": "{}"}, "in use; correct the variables"),
+        ("demo --dashboard", {"PORT": "{}"}, "in use. Check the variables"),
     ],
 )
 def test_refusals_come_before_anything_starts(words, variables, message, taken_port, tmp_path):

@@ -22,5 +22,5 @@ def test_a_run_counts_only_for_the_code_that_it_ran(tmp_path):
         == "memory 5Gi, cores 1 (measured in the run train-2)"
     )
     os.utime(run / "job.yaml", (0, 0))
-    with pytest.raises(JobError, match="give --memory"):
+    with pytest.raises(JobError, match="Pass --memory"):
         options.job_needs(job, False)

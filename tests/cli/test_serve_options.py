@@ -13,10 +13,10 @@ from coterie.errors import JobError
     [
         ({"stages": "two"}, "auto or a number from 1 to 10"),
         ({"stages": "0"}, "auto or a number from 1 to 10"),
-        ({"engine": "rai"}, "local or ray for --engine"),
-        ({"engine": "ray", "stages": "auto"}, "neither --stages nor --listen"),
-        ({"engine": "ray", "listen": "127.0.0.1:0"}, "neither --stages nor --listen"),
-        ({"ray_address": "local"}, "--engine ray beside --ray-address"),
+        ({"engine": "rai"}, "--engine must be local or ray"),
+        ({"engine": "ray", "stages": "auto"}, "does not support --stages or --listen"),
+        ({"engine": "ray", "listen": "127.0.0.1:0"}, "does not support --stages or --listen"),
+        ({"ray_address": "local"}, "--ray-address needs --engine ray"),
     ],
 )
 def test_refusals(options, message):

@@ -14,5 +14,5 @@ from coterie.errors import JobError
 @pytest.mark.parametrize(("name", "value"), [("model", "nets:other"), ("use", ["classes=[a,b]"])])
 def test_options_that_would_reach_this_machine_only(name, value):
     options = ServeOptions(listen="127.0.0.1:0", **{name: value})
-    with pytest.raises(JobError, match=f"no --{name} beside --listen"):
+    with pytest.raises(JobError, match=f"--{name} .* cannot be combined with --listen"):
         serve_with_replicas(SimpleNamespace(options=options, source="digits", runs="runs"), None)

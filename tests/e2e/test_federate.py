@@ -43,7 +43,7 @@ def test_guests_outlast_a_killed_coordinator_and_keep_the_model(clinics):
     owner = federate(clinics, "federation.guests=[north, south]", "until.rounds=1000000")
     unasked = clinics.finish(join(clinics, "north"))
     assert "the number of your samples" in unasked.out
-    assert "expected your consent" in unasked.err
+    assert "ask for your consent" in unasked.err
     guests = [join(clinics, name, "--yes") for name in ("north", "south")]
     clinics.await_event(lambda event: event["kind"] == "round", "clinics")
     owner.kill()

@@ -230,10 +230,10 @@ def test_committed_work_outlives_its_owner_and_others_learn_the_rest(
     assert handed[0]["lost"] == ["b"]
     assert learned(outcome)["real"] > {"b"}
     logged = describe_decisions(explain(outcome.events))
-    assert any(line.startswith("Handed over: real from b to ") for line in logged)
+    assert any(line.startswith("  - real from b to ") for line in logged)
     if back_after_s is not None:
         assert handed[-1]["came"] == ["b"]
-        assert "Because: real is trained by b, as the job says." in logged
+        assert "  - real is trained by b, as the job says." in logged
 
 
 STRATEGIES = {

@@ -199,7 +199,7 @@ def test_a_port_that_is_taken_is_named(desk: Any) -> None:
 
 
 def test_resuming_without_a_run_is_refused(desk: Any) -> None:
-    assert_refused(refused(desk, desk.job(), "--resume"), ("a run of small", "leave out --resume"))
+    assert_refused(refused(desk, desk.job(), "--resume"), ("no run named small", "Omit --resume"))
 
 
 @pytest.fixture(scope="module")

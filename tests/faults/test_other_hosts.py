@@ -120,7 +120,7 @@ def test_a_server_is_started_if_hosts_cannot_connect_to_one_another(desk: Any) -
     assert {e["member"] for e in events if e["kind"] == "reach"} >= {EARLY, LATE}
     first = next(e for e in events if e["kind"] == "decision")
     assert "Reduce(transport='server'" in first["chosen"]["strategy"]
-    assert any("they use a server" in reason for reason in first["reasons"])
+    assert any("use a parameter server" in reason for reason in first["reasons"])
     term = next(e for e in events if e["kind"] == "term")
     server = next(e for e in events if e["kind"] == "server")
     assert server["seq"] < term["seq"]

@@ -48,6 +48,6 @@ def test_another_agent_trains_the_task_of_a_killed_owner(
     assert (summary["samples_lost"], summary["samples_repeated"]) == (0, 0)
     assert summary["kills_survived"] == 1
     found = desk.run("explain", desk.runs / "small")
-    assert "Handed over: right from agent-1 to agent-0." in found.out
-    assert "Because: right is trained by agent-1, as the job says." in found.out
+    assert "Handed over:\n  - right from agent-1 to agent-0." in found.out
+    assert "- right is trained by agent-1, as the job says." in found.out
     assert not desk.await_empty()

@@ -1,5 +1,6 @@
 """Events become named numbers by step and by time."""
 
+import math
 from pathlib import Path
 
 import pytest
@@ -25,6 +26,11 @@ def test_a_stored_run_ends_at_its_last_loss_and_score():
     )
     assert points["eval/accuracy"][-1].value == last["metrics"]["accuracy"]
     assert points["system/agents"][-1].value == 2
+
+
+def test_a_nan_metric_reaches_trackers():
+    (value,) = scalars(event("scores", 0, metrics={"f1": None})).values()
+    assert math.isnan(value)
 
 
 def test_separate_tasks_have_curves_and_steps_of_their_own():

@@ -47,9 +47,9 @@ def test_all_lines_or_those_of_one_agent(run: Path) -> None:
 
 
 def test_an_unknown_agent_is_refused(run: Path) -> None:
-    with pytest.raises(JobError, match="found 'bob'; known are desk, pi"):
+    with pytest.raises(JobError, match=r"no agent named 'bob'. Its agents are: desk, pi"):
         read_transcript(run, "bob")
-    with pytest.raises(JobError, match="found 'bob'"):
+    with pytest.raises(JobError, match="named 'bob'"):
         list(follow(run, "bob"))
 
 

@@ -80,10 +80,10 @@ def test_the_screen_and_the_json_have_the_same_figures() -> None:
     text = console.export_text()
     assert max(map(len, text.splitlines())) <= 80
     for words in (
-        STRATEGY,
+        "step 28/100",
         "7 rounds   2 rounds/s   0.001 MB",
         "480",
-        "25 %",
+        "25%",
         "1.5 s",
         "loss 0.25",
     ):

@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import io
+from pathlib import Path
 from typing import Any
 
 import pytest
 from rich.console import Console
 
 from coterie.monitor.screen import (
-    MAX_DEVICE_ROWS,
+    MAX_ROWS,
     LiveScreen,
     PlainScreen,
     choose_screen,
-    decision_reasons,
-    goals,
+    plain_lines,
+    position,
     render_screen,
     speed,
     summary_rows,
 )
 from coterie.monitor.screen_state import MAX_EVENT_ROWS, ScreenState
+from coterie.runs.event_log import read
 
 Event = dict[str, Any]
 
 STRATEGY = "chain(Every(20), Reduce(), Outer(1.0))"
+PLAN = "desk and pi train with local SGD (20 local steps) and batch sizes 80 and 20"
 RUN = {"kind": "run", "name": "digits", "batch": 100, "num_train": 1000}
 UNTIL = {"accuracy": 0.9, "epochs": 4}
 
@@ -124,25 +127,35 @@ def test_devices_keep_their_rows() -> None:
     assert list(members) == ["b", "a"]
 
 
-def test_progress_towards_each_limit() -> None:
-    run = {**RUN, "until": {"epochs": 4, "steps": 10, "minutes": 2, "accuracy": 0.9, "recall": 1}}
-    progress = {"kind": "progress", "samples": 1000, "steps": 20, "elapsed_s": 60}
-    reached = goals(state_of(run, progress, {"kind": "scores", "metrics": {"accuracy": 0.45}}))
-    assert [part for _, part in reached] == [0.25, 1.0, 0.5, 0.5, 0.0]
-    assert reached[0][0] == "epochs 1 of 4"
-    assert reached[-1][0] == "recall – of 1"
+@pytest.mark.parametrize(
+    ("run", "progress", "text"),
+    [
+        ({"until": {"epochs": 1, "minutes": 1.2}}, {"epochs": 0}, "epoch 1/1, 0:00 of 1:12"),
+        ({"until": {"epochs": 4}}, {"epochs": 4.0, "steps": 1200}, "epoch 4/4, step 1,200"),
+        ({"until": {"steps": 50}}, {"epochs": 2.5, "steps": 25}, "epoch 3, step 25/50"),
+        ({"until": {"minutes": 90}}, {"elapsed_s": 61}, "1:01 of 1:30:00"),
+        ({"until": {"rounds": 9}, "guests": 3}, {"round": 2, "steps": 2}, "round 2/9"),
+        # The first release logged no `epochs`, and counted samples from zero after a resume.
+        ({"until": UNTIL}, {"samples": 1500}, "epoch 2/4"),
+        ({"until": UNTIL, "resumed_from": "a"}, {"samples": 50, "data_epoch": 2}, "epoch 3/4"),
+    ],
+)
+def test_progress_is_shown_against_each_limit(run: Event, progress: Event, text: str) -> None:
+    assert ", ".join(position(state_of(RUN | run, {"kind": "progress", **progress}))) == text
 
 
-def test_epochs_are_counted_without_a_number_of_samples() -> None:
-    state = state_of({**RUN, "until": UNTIL}, {"kind": "progress", "data_epoch": 3})
-    assert goals(state)[1] == ("epochs 3 of 4", 0.75)
+def test_a_metric_that_becomes_nan_replaces_its_last_value() -> None:
+    scores = [{"kind": "scores", "metrics": {"f1": value}} for value in (0.7, None)]
+    assert "f1 NaN" in text_of(state_of(*scores))
+    assert summary_rows({"metrics": {"f1": None}}) == [("result", "f1 NaN")]
 
 
-@pytest.mark.parametrize(("fields", "epochs"), [({"epochs": 2.5}, "2.5"), ({}, "2")])
-def test_the_epochs_of_a_resumed_run_include_the_earlier_ones(fields: Event, epochs: str) -> None:
-    run = {**RUN, "until": {"epochs": 4}, "num_train": 100, "resumed_from": "step 20"}
-    progress = {"kind": "progress", "samples": 50, "data_epoch": 2, **fields}
-    assert goals(state_of(run, progress))[0][0] == f"epochs {epochs} of 4"
+@pytest.mark.parametrize("log", sorted(Path(__file__).parents[1].glob("compat/**/events.jsonl")))
+def test_logs_of_earlier_releases_are_shown(log: Path) -> None:
+    events = read(log)
+    labels = {line.split()[2] for line in printed(*events) if " s  " in line}
+    assert labels >= {"run", "result", "stopped"}
+    assert "result" in text_of(state_of(*events))
 
 
 def test_the_score_of_one_task_does_not_replace_the_mean_of_all() -> None:
@@ -166,35 +179,61 @@ def test_speed_says_only_what_is_known() -> None:
     assert speed(state_of({"kind": "progress", "per_s": 5.0, "equal_per_s": 9})) == ["5 samples/s"]
 
 
-def test_a_reason_that_repeats_the_prediction_is_left_out() -> None:
-    reasons = [f"{STRATEGY} takes 500 ms a round", "pi is on a slow link"]
-    words = decision_reasons(decision({"pi": 1}, reasons=reasons))
-    assert words[0].startswith("4,000 samples/s predicted, 500 ms per round")
-    assert words[1:] == ["pi is on a slow link"]
+@pytest.mark.parametrize(
+    ("shares", "subject"), [({"a": 1, "b": 1}, "All-reduce"), ({"a": 2}, "All-reduce on 2 agents")]
+)
+def test_a_plan_is_compared_with_all_reduce(shares: dict[str, int], subject: str) -> None:
+    chosen = {"strategy": STRATEGY, "shares": shares, "goodput_per_s": 800}
+    other = {"strategy": "chain(Reduce())", "shares": {"a": 1, "b": 1}, "goodput_per_s": 100}
+    other |= {"exchange_s": 0.0054, "round_s": 0.0059}
+    assert printed({"kind": "decision", "chosen": chosen, "rejected": [other]})[-1].endswith(
+        f"  {subject} would be 8x slower: it spends 5.4 of every 5.9 ms communicating."
+    )
+
+
+def test_a_speed_that_secure_aggregation_hides_is_left_out() -> None:
+    for event in ({"kind": "outcome", "achieved_per_s": None}, {"kind": "progress", "per_s": None}):
+        assert "samples/s" not in "".join(plain_lines(state_of(event), event))
 
 
 def test_the_summary_omits_missing_figures() -> None:
     assert summary_rows({}) == []
     rows = dict(summary_rows({"samples_lost": 0, "samples_repeated": 0, "vs_equal": 1.5}))
-    assert rows == {"speed": "1.50× equal shares", "failures": "0 samples lost, 0 repeated"}
+    assert rows == {
+        "speed": "1.50x the speed of equal batch sizes",
+        "failures": "0 samples lost, 0 repeated",
+    }
 
 
 @pytest.mark.parametrize("width", [80, 120])
-def test_the_screen_shows_a_whole_run_within_its_width(width: int) -> None:
-    text = text_of(state_of(*EVENTS), width)
+def test_the_screen_shows_progress_first_and_stays_within_its_width(width: int) -> None:
+    text = text_of(state_of(*EVENTS[:-2]), width)
     assert max(map(len, text.splitlines())) <= width
-    for words in ("4,000 samples/s predicted", "pi is on a slow link", STRATEGY, "kill pi", "lost"):
-        assert words in text
-    for words in ("loss 0.25", "accuracy 0.91", "recall 0.7", "90 % of ideal", "runs/digits"):
-        assert words in text
+    parts = (
+        "epoch 2/4",
+        "loss 0.25",
+        "accuracy 0.81 (target 0.9)",
+        "90% of ideal",
+        PLAN,
+        "kill pi",
+    )
+    places = [" ".join(text.split()).index(part) for part in parts]
+    assert places == sorted(places)
+
+
+def test_warnings_and_errors_stay_below_the_summary() -> None:
+    problems = [{"kind": kind, "text": f"the {kind}"} for kind in ("warning", "error")]
+    text = text_of(state_of(*EVENTS[:-2], *problems, *EVENTS[-2:]))
+    assert text.index("accuracy 0.91") < text.index("the warning") < text.index("the error")
+    assert "kill pi" not in text
 
 
 def test_only_the_last_events_and_the_first_devices_are_shown() -> None:
-    many = [agent(f"d{k:02}", "ready") for k in range(MAX_DEVICE_ROWS + 3)]
+    many = [agent(f"d{k:02}", "ready") for k in range(MAX_ROWS + 3)]
     faults = [{"kind": "fault", "action": f"cut-{k}"} for k in range(MAX_EVENT_ROWS + 1)]
     text = text_of(state_of(*many, *faults))
     assert "and 3 more" in text
-    assert f"d{MAX_DEVICE_ROWS:02}" not in text
+    assert f"d{MAX_ROWS:02}" not in text
     assert "cut-0" not in text
     assert f"cut-{MAX_EVENT_ROWS}" in text
 
@@ -216,10 +255,12 @@ def test_plain_lines_have_a_time_and_a_label() -> None:
     lines = printed(*stamped(EVENTS))
     assert (
         lines[0]
-        == "    0.0 s  run         digits, 2 agents, batch 100, until accuracy 0.9 or epochs 4"
+        == "    0.0 s  run         digits, 2 agents, batch size 100, until accuracy 0.9 or 4 epochs"
     )
     assert "    7.0 s  lost        pi" in lines
-    assert f"    4.0 s  strategy    {STRATEGY}" in lines
+    assert f"    4.0 s  plan        {PLAN}." in lines
+    assert "    8.0 s  progress    epoch 2/4, loss 0.25, 900 samples/s" in lines
+    assert not any("measured" in line for line in lines)
     assert not any("\x1b" in line for line in lines)
 
 

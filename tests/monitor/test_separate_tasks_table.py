@@ -6,7 +6,7 @@ from typing import Any
 
 from rich.console import Console
 
-from coterie.monitor.screen import MAX_STUDENT_ROWS, render_screen, students_table
+from coterie.monitor.screen import MAX_ROWS, render_screen, students_table
 from coterie.monitor.screen_state import ScreenState
 
 
@@ -30,7 +30,7 @@ def test_each_task_is_a_row_and_a_failed_one_is_marked() -> None:
 
 
 def test_further_tasks_are_counted() -> None:
-    text = drawn(students_table({f"task-{n}": row() for n in range(MAX_STUDENT_ROWS + 3)}))
+    text = drawn(students_table({f"task-{n}": row() for n in range(MAX_ROWS + 3)}))
     assert "and 3 more" in text
 
 

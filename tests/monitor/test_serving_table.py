@@ -25,7 +25,7 @@ def test_speed_and_replicas_are_shown():
     figures = {"per_s": 90.0, "median_s": 0.02, "p99_s": 0.1, "replicas": {"pi\x1b[31m": ROW}}
     text = shown(RUN, {"kind": "serving", "time_s": 3, **figures})
     assert "digits, step 40, at http://here:80" in text
-    assert "90 requests/s, median 20.0 ms, 99 % within 100 ms" in text
+    assert "90 requests/s, median 20.0 ms, 99% within 100 ms" in text
     assert "pi [31m" in text
     assert "\x1b" not in text
 

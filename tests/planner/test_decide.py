@@ -180,16 +180,16 @@ def test_reasons_compare_shares_and_other_numbers_of_local_steps():
     decision = choose(world)
     text = " ".join(decision.reasons)
     assert steps_per_sync(decision) > 1
-    assert "chain(Reduce()) would synchronise at every step" in text
+    assert "All-reduce would be " in text
     assert f"d0 {decision.chosen.shares['d0']}" in text
     assert f"{2 * steps_per_sync(decision)} local steps would save" in text
-    assert "d0 alone would reach" in text
+    assert "Training on d0 alone would be " in text
 
 
 def test_reasons_mention_the_limit_of_an_epoch():
     decision = choose(replace(mesh(unequal(), 2e7), num_train=128 * 16))
     assert steps_per_sync(decision) == 16
-    assert any("32 local steps would exceed" in reason for reason in decision.reasons)
+    assert any("32 local steps are too many" in reason for reason in decision.reasons)
 
 
 def test_reasons_are_unique_if_a_device_gets_no_share():
@@ -252,7 +252,7 @@ def test_a_device_too_small_for_the_model_is_left_out():
     *roomy, last = unequal()
     decision = choose(mesh([*roomy, replace(last, max_batch=0, spare_bytes=0)], 1e9))
     assert set(decision.chosen.shares) == {"d0", "d1"}
-    assert "d2 is left out: the model and a sample do not fit into" in " ".join(decision.reasons)
+    assert "d2 is left out: there is not enough memory" in " ".join(decision.reasons)
 
 
 def test_memory_that_holds_the_batch_only_together_keeps_them_together():
@@ -370,7 +370,7 @@ def test_the_overlap_is_reported_and_the_numbers_add_up():
     work_s = 16 * step_s(option.shares, decision.world.devices)
     whole_s = work_s * option.samples_per_round / (16 * 128)
     assert option.round_s == pytest.approx(whole_s + option.exchange_s - option.hidden_s)
-    assert " overlapped)" in decision.reasons[0]
+    assert "of communication with computing" in decision.reasons[0]
 
 
 odd = st.sampled_from([0.0, -1.0, math.nan, math.inf, 1e-300, 1e300])
@@ -491,7 +491,7 @@ def test_many_members_with_high_latency_use_a_server():
     (reason,) = [
         each for each in decision.reasons if each.startswith("The highest latency is 50.0")
     ]
-    assert reason.endswith("takes it twice through a server, and 14 times from peer to peer.")
+    assert reason.endswith("twice through a parameter server, and 14 times peer to peer.")
     peer_to_peer = [
         o for o in decision.rejected if parse(o.strategy).exchange.transport == "peer-to-peer"
     ]

@@ -64,7 +64,7 @@ def test_a_decision_has_all_its_fields() -> None:
 def test_a_decision_without_measurements_has_no_outcome() -> None:
     (found,) = explain([decision(), outcome(2, 0.55)])
     assert found["outcome"] is None
-    assert describe_decisions([found])[-1] == "Outcome: not measured yet."
+    assert describe_decisions([found])[-1] == "  Outcome: not measured."
 
 
 def test_the_last_outcome_counts() -> None:
@@ -87,33 +87,24 @@ def test_events_are_left_as_they_were() -> None:
 def test_a_decision_is_described_with_its_estimates_and_alternatives() -> None:
     assert describe_decisions(explain([decision(), outcome(1, 0.525)])) == [
         "Decision 1: pi was lost.",
-        "Estimated: desk: 4.0 ms a step + 0.5 ms a sample, "
-        "1,920 samples/s alone at a batch of 192, at most 192 samples at once.",
-        "Estimated: desk to pi: 117 MB/s, latency 0.2 ms.",
-        f"Chosen: {LOCAL_SGD} on desk 200, pi 56: predicted 500 ms a round, 20.0 ms of it "
-        "synchronisation, 1,000 samples/s, goodput 1,000 samples/s.",
-        "Because: 20 steps hide the slow link.",
-        f"Rejected: {EVERY_STEP} on desk 200, pi 56: predicted 500 ms a round, 250 samples/s, "
-        "goodput 250 samples/s, 75 % slower than the chosen.",
-        f"Impossible: {EVERY_STEP} on desk 200, pi 56: pi is full.",
-        "Outcome: predicted 500 ms a round, measured 525 ms: 5 % longer than predicted.",
+        "  Plan: desk and pi train with local SGD (20 local steps) and batch sizes 200 and 56.",
+        f"  Strategy: {LOCAL_SGD}",
+        "  Reasons:",
+        "  - 20 steps hide the slow link.",
+        "  Estimates:",
+        "  - desk: 4.0 ms per step plus 0.5 ms per sample, or 1,920 samples/s alone at batch size "
+        "192. At most 192 samples fit into memory.",
+        "  - Link from desk to pi: 117 MB/s, latency 0.2 ms.",
+        "  Alternatives, by training progress per second:",
+        "  - All-reduce on desk, pi would be 4x slower. It would process 250 samples/s.",
+        "  - All-reduce on desk, pi is impossible: pi is full.",
+        "  Outcome: a round took 525 ms, 5% longer than the predicted 500 ms.",
     ]
 
 
 @pytest.mark.parametrize(
-    ("goodput_per_s", "words"),
-    [(996.0, "as fast as"), (500.0, "50 % slower than"), (1100.0, "10 % faster than")],
-)
-def test_a_rejected_option_is_compared_with_the_chosen_one(
-    goodput_per_s: float, words: str
-) -> None:
-    lines = describe_decisions(explain([decision(rejected=[option(EVERY_STEP, goodput_per_s)])]))
-    assert lines[-2].endswith(f"{words} the chosen.")
-
-
-@pytest.mark.parametrize(
     ("achieved_s", "words"),
-    [(0.4, "20 % shorter than predicted"), (0.501, "as predicted"), (1.0, "100 % longer")],
+    [(0.4, "20% shorter than"), (0.501, "as predicted"), (1.0, "100% longer")],
 )
 def test_a_prediction_is_compared_with_the_measurement(achieved_s: float, words: str) -> None:
     assert words in describe_decisions(explain([decision(), outcome(1, achieved_s)]))[-1]
@@ -125,10 +116,7 @@ def test_many_links_are_summarised() -> None:
         for k in range(MAX_LISTED_LINKS + 1)
     ]
     lines = describe_decisions(explain([decision(world={"links": links})]))
-    assert (
-        lines[1]
-        == f"Estimated: {MAX_LISTED_LINKS + 1} links: 1 to 7 MB/s, latency 1.0 ms to 7.0 ms."
-    )
+    assert f"  - {MAX_LISTED_LINKS + 1} links: 1 to 7 MB/s, latency 1.0 ms to 7.0 ms." in lines
 
 
 def test_missing_fields_are_left_out() -> None:
@@ -136,10 +124,12 @@ def test_missing_fields_are_left_out() -> None:
     lines = describe_decisions(explain([{**bare, "rejected": [{"strategy": EVERY_STEP}]}]))
     assert lines == [
         "Decision 3: no cause was recorded.",
-        "Estimated: pi: not measured.",
-        "Chosen: an unnamed strategy.",
-        f"Rejected: {EVERY_STEP}.",
-        "Outcome: not measured yet.",
+        "  Plan: none was recorded.",
+        "  Estimates:",
+        "  - pi: not measured.",
+        "  Alternatives, by training progress per second:",
+        "  - All-reduce.",
+        "  Outcome: not measured.",
     ]
 
 
@@ -152,10 +142,16 @@ def test_trials_and_measurements_are_listed_with_their_decision() -> None:
     trial = {"kind": "trial", "decision": 1, "text": "chain(Reduce()) was tried"}
     kept = {"kind": "kept", "decision": 1, "text": "chain(Reduce()) keeps 0.78 of the progress"}
     lines = describe_decisions(explain([decision(), trial, kept, noise, decision(2)]))
-    at = lines.index("Tried: chain(Reduce()) was tried.")
-    assert lines[at + 1] == "Measured: chain(Reduce()) keeps 0.78 of the progress."
-    assert lines[at + 2] == "Measured: A batch of 512 would reach more."
-    assert sum(line.startswith(("Tried", "Measured: A")) for line in lines) == 2
+    at = lines.index("  Trials:")
+    assert lines[at + 1 : at + 7] == [
+        "  - chain(Reduce()) was tried.",
+        "  Measured:",
+        "  - chain(Reduce()) keeps 0.78 of the progress.",
+        "  - A batch of 512 would reach more.",
+        "",
+        "Decision 2: pi was lost.",
+    ]
+    assert "  Trials:" not in lines[at + 1 :]
 
 
 def test_observations_are_listed_with_the_decision_that_follows() -> None:
@@ -168,10 +164,11 @@ def test_observations_are_listed_with_the_decision_that_follows() -> None:
     doubt = {"kind": "doubt", "text": "links are probed again"}
     before, after = explain([decision(1), *observed, decision(2, cause="c deviated"), doubt])
     assert (before["before"], before["since"]) == ([], [])
-    assert describe_decisions([after])[:4] == [
+    assert describe_decisions([after])[:5] == [
         "Decision 2: c deviated.",
-        "Observed before: samples of c count for 0.25: its updates are long.",
-        f"Observed before: c: {out}.",
-        "Observed before: b is granted 1 cores instead of 2.",
+        "  Observed before:",
+        "  - the weight of c is now 0.25: its updates are long.",
+        f"  - c: {out}.",
+        "  - b is granted 1 cores instead of 2.",
     ]
-    assert describe_decisions([after])[-1] == "Observed since: links are probed again."
+    assert describe_decisions([after])[-2:] == ["  Observed since:", "  - links are probed again."]

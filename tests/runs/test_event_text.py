@@ -13,7 +13,7 @@ from coterie.runs.event_text import describe_event, format_duration
         (
             {"kind": "term", "number": 3, "members": ["ann", "bob"], "by_star": True},
             "group",
-            "version 3: ann bob, by a parameter server",
+            "version 3: ann bob, through a parameter server",
         ),
         (
             {"kind": "reach", "text": "ann cannot dial the agents on 10.0.0.2"},
@@ -32,13 +32,13 @@ from coterie.runs.event_text import describe_event, format_duration
         ),
         (
             {"kind": "decision", "cause": "pi was lost", "chosen": {"shares": {"a": 9, "b": 0}}},
-            "decision",
-            "a 9 (pi was lost)",
+            "new plan",
+            "a trains alone with batch size 9, because pi was lost.",
         ),
         (
             {"kind": "outcome", "predicted_round_s": 0.5, "achieved_round_s": 0.55},
             "outcome",
-            "500 ms per round predicted, 550 ms measured (+10 %)",
+            "500 ms per round predicted, 550 ms measured (+10%)",
         ),
         (
             {"kind": "checkpoint", "step": 1200, "num_bytes": 12_300_000, "seconds": 0.21},

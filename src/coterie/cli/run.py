@@ -82,7 +82,7 @@ def run(
     Coterie's options go before the script, and the script's own options go after it. `--epochs`
     before the script can stop the script's loop early, but cannot extend it.
 
-        coterie run --agents 4 train.py --lr 0.1
+        coterie run --agents 4 train.py --epochs 10
     """
     with command_output(as_json) as write_output:
         from coterie.launch.choose_trainer import script_job

@@ -117,7 +117,7 @@ def up(
     first of them. More can join at any time. `--epochs` after a script is passed to the script.
 
         coterie up job.yaml
-        coterie up train.py --lr 0.1
+        coterie up train.py --epochs 10
     """
     with command_output(as_json) as write_output:
         # A job with no local agents is invalid until its remote agents have been added.

@@ -1,4 +1,4 @@
-"""The job of `coterie demo`: digits on three unequal agents, one of which is killed and returns."""
+"""The job of `coterie demo`, in which three unequal agents train and one of them is killed."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ BASELINES: tuple[Literal["solo", "equal"], ...] = ("solo", "equal")
 KILLED_AGENT = "agent-1"
 KILLED_AT_FRACTION = 0.3  # of the run
 CHECKPOINT_EVERY_S = 15.0
-SCORE_EVERY = 10  # passes, which are short
+SCORE_EVERY = 10  # The epochs are short.
 
 
 def job(run_name: str) -> Job:
-    """The job of `coterie demo`, whose run is called `run_name`.
+    """Build the job of `coterie demo`.
 
     >>> job("demo-1").agents.speeds
     [4.0, 2.0, 1.0]

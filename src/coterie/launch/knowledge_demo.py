@@ -1,7 +1,7 @@
-"""`coterie demo knowledge`: agents with few labels each, with and without sharing knowledge.
+"""`coterie demo knowledge`, which trains agents with few labels, with and without sharing.
 
-Both arms use the same samples in each step and the same test set, and take turns seed by seed.
-Agents run in this process, on simulated clocks on which each step takes the same time.
+Both arms use the same samples in each step and the same test set, and alternate seed by seed. The
+agents run in this process, on simulated clocks on which every step takes the same time.
 """
 
 from __future__ import annotations
@@ -24,21 +24,22 @@ NUM_AGENTS, LABELS_PER_CLASS, NUM_CLASSES = 5, 5, 10
 STEPS, BATCH, SHARE_EVERY_STEPS = 200, 20, 10
 WIDTH = 16
 LEARNING_RATE = 0.002
-SEEDS = (2, 3, 4)  # the settings were chosen with 0 and 1
+SEEDS = (2, 3, 4)  # The settings were tuned on 0 and 1.
 STEP_S = 0.05  # on the agents' clocks
-# No acceptance test: it would hold out samples, and both arms must learn from the same ones.
+# An acceptance test would hold out samples, but both arms must train on the same data.
 SHARING = {"every": SHARE_EVERY_STEPS, "share": "all", "acceptance": "open"}
 ARMS = {"alone": None, "sharing": SHARING}
 
 
 @dataclass(frozen=True)
 class KnowledgeDemoResult:
-    """Accuracies of each seed, averaged over agents, and the bytes that a run shared.
+    """The mean accuracy of the agents for each seed, and the bytes that one run sent.
 
     >>> print(KnowledgeDemoResult((0.86, 0.88), (0.93, 0.93), 2_260_000).describe())
-    Five agents with 50 labels each classify 87.0 % of unseen digits correctly when each trains \
-alone, and 93.0 % when they share knowledge (mean of 2 seeds; gains of +5.0 to +7.0 points). \
-Sharing sent 2.26 MB a run.
+    Five agents with 50 labels each, evaluated on unseen digits (mean of 2 seeds):
+      training alone     87.0% accuracy
+      sharing knowledge  93.0% accuracy (gains of +5.0 to +7.0 points)
+    Sharing sent 2.26 MB per run.
     """
 
     alone: tuple[float, ...]
@@ -46,18 +47,17 @@ Sharing sent 2.26 MB a run.
     num_bytes: float
 
     def describe(self) -> str:
-        """The result as text."""
         gains = [100 * (b - a) for a, b in zip(self.alone, self.sharing, strict=True)]
         return (
-            f"Five agents with {LABELS_PER_CLASS * NUM_CLASSES} labels each classify "
-            f"{100 * fmean(self.alone):.1f} % of unseen digits correctly when each trains alone, "
-            f"and {100 * fmean(self.sharing):.1f} % when they share knowledge (mean of "
-            f"{len(gains)} seeds; gains of {min(gains):+.1f} to {max(gains):+.1f} points). "
-            f"Sharing sent {self.num_bytes / 1e6:.2f} MB a run."
+            f"Five agents with {LABELS_PER_CLASS * NUM_CLASSES} labels each, evaluated on unseen "
+            f"digits (mean of {len(gains)} seeds):\n"
+            f"  training alone     {fmean(self.alone):.1%} accuracy\n"
+            f"  sharing knowledge  {fmean(self.sharing):.1%} accuracy "
+            f"(gains of {min(gains):+.1f} to {max(gains):+.1f} points)\n"
+            f"Sharing sent {self.num_bytes / 1e6:.2f} MB per run."
         )
 
     def as_dict(self) -> dict[str, Any]:
-        """The result as plain values."""
         return {
             "alone": fmean(self.alone),
             "sharing": fmean(self.sharing),
@@ -67,7 +67,7 @@ Sharing sent 2.26 MB a run.
 
 
 def demo_job(name: str, arm: str, seed: int, steps: int = STEPS) -> Job:
-    """The job of one arm and seed.
+    """Build the job for one arm and seed.
 
     >>> demo_job("demo", "alone", 0).knowledge is None, demo_job("demo", "sharing", 0).agents.local
     (True, 5)
@@ -92,7 +92,7 @@ def demo_job(name: str, arm: str, seed: int, steps: int = STEPS) -> Job:
         "batch": BATCH,
         "seed": seed,
         "until": {"steps": steps},
-        "score_every": steps,  # only the end counts
+        "score_every": steps,  # Only the final score matters.
         "knowledge": ARMS[arm],
         "agents": NUM_AGENTS,
     }
@@ -106,7 +106,7 @@ def compare_arms(
     seeds: Sequence[int] = SEEDS,
     steps: int = STEPS,
 ) -> KnowledgeDemoResult:
-    """Run both arms on each seed, in folders of their own."""
+    """Run both arms with each seed, each in its own run folder."""
     check_installed(demo_job(name, "alone", seeds[0]))
     scores: dict[str, list[float]] = {arm: [] for arm in ARMS}
     sent_bytes: list[int] = []
@@ -129,7 +129,7 @@ def _run_job(job: Job, runs: Path, show: EventCallback) -> dict[str, Any]:
     with exclusive_use(folder):
         run = SeparateTasksRun(job, folder, show, names, compute_cost=_step_cost_s)
         summary, failure = run.run_to_end()
-    if run.stop_reason:  # the other runs could not be compared with it
+    if run.stop_reason:  # A stopped run cannot be compared with the others.
         raise KeyboardInterrupt
     if failure:
         raise TrainingError(failure)

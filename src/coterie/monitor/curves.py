@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
-from coterie.runs.event_text import Event, mapping_of, number_of, numbers_of, printable, text_of
+from coterie.runs.event_text import Event, mapping_of, metrics_of, number_of, printable, text_of
 
 FIELDS: Mapping[str, Mapping[str, str]] = {  # by kind of event: each field's name as a curve
     "progress": {
@@ -50,9 +50,9 @@ def scalars(event: Event) -> dict[str, float]:
                     mapping_of(tasks, task), {"loss": f"train/{printable(task)}/loss"}
                 )
         case "scores":
-            found |= _under("eval", numbers_of(event, "metrics"))
+            found |= _under("eval", metrics_of(event))
         case "learned":
-            found |= _under(f"eval/{text_of(event, 'pupil')}", numbers_of(event, "metrics"))
+            found |= _under(f"eval/{text_of(event, 'pupil')}", metrics_of(event))
         case "pace" | "memory":
             values = _renamed(event, AGENT_FIELDS[kind])
             found |= _under(f"agents/{text_of(event, 'member')}", values)

@@ -1,4 +1,4 @@
-"""Prints why a run ended, which may quote what others sent."""
+"""Prints errors safely, since they may quote secrets or text that others sent."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from coterie.tracebacks import split_traceback
 
 
 def print_error(text: str) -> str:
-    """Print an error in one line, and the traceback that may follow it; the line."""
+    """Print an error as one line, followed by its traceback if it has one. Return the line."""
     message, traceback = split_traceback(hide_secrets(text))
     message = printable(message)
     print(f"coterie: {message}", file=sys.stderr)
@@ -20,7 +20,7 @@ def print_error(text: str) -> str:
 
 
 def printable_lines(text: str) -> str:
-    """A text without control characters except line ends.
+    """Replace all control characters except newlines with spaces.
 
     >>> printable_lines("a\\tb\\nc")
     'a b\\nc'

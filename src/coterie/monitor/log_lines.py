@@ -1,4 +1,4 @@
-"""A run as lines of text: its events, and the output of its agents and coordinator."""
+"""Formats a run for `coterie logs`: its events, and the output of its agents and coordinator."""
 
 from __future__ import annotations
 
@@ -31,11 +31,10 @@ class RunTranscript:
     output_lines: tuple[LogLine, ...]
 
     def lines(self) -> list[str]:
-        """All lines, events first."""
+        """Return all lines, with the events first."""
         return [*self.event_lines, *map(str, self.output_lines)]
 
     def as_dict(self) -> dict[str, Any]:
-        """The same as plain values."""
         return {
             "events": list(self.event_lines),
             "said": [asdict(line) for line in self.output_lines],
@@ -43,7 +42,7 @@ class RunTranscript:
 
 
 def read_transcript(run_folder: Path, agent_name: str | None = None) -> RunTranscript:
-    """All lines so far, or those of one agent."""
+    """Read all lines so far, or only those of one agent."""
     _check_agent_name(run_folder, agent_name)
     formatter = _EventFormatter(agent_name)
     event_lines = [
@@ -59,7 +58,7 @@ def read_transcript(run_folder: Path, agent_name: str | None = None) -> RunTrans
 def follow(
     run_folder: Path, agent_name: str | None = None, sleep: Callable[[float], None] = time.sleep
 ) -> Iterator[str]:
-    """The same lines as they are written, until the run ends."""
+    """Yield the lines of a run as they are written, until the run ends."""
     _check_agent_name(run_folder, agent_name)
     formatter, output_reader = _EventFormatter(agent_name), LogReader(run_folder, agent_name)
     new_output: list[LogLine] = []
@@ -78,14 +77,14 @@ def follow(
 
 
 class _EventFormatter:
-    """Describes events in order; some lines depend on earlier events."""
+    """Formats events in order, because some lines depend on earlier events."""
 
     def __init__(self, agent_name: str | None) -> None:
         self._agent_name, self._screen_state = agent_name, ScreenState()
         self.is_over = False
 
     def lines(self, event: Event) -> list[str]:
-        """The lines of the next event; none if it belongs to another agent."""
+        """Return the lines of the next event, or none if it belongs to another agent."""
         kind = text_of(event, "kind")
         self.is_over = kind == END_EVENT or (self.is_over and kind not in START_EVENTS)
         self._screen_state = self._screen_state.after(event)
@@ -95,12 +94,12 @@ class _EventFormatter:
 
 
 def _check_agent_name(run_folder: Path, agent_name: str | None) -> None:
-    """Raise JobError for a name that is not in the run."""
+    """Raise JobError if the run has no agent of this name."""
     events = event_log.StoredEvents(run_folder / EVENTS_FILE)
     members = {text_of(event, "member") for event in events} - {""}
     known = sorted(members | set(list_log_names(run_folder)))
     if agent_name is not None and agent_name not in known:
         raise JobError(
-            f"expected the name of an agent of {run_folder.name}, found {agent_name!r}; "
-            f"known are {', '.join(known) or 'none yet'}"
+            f"{run_folder.name} has no agent named {agent_name!r}. Its agents are: "
+            f"{', '.join(known) or 'none yet'}."
         )

@@ -1,4 +1,4 @@
-"""The view of `coterie top`: a run's screen, and the recent speed of its agents."""
+"""The view of `coterie top`, which adds the recent speed of each agent to a run's screen."""
 
 from __future__ import annotations
 
@@ -7,14 +7,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from rich import box
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
 from coterie.errors import StrategyError
-from coterie.monitor.screen import MAX_DEVICE_ROWS, render_screen
+from coterie.monitor.screen import figures_table, render_screen
 from coterie.monitor.screen_state import GONE_STATES, ScreenState
 from coterie.runs.event_log import StoredEvents, follow
 from coterie.runs.event_text import (
@@ -22,6 +21,7 @@ from coterie.runs.event_text import (
     Event,
     format_duration,
     format_number,
+    json_numbers,
     mapping_of,
     number_of,
     text_of,
@@ -30,14 +30,14 @@ from coterie.runs.event_text import (
 from coterie.sync.parser import parse
 from coterie.types import Layout
 
-DECAY_FACTOR = 0.9  # of earlier work with each new report
-MAX_PROGRESS_MARKS = 20  # progress events over which rounds are counted: about ten seconds
+DECAY_FACTOR = 0.9  # The weight that earlier work keeps at each new report.
+MAX_PROGRESS_MARKS = 20  # Rounds are counted over this many events, or about ten seconds.
 START_EVENTS, END_EVENT = frozenset({"run", "coordinator"}), "stopped"
 
 
 @dataclass(frozen=True)
 class RecentWork:
-    """Decaying sums of an agent's work, in which the newest reports have the largest weight.
+    """Exponentially decaying sums of an agent's work reports.
 
     >>> RecentWork().after({"num_samples": 9, "compute_s": 0.3, "exchange_s": 0.1}).waiting_fraction
     0.25
@@ -46,11 +46,11 @@ class RecentWork:
     num_samples: float = 0.0
     compute_s: float = 0.0
     exchange_s: float = 0.0
-    paused_s: float = 0.0  # in all, while the group changed
-    num_lost: int = 0  # times that it was lost or suspected
+    paused_s: float = 0.0  # The total time paused for changes of the group.
+    num_lost: int = 0  # How often the agent was lost or suspected.
 
     def after(self, event: Event) -> RecentWork:
-        """The sums after another report."""
+        """Return the sums after another report."""
         totals = {
             name: DECAY_FACTOR * getattr(self, name) + (number_of(event, name) or 0.0)
             for name in ("num_samples", "compute_s", "exchange_s")
@@ -59,13 +59,13 @@ class RecentWork:
 
     @property
     def per_s(self) -> float | None:
-        """Samples per second, synchronisation included; None before the first report."""
+        """Samples per second including synchronisation, or None before the first report."""
         spent_s = self.compute_s + self.exchange_s
         return self.num_samples / spent_s if spent_s else None
 
     @property
     def waiting_fraction(self) -> float | None:
-        """The part of the time that it spent synchronising or waiting."""
+        """The fraction of time spent synchronising or waiting."""
         spent_s = self.compute_s + self.exchange_s
         return self.exchange_s / spent_s if spent_s else None
 
@@ -86,7 +86,7 @@ class RunView:
     progress_marks: tuple[tuple[float, float], ...] = ()  # seconds, rounds
 
     def after(self, event: Event) -> RunView:
-        """The view after another event; a `run` event starts a new one."""
+        """Return the view after another event. A `run` event starts a new view."""
         kind = text_of(event, "kind")
         before = RunView() if kind == "run" else self
         return RunView(
@@ -114,13 +114,13 @@ class RunView:
 
     @property
     def message_bytes(self) -> int | None:
-        """Bytes of an agent's contribution to a synchronisation; None if they are not known."""
+        """The bytes that an agent sends per synchronisation, or None if unknown."""
         latest = self.screen_state.latest_event
         strategy = text_of(mapping_of(latest("decision"), "chosen"), "strategy")
         return contribution_bytes(strategy, latest("layout"))
 
     def as_dict(self) -> dict[str, Any]:
-        """The same as plain values."""
+        """Return the view as JSON data."""
         screen_state, progress = self.screen_state, self.screen_state.latest_event("progress")
         agents = {
             name: {
@@ -145,7 +145,7 @@ class RunView:
             "per_s": number_of(progress, "per_s"),
             "loss": number_of(progress, "loss"),
             "fraction": number_of(progress, "fraction"),
-            "metrics": dict(screen_state.metrics),
+            "metrics": json_numbers(screen_state.metrics),
             "message_bytes": self.message_bytes,
             "agents": agents,
             "serving": dict(screen_state.latest_event("serving")),
@@ -154,18 +154,18 @@ class RunView:
 
 
 def contribution_bytes(strategy: str, layout: Event) -> int | None:
-    """Bytes that an agent sends in a round, given the `layout` event; None if unknown."""
+    """Return the bytes that an agent sends per round for a `layout` event, or None if unknown."""
     names, shapes = texts_of(layout, "names"), layout.get("shapes") or ()
     try:
         return parse(strategy).num_bytes(Layout(tuple(names), tuple(map(tuple, shapes))))
     except (StrategyError, ValueError, TypeError):
-        return None  # no decision yet, or a strategy of another version
+        return None  # There is no plan yet, or the strategy is from another release.
 
 
 def _updated_work(
     work_by_agent: Mapping[str, RecentWork], event: Event
 ) -> Mapping[str, RecentWork]:
-    """The work of the agent that an event reports on, if it does."""
+    """Return the new sums of the agent that an event reports on, if any."""
     name = text_of(event, "member")
     before = work_by_agent.get(name, RecentWork())
     match text_of(event, "kind"), text_of(event, "state"):
@@ -186,8 +186,8 @@ def _progress_mark(event: Event) -> Iterator[tuple[float, float]]:
 
 
 def render_run(view: RunView, width: int) -> RenderableType:
-    """The run's screen and below it the work of its agents, `width` columns wide."""
-    if not view.work_by_agent or "url" in view.screen_state.latest_event("run"):  # of a server
+    """Render the run's screen with the work of its agents below it, `width` columns wide."""
+    if not view.work_by_agent or "url" in view.screen_state.latest_event("run"):  # a server's log
         return render_screen(view.screen_state, width)
     return Group(
         render_screen(view.screen_state, width),
@@ -199,7 +199,7 @@ def render_run(view: RunView, width: int) -> RenderableType:
 
 
 def synchronization_text(view: RunView) -> Text:
-    """How often agents synchronise, and how much each sends."""
+    """Describe how often the agents synchronise, and how much each one sends."""
     texts = [
         f"{format_number(number_of(view.screen_state.latest_event('progress'), 'round'))} rounds",
         f"{format_number(view.rounds_per_s)} rounds/s",
@@ -210,28 +210,24 @@ def synchronization_text(view: RunView) -> Text:
 
 
 def work_table(view: RunView) -> Table:
-    """Each agent's speed, the part of its time that it waits, pauses and losses."""
-    table = Table(
-        box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, header_style="dim", border_style="dim"
-    )
-    table.add_column("agent", no_wrap=True, max_width=20)
-    for heading in ("samples/s", "waiting", "paused", "lost"):
-        table.add_column(heading, justify="right", no_wrap=True, min_width=9)
+    """Render each agent's speed, waiting time, pauses and failures."""
     present = [name for name, m in view.screen_state.members.items() if m.state not in GONE_STATES]
-    for name in present[:MAX_DEVICE_ROWS]:
-        work = view.work_by_agent.get(name, RecentWork())
-        table.add_row(
-            Text(name),
+    rows = [
+        [
+            name,
             format_number(work.per_s),
-            BLANK if work.waiting_fraction is None else f"{work.waiting_fraction * 100:.0f} %",
+            BLANK if work.waiting_fraction is None else f"{work.waiting_fraction:.0%}",
             format_duration(work.paused_s or None),
-            format_number(work.num_lost) if work.num_lost else BLANK,
-        )
-    return table
+            format_number(work.num_lost or None),
+        ]
+        for name in present
+        for work in [view.work_by_agent.get(name, RecentWork())]
+    ]
+    return figures_table(("agent",), ("samples/s", "waiting", "paused", "lost"), rows)
 
 
 def read_run_view(path: Path) -> RunView:
-    """The view after all events of a log."""
+    """Return the view after all events of a log."""
     view = RunView()
     for event in StoredEvents(path):
         view = view.after(event)
@@ -239,13 +235,13 @@ def read_run_view(path: Path) -> RunView:
 
 
 class LiveRunView:
-    """Draws a running run four times a second."""
+    """Redraws a run four times a second while following its log."""
 
     def __init__(self, path: Path) -> None:
         self._path, self._view = path, RunView()
 
     def watch(self, console: Console) -> None:
-        """Draw until the run ends or Ctrl-C; the last view stays on the terminal."""
+        """Draw until the run ends or Ctrl-C is pressed, and leave the last view on the terminal."""
         with Live(console=console, get_renderable=lambda: render_run(self._view, console.width)):
             for event in follow(self._path, until=lambda: self._view.is_over):
                 self._view = self._view.after(event)

@@ -1,4 +1,4 @@
-"""What the screen shows of a run: its devices and newest events, computed from the event log."""
+"""Computes the state that the screen shows from a run's events."""
 
 from __future__ import annotations
 
@@ -27,14 +27,15 @@ STYLES = {
     **dict.fromkeys(("training", "healed", "rejoined", "handover", "moved"), "green"),
 }
 SHOWN_LABELS = {
-    *("decision", "returned", "pause", "checkpoint", "output", "stopped", "placement", "groups"),
+    *("new plan", "returned", "pause", "checkpoint", "output", "stopped", "placement", "groups"),
     *STYLES,
 }
+FINAL_LABELS = frozenset({"error", "warning", "output", "stopped"})  # These stay below a summary.
 
 
 @dataclass(frozen=True)
 class DeviceStatus:
-    """A device as the screen shows it.
+    """An agent as the screen shows it.
 
     >>> DeviceStatus("pi", state="ready", share=32).activity
     'training'
@@ -45,18 +46,18 @@ class DeviceStatus:
     overhead_s: float | None = None
     per_sample_s: float | None = None
     max_batch: float = math.inf
-    solo_per_s: float | None = None  # samples per second without the others
-    share: int | None = None  # samples of each step; None before a decision
+    solo_per_s: float | None = None  # Samples per second when it trains alone.
+    share: int | None = None  # Its batch size, or None before a decision.
 
     @property
     def activity(self) -> str:
-        """What the device does at present."""
+        """What the agent is doing now."""
         if self.share and self.state not in GONE_STATES:
             return "training"
         return "not used" if self.share == 0 and self.state in PRESENT_STATES else self.state
 
     def step_s(self, batch: float) -> float | None:
-        """Seconds of a step on `batch` samples; None before it was measured."""
+        """Estimate the time of a step on `batch` samples, or return None before any measurement."""
         if self.overhead_s is None or self.per_sample_s is None or not batch:
             return None
         return self.overhead_s + self.per_sample_s * batch
@@ -64,20 +65,20 @@ class DeviceStatus:
 
 @dataclass(frozen=True)
 class ScreenState:
-    """What the screen shows, computed from the events so far.
+    """The immutable state of the screen after some events.
 
     >>> ScreenState().after({"kind": "agent", "member": "pi", "state": "ready"}).members["pi"].state
     'ready'
     """
 
     started_s: float | None = None
-    latest_events: Mapping[str, Event] = field(default_factory=dict)  # the last event of each kind
+    latest_events: Mapping[str, Event] = field(default_factory=dict)  # The last event of each kind.
     members: Mapping[str, DeviceStatus] = field(default_factory=dict)
     metrics: Mapping[str, float] = field(default_factory=dict)
     recent_lines: tuple[EventLine, ...] = ()
 
     def after(self, event: Event) -> ScreenState:
-        """The state after another event; a `run` event starts a new one."""
+        """Return the state after another event. A `run` event starts a new state."""
         kind, line = text_of(event, "kind"), describe_event(event)
         before = ScreenState() if kind == "run" else self
         new_lines = (line,) if line and line.label in SHOWN_LABELS else ()
@@ -90,16 +91,16 @@ class ScreenState:
         )
 
     def latest_event(self, kind: str) -> Event:
-        """The last event of a kind; empty if there was none."""
+        """Return the last event of a kind, or an empty mapping if there was none."""
         return self.latest_events.get(kind, {})
 
     @property
     def is_resumed(self) -> bool:
-        """Whether the run continues from a checkpoint."""
+        """Whether the run was resumed from a checkpoint."""
         return "resumed_from" in self.latest_event("run")
 
     def elapsed_text(self, time_s: float) -> str:
-        """A time as seconds since the first event."""
+        """Format a timestamp as seconds since the first event."""
         return f"{time_s - (self.started_s or 0.0):,.1f} s"
 
 
@@ -123,17 +124,17 @@ def _updated_members(
 
 
 def _with_event_fields(member: DeviceStatus, fields: Event) -> DeviceStatus:
-    """The device with the values that an event has for it."""
+    """Update an agent with the values that an event reports."""
     names = ("overhead_s", "per_sample_s", "max_batch", "solo_per_s")
     numbers = {name: n for name in names if (n := number_of(fields, name)) is not None}
     state = text_of(fields, "state") or member.state
-    # After a return the next decision sets the share.
+    # After an agent returns, the next decision sets its share.
     share = None if state in GONE_STATES else member.share or None
     return replace(member, state=state, share=share, **numbers)  # type: ignore[arg-type]
 
 
 def _with_estimated_speed(member: DeviceStatus, batch: float) -> DeviceStatus:
-    """The device with its estimated speed alone, on as much of the batch as fits its memory."""
+    """Estimate the agent's speed alone, on as much of the batch as fits into its memory."""
     solo_batch = min(batch, member.max_batch)
     step_s = member.step_s(solo_batch)
     return replace(member, solo_per_s=solo_batch / step_s) if step_s else member

@@ -1,4 +1,4 @@
-"""The summary of a run as rows of text."""
+"""Formats the summary of a run."""
 
 from __future__ import annotations
 
@@ -8,28 +8,32 @@ from pathlib import Path
 
 from coterie.runs.event_text import (
     Event,
+    describe_best,
     format_duration,
     format_number,
-    join_some,
     mapping_of,
+    metrics_of,
     number_of,
     numbers_of,
     text_of,
     texts_of,
 )
+from coterie.runs.plan_text import describe_plan
 
 
 def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, str]]:
-    """The summary as pairs of heading and text, without empty ones.
+    """Return the non-empty rows of the summary as pairs of heading and text.
 
     >>> summary_rows({"seconds": 12, "metrics": {"accuracy": 0.971}, "kills_survived": 1})
-    [('result', 'accuracy 0.971, after 12.0 s'), ('failures', '1 killed and survived')]
+    [('result', 'accuracy 0.971, after 12.0 s'), ('failures', '1 agent failure')]
     """
-    scores = {"accuracy": number_of(summary, "accuracy"), **numbers_of(summary, "metrics")}
+    scores = {"accuracy": number_of(summary, "accuracy"), **metrics_of(summary)}
     texts = {
         n: _VALUE_TEXTS[n](v) for n in _VALUE_TEXTS if (v := number_of(summary, n)) is not None
     }
-    if is_resumed and "seconds" in texts and "pupils" not in summary:  # they keep their clock
+    if (
+        is_resumed and "seconds" in texts and "pupils" not in summary
+    ):  # Separate tasks keep their clock.
         texts["seconds"] += " since the resume"
     failure_keys = ("kills_survived", "rejoined", "samples_lost", "samples_repeated", "pause_s")
     knowledge_keys = ("handed_over", "lessons_taken", "lessons_refused")
@@ -37,19 +41,14 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
     rows = {
         "result": [f"{k} {format_number(v)}" for k, v in scores.items() if v is not None]
         + [texts.get("seconds", "")],
+        "best": [_best_text(best) for best in summary.get("best") or ()],
         "knowledge": [texts.get(name, "") for name in knowledge_keys]
         + [f"{format_number(num / 1e6)} MB of {method}" for method, num in sent_bytes.items()],
         "guests": _guest_texts(summary),
         "privacy": [f"{k} {v:.3g}" for k, v in numbers_of(summary, "privacy").items()],
         "speed": [texts.get("ideal_fraction", ""), texts.get("vs_equal", "")],
         "failures": [texts.get(name, "") for name in failure_keys],
-        "shares": [
-            join_some([f"{m} {n:g}" for m, n in numbers_of(summary, "shares").items()], ", ")
-        ],
-        "strategy": [text_of(summary, "strategy")],
-        "because": [" ".join(texts_of(summary, "reasons"))],
-        "best": [_best_text(best) for best in summary.get("best") or ()],
-        "checkpoint": [text_of(summary, "checkpoint")],
+        "plan": [describe_plan(text_of(summary, "strategy"), numbers_of(summary, "shares"))],
         "folder": [text_of(summary, "folder")],
     }
     lines = {heading: ", ".join(filter(None, parts)) for heading, parts in rows.items()}
@@ -57,7 +56,7 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
 
 
 def _guest_texts(summary: Event) -> list[str]:
-    """The range of each score on the guests' own data, and how many messages were refused."""
+    """Describe the range of each metric on the guests' own data, and the refused messages."""
     by_guest, values = mapping_of(summary, "guest_scores"), dict[str, list[float]]()
     for guest in by_guest:
         for name, value in numbers_of(by_guest, guest).items():
@@ -68,21 +67,18 @@ def _guest_texts(summary: Event) -> list[str]:
 
 
 def _best_text(best: Event) -> str:
-    """The best weights, by the metric that has chosen them."""
-    value, epochs = number_of(best, "value"), number_of(best, "epochs")
-    score = f"{text_of(best, 'metric')} {format_number(value)}"
-    return f"{score} after pass {format_number(epochs)}: {text_of(best, 'path')}"
+    return f"{describe_best(best)} ({Path(text_of(best, 'path')).name})"
 
 
 def load_lines(summary: Event) -> list[str]:
-    """How to load the weights of a run in Python; empty if it has none.
+    """Return the lines that show how to load the run's weights, if it has any.
 
     >>> load_lines({"load_code": ["import safetensors.torch"], "best": [{}]})
     ['', 'Load the best weights in Python:', '  import safetensors.torch']
     >>> load_lines({"load_code": ["model = m.net()"], "folder": "runs/digits"})[-1]
-    'Or answer samples with them: coterie predict runs/digits'
+    'Or make predictions: coterie predict runs/digits'
     >>> load_lines({"load_code": ["..."], "folder": "runs/cartpole", "acts": True})[-1]
-    'Or play episodes with them: coterie evaluate runs/cartpole'
+    'Or play episodes: coterie evaluate runs/cartpole'
     """
     if not (lines := texts_of(summary, "load_code")):
         return []
@@ -91,15 +87,15 @@ def load_lines(summary: Event) -> list[str]:
     folder = f" in {root}" if root and Path(root).resolve() != Path.cwd() else ""
     run = "/".join(filter(None, (text_of(summary, "folder"), _first_task(summary))))
     is_known = bool(run) and not any("= ..." in line for line in lines)
-    use = "play episodes" if summary.get("acts") else "answer samples"
+    use = "play episodes" if summary.get("acts") else "make predictions"
     name = "evaluate" if summary.get("acts") else "predict"
-    command = [f"Or {use} with them: coterie {name} {shlex.quote(run)}"] * is_known
+    command = [f"Or {use}: coterie {name} {shlex.quote(run)}"] * is_known
     heading = f"Load the {which} weights in Python{folder}:"
     return ["", heading, *(f"  {each}" for each in lines), *command]
 
 
 def _first_task(summary: Event) -> str:
-    """Whose best weights come first, where each task has a model of its own; else empty."""
+    """Return the name of the first separate task with best weights, or "" for other runs."""
     best = summary.get("best")
     first = best[0] if isinstance(best, list) and best else {}
     name = Path(text_of(first, "path")).stem
@@ -108,13 +104,13 @@ def _first_task(summary: Event) -> str:
 
 _VALUE_TEXTS: Mapping[str, Callable[[float], str]] = {
     "seconds": lambda n: f"after {format_duration(n)}",
-    "ideal_fraction": lambda n: f"{n * 100:.0f} % of the devices' speeds added up",
-    "vs_equal": lambda n: f"{n:.2f}× equal shares",
-    "kills_survived": lambda n: f"{format_number(n)} killed and survived",
+    "ideal_fraction": lambda n: f"{n:.0%} of the sum of the agents' own speeds",
+    "vs_equal": lambda n: f"{n:.2f}x the speed of equal batch sizes",
+    "kills_survived": lambda n: f"{format_number(n)} agent failure{'' if n == 1 else 's'}",
     "handed_over": lambda n: f"{format_number(n)} tasks moved to another agent" if n else "",
     "lessons_taken": lambda n: f"{format_number(n)} updates accepted",
     "lessons_refused": lambda n: f"{format_number(n)} rejected",
-    "rejoined": lambda n: f"{format_number(n)} rejoined",
+    "rejoined": lambda n: f"{format_number(n)} rejoined" if n else "",
     "samples_lost": lambda n: f"{format_number(n)} samples lost",
     "samples_repeated": lambda n: f"{format_number(n)} repeated",
     "pause_s": lambda n: f"longest pause {format_duration(n)}",

@@ -14,32 +14,32 @@ MAX_REFUSED = 4
 
 @dataclass(frozen=True)
 class PricedStrategy:
-    """A strategy for some members, with its predicted performance."""
+    """A strategy on a set of agents, with its predicted performance."""
 
     profile: StrategyProfile
     option: Option
-    remedy: str = ""  # what the user can do if the option is refused
+    remedy: str = ""  # What the user can do if the option is impossible.
 
     @property
     def members(self) -> KeysView[str]:
-        """The members."""
+        """The names of the agents that take part."""
         return self.option.shares.keys()
 
 
 def highest_goodput(priced: Sequence[PricedStrategy]) -> PricedStrategy:
-    """The highest goodput; of equal ones the first, which is the simpler strategy."""
+    """Return the option with the highest goodput. Ties go to the first, which is simpler."""
     return max(priced, key=lambda each: each.option.goodput_per_s)
 
 
 def highest_throughput(priced: Sequence[PricedStrategy]) -> PricedStrategy:
-    """The most samples a second in completed rounds: for a strategy that the user asked for."""
+    """Return the option with the most samples per second, for a strategy that the user chose."""
     return max(priced, key=lambda each: each.option.throughput_per_s * each.option.survival)
 
 
 def rejected_options(
     priced: Sequence[PricedStrategy], feasible: Sequence[PricedStrategy], chosen: PricedStrategy
 ) -> tuple[Option, ...]:
-    """The alternatives to record: similar options, the best of each other kind, refused ones."""
+    """Select the alternatives to log: similar options, the best of each kind, impossible ones."""
     others = _best_of_each_kind(
         each for each in feasible if each.profile.kind != chosen.profile.kind
     )
@@ -73,7 +73,7 @@ def _neighbours(feasible: Sequence[PricedStrategy], chosen: PricedStrategy) -> l
 def averaging_every_step(
     feasible: Sequence[PricedStrategy], chosen: PricedStrategy
 ) -> PricedStrategy | None:
-    """The same members averaging uncompressed gradients at every step."""
+    """Find the option in which the same agents use uncompressed all-reduce."""
     plain = (
         each
         for each in feasible
@@ -85,7 +85,10 @@ def averaging_every_step(
 def with_more_local_steps(
     feasible: Sequence[PricedStrategy], chosen: PricedStrategy
 ) -> PricedStrategy | None:
-    """The same members and kind with the next higher number of local steps, or else of any kind."""
+    """Find the option with the same agents and the next higher number of local steps.
+
+    An option of the same kind is preferred. Without one, the best of any kind is returned.
+    """
     longer_rounds = [
         each
         for each in feasible
@@ -102,7 +105,7 @@ def with_more_local_steps(
 def _with_fewer_local_steps(
     feasible: Sequence[PricedStrategy], chosen: PricedStrategy
 ) -> PricedStrategy | None:
-    """The same members and kind with the next lower number of local steps."""
+    """Find the option of the same agents and kind with the next lower number of local steps."""
     shorter_rounds = [
         each
         for each in feasible
@@ -114,14 +117,14 @@ def _with_fewer_local_steps(
 
 
 def best_single_device(feasible: Sequence[PricedStrategy]) -> PricedStrategy | None:
-    """The best option on a single device."""
+    """Find the best option in which one agent trains alone."""
     return _best_or_none([each for each in feasible if len(each.members) == 1])
 
 
 def with_more_members(
     feasible: Sequence[PricedStrategy], chosen: PricedStrategy
 ) -> PricedStrategy | None:
-    """The best option with more members than were chosen."""
+    """Find the best option that uses more agents than the chosen one."""
     return _best_or_none([each for each in feasible if len(each.members) > len(chosen.members)])
 
 

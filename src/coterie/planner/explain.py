@@ -6,13 +6,21 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any
 
-from coterie.planner.listing import format_names, format_shares
+from coterie.planner.listing import format_names
 from coterie.runs.event_text import MAX_LISTED, format_duration, format_number, printable
+from coterie.runs.plan_text import (
+    capitalize,
+    communication_time,
+    describe_plan,
+    relative_speed,
+    strategy_name,
+    with_strategy_names,
+)
 from coterie.world import UNLIMITED_BATCH
 
 Event = Mapping[str, Any]
 
-MAX_LISTED_LINKS = 6  # more are summarised
+MAX_LISTED_LINKS = 6  # More links are summarised.
 COMMON_FIELDS = frozenset({"seq", "time_s", "kind", "decision"})
 # Events between decisions.
 OBSERVATION_KINDS = frozenset({"trust", "grant", "doubt", "reach", "waiting", "quarantine"})
@@ -21,14 +29,17 @@ LISTED_KINDS = {"trial": "trials", "handover": "handovers", "kept": "kept"}
 
 
 def explain(events: Iterable[Event]) -> list[dict[str, Any]]:
-    """Every decision of a log: number, cause, inputs, chosen, rejected, reasons and outcome.
+    """Collect each decision of a log with its cause, inputs, options, reasons and outcome.
 
-    Each rejected option has a field `slower`: the fraction of the chosen goodput that it was
-    predicted to lose (negative if it was predicted to be faster, None if unknown). `outcome` is the
-    last comparison of prediction and measurement, with an `error` relative to the prediction; None
-    before anything was measured. A resumed run may repeat decision numbers: an outcome belongs to
-    the latest decision with its number. `before` lists the observations of members and links since
-    the previous decision, `since` those after the last decision.
+    Each rejected option has a field `slower`, which is the fraction of the chosen goodput that it
+    was predicted to lose. It is negative for a faster option, and None if unknown.
+
+    `outcome` is the last comparison of prediction and measurement, or None if nothing was measured.
+    A resumed run may repeat decision numbers, so an outcome belongs to the latest decision with its
+    number.
+
+    `before` lists what was observed about agents and links since the previous decision, and `since`
+    lists what was observed after the last one.
 
     >>> option = {"strategy": "chain(Reduce())", "shares": {"pi": 8}, "round_s": 0.1}
     >>> decision = {"kind": "decision", "number": 1, "cause": "first plan", "chosen": option}
@@ -60,14 +71,14 @@ def explain(events: Iterable[Event]) -> list[dict[str, Any]]:
 
 
 def describe_decisions(explained: Iterable[Mapping[str, Any]]) -> list[str]:
-    """The results of `explain` in sentences.
+    """Format the result of `explain` as lines of text, with a blank line between decisions.
 
     >>> outcome = {"predicted_round_s": 0.118, "achieved_round_s": 0.124}
     >>> decision = {"number": 1, "cause": "first plan", "chosen": {}, "outcome": outcome}
     >>> describe_decisions([decision])[-1]
-    'Outcome: predicted 118 ms a round, measured 124 ms: 5 % longer than predicted.'
+    '  Outcome: a round took 124 ms, 5% longer than the predicted 118 ms.'
     """
-    return [printable(line) for decision in explained for line in _decision_lines(decision)]
+    return [printable(line) for each in explained for line in ("", *_decision_lines(each))][1:]
 
 
 def _decision_entry(event: Event) -> dict[str, Any]:
@@ -97,38 +108,44 @@ def _slowdown(option: Event, chosen: Event) -> float | None:
 
 def _decision_lines(decision: Event) -> Iterator[str]:
     inputs, noise = decision.get("inputs") or {}, decision.get("noise") or {}
+    chosen, rejected = decision["chosen"], decision.get("rejected") or ()
     yield f"Decision {decision['number']}: {decision['cause'] or 'no cause was recorded'}."
-    yield from _labelled("Observed before", decision.get("before"))
-    yield from _describe_devices(inputs.get("devices") or (), inputs.get("batch"))
-    yield from _describe_links(inputs.get("links") or ())
+    yield from _section("Observed before", decision.get("before"))
+    yield f"  Plan: {_describe_plan(chosen)}."
+    if len(chosen.get("shares") or ()) > 1:
+        yield f"  Strategy: {chosen.get('strategy')}"
+    yield from _section("Reasons", map(with_strategy_names, decision.get("reasons") or ()))
+    yield from _section("Handed over", decision.get("handovers"))
+    measurements = [
+        *_describe_devices(inputs.get("devices") or (), inputs.get("batch")),
+        *_describe_links(inputs.get("links") or ()),
+    ]
     if sync_s := inputs.get("meeting_s"):
-        yield f"A synchronisation takes {format_duration(sync_s)} longer than predicted."
-    chosen = decision["chosen"]
-    yield f"Chosen: {_describe_option(chosen)}{_describe_rates(chosen)}."
-    yield from _labelled("Because", decision.get("reasons"))
-    yield from _labelled("Handed over", decision.get("handovers"))
-    yield from map(_describe_rejected, decision.get("rejected") or ())
-    yield _describe_outcome(decision.get("outcome"))
-    yield from _labelled("Tried", decision.get("trials"))
-    yield from _labelled("Measured", decision.get("kept"))
-    yield from _labelled("Measured", [noise["text"]] if noise.get("text") else ())
-    yield from _labelled("Observed since", decision.get("since"))
+        measurements.append(f"Each synchronisation takes an extra {format_duration(sync_s)}")
+    yield from _section("Estimates", measurements)
+    yield from _section(
+        "Alternatives, by training progress per second", map(_describe_rejected, rejected)
+    )
+    yield f"  Outcome: {_describe_outcome(decision.get('outcome'))}."
+    yield from _section("Trials", decision.get("trials"))
+    yield from _section("Measured", [*decision.get("kept", ()), *filter(None, [noise.get("text")])])
+    yield from _section("Observed since", decision.get("since"))
 
 
-def _labelled(label: str, texts: Iterable[object] | None) -> Iterator[str]:
-    return (f"{label}: {str(text).rstrip('.')}." for text in texts or ())
+def _section(heading: str, texts: Iterable[object] | None) -> list[str]:
+    items = [f"  - {str(text).rstrip('.')}." for text in texts or ()]
+    return [f"  {heading}:", *items] if items else []
 
 
 def _describe_observation(event: Event) -> str:
-    """The event's own text; for a member's weight a sentence."""
     if event.get("kind") != "trust":
         return str(event.get("text", ""))
     name, trust, reason = (event.get(key) for key in ("member", "trust", "reason"))
-    return f"samples of {name} count for {trust:.2g}: {reason}" if trust else f"{name}: {reason}"
+    return f"the weight of {name} is now {trust:.2g}: {reason}" if trust else f"{name}: {reason}"
 
 
 def _describe_devices(devices: Sequence[Event], batch: int | None) -> Iterator[str]:
-    """One line for each device; if they are many, one for all that are alike."""
+    """Yield one line per agent, or one line per group of equal agents if there are many."""
     if len(devices) <= MAX_LISTED:
         yield from (_describe_device(device, batch) for device in devices)
         return
@@ -136,25 +153,28 @@ def _describe_devices(devices: Sequence[Event], batch: int | None) -> Iterator[s
     for device in devices:
         alike.setdefault(_describe_device({**device, "name": ""}, batch), []).append(device)
     for group in islice(alike.values(), MAX_LISTED):
-        name = format_names([str(device.get("name", "a device")) for device in group])
+        name = format_names([str(device.get("name", "an agent")) for device in group])
         yield _describe_device({**group[0], "name": name}, batch)
     if len(alike) > MAX_LISTED:
-        yield f"Estimated: {len(alike) - MAX_LISTED:,} more kinds of devices, of {len(devices):,}."
+        yield (
+            f"{len(alike) - MAX_LISTED:,} more kinds of agents are not listed, out of "
+            f"{len(devices):,} agents"
+        )
 
 
 def _describe_device(device: Event, batch: int | None) -> str:
-    name = device.get("name", "a device")
+    name = device.get("name", "an agent")
     a_s, c_s, max_batch = (device.get(k) for k in ("overhead_s", "per_sample_s", "max_batch"))
     if a_s is None or c_s is None:
-        return f"Estimated: {name}: not measured."
-    text = f"Estimated: {name}: {format_duration(a_s)} a step + {format_duration(c_s)} a sample"
+        return f"{name}: not measured"
+    text = f"{name}: {format_duration(a_s)} per step plus {format_duration(c_s)} per sample"
     solo_batch = min(filter(None, (batch, max_batch)), default=0)
     if solo_batch and a_s + c_s * solo_batch > 0:
         solo_per_s = solo_batch / (a_s + c_s * solo_batch)
-        text += f", {format_number(solo_per_s)} samples/s alone at a batch of {solo_batch:,}"
+        text += f", or {format_number(solo_per_s)} samples/s alone at batch size {solo_batch:,}"
     if max_batch and max_batch < UNLIMITED_BATCH:
-        text += f", at most {max_batch:,} samples at once"
-    return f"{text}."
+        text += f". At most {max_batch:,} samples fit into memory"
+    return text
 
 
 def _describe_links(links: Sequence[Event]) -> Iterator[str]:
@@ -163,13 +183,13 @@ def _describe_links(links: Sequence[Event]) -> Iterator[str]:
         for link in measured:
             latency_s, bytes_per_s = _link_speed(link)
             yield (
-                f"Estimated: {link.get('a')} to {link.get('b')}: "
-                f"{format_number(bytes_per_s / 1e6)} MB/s, latency {format_duration(latency_s)}."
+                f"Link from {link.get('a')} to {link.get('b')}: "
+                f"{format_number(bytes_per_s / 1e6)} MB/s, latency {format_duration(latency_s)}"
             )
         return
     latencies_s, speeds = zip(*map(_link_speed, measured), strict=True)
     yield (
-        f"Estimated: {len(measured)} links: {format_number(min(speeds) / 1e6)} to "
+        f"{len(measured)} links: {format_number(min(speeds) / 1e6)} to "
         f"{format_number(max(speeds) / 1e6)} MB/s, latency {format_duration(min(latencies_s))} to "
         f"{format_duration(max(latencies_s))}."
     )
@@ -179,49 +199,37 @@ def _link_speed(link: Event) -> tuple[Any, Any]:
     return link.get("latency_s"), link.get("bytes_per_s")
 
 
-def _describe_option(option: Event) -> str:
-    shares = {member: share for member, share in (option.get("shares") or {}).items() if share}
-    members = f" on {format_shares(shares)}" if shares else ""
-    return f"{option.get('strategy', 'an unnamed strategy')}{members}"
-
-
-def _describe_rates(option: Event) -> str:
-    """The predictions for an option, after a colon; empty if there are none."""
-    round_s, exchange_s = option.get("round_s"), option.get("exchange_s")
-    throughput, goodput = option.get("throughput_per_s"), option.get("goodput_per_s")
-    parts = (
-        f"{format_duration(round_s)} a round" if round_s is not None else "",
-        f"{format_duration(exchange_s)} of it synchronisation" if exchange_s is not None else "",
-        f"{format_number(throughput)} samples/s" if throughput is not None else "",
-        f"goodput {format_number(goodput)} samples/s" if goodput is not None else "",
-    )
-    listed = ", ".join(filter(None, parts))
-    return f": predicted {listed}" if listed else ""
+def _describe_plan(option: Event) -> str:
+    plan = describe_plan(str(option.get("strategy", "")), option.get("shares") or {})
+    return plan or "none was recorded"
 
 
 def _describe_rejected(option: Event) -> str:
+    agents = [name for name, share in (option.get("shares") or {}).items() if share]
+    subject = capitalize(strategy_name(str(option.get("strategy", "an unnamed strategy"))))
+    if len(agents) == 1:
+        subject = f"Training on {agents[0]} alone"
+    elif agents:
+        subject += f" on {format_names(agents)}"
     if option.get("refused"):
-        return f"Impossible: {_describe_option(option)}: {str(option['refused']).rstrip('.')}."
-    slower = option.get("slower")
-    if slower is None:
-        comparison = ""
-    elif round(abs(slower) * 100) == 0:
-        comparison = ", as fast as the chosen"
-    else:
-        comparison = (
-            f", {abs(slower) * 100:.0f} % {'slower' if slower > 0 else 'faster'} than the chosen"
-        )
-    return f"Rejected: {_describe_option(option)}{_describe_rates(option)}{comparison}."
+        return f"{subject} is impossible: {option['refused']}"
+    if (slower := option.get("slower")) is None:
+        return subject
+    text = f"{subject} would be {relative_speed(1 - slower)}"
+    if (per_s := option.get("throughput_per_s")) is not None:
+        text += f". It would process {format_number(per_s)} samples/s"
+        if option.get("exchange_s") and option.get("round_s"):
+            text += f" and spend {communication_time(option['exchange_s'], option['round_s'])}"
+    return text
 
 
 def _describe_outcome(outcome: Event | None) -> str:
     names = ("predicted_round_s", "achieved_round_s", "achieved_per_s")
     predicted_s, achieved_s, per_s = map((outcome or {}).get, names)
     if not predicted_s or achieved_s is None:
-        return f"Outcome: {f'{format_number(per_s)} samples/s' if per_s else 'not measured yet'}."
-    percent = (achieved_s / predicted_s - 1) * 100
-    comparison = f"{abs(percent):.0f} % {'longer' if percent > 0 else 'shorter'} than predicted"
-    return (
-        f"Outcome: predicted {format_duration(predicted_s)} a round, measured "
-        f"{format_duration(achieved_s)}: {comparison if round(abs(percent)) else 'as predicted'}."
-    )
+        return f"it reached {format_number(per_s)} samples/s" if per_s else "not measured"
+    error, took = achieved_s / predicted_s - 1, f"a round took {format_duration(achieved_s)}"
+    if round(100 * error) == 0:
+        return f"{took}, as predicted"
+    difference = f"{abs(error):.0%} {'longer' if error > 0 else 'shorter'}"
+    return f"{took}, {difference} than the predicted {format_duration(predicted_s)}"

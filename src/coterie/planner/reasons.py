@@ -1,4 +1,4 @@
-"""Explains a decision in a few sentences with numbers."""
+"""Explains a decision in a few sentences."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from coterie.planner.listing import format_names, format_shares
 from coterie.planner.partition.batch_shares import equal_shares, step_s, uniform_batch
 from coterie.planner.partition.pipelines import explain_stages
 from coterie.runs.event_text import format_duration
+from coterie.runs.plan_text import capitalize, communication_time, relative_speed, strategy_name
 from coterie.sync.groups import Pipeline
 from coterie.world import Option, World
 
@@ -22,11 +23,11 @@ MAX_LISTED_PAIRS = 3
 def reasons(
     world: World, priced: Sequence[PricedStrategy], chosen: PricedStrategy, lead: str
 ) -> Iterator[str]:
-    """Three to six sentences; fewer if there is only one device."""
+    """Yield up to six reasons for the chosen option. `lead` is put in front of the first."""
     feasible = [each for each in priced if not each.option.refused]
     strategy = chosen.profile.strategy
     yield _describe_choice(world, chosen, lead)
-    if strategy.has_local_steps or strategy.pack is not None:
+    if len(chosen.members) > 1 and (strategy.has_local_steps or strategy.pack is not None):
         yield from _compare_every_step(feasible, chosen)
     yield _explain_shares(world, chosen)
     yield from _explain_server(world, chosen)
@@ -40,19 +41,18 @@ def reasons(
 
 def _describe_choice(world: World, chosen: PricedStrategy, lead: str) -> str:
     option, ideal = chosen.option, ideal_samples_per_s(world)
-    return (
-        f"{lead}{option.strategy} takes {_describe_round(option)}: {option.throughput_per_s:,.0f} "
-        f"samples/s, {option.throughput_per_s / ideal:.2f} of the {ideal:,.0f} that all devices "
-        "would reach without communication."
+    subject = "one agent" if len(option.shares) == 1 else strategy_name(option.strategy)
+    spends = f" It spends {_describe_round(option)}." if len(option.shares) > 1 else ""
+    return capitalize(
+        f"{lead}{subject} should reach {option.throughput_per_s:,.0f} samples/s, which is "
+        f"{option.throughput_per_s / ideal:.0%} of the {ideal:,.0f} that all agents would reach "
+        f"without communication.{spends}"
     )
 
 
 def _describe_round(option: Option) -> str:
-    overlap = f" ({format_duration(option.hidden_s)} overlapped)" if option.hidden_s > 0 else ""
-    return (
-        f"{format_duration(option.round_s)} a round, of which {format_duration(option.exchange_s)} "
-        f"synchronisation{overlap}"
-    )
+    hidden = f", and overlaps {format_duration(option.hidden_s)} of communication with computing"
+    return communication_time(option.exchange_s, option.round_s) + hidden * (option.hidden_s > 0)
 
 
 def _compare_every_step(
@@ -61,8 +61,9 @@ def _compare_every_step(
     plain = alternatives.averaging_every_step(feasible, chosen)
     if plain is not None:
         yield (
-            f"{plain.option.strategy} would synchronise at every step: "
-            f"{_describe_round(plain.option)}, and {_relative_goodput(plain.option, chosen)}."
+            f"{capitalize(strategy_name(plain.option.strategy))} would be "
+            f"{_relative_goodput(plain.option, chosen)}: it spends "
+            f"{_describe_round(plain.option)}."
         )
 
 
@@ -75,16 +76,16 @@ def _explain_shares(world: World, chosen: PricedStrategy) -> str:
         crew = pipeline.worker_groups(tuple(shares))[0]
         return explain_stages(replace(pipeline, crew=crew), world)
     if len(devices) == 1:
-        return f"One device trains alone ({listed} samples a step), so there is no communication."
+        return f"{next(iter(shares))} trains alone, so there is no communication."
     if chosen.profile.has_dynamic_steps:
         return (
-            f"All take steps on {uniform_batch(world.batch, devices)} samples, faster devices more "
-            f"of them: of {world.batch} samples {listed}."
+            f"All agents use batch size {uniform_batch(world.batch, devices)}, and faster agents "
+            f"take more steps. Their shares of {world.batch} samples are: {listed}."
         )
     equal = equal_shares(world.batch, devices)
     return (
-        f"Shares of {listed} samples let all devices finish a step within "
-        f"{format_duration(step_s(shares, devices))}; equal shares would take "
+        f"With these batch sizes ({listed}), a step takes "
+        f"{format_duration(step_s(shares, devices))}. With equal batch sizes it would take "
         f"{format_duration(step_s(equal, devices))}."
     )
 
@@ -94,20 +95,25 @@ def _explain_server(world: World, chosen: PricedStrategy) -> Iterator[str]:
         return
     if chosen.profile.exchange.merges_fragments:
         yield (
-            "Members send fragments to a server and train on, so that none waits for another; "
-            f"this strategy keeps {chosen.option.efficiency:.2f} of the progress per sample."
+            "Agents send fragments of the model to a server and continue to train, so none "
+            f"waits for another. Each sample gives {chosen.option.efficiency:.0%} of the "
+            "progress that it gives with all-reduce."
         )
     subset = world.subset(tuple(chosen.members))
     if pairs := subset.cut_off:
         listed = "; ".join(f"{a} and {b}" for a, b in pairs[:MAX_LISTED_PAIRS])
         num_more = len(pairs) - MAX_LISTED_PAIRS
         more = f" and {num_more} more pairs" if num_more > 0 else ""
-        yield f"Some members cannot connect to each other ({listed}{more}): they use a server."
+        yield (
+            "The agents use a parameter server, because some cannot connect to each other "
+            f"({listed}{more})."
+        )
         return
     max_latency_s = max(link.latency_s for link in subset.links)
     yield (
-        f"The highest latency is {format_duration(max_latency_s)}: a synchronisation takes it "
-        f"twice through a server, and {2 * (len(chosen.members) - 1)} times from peer to peer."
+        f"The highest latency is {format_duration(max_latency_s)}. A synchronisation pays it "
+        f"twice through a parameter server, and {2 * (len(chosen.members) - 1)} times peer to "
+        "peer."
     )
 
 
@@ -117,9 +123,9 @@ def _explain_fast_link_groups(chosen: PricedStrategy) -> Iterator[str]:
         groups = fast_link_groups.worker_groups(tuple(chosen.members))
         listed = "; ".join(map(format_names, groups))
         yield (
-            f"There are {len(groups)} groups with fast links ({listed}): "
-            "gradients are averaged inside a group at every step, parameters between groups after "
-            "several local steps."
+            f"The agents form {len(groups)} groups with fast links ({listed}). Each group "
+            "averages gradients at every step, and the groups average parameters after several "
+            "local steps."
         )
 
 
@@ -133,12 +139,12 @@ def _compare_longer_rounds(
     if longer is not None:
         is_same_kind = longer.profile.kind == chosen.profile.kind
         steps_text = f"{longer.profile.steps_per_sync} local steps"
-        subject = steps_text if is_same_kind else longer.option.strategy
+        subject = steps_text if is_same_kind else capitalize(strategy_name(longer.option.strategy))
         yield f"{subject} {_describe_tradeoff(chosen.option, longer.option)}."
     elif num_steps * world.batch > world.num_train:
         yield (
-            f"{num_steps} local steps would exceed a data epoch of {world.num_train:,} samples: "
-            "members would not synchronise in it."
+            f"{num_steps} local steps are too many, because the agents must synchronise at least "
+            f"once in an epoch of {world.num_train:,} samples."
         )
 
 
@@ -149,9 +155,7 @@ def _describe_tradeoff(current: Option, alternative: Option) -> str:
     )
     if saved <= 0:
         return "would save no time"
-    return (
-        f"would save {100 * saved:.1f} % of the time, but cost {100 * cost:.1f} % of the progress"
-    )
+    return f"would save {saved:.1%} of the time, but lose {cost:.1%} of the progress per sample"
 
 
 def _explain_left_out(
@@ -161,23 +165,22 @@ def _explain_left_out(
     names = [device.name for device in world.devices if device.name not in shares]
     lead = f"{format_names(names)} {'is' if len(names) == 1 else 'are'} left out: "
     if all(world.device(name).max_batch < 1 for name in names):
-        return f"{lead}the model and a sample do not fit into the memory there."
+        return f"{lead}there is not enough memory for the model and one sample."
     feasible = [each for each in priced if not each.option.refused]
     larger = alternatives.with_more_members(feasible, chosen) or alternatives.with_more_members(
         priced, chosen
     )
     if larger is not None:
-        outcome = larger.option.refused or f"would reach {_relative_goodput(larger.option, chosen)}"
+        outcome = larger.option.refused or f"would be {_relative_goodput(larger.option, chosen)}"
         return (
-            f"{lead}the best option with more devices, {larger.option.strategy} on "
+            f"{lead}the best plan with more agents, {strategy_name(larger.option.strategy)} on "
             f"{format_names(larger.option.shares)}, {outcome}."
         )
     fastest = min((world.device(name) for name in names), key=lambda device: device.step_s(1))
     others_s = step_s(shares, world.subset(tuple(shares)).devices)
     return (
-        f"{lead}a step on a single sample takes {fastest.name} "
-        f"{format_duration(fastest.step_s(1))}, the others finish theirs within "
-        f"{format_duration(others_s)}."
+        f"{lead}{fastest.name} needs {format_duration(fastest.step_s(1))} for a single sample, "
+        f"while the others finish their whole step in {format_duration(others_s)}."
     )
 
 
@@ -187,8 +190,8 @@ def _compare_single_device(
     single = alternatives.best_single_device(feasible)
     if single is not None:
         (name,) = single.option.shares
-        yield f"{name} alone would reach {_relative_goodput(single.option, chosen)}."
+        yield f"Training on {name} alone would be {_relative_goodput(single.option, chosen)}."
 
 
 def _relative_goodput(option: Option, chosen: PricedStrategy) -> str:
-    return f"{option.goodput_per_s / chosen.option.goodput_per_s:.2f} of the chosen goodput"
+    return relative_speed(option.goodput_per_s / chosen.option.goodput_per_s)

@@ -1,4 +1,4 @@
-"""Describes events as text, and reads their fields; missing or damaged fields stay blank."""
+"""Reads the fields of events and describes events as text. Missing or damaged fields stay blank."""
 
 from __future__ import annotations
 
@@ -8,16 +8,27 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
+from coterie.runs.plan_text import (
+    ALL_REDUCE,
+    capitalize,
+    communication_time,
+    describe_plan,
+    is_first_plan,
+    relative_speed,
+    strategy_name,
+    with_strategy_names,
+)
 
 Event = Mapping[str, Any]
-EventCallback = Callable[[dict[str, Any]], None]  # called with each event of a run
+EventCallback = Callable[[dict[str, Any]], None]  # Receives each event of a run.
 
 BLANK = "–"
 MAX_LISTED = 12
+BUDGET_KEYS = frozenset({"epochs", "steps", "rounds", "minutes"})  # Other limits are metrics.
 
 
 def printable(value: object) -> str:
-    """A value as text without control characters, which could change the terminal.
+    """Convert a value to text without control characters, which could manipulate the terminal.
 
     >>> printable("a\\tb")
     'a b'
@@ -26,7 +37,7 @@ def printable(value: object) -> str:
 
 
 def number_of(event: Event, name: str) -> float | None:
-    """A field of an event if it is a finite number, else None."""
+    """Return a field of an event if it is a finite number, and None otherwise."""
     value = event.get(name)
     if isinstance(value, bool) or not isinstance(value, int | float):
         return None
@@ -34,23 +45,41 @@ def number_of(event: Event, name: str) -> float | None:
 
 
 def numbers_of(event: Event, name: str) -> dict[str, float]:
-    """The finite numbers of a field that holds several by name, such as shares or metrics."""
+    """Return the finite numbers of a field that maps names to numbers."""
     part = mapping_of(event, name)
     found = {printable(key): number_of(part, key) for key in part}
     return {key: value for key, value in found.items() if value is not None}
 
 
+def metrics_of(event: Event) -> dict[str, float]:
+    """Return the metrics of an event. The log stores NaN and infinity as null, which gives NaN.
+
+    >>> metrics_of({"metrics": {"accuracy": 0.9, "f1": None}})
+    {'accuracy': 0.9, 'f1': nan}
+    """
+    return {
+        printable(name): math.nan if value is None else value
+        for name, value in mapping_of(event, "metrics").items()
+        if value is None or (isinstance(value, int | float) and not isinstance(value, bool))
+    }
+
+
 def run_metrics(event: Event) -> dict[str, float]:
-    """The metrics of the whole run in an event, unless they are those of one separate task.
+    """Return the metrics of the whole run, and none if the event is about one separate task.
 
     >>> run_metrics({"kind": "learned", "pupil": "greek", "metrics": {"accuracy": 0.9}})
     {}
     """
-    return {} if "pupil" in event else numbers_of(event, "metrics")
+    return {} if "pupil" in event else metrics_of(event)
+
+
+def json_numbers(values: Mapping[str, float]) -> dict[str, float | None]:
+    """Replace NaN and infinity, which JSON cannot represent, with None."""
+    return {name: value if math.isfinite(value) else None for name, value in values.items()}
 
 
 def text_of(event: Event, name: str) -> str:
-    """A field as one printable line.
+    """Return a field as one printable line.
 
     >>> text_of({"text": "out of\\n\\x1b[31mmemory"}, "text")
     'out of  [31mmemory'
@@ -60,19 +89,19 @@ def text_of(event: Event, name: str) -> str:
 
 
 def mapping_of(event: Event, name: str) -> Event:
-    """A field that holds others; empty if it does not."""
+    """Return a field if it is a mapping, and an empty mapping otherwise."""
     value = event.get(name)
     return value if isinstance(value, Mapping) else {}
 
 
 def texts_of(event: Event, name: str) -> list[str]:
-    """The values of a field that is a list, each as one printable line."""
+    """Return the items of a list field, each as one printable line."""
     value = event.get(name)
     return [printable(each) for each in value] if isinstance(value, list | tuple) else []
 
 
 def join_some(items: Sequence[str], separator: str) -> str:
-    """The items of a list as text; of many, the first three.
+    """Join the items, or only the first three if there are more than `MAX_LISTED`.
 
     >>> join_some(["a", "b"], " "), join_some([f"pi-{number}" for number in range(40)], ", ")
     ('a b', 'pi-0, pi-1, pi-2 and 37 others')
@@ -83,7 +112,7 @@ def join_some(items: Sequence[str], separator: str) -> str:
 
 
 def format_duration(seconds: float | None) -> str:
-    """A duration in a readable unit.
+    """Format a duration in a readable unit.
 
     >>> [format_duration(seconds) for seconds in (0.0214, 0.118, 12.34, 187, 7500)]
     ['21.4 ms', '118 ms', '12.3 s', '3 min 07 s', '2 h 05 min']
@@ -104,19 +133,21 @@ def format_duration(seconds: float | None) -> str:
 
 
 def format_number(value: float | None) -> str:
-    """A number with four digits, or without decimals from 100 on.
+    """Format a number with four significant digits, or without decimals from 100 on.
 
     >>> format_number(4210.3), format_number(0.97131), format_number(None)
     ('4,210', '0.9713', '–')
     """
     if value is None:
         return BLANK
+    if math.isnan(value):
+        return "NaN"
     return f"{value:,.0f}" if abs(value) >= 100 else f"{value:.4g}"
 
 
 @dataclass(frozen=True)
 class EventLine:
-    """An event as a line: its time, a label and a text."""
+    """An event as one line of the screen."""
 
     time_s: float
     label: str
@@ -124,7 +155,7 @@ class EventLine:
 
 
 def describe_event(event: Event) -> EventLine | None:
-    """The line of an event; None for kinds that are unknown or not shown.
+    """Describe an event in one line, or return None if its kind is unknown or not shown.
 
     >>> describe_event({"kind": "fault", "time_s": 9.0, "member": "pi", "action": "kill"})
     EventLine(time_s=9.0, label='fault', text='kill pi')
@@ -133,20 +164,24 @@ def describe_event(event: Event) -> EventLine | None:
     text = _FORMATTERS[kind](event) if kind in _FORMATTERS else ""
     if kind in _PROBLEM_KINDS:
         text = hide_secrets(text)
+    elif kind in ("trial", "kept"):
+        text = with_strategy_names(text)
     label = text_of(event, "state") if kind == "agent" else _LABELS.get(kind, kind)
+    if kind == "decision" and not is_first_plan(text_of(event, "cause")):
+        label = "new plan"
     return EventLine(number_of(event, "time_s") or 0.0, label or kind, text) if text else None
 
 
 def _format_run(event: Event) -> str:
     agents, batch = event.get("agents"), number_of(event, "batch")
     num = len(agents) if isinstance(agents, list | tuple) else agents
-    until = " or ".join(f"{name} {goal:g}" for name, goal in numbers_of(event, "until").items())
+    until = " or ".join(_format_limit(*limit) for limit in numbers_of(event, "until").items())
     resumed, cores = text_of(event, "resumed_from"), number_of(event, "cores")
     memory = (number_of(event, "memory_bytes") or 0) / 1e9
     parts = (
         text_of(event, "name"),
-        f"{num} agents" if num else "",
-        f"batch {format_number(batch)}" if batch else "",
+        f"{num} agent{'' if num == 1 else 's'}" if num else "",
+        f"batch size {format_number(batch)}" if batch else "",
         f"until {until}" if until else "",
         f"resumed from {resumed}" if resumed else "",
         f"on {format_number(cores)} cores and {memory:.3g} GB" if cores else "",
@@ -167,15 +202,71 @@ def _format_link(event: Event) -> str:
     return f"{pair}: {format_duration(latency_s)}, {format_number(rate)} MB/s"
 
 
-def _format_decision(event: Event) -> str:
-    shares, cause = numbers_of(mapping_of(event, "chosen"), "shares"), text_of(event, "cause")
-    listed = join_some([f"{member} {share:g}" for member, share in shares.items() if share], ", ")
-    return (listed or text_of(event, "text") or "no shares") + (f" ({cause})" if cause else "")
+def describe_decision(event: Event) -> str:
+    """Describe the plan of a `decision` event in one sentence.
+
+    >>> describe_decision({"chosen": {"shares": {"desk": 128}}, "cause": "pi was lost"})
+    'desk trains alone with batch size 128, because pi was lost.'
+    """
+    chosen, cause = mapping_of(event, "chosen"), text_of(event, "cause")
+    plan = describe_plan(text_of(chosen, "strategy"), numbers_of(chosen, "shares"))
+    because = "" if is_first_plan(cause) else f", because {with_strategy_names(cause)}"
+    return f"{plan or text_of(event, 'text') or 'no agent trains'}{because.rstrip('.')}."
+
+
+def describe_alternative(event: Event) -> str:
+    """Compare the plan of a `decision` event with the most obvious alternative, if it has one.
+
+    The alternative is all-reduce on several agents. If that was chosen, it is one agent alone.
+    """
+    chosen, rejected = mapping_of(event, "chosen"), event.get("rejected")
+    chosen_per_s = number_of(chosen, "goodput_per_s")
+    if not chosen_per_s or not isinstance(rejected, list | tuple):
+        return ""
+    options = [each for each in rejected if isinstance(each, Mapping) and not each.get("refused")]
+    shared = [each for each in options if len(numbers_of(each, "shares")) > 1]
+    all_reduce = [each for each in shared if each.get("strategy") == ALL_REDUCE]
+    if len(numbers_of(chosen, "shares")) == 1:
+        candidates = all_reduce or shared
+    else:
+        alone = [each for each in options if len(numbers_of(each, "shares")) == 1]
+        candidates = alone if chosen.get("strategy") == ALL_REDUCE else all_reduce or alone
+    if not candidates:
+        return ""
+    option = candidates[0]  # Decisions list their alternatives from best to worst.
+    speed = relative_speed((number_of(option, "goodput_per_s") or 0.0) / chosen_per_s)
+    if len(agents := list(numbers_of(option, "shares"))) == 1:
+        return f"Training on {agents[0]} alone would be {speed}."
+    subject = capitalize(strategy_name(text_of(option, "strategy")))
+    if len(agents) != len(numbers_of(chosen, "shares")):
+        subject += f" on {len(agents)} agents"
+    exchange_s, round_s = number_of(option, "exchange_s"), number_of(option, "round_s")
+    spends = (
+        f": it spends {communication_time(exchange_s, round_s)}" if exchange_s and round_s else ""
+    )
+    return f"{subject} would be {speed}{spends}."
+
+
+def describe_best(best: Event) -> str:
+    """Describe the best weights by their score and step, since they may end a partial epoch.
+
+    >>> describe_best({"metric": "accuracy", "value": 0.97, "step": 1200, "epochs": 2})
+    'accuracy 0.97 at step 1,200'
+    """
+    score = f"{text_of(best, 'metric')} {format_number(number_of(best, 'value'))}"
+    step = number_of(best, "step")
+    return score if step is None else f"{score} at step {format_number(step)}"
+
+
+def _format_limit(name: str, limit: float) -> str:
+    if name not in BUDGET_KEYS:
+        return f"{name} {limit:g}"
+    return f"{limit:,.10g} {name.removesuffix('s') if limit == 1 else name}"
 
 
 def _format_membership(event: Event) -> str:
     members = join_some(texts_of(event, "members"), " ")
-    transport = ", by a parameter server" if event.get("by_star") else ""
+    transport = ", through a parameter server" if event.get("by_star") else ""
     return f"version {text_of(event, 'number')}: {members}{transport}"
 
 
@@ -184,11 +275,12 @@ def _format_outcome(event: Event) -> str:
         number_of(event, f"{prefix}_round_s") for prefix in ("predicted", "achieved")
     )
     if predicted_s is None:
-        return f"{format_number(number_of(event, 'achieved_per_s'))} samples/s"
+        per_s = number_of(event, "achieved_per_s")  # Secure aggregation hides the sample counts.
+        return "" if per_s is None else f"{format_number(per_s)} samples/s"
     text = f"{format_duration(predicted_s)} per round predicted"
     text += f", {format_duration(achieved_s)} measured"
     if predicted_s and achieved_s:
-        text += f" ({(achieved_s / predicted_s - 1) * 100:+.0f} %)"
+        text += f" ({achieved_s / predicted_s - 1:+.0%})"
     return text
 
 
@@ -198,11 +290,12 @@ def _format_checkpoint(event: Event) -> str:
     return f"step {format_number(step)}, {size_mb:,.3g} MB in {seconds}"
 
 
-# These may quote an exception, and so a URL of the job.
+# These events may quote an exception, which may contain a URL with a secret.
 _PROBLEM_KINDS = frozenset({"agent", "board_failed", "error", "offence", "stopped", "warning"})
-# Labels in place of the kinds of the first release, which logs keep.
+# Labels for the event kinds whose stored names would mean little to users.
 _LABELS: Mapping[str, str] = {
     "board_failed": "store",
+    "decision": "plan",
     "doubt": "links",
     "grant": "cores",
     "homes": "placement",
@@ -216,36 +309,30 @@ _LABELS: Mapping[str, str] = {
     "term": "group",
     "window": "baseline",
 }
+_TEXT_KINDS = (
+    *("warning", "error", "trial", "placed", "said", "noise", "kept", "quarantine", "quorum"),
+    *("doubt", "takeover", "reach", "waiting", "grant"),
+)
 _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
+    **dict.fromkeys(_TEXT_KINDS, lambda e: text_of(e, "text")),
     "run": _format_run,
     "agent": _format_agent,
     "measured": lambda e: (
         f"{text_of(e, 'member')} {format_number(number_of(e, 'solo_per_s'))} samples/s"
     ),
     "link": _format_link,
-    "decision": _format_decision,
+    "decision": describe_decision,
     "outcome": _format_outcome,
     "term": _format_membership,
     "window": lambda e: f"{text_of(e, 'arm')} {format_number(number_of(e, 'per_s'))} samples/s",
     "fault": lambda e: f"{text_of(e, 'action')} {text_of(e, 'member')}".strip(),
     "pause": lambda e: f"{text_of(e, 'member')} {format_duration(number_of(e, 'seconds'))}".strip(),
     "checkpoint": _format_checkpoint,
-    "best": lambda e: (
-        f"{text_of(e, 'metric')} {format_number(number_of(e, 'value'))} after "
-        f"pass {format_number(number_of(e, 'epochs'))}"
-    ),
+    "best": describe_best,
     "offence": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
-    "warning": lambda e: text_of(e, "text"),
     "trust": lambda e: f"{text_of(e, 'member')}: {text_of(e, 'reason')}",
-    "trial": lambda e: text_of(e, "text"),
-    "placed": lambda e: text_of(e, "text"),
-    "said": lambda e: text_of(e, "text"),
     "agreed": lambda e: text_of(e, "value"),
-    "noise": lambda e: text_of(e, "text"),
-    "kept": lambda e: text_of(e, "text"),
     "handover": lambda e: f"{text_of(e, 'text')} ({text_of(e, 'reason')})",
-    "quarantine": lambda e: text_of(e, "text"),
-    "quorum": lambda e: text_of(e, "text"),
     "homes": lambda e: f"{text_of(e, 'text')} ({text_of(e, 'cause')})",
     "rehomed": lambda e: (
         f"{text_of(e, 'pupil')} to {text_of(e, 'to')}, from step "
@@ -255,11 +342,5 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "board_failed": lambda e: (
         f"{text_of(e, 'pupil')} continues without updates: {text_of(e, 'reason')}"
     ),
-    "doubt": lambda e: text_of(e, "text"),
-    "takeover": lambda e: text_of(e, "text"),
-    "reach": lambda e: text_of(e, "text"),
-    "waiting": lambda e: text_of(e, "text"),
-    "grant": lambda e: text_of(e, "text"),
-    "error": lambda e: text_of(e, "text"),
     "stopped": lambda e: text_of(e, "reason") + (", resumable" if e.get("resumable") else ""),
 }

@@ -12,7 +12,7 @@ from typing import Any
 
 from coterie.errors import CoterieError
 from coterie.runs.best_weights import all_scores
-from coterie.runs.event_text import run_metrics, text_of
+from coterie.runs.event_text import json_numbers, run_metrics, text_of
 from coterie.runs.folders import OWN_FILES
 from coterie.runs.run_lock import find_user
 
@@ -38,7 +38,7 @@ class RunOverview:
             "num_bytes": self.num_bytes,
             "changed_s": self.changed_s,
             "state": self.state,
-            "scores": dict(self.scores),
+            "scores": json_numbers(self.scores),
             "are_best": self.are_best,
         }
 

@@ -79,7 +79,7 @@ def test_a_slow_agent_is_profiled_at_growing_intervals(harness):
     del h.sample_s["c"]
     h.run_until(lambda: "c" in h.run.planning.plan.shares)
     assert h.now_s < 3.2 * FIRST_WAIT_S
-    assert h.events_of("decision")[-1]["cause"] == "measured speeds have changed"
+    assert h.events_of("decision")[-1]["cause"] == "measured speeds changed"
 
 
 def test_a_deviating_member_whose_memory_is_needed_stays(harness):

@@ -167,7 +167,7 @@ def test_a_changed_speed_changes_the_shares_and_says_why(harness):
         lambda: h.now_s > h.run.planning.last_replan_check_s + 6 * REPLAN_INTERVAL_S or h.now_s > 60
     )
     after = h.run.planning.plan.shares
-    assert h.events_of("decision")[1]["cause"] == "measured speeds have changed"
+    assert h.events_of("decision")[1]["cause"] == "measured speeds changed"
     assert after["b"] < 0.6 * before["b"]
     assert sum(after.values()) == 32
     assert len(h.memberships) == 1

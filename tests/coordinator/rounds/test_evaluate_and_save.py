@@ -56,7 +56,7 @@ def test_the_plan_is_checked_while_a_member_scores_and_changed_afterwards(harnes
     h.run.membership.members["c"].step_time_model = None
     h.run.measurements.member_timings.clear()
     name, _, committed = withhold_evaluation(h)
-    assert h.run.planning.replan_cause == "measured speeds have changed"
+    assert h.run.planning.replan_cause == "measured speeds changed"
     assert len(h.events_of("decision")) == num_decisions
     h.send(name, messages.Scores(round=committed, metrics={}, seconds=0.1))
     assert len(h.events_of("decision")) == num_decisions + 1

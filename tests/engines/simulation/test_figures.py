@@ -14,8 +14,7 @@ from coterie.agents.group.round_report import PendingReport
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import simulate
-from coterie.monitor.screen import speed
-from coterie.monitor.screen_state import ScreenState
+from coterie.monitor.screen import efficiency
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
@@ -95,8 +94,8 @@ def test_equal_agents_are_as_fast_as_with_equal_shares():
 def test_the_predicted_gain_over_equal_shares_does_not_depend_on_the_measured_speed():
     slowdowns = [Fault(name, 4.0, kind="slow", factor=3.0) for name in NAMES]
     progress = events_of(run({"epochs": 12}, faults=slowdowns), "progress")
-    texts = {text for e in progress for text in speed(ScreenState().after(e)) if "equal" in text}
-    assert texts == {"1.00× equal shares (predicted)"}
+    texts = {text for e in progress for text in efficiency(e) if "equal" in text}
+    assert texts == {"1.00x the speed of equal batch sizes (predicted)"}
 
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(4)"])

@@ -41,7 +41,9 @@ def test_two_agents_that_cannot_connect_need_a_server(harness):
     assert h.run.world.cut_off == (("a", "b"),)
     assert h.run.planning.strategy.exchange.transport == "server"
     (decision,) = h.events_of("decision")
-    reason = "Some members cannot connect to each other (a and b): they use a server."
+    reason = (
+        "The agents use a parameter server, because some cannot connect to each other (a and b)."
+    )
     assert reason in decision["reasons"]
     assert [e["silent"] for e in h.events_of("reach")] == [["b"], ["a"]]
     h.run_to_end()

@@ -281,7 +281,7 @@ def check_plan(run: Run) -> None:
         return
     reprobe_left_out(run)
     if _would_gain(run, planning.plan):
-        planning.replan_cause = "measured speeds have changed"
+        planning.replan_cause = "measured speeds changed"
 
 
 def _would_gain(run: Run, plan: Option) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
@@ -71,7 +72,10 @@ def _family(name: str, text: str) -> Metric:
 def _run_samples(state: str, digest: Digest) -> Iterator[Sample]:
     summary, checkpoint = view.summary(digest), digest.latest.get("checkpoint", {})
     yield from (("run_state", {"state": each}, each == state) for each in view.STATES)
-    yield from (("run_score", {"metric": name}, v) for name, v in summary["metrics"].items())
+    yield from (
+        ("run_score", {"metric": name}, math.nan if v is None else v)
+        for name, v in summary["metrics"].items()
+    )
     yield "run_steps", {}, summary["step"]
     yield "run_epochs", {}, summary["epochs"]
     yield "run_progress_ratio", {}, summary["fraction"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -39,14 +40,16 @@ class Series:
 
     bins: list[Bin] = field(default_factory=list)
     values_per_bin: int = 1
-    last: float = 0.0
+    last: float | None = 0.0  # None if the latest value was NaN.
 
     def add(self, step: int, elapsed_s: float, value: float) -> None:
         """Append a value; if the run went back to a checkpoint, later steps are dropped."""
         bins, new = self.bins, Bin(step, elapsed_s, value, value, value, 1)
-        self.last = value
+        self.last = value if math.isfinite(value) else None
         while bins and bins[-1].step > step:
             bins.pop()
+        if self.last is None:
+            return
         if bins and bins[-1].num_values < self.values_per_bin:
             bins[-1] = bins[-1].merged(new)
             return

@@ -11,7 +11,14 @@ from coterie.monitor.dashboard.agents import AgentRecord, agent_rows
 from coterie.monitor.dashboard.digest import Digest
 from coterie.monitor.dashboard.series import Series
 from coterie.monitor.run_view import contribution_bytes
-from coterie.runs.event_text import mapping_of, number_of, numbers_of, text_of
+from coterie.runs.event_text import (
+    json_numbers,
+    mapping_of,
+    metrics_of,
+    number_of,
+    numbers_of,
+    text_of,
+)
 
 STATES = ("running", "done", "interrupted", "failed", "cut short")
 ABSENT = -1  # in the history of an agent
@@ -58,7 +65,7 @@ def summary(digest: Digest) -> dict[str, Any]:
         "strategy": _strategy(digest),
         "step": number_of(progress, "steps") or digest.position.step,
         "elapsed_s": digest.position.elapsed_s,
-        "metrics": numbers_of(progress, "metrics")
+        "metrics": json_numbers(metrics_of(progress))
         | {name[5:]: each.last for name, each in digest.curves.items() if name[:5] == "eval/"},
         "saved_step": number_of(digest.latest.get("checkpoint", {}), "step"),
         "end_reason": hide_secrets(text_of(digest.latest.get("stopped", {}), "reason")),

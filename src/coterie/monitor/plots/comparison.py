@@ -15,7 +15,14 @@ from coterie.errors import JobError
 from coterie.monitor.curves import Curves, Point
 from coterie.monitor.settings import Settings, differing, read_settings
 from coterie.runs.event_log import follow
-from coterie.runs.event_text import BLANK, format_duration, format_number, join_some, printable
+from coterie.runs.event_text import (
+    BLANK,
+    format_duration,
+    format_number,
+    join_some,
+    json_numbers,
+    printable,
+)
 from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.spreadsheet_text import escape_formula
 
@@ -101,7 +108,7 @@ def as_dict(runs: Sequence[RunCurves], names: Sequence[str]) -> dict[str, Any]:
         run.name: {
             "steps": run.end.step,
             "elapsed_s": run.end.elapsed_s,
-            "last": {name: run.points[name][-1].value for name in names if name in run.points},
+            "last": json_numbers({n: run.points[n][-1].value for n in names if n in run.points}),
             "settings": {key: run.settings.get(key) for key in keys},
         }
         for run in runs
