@@ -35,6 +35,9 @@ _REPLAY = {
     "target_rate": "tau",
     "warmup": "learning_starts",
 }
+_LINK_SPEED = {"pace": "link_speed"}
+_GLOBAL_PARAMS = {"anchor_K": "global_params_K"}
+_ROUND = {"mine": "own_message", "room": "context"}
 _KNOWLEDGE = {"board": "store", "currency": "method", "gate": "acceptance"}
 
 # Classes, functions and constants, by module. The module ends with `add_former_names(globals())`.
@@ -91,7 +94,19 @@ NAMES: Mapping[str, Renames] = {
 }
 
 # Arguments, by the qualified name of a function that has the decorator `with_former_arguments`.
+# A method that is listed under its former name accepts them only when it is called by that name.
 ARGUMENTS: Mapping[str, Renames] = {
+    "Exchange.bring": _GLOBAL_PARAMS,
+    "Exchange.land": _GLOBAL_PARAMS,
+    "Exchange.talk": _ROUND,
+    "NeighbourExchange.price_at": _LINK_SPEED,
+    "Push.price_at": _LINK_SPEED,
+    "Reduce.price_at": _LINK_SPEED,
+    "Sketch.talk": {"mine_N": "own_N"},
+    "Strategy.land": {"mine": "contribution"},
+    "Strategy.prepare": {"anchor_N": "global_params_N"},
+    "Strategy.room": {"me": "own_name"},
+    "Strategy.talk": _ROUND,
     "Steps.returns": _DISCOUNT,
     "learn_table": _DISCOUNT,
     "policy_iteration": _DISCOUNT,
@@ -102,12 +117,52 @@ ARGUMENTS: Mapping[str, Renames] = {
 # `with_former_attributes`. Subclasses inherit them.
 ATTRIBUTES: Mapping[str, Renames] = {
     "DQN": _GRADIENT_NORM,
+    "ErrorFeedback": {"settle": "update_residual"},
+    "Every": {"lands": "overlap_efficiency"},
+    "Exchange": {
+        "bring": "to_payload",
+        "land": "to_update",
+        "least": "required_members",
+        "meet": "combine",
+        "passes": "codec_passes",
+        "shown": "payload_layout",
+        "talk": "synchronize",
+        "waiting_for": "with_quorum",
+    },
     "KnowledgeSettings": _KNOWLEDGE,
+    "Pack": {"takes_ns": "codec_time_ns"},
     "PPO": _PPO,
     "ReinforcementTask": _DISCOUNT,
     "ReplayTask": _REPLAY,
     "ScriptAgent": {"passes": "epochs", "tell": "report_loss"},
+    "Sketch": {"talk": "synchronize"},
+    "Strategy": {
+        "inherit": "inherit_memory",
+        "keeps": "efficiency",
+        "land": "apply",
+        "open": "decode",
+        "pieces": "transforms",
+        "prepare": "encode",
+        "prepare_part": "encode_fragment",
+        "room": "round_context",
+        "talk": "synchronize",
+        "unheard": "memory_if_uncounted",
+        "veil": "add_server_noise",
+        "waiting_for": "with_quorum",
+    },
+    "Transform": {"keeps": "efficiency", "regains": "recovered_fraction"},
 }
+
+# Recipes, as `strategy` names them in job files.
+RECIPES: Renames = {
+    "kin": "affinity-mean",
+    "private": "dp-fedavg",
+    "robust": "trimmed-mean",
+    "tiers": "hierarchical",
+}
+
+# Values of `Reduce(road=...)`, which is now `Reduce(transport=...)`. Its `law` is now `rule`.
+TRANSPORTS: Renames = {"ring": "peer-to-peer", "star": "server"}
 
 # Keys of job files, by the path of their section.
 JOB_KEYS: Mapping[str, Renames] = {
@@ -165,7 +220,7 @@ def with_former_attributes(cls: C) -> C:
     for former, current in renames.items():
         is_in_instance = current in fields or not hasattr(cls, current)
         alias = _Forwarded(current) if is_in_instance else inspect.getattr_static(cls, current)
-        setattr(cls, former, alias)
+        setattr(cls, former, _with_arguments_of(alias, cls, former))
     if renames:
         _watch_subclasses(cls, renames)
     _accept_former_fields(cls)
@@ -253,7 +308,7 @@ def _watch_subclasses(cls: Any, renames: Renames) -> None:
             if isinstance(vars(cls)[former], _Forwarded):
                 _rename_declaration(subclass, former, current)
             else:
-                _share_override(subclass, former, current)
+                _share_override(cls, subclass, former, current)
 
     def new(subclass: type, /, *_args: Any, **_kwargs: Any) -> Any:
         _accept_former_fields(subclass)
@@ -278,12 +333,21 @@ def _rename_declaration(subclass: type, former: str, current: str) -> None:
         delattr(subclass, former)
 
 
-def _share_override(subclass: type, former: str, current: str) -> None:
+def _share_override(cls: type, subclass: type, former: str, current: str) -> None:
     """Bind both names to the nearest override, so that `super()` works with either name."""
     nearest = next(vars(base) for base in subclass.__mro__ if {former, current} & vars(base).keys())
-    for name, other in ((former, current), (current, former)):
-        if name not in nearest:
-            setattr(subclass, name, nearest[other])
+    if former not in nearest:
+        setattr(subclass, former, _with_arguments_of(nearest[current], cls, former))
+    if current not in nearest:
+        setattr(subclass, current, nearest[former])
+
+
+def _with_arguments_of(method: Any, cls: type, former: str) -> Any:
+    """Make a method accept the arguments that it had under its former name."""
+    renames = ARGUMENTS.get(f"{cls.__name__}.{former}")
+    if renames and set(renames.values()) <= inspect.signature(method).parameters.keys():
+        return _accepting(method, renames)
+    return method
 
 
 def _both_given(former: str, current: str) -> str:

@@ -47,6 +47,7 @@ RENAMED = {
     for method, names in methods.items()
     for old, new in names.items()
 }
+RENAMED |= {f"{module}.Strategy(pieces)": "transforms" for module in ("coterie", "coterie.sync")}
 # ALIASED: the new name has the old one's place, and the old one is still accepted by name.
 ALIASED = {f"{name}(law)": "rule" for name in ("Reduce", "coterie.Reduce", "coterie.sync.Reduce")}
 

@@ -116,7 +116,7 @@ class ScriptedCoordinator:
             every=self.strategy.steps_per_sync,
             strategy=repr(self.strategy),
             batch=4 if self.strategy.has_dynamic_steps else None,
-            least=1 if self.strategy.exchange.least() > 1 else 2,
+            least=1 if self.strategy.exchange.required_members() > 1 else 2,
         )
 
     def _send(self, message: messages.WireMessage, *names: str) -> None:

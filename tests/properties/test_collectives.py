@@ -243,14 +243,14 @@ def play_round(
         delta_N, global_params_N = vector(100 * number + int(name[1:])), vector(7 + int(name[1:]))
         ctx = ctx_of(name, number)
         memory = memories[name] if memories else strategy.init(LAYOUT, delta_N)
-        payload, memory = strategy.prepare(delta_N, global_params_N, memory, LAYOUT, ctx)
+        payload, memory = strategy.encode(delta_N, global_params_N, memory, LAYOUT, ctx)
         played.payloads[name] = payload
         if garbage and name in garbage:
             payload = garbage[name][: payload.numel()].to(payload.dtype)
-        context = strategy.room(name, names, planned, delta_N, LAYOUT, ctx)
+        context = strategy.round_context(name, names, planned, delta_N, LAYOUT, ctx)
         played.contexts[name] = context
         message = Message(name, payload, weights[name])
-        collectives[name] = strategy.talk(message, memory, context, LAYOUT)
+        collectives[name] = strategy.synchronize(message, memory, context, LAYOUT)
     played.requests, ends = run_collectives(collectives)
     for name, (result, memory) in ends.items():
         played.results[name], played.memories[name] = result, memory
@@ -260,7 +260,7 @@ def play_round(
 def reference(strategy: Strategy, played: Round, weights: Mapping[str, float]) -> dict[str, Tensor]:
     """The result of `Exchange.meet` for the unpacked payloads."""
     rows = {
-        name: strategy.open(payload, played.contexts[name].like_K, played.contexts[name].ctx)
+        name: strategy.decode(payload, played.contexts[name].like_K, played.contexts[name].ctx)
         for name, payload in played.payloads.items()
     }
     messages = [Message(name, row, weights[name]) for name, row in rows.items()]
@@ -268,7 +268,7 @@ def reference(strategy: Strategy, played: Round, weights: Mapping[str, float]) -
     if isinstance(exchange, NeighbourExchange):
         number = next(iter(played.contexts.values())).ctx.round
         return dict(zip(rows, exchange.synchronize_round(messages, number), strict=True))
-    return dict(zip(rows, exchange.meet(messages), strict=True))
+    return dict(zip(rows, exchange.combine(messages), strict=True))
 
 
 def repacked(context: RoundContext, vector_K: Tensor) -> Tensor:
@@ -283,7 +283,7 @@ def cases_of(strategies: Sequence[Strategy]) -> list[tuple[Strategy, int, int | 
     """Each strategy with valid numbers of members, one of them without samples or none."""
     cases: list[tuple[Strategy, int, int | None]] = []
     for strategy in strategies:
-        least = strategy.exchange.least()
+        least = strategy.exchange.required_members()
         cases += [(strategy, num, None) for num in (1, 2, 3, 5) if num >= least]
         if least < len(MEMBERS):
             cases.append((strategy, 5, 2))
@@ -319,7 +319,7 @@ def test_collectives_equal_the_reference(strategy: Strategy, num: int, silent: i
         mean_K = next(iter(reference(strategy, played, weights).values()))
         layout, like = strategy.shared(LAYOUT, 1), mean_K
         memory = strategy.sketch.init(layout, like)
-        alone = strategy.sketch.talk(mean_K, 1.0, memory, layout, StepContext(round=1))
+        alone = strategy.sketch.synchronize(mean_K, 1.0, memory, layout, StepContext(round=1))
         _, ends = run_collectives({"m0": alone})
         for found_K in played.vectors:
             torch.testing.assert_close(found_K, ends["m0"][0], rtol=1e-4, atol=1e-5)
@@ -402,7 +402,7 @@ def test_members_of_weight_zero_do_not_contribute(
     if strategy.pack is not None:  # any packet that the codec made can be decoded
         ctx = ctx_of(silent_member, 1)
         memory = strategy.init(LAYOUT, vector(9))
-        other, _ = strategy.prepare(vector(9, 1e4), vector(9), memory, LAYOUT, ctx)
+        other, _ = strategy.encode(vector(9, 1e4), vector(9), memory, LAYOUT, ctx)
     spoiled = play_round(strategy, weights, garbage={silent_member: other})
     for name, result in spoiled.results.items():
         if name != silent_member or strategy.exchange.has_consensus:
@@ -434,12 +434,12 @@ def landed(strategy: Strategy, played: Round, name: str, memory: Memories, numbe
     zeros_N = torch.zeros(NUM)
     contribution = LocalContribution(zeros_N, zeros_N, played.payloads[name])
     vector_K = played.results[name].vector_K
-    return strategy.land(vector_K, contribution, memory, LAYOUT, ctx_of(name, number))[1]
+    return strategy.apply(vector_K, contribution, memory, LAYOUT, ctx_of(name, number))[1]
 
 
 def total_residual(strategy: Strategy, memory: Memories, share: float, own_part: slice) -> Tensor:
     """A member's share of its residual, and the residual of the part that it combines."""
-    index = strategy.pieces.index(strategy.exchange)
+    index = strategy.transforms.index(strategy.exchange)
     feedback_N, _ = memory[index - 1]  # type: ignore[misc]
     part_residual_N = memory[index]
     residual_N = share * feedback_N  # type: ignore[operator]

@@ -99,7 +99,7 @@ class Member:
         vector_to_parameters(global_params_N, self.model.parameters())
         return delta_N
 
-    def land(self, strategy: Strategy, update_N: Tensor) -> None:
+    def apply(self, strategy: Strategy, update_N: Tensor) -> None:
         if strategy.has_local_steps:
             vector_to_parameters(weights(self.model) - update_N, self.model.parameters())
         else:
@@ -122,9 +122,9 @@ def play_round(
     for member, batches, weight in zip(members, batches_M, learned, strict=True):
         ctx = StepContext(number, generator, len(batches), mean_steps, len(members))
         global_N, delta_N = weights(member.model), member.local_update(strategy, batches)
-        payload, member.memory = strategy.prepare(delta_N, global_N, member.memory, layout, ctx)
-        size = strategy.exchange.shown(strategy.shared(layout, number)).size
-        row_K = strategy.open(payload, delta_N.new_zeros(size), ctx)
+        payload, member.memory = strategy.encode(delta_N, global_N, member.memory, layout, ctx)
+        size = strategy.exchange.payload_layout(strategy.shared(layout, number)).size
+        row_K = strategy.decode(payload, delta_N.new_zeros(size), ctx)
         messages.append(Message(member.name, row_K, weight))
         contributions.append(LocalContribution(delta_N, global_N, payload))
         contexts.append(ctx)
@@ -132,12 +132,14 @@ def play_round(
     if isinstance(exchange, NeighbourExchange):
         results = exchange.synchronize_round(messages, number)
     else:
-        results = exchange.meet(messages)
+        results = exchange.combine(messages)
     for member, result_K, own, ctx in zip(members, results, contributions, contexts, strict=True):
-        sent_K = strategy.veil(result_K, len(members), generator.manual_seed(number))
-        update_F, member.memory = strategy.land(sent_K, own, member.memory, layout, ctx)
+        sent_K = strategy.add_server_noise(result_K, len(members), generator.manual_seed(number))
+        update_F, member.memory = strategy.apply(sent_K, own, member.memory, layout, ctx)
         part, update_N = strategy.part(layout, number), torch.zeros_like(own.local_update_N)
-        member.land(strategy, update_F if part == layout else put(update_N, update_F, layout, part))
+        member.apply(
+            strategy, update_F if part == layout else put(update_N, update_F, layout, part)
+        )
 
 
 def group_of(strategy: Strategy, optimizer: Optimizers, num_members: int) -> list[Member]:
@@ -200,7 +202,7 @@ def agreed_gradient(strategy: Strategy, shares: Sequence[int]) -> Tensor:
         Message(f"m{i}", row_N, share)
         for i, (row_N, share) in enumerate(zip(rows, shares, strict=True))
     ]
-    return strategy.exchange.meet(messages)[0]
+    return strategy.exchange.combine(messages)[0]
 
 
 def test_unequal_shards_give_the_gradient_of_the_whole_batch() -> None:

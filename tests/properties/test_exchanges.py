@@ -68,7 +68,7 @@ every_weighted = pytest.mark.parametrize("exchange", WEIGHTED, ids=repr)
 
 
 def results_of(exchange: Exchange, messages: Sequence[Message]) -> dict[str, torch.Tensor]:
-    results = exchange.meet(messages)
+    results = exchange.combine(messages)
     return {message.member: row_N for message, row_N in zip(messages, results, strict=True)}
 
 
@@ -92,14 +92,14 @@ def test_names_change_rounding_only(exchange: Exchange) -> None:
         dataclasses.replace(message, member=name)
         for message, name in zip(MESSAGES, reversed(NAMES), strict=True)
     ]
-    found, expected = exchange.meet(renamed), exchange.meet(MESSAGES)
+    found, expected = exchange.combine(renamed), exchange.combine(MESSAGES)
     torch.testing.assert_close(torch.stack(found), torch.stack(expected))
 
 
 @pytest.mark.parametrize("exchange", [e for e in EXCHANGES if not isinstance(e, Pairs)], ids=repr)
 def test_equal_updates_stay_equal(exchange: Exchange) -> None:
     same = [dataclasses.replace(message, payload=ROWS_MN[0]) for message in MESSAGES]
-    for row_N in exchange.meet(same):
+    for row_N in exchange.combine(same):
         torch.testing.assert_close(row_N, ROWS_MN[0])
 
 
@@ -118,7 +118,7 @@ def test_the_mean_over_members_is_preserved(
 @pytest.mark.parametrize("exchange", [Pairs(), Pairs(1.0)], ids=repr)
 def test_pairs_with_equal_parameters_keep_their_update(exchange: Exchange) -> None:
     same = [dataclasses.replace(message, payload=ROWS_MN[0]) for message in MESSAGES]
-    for row_N in exchange.meet(same):
+    for row_N in exchange.combine(same):
         torch.testing.assert_close(row_N, ROWS_MN[0][:17])
 
 
@@ -126,7 +126,7 @@ def test_pairs_with_equal_parameters_keep_their_update(exchange: Exchange) -> No
 @pytest.mark.parametrize("factor", [-2.0, 0.0, 1024.0])
 def test_linear_exchanges_are_homogeneous(exchange: Exchange, factor: float) -> None:
     scaled = [dataclasses.replace(m, payload=factor * m.payload) for m in MESSAGES]
-    for found_N, row_N in zip(exchange.meet(scaled), exchange.meet(MESSAGES), strict=True):
+    for found_N, row_N in zip(exchange.combine(scaled), exchange.combine(MESSAGES), strict=True):
         assert torch.equal(found_N, factor * row_N)
 
 
@@ -141,7 +141,9 @@ def test_linear_exchanges_are_additive(exchange: Exchange) -> None:
         dataclasses.replace(message, payload=message.payload + row_N)
         for message, row_N in zip(MESSAGES, other_MN, strict=True)
     ]
-    results = zip(exchange.meet(both), exchange.meet(MESSAGES), exchange.meet(others), strict=True)
+    results = zip(
+        exchange.combine(both), exchange.combine(MESSAGES), exchange.combine(others), strict=True
+    )
     for both_N, one_N, other_N in results:
         torch.testing.assert_close(both_N, one_N + other_N, rtol=1e-5, atol=1e-5)
 
@@ -149,16 +151,16 @@ def test_linear_exchanges_are_additive(exchange: Exchange) -> None:
 @every_exchange
 @pytest.mark.parametrize("num", [1, 2, 4, 5])
 def test_every_member_gets_a_row(exchange: Exchange, num: int) -> None:
-    if num < exchange.least():
+    if num < exchange.required_members():
         return
-    rows = exchange.meet(MESSAGES[:num])
+    rows = exchange.combine(MESSAGES[:num])
     assert len(rows) == num
     assert len({row_N.shape for row_N in rows}) == 1
 
 
 @every_exchange
 def test_exchanges_with_consensus_give_one_result(exchange: Exchange) -> None:
-    first_N, *others = exchange.meet(MESSAGES)
+    first_N, *others = exchange.combine(MESSAGES)
     if type(exchange) is Push:
         return  # each synchronises with the server alone
     if exchange == Gossip("complete"):
@@ -169,14 +171,14 @@ def test_exchanges_with_consensus_give_one_result(exchange: Exchange) -> None:
 @every_exchange
 def test_messages_are_not_modified(exchange: Exchange) -> None:
     before_MN = ROWS_MN.clone()
-    exchange.meet(MESSAGES)
+    exchange.combine(MESSAGES)
     assert torch.equal(ROWS_MN, before_MN)
 
 
 @every_exchange
 def test_doubled_weights_change_nothing(exchange: Exchange) -> None:
     doubled = [dataclasses.replace(message, weight=2 * message.weight) for message in MESSAGES]
-    for found_N, row_N in zip(exchange.meet(doubled), exchange.meet(MESSAGES), strict=True):
+    for found_N, row_N in zip(exchange.combine(doubled), exchange.combine(MESSAGES), strict=True):
         assert torch.equal(found_N, row_N)
 
 
@@ -184,7 +186,7 @@ def test_doubled_weights_change_nothing(exchange: Exchange) -> None:
 @pytest.mark.parametrize("value", [1e30, math.nan, math.inf])
 def test_rows_of_weight_zero_change_nothing(exchange: Exchange, value: float) -> None:
     idle = Message("abe", torch.full((34,), value), 0.0)
-    assert torch.equal(exchange.meet([*MESSAGES, idle])[0], exchange.meet(MESSAGES)[0])
+    assert torch.equal(exchange.combine([*MESSAGES, idle])[0], exchange.combine(MESSAGES)[0])
 
 
 @every_weighted
@@ -192,25 +194,25 @@ def test_rows_of_weight_zero_change_nothing(exchange: Exchange, value: float) ->
 def test_invalid_weights_are_rejected(exchange: Exchange, weight: float) -> None:
     broken = dataclasses.replace(MESSAGES[0], weight=weight)
     with pytest.raises(TrainingError, match="finite and at least zero"):
-        exchange.meet([broken, *MESSAGES[1:]])
+        exchange.combine([broken, *MESSAGES[1:]])
 
 
 @every_weighted
 def test_a_round_without_samples_is_rejected(exchange: Exchange) -> None:
     with pytest.raises(TrainingError, match="at least one row"):
-        exchange.meet([dataclasses.replace(message, weight=0.0) for message in MESSAGES])
+        exchange.combine([dataclasses.replace(message, weight=0.0) for message in MESSAGES])
 
 
 @every_exchange
 def test_two_messages_of_one_member_are_rejected(exchange: Exchange) -> None:
     with pytest.raises(TrainingError, match="several of ann"):
-        exchange.meet([*MESSAGES, MESSAGES[0]])
+        exchange.combine([*MESSAGES, MESSAGES[0]])
 
 
 @pytest.mark.parametrize("exchange", [e for e in REDUCES if e.least() > 3], ids=repr)
 def test_a_round_of_too_few_members_is_rejected(exchange: Exchange) -> None:
-    with pytest.raises(TrainingError, match=f"at least {exchange.least()} rows"):
-        exchange.meet(MESSAGES[: exchange.least() - 1])
+    with pytest.raises(TrainingError, match=f"at least {exchange.required_members()} rows"):
+        exchange.combine(MESSAGES[: exchange.required_members() - 1])
 
 
 ROBUST = [Median(), TrimmedMean(1), TrimmedMean(2), Krum(1), MultiKrum(1), CentredClip()]

@@ -116,7 +116,9 @@ STRATEGIES = [
     chain(Every(3), Islands((("a", "b"), ("c",))), Reduce(), Outer(1.0)),
     chain(Every(3), Pipeline(("1", "2"), micro_batches=2), Reduce(), Outer(1.0)),
 ]
-CASES = list(dict.fromkeys(transform for strategy in STRATEGIES for transform in strategy.pieces))
+CASES = list(
+    dict.fromkeys(transform for strategy in STRATEGIES for transform in strategy.transforms)
+)
 PACKS = [transform for transform in CASES if isinstance(transform, Pack)]
 FEEDBACKS = [pack for pack in PACKS if isinstance(pack, ErrorFeedback)]
 BOUNDED = [transform for transform in CASES if transform.bound(1.0) is not None]
@@ -246,8 +248,8 @@ def test_results_are_packed_or_have_the_dtype_of_updates(transform: Transform) -
 
 @every_transform
 def test_efficiencies_are_shares(transform: Transform) -> None:
-    assert 0 < transform.keeps() <= 1
-    assert all(0 <= transform.regains(num) <= 1 for num in (1, 10, 1000))
+    assert 0 < transform.efficiency() <= 1
+    assert all(0 <= transform.recovered_fraction(num) <= 1 for num in (1, 10, 1000))
 
 
 @every_transform

@@ -14,13 +14,13 @@ from coterie.world import Link
 
 def test_updates_are_applied_unchanged() -> None:
     messages = [Message(name, torch.tensor([float(i)]), 1.0) for i, name in enumerate("ba")]
-    assert [row.tolist() for row in Push().meet(messages)] == [[0.0], [1.0]]
+    assert [row.tolist() for row in Push().combine(messages)] == [[0.0], [1.0]]
 
 
 def test_peer_to_peer_synchronisation_is_rejected() -> None:
     context = RoundContext("a", ("a",), {"a": 1.0}, torch.zeros(1), None, StepContext())
     with pytest.raises(TrainingError, match="found a peer-to-peer synchronisation"):
-        next(Push().talk(Message("a", torch.zeros(1), 1.0), None, context))
+        next(Push().synchronize(Message("a", torch.zeros(1), 1.0), None, context))
 
 
 def test_cost_does_not_depend_on_the_number_of_members() -> None:

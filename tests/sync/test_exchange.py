@@ -20,22 +20,22 @@ def messages(*weights: float) -> list[Message]:
 
 
 def test_reduce_weights_by_samples() -> None:
-    assert Reduce().meet(messages(1, 3))[0].tolist() == [0.75, 0.75]
+    assert Reduce().combine(messages(1, 3))[0].tolist() == [0.75, 0.75]
 
 
 def test_reduce_can_weight_members_equally() -> None:
-    assert Reduce(weighted=False).meet(messages(1, 3))[0].tolist() == [0.5, 0.5]
+    assert Reduce(weighted=False).combine(messages(1, 3))[0].tolist() == [0.5, 0.5]
 
 
 def test_reduce_rejects_two_messages_of_one_member() -> None:
     twice = [Message("a", torch.ones(1), 1), Message("a", torch.zeros(1), 1)]
     with pytest.raises(TrainingError, match="several of a"):
-        Reduce().meet(twice)
+        Reduce().combine(twice)
 
 
 def test_reduce_rejects_an_empty_round() -> None:
     with pytest.raises(TrainingError, match="found none"):
-        Reduce().meet([])
+        Reduce().combine([])
 
 
 @pytest.mark.parametrize("rule", [1, False, Median, "Median()"])
@@ -72,9 +72,9 @@ def test_former_argument_names_are_accepted() -> None:
 
 
 def test_min_members_follow_from_the_rule_and_the_quorum() -> None:
-    assert Reduce().least() == 1
-    assert Reduce(Krum(2)).least() == 7
-    assert Reduce(transport="server", quorum=4).least() == 4
+    assert Reduce().required_members() == 1
+    assert Reduce(Krum(2)).required_members() == 7
+    assert Reduce(transport="server", quorum=4).required_members() == 4
 
 
 def test_only_a_mean_is_linear_and_bounded() -> None:
@@ -116,8 +116,8 @@ def test_a_sketch_pays_the_latency_of_each_all_reduce() -> None:
 def test_unpacked_values_when_gathered_and_in_parts(
     payload: Payload, passes: tuple[float, float]
 ) -> None:
-    assert Reduce().passes(payload, 5) == pytest.approx(passes)
-    assert Reduce().passes(payload, 1) == (0, 0)
+    assert Reduce().codec_passes(payload, 5) == pytest.approx(passes)
+    assert Reduce().codec_passes(payload, 1) == (0, 0)
 
 
 def test_with_a_server_payloads_travel_up_and_down() -> None:

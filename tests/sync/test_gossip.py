@@ -53,14 +53,14 @@ def test_pairs_change_between_rounds() -> None:
 
 def test_landing_leads_to_the_mixture() -> None:
     global_params, update = torch.tensor([5.0]), torch.tensor([2.0])
-    payload = Gossip().bring(update, global_params)
+    payload = Gossip().to_payload(update, global_params)
     assert payload.tolist() == [3.0]
-    assert Gossip().land(payload, global_params).tolist() == [2.0]
+    assert Gossip().to_update(payload, global_params).tolist() == [2.0]
 
 
 def test_pairs_apply_their_mean_update_and_approach_their_mean_parameters() -> None:
     mine, other = (
-        Pairs().bring(torch.tensor([update]), torch.tensor([global_params]))
+        Pairs().to_payload(torch.tensor([update]), torch.tensor([global_params]))
         for update, global_params in ((1.0, 10.0), (3.0, 4.0))
     )
     assert Pairs(0.5).mix(mine, [other]).tolist() == [2.0 + 0.5 * (10.0 - 7.0)]
@@ -69,7 +69,7 @@ def test_pairs_apply_their_mean_update_and_approach_their_mean_parameters() -> N
 
 def test_payloads_of_pairs_have_twice_the_size() -> None:
     layout = Layout(("a", "b"), ((2,), (3,)))
-    shown = Pairs().shown(layout)
+    shown = Pairs().payload_layout(layout)
     assert (shown.size, len(set(shown.names))) == (10, 4)
 
 
@@ -77,7 +77,7 @@ def test_peers_without_a_contribution_are_ignored() -> None:
     context = RoundContext(
         "a", ("a", "b"), {"a": 1.0, "b": 1.0}, torch.zeros(1), None, StepContext(round=1)
     )
-    collective = Gossip("ring").talk(Message("a", torch.tensor([4.0]), 1.0), None, context)
+    collective = Gossip("ring").synchronize(Message("a", torch.tensor([4.0]), 1.0), None, context)
     request = next(collective)
     assert isinstance(request, SendRecv)
     assert (request.to, request.origin, request.vector_N.tolist()) == ("b", "b", [4.0, 1.0])

@@ -78,15 +78,21 @@ def test_memory_is_the_momentum() -> None:
 
 
 def test_only_nesterov_recovers_the_cost_of_many_local_steps() -> None:
-    assert Outer(0.7, 0.9, nesterov=True).regains(65) == 0.5
-    assert Outer(0.7, 0.9, nesterov=True).regains(64) == 0.0
-    assert Outer(0.7, 0.9).regains(100) == 0.0
+    assert Outer(0.7, 0.9, nesterov=True).recovered_fraction(65) == 0.5
+    assert Outer(0.7, 0.9, nesterov=True).recovered_fraction(64) == 0.0
+    assert Outer(0.7, 0.9).recovered_fraction(100) == 0.0
 
 
 def test_low_momentum_recovers_the_cost_of_few_local_steps() -> None:
     light, heavy = Outer(0.7, 0.5, nesterov=True), Outer(0.7, 0.9, nesterov=True)
-    assert heavy.keeps() < light.keeps() == Outer(1.0).keeps() == 1.0
-    assert heavy.regains(16) == light.regains(65) == 0.0 < light.regains(64) < heavy.regains(65)
+    assert heavy.efficiency() < light.efficiency() == Outer(1.0).efficiency() == 1.0
+    assert (
+        heavy.recovered_fraction(16)
+        == light.recovered_fraction(65)
+        == 0.0
+        < light.recovered_fraction(64)
+        < heavy.recovered_fraction(65)
+    )
 
 
 @pytest.mark.parametrize(
@@ -197,9 +203,9 @@ def test_memory_has_the_requested_dtype(outer: Transform) -> None:
 
 
 def test_delayed_nesterov_recovers_as_much_as_nesterov() -> None:
-    assert DelayedNesterov(0.7).regains(65) == 0.5
-    assert DelayedNesterov(0.7).regains(64) == 0.0
-    assert DelayedNesterov(0.7, 0.0).regains(65) == 0.0
+    assert DelayedNesterov(0.7).recovered_fraction(65) == 0.5
+    assert DelayedNesterov(0.7).recovered_fraction(64) == 0.0
+    assert DelayedNesterov(0.7, 0.0).recovered_fraction(65) == 0.0
 
 
 @pytest.mark.parametrize("outer", [OuterAdam, OuterYogi])

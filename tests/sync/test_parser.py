@@ -94,7 +94,7 @@ def test_parse_errors_are_helpful(text: str, message: str) -> None:
     [
         "__import__('os').getcwd()",
         "chain(Every(__import__('os').getpid()), Reduce(), Outer(1.0))",
-        "chain(Reduce()).keeps()",
+        "chain(Reduce()).efficiency()",
         "local-sgd((lambda: 8)())",
         "[parse][0]('all-reduce')",
     ],
@@ -113,7 +113,7 @@ from coterie.world import Link
 
 strategy = parse("diloco-int8(32)")
 strategy.price(Layout(("w",), ((3, 4),)), 2, [Link("a", "b", 0.001, 1e6)])
-strategy.keeps(), repr(strategy)
+strategy.efficiency(), repr(strategy)
 print(sorted({"torch", "numpy", "ray"} & set(sys.modules)))
 """
     fresh = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)

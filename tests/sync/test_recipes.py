@@ -68,6 +68,8 @@ def test_former_names_are_accepted(former: str, present: str) -> None:
 
 
 def test_transforms_have_their_class_names() -> None:
-    used = {type(transform).__name__ for name in RECIPE_NAMES for transform in written(name).pieces}
+    used = {
+        type(transform).__name__ for name in RECIPE_NAMES for transform in written(name).transforms
+    }
     assert used <= set(TRANSFORMS)
     assert all(function.__name__ == name for name, function in TRANSFORMS.items())

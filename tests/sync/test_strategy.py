@@ -31,7 +31,7 @@ def prepared(
     strategy: Strategy, memory: Memories | None = None, number: int = 1
 ) -> tuple[torch.Tensor, Memories]:
     memory = strategy.init(LAYOUT, DELTA_N) if memory is None else memory
-    return strategy.prepare(DELTA_N, ANCHOR_N, memory, LAYOUT, StepContext(round=number))
+    return strategy.encode(DELTA_N, ANCHOR_N, memory, LAYOUT, StepContext(round=number))
 
 
 def landed(
@@ -39,7 +39,7 @@ def landed(
 ) -> tuple[torch.Tensor, Memories]:
     memory = strategy.init(LAYOUT, DELTA_N) if memory is None else memory
     mine = LocalContribution(DELTA_N, ANCHOR_N, agreed_K)
-    return strategy.land(agreed_K, mine, memory, LAYOUT, StepContext(round=number))
+    return strategy.apply(agreed_K, mine, memory, LAYOUT, StepContext(round=number))
 
 
 @pytest.mark.parametrize(
@@ -54,7 +54,7 @@ def landed(
     ids=repr,
 )
 def test_repr_is_the_expression(strategy: Strategy) -> None:
-    assert repr(strategy) == f"chain({', '.join(map(repr, strategy.pieces))})"
+    assert repr(strategy) == f"chain({', '.join(map(repr, strategy.transforms))})"
 
 
 def test_a_strategy_is_validated_however_it_is_built() -> None:
@@ -128,7 +128,7 @@ def test_an_aborted_round_can_be_repeated() -> None:
 def test_a_dense_payload_is_the_update_itself() -> None:
     payload, _ = prepared(chain(Reduce()))
     assert torch.equal(payload, DELTA_N)
-    assert chain(Reduce()).open(payload, DELTA_N, StepContext()) is payload
+    assert chain(Reduce()).decode(payload, DELTA_N, StepContext()) is payload
 
 
 @pytest.mark.parametrize(
@@ -150,7 +150,7 @@ def test_payloads_have_num_bytes(strategy: Strategy) -> None:
 
 def test_a_packed_payload_decodes_to_the_shared_row() -> None:
     payload, _ = prepared(FULL)
-    row_K = FULL.open(payload, torch.zeros(FULL.narrowed(LAYOUT).size), StepContext())
+    row_K = FULL.decode(payload, torch.zeros(FULL.narrowed(LAYOUT).size), StepContext())
     direction_K = DELTA_N[[0, 1, 5, 6]] * 9.0 / DELTA_N.norm()
     torch.testing.assert_close(row_K, direction_K, rtol=0.01, atol=0.05)
 
@@ -167,7 +167,7 @@ def test_the_residual_of_a_sketch_is_what_the_result_lacks() -> None:
     wanted_N, memory = prepared(strategy)
     agreed_N = torch.ones(7)
     mine = LocalContribution(DELTA_N, ANCHOR_N, wanted_N)
-    _, after = strategy.land(agreed_N, mine, memory, LAYOUT, StepContext(round=1))
+    _, after = strategy.apply(agreed_N, mine, memory, LAYOUT, StepContext(round=1))
     assert torch.equal(after[0][0], DELTA_N - agreed_N)  # type: ignore[index,arg-type]
 
 
@@ -183,7 +183,7 @@ def test_a_new_member_copies_shared_memory_and_no_residual() -> None:
     memory = FULL.init(LAYOUT, DELTA_N)
     _, memory = prepared(FULL, memory)
     _, memory = landed(FULL, torch.ones(4), memory)
-    taken = FULL.inherit(memory, LAYOUT, DELTA_N)
+    taken = FULL.inherit_memory(memory, LAYOUT, DELTA_N)
     assert taken[5] is memory[5]
     assert not taken[3][0].any()  # type: ignore[index,union-attr]
     assert memory[3][0].any()  # type: ignore[index,union-attr]
@@ -193,24 +193,24 @@ def test_a_new_member_copies_the_memory_of_every_fragment() -> None:
     strategy = chain(Every(4, fragments=2), Reduce(), Outer(1.0, 0.9))
     memory = strategy.init(LAYOUT, DELTA_N)
     _, memory = landed(strategy, torch.ones(strategy.part(LAYOUT, 2).size), memory, number=2)
-    taken = strategy.inherit(memory, LAYOUT, DELTA_N)
+    taken = strategy.inherit_memory(memory, LAYOUT, DELTA_N)
     assert [own[-1].sum() for own in taken] == [0.0, strategy.part(LAYOUT, 2).size]  # type: ignore[index,union-attr]
 
 
 def test_a_server_adds_noise_for_the_change_by_one_member() -> None:
     mean = Reduce(weighted=False, transport="server")
     private = chain(Every(2), Clip(3.0), mean, Noise(2.0), Outer(1.0))
-    sent_K = private.veil(torch.zeros(20_000), 4, torch.Generator().manual_seed(0))
+    sent_K = private.add_server_noise(torch.zeros(20_000), 4, torch.Generator().manual_seed(0))
     assert float(sent_K.std()) == pytest.approx(2.0 * 3.0 / 4, rel=0.03)
     plain_K = torch.zeros(2)
-    assert chain(Reduce()).veil(plain_K, 4, torch.Generator()) is plain_K
+    assert chain(Reduce()).add_server_noise(plain_K, 4, torch.Generator()) is plain_K
 
 
 def test_members_skip_the_noise_of_a_server() -> None:
     mean = Reduce(weighted=False, transport="server")
     private = chain(Every(2), Clip(3.0), mean, Noise(2.0), Outer(1.0))
-    assert private.pieces[private.post_exchange_index :] == (Outer(1.0),)
-    assert FULL.pieces[FULL.post_exchange_index :] == (Outer(0.5, 0.9),)
+    assert private.transforms[private.post_exchange_index :] == (Outer(1.0),)
+    assert FULL.transforms[FULL.post_exchange_index :] == (Outer(0.5, 0.9),)
 
 
 def test_min_members_of_strategies() -> None:
@@ -288,17 +288,17 @@ def test_price_is_that_of_the_payload() -> None:
 
 def test_efficiency_is_the_product_over_transforms() -> None:
     strategy = chain(Every(8), Int8(), Reduce(), Outer(1.0))
-    assert strategy.keeps() == pytest.approx(Every(8).keeps() * Int8().keeps())
-    assert chain(Reduce()).keeps() == 1.0
+    assert strategy.efficiency() == pytest.approx(Every(8).efficiency() * Int8().efficiency())
+    assert chain(Reduce()).efficiency() == 1.0
 
 
 def test_nesterov_recovers_half_of_the_cost_of_many_local_steps() -> None:
     def keeps(num_steps: int) -> float:
-        return chain(Every(num_steps), Reduce(), Outer(0.7, 0.9, nesterov=True)).keeps()
+        return chain(Every(num_steps), Reduce(), Outer(0.7, 0.9, nesterov=True)).efficiency()
 
-    kept = Outer(0.7, 0.9, nesterov=True).keeps()
-    assert 1 - keeps(128) / kept == pytest.approx((1 - Every(128).keeps()) / 2)
-    assert keeps(16) == pytest.approx(Every(16).keeps() * kept)
+    kept = Outer(0.7, 0.9, nesterov=True).efficiency()
+    assert 1 - keeps(128) / kept == pytest.approx((1 - Every(128).efficiency()) / 2)
+    assert keeps(16) == pytest.approx(Every(16).efficiency() * kept)
 
 
 def test_equal_strategies_compare_equal() -> None:

@@ -60,10 +60,12 @@ def test_only_rejects_a_pattern_that_matches_nothing(method: str) -> None:
 
 
 def test_efficiency_falls_with_local_steps() -> None:
-    kept = [Every(2**k).keeps() for k in range(10)]
+    kept = [Every(2**k).efficiency() for k in range(10)]
     assert kept == sorted(kept, reverse=True)
     assert 0.6 < kept[-1] < kept[0] < 0.9
-    assert Every(8, overlap=4).keeps() < Every(8, overlap=1).keeps() < Every(8).keeps()
+    assert (
+        Every(8, overlap=4).efficiency() < Every(8, overlap=1).efficiency() < Every(8).efficiency()
+    )
 
 
 @pytest.mark.parametrize("num_steps", [0, -3, 2.0, True, "8"])

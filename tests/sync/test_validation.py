@@ -61,7 +61,7 @@ NAMED = Islands((("a",), ("b", "c")))
     ids=repr,
 )
 def test_valid_strategies_are_accepted(strategy: Strategy) -> None:
-    assert Strategy(strategy.pieces) == strategy
+    assert Strategy(strategy.transforms) == strategy
 
 
 @pytest.mark.parametrize(
@@ -283,6 +283,6 @@ def test_packets_of_another_length_are_rejected(codec: Codec, num_bytes: int) ->
 @pytest.mark.parametrize("broken", [math.nan, math.inf])
 def test_sketches_reject_non_finite_values(sketch: RandomK | PowerSGD, broken: float) -> None:
     layout, delta_N = Layout(("w",), ((4, 5),)), torch.full((20,), broken)
-    talk = sketch.talk(delta_N, 1.0, sketch.init(layout, delta_N), layout, StepContext())
+    talk = sketch.synchronize(delta_N, 1.0, sketch.init(layout, delta_N), layout, StepContext())
     with pytest.raises(TrainingError, match="finite values"):
         next(talk)

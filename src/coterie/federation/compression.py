@@ -45,7 +45,7 @@ class Compression:
             return cls(layout)
         strategy = parse(job.strategy)
         pack = strategy.pack
-        if strategy.pieces not in ((pack, Reduce()), (Reduce(),)):
+        if strategy.transforms not in ((pack, Reduce()), (Reduce(),)):
             raise StrategyError(unsupported("federation/strategy", job.strategy))
         if isinstance(pack, ErrorFeedback) and job.privacy and job.privacy.protects_guests:
             raise StrategyError(unsupported("guest-privacy/feedback", job.strategy))
@@ -147,7 +147,7 @@ class Compression:
 
         The guest's terms are then the sums, so the server can replay them without a round trip.
         """
-        steps: Any = sketch.talk(values_P, 1.0, memory, self.layout.parameters, ctx)
+        steps: Any = sketch.synchronize(values_P, 1.0, memory, self.layout.parameters, ctx)
         try:
             request = next(steps)
             while True:

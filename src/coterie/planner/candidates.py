@@ -125,7 +125,10 @@ def with_server_transport(strategy: Strategy) -> Strategy | None:
         return None
     server_exchange = replace(exchange, transport="server")
     return chain(
-        *(server_exchange if transform is exchange else transform for transform in strategy.pieces)
+        *(
+            server_exchange if transform is exchange else transform
+            for transform in strategy.transforms
+        )
     )
 
 

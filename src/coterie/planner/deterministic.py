@@ -48,7 +48,7 @@ def check_owner_strategy(job: Job, strategy: Strategy) -> None:
     """Raise StrategyError for a strategy that cannot synchronise the heads of tasks with owners."""
     if not isinstance(job.task, MultiSpec) or job.task.place == "everywhere":
         return
-    shares_some = any(isinstance(transform, Only) for transform in strategy.pieces)
+    shares_some = any(isinstance(transform, Only) for transform in strategy.transforms)
     features = {
         "asynchronous": strategy.exchange.asynchronous,
         "noise": shares_some and strategy.has_secret_noise,

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar
 
 from coterie.errors import StrategyError, TrainingError
+from coterie.former_names import with_former_arguments
 from coterie.sync.collective_ops import Collective
 from coterie.sync.exchange import (
     Exchange,
@@ -21,7 +22,6 @@ from coterie.sync.exchange import (
     TransportKind,
     sort_by_member,
 )
-from coterie.sync.former_names import accepts_former
 from coterie.sync.transforms import Memory, Transform, apply_transforms, is_count, is_number
 from coterie.types import StepContext
 
@@ -57,13 +57,12 @@ class Push(Exchange):
                 f"write for example {type(self).__name__}(max_staleness=16)"
             )
 
-    def meet(self, messages: Sequence[Message]) -> list[Tensor]:
+    def combine(self, messages: Sequence[Message]) -> list[Tensor]:
         """Each update as it is: updates that arrive together are applied one after the other."""
         sort_by_member(messages)
         return [message.payload for message in messages]
 
-    @accepts_former(mine="own_message", room="context")
-    def talk(
+    def synchronize(
         self, own_message: Message, memory: Memory, context: RoundContext
     ) -> Collective[SyncResult]:
         """Raise TrainingError: members synchronise with the server only."""
@@ -72,7 +71,7 @@ class Push(Exchange):
             "expected a server to push to, found a peer-to-peer synchronisation; write Reduce()"
         )
 
-    @accepts_former(pace="link_speed")
+    @with_former_arguments
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
         """Up and down over the member's own link; no other member waits for it."""
         return 2 * (link_speed.latency_s + payload.num_bytes / link_speed.bytes_per_s)
@@ -108,11 +107,11 @@ class Merge(Push):
                 f"{self}; write for example Merge(grace=0.5)"
             )
 
-    def meet(self, messages: Sequence[Message]) -> list[Tensor]:
+    def combine(self, messages: Sequence[Message]) -> list[Tensor]:
         """The weighted mean, once for each message."""
-        return Reduce().meet(messages)
+        return Reduce().combine(messages)
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior of applying each result a round late."""
         return LATE_RESULT_EFFICIENCY
 

@@ -13,10 +13,10 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple, cast
 
 from coterie.errors import JobError, StrategyError, TrainingError
+from coterie.former_names import TRANSPORTS, with_former_arguments, with_former_attributes
 from coterie.sync.aggregation import AggregationRule, Mean
 from coterie.sync.codecs.base import Codec, Pack, Sketch, as_bytes, from_bytes, without_feedback
 from coterie.sync.collective_ops import AllGather, AllReduce, AllToAll, Collective
-from coterie.sync.former_names import accepts_former
 from coterie.sync.transforms import Memory, Transform, is_count
 from coterie.types import BYTES_PER_VALUE, Message
 
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from coterie.world import Link
 
 TransportKind = Literal["peer-to-peer", "server"]
-TRANSPORT_OF_ROAD = {"ring": "peer-to-peer", "star": "server"}  # former names, still accepted
 MEAN = Mean()
 P2P_BANDWIDTH_SHARE = 0.9  # of the probed bandwidth; measured on three and on four slow hosts
 
@@ -91,6 +90,7 @@ class LinkSpeed(NamedTuple):
     bytes_per_s: float
 
 
+@with_former_attributes
 class Exchange(Transform, abc.ABC):
     """The one transform of a strategy that combines updates of several members.
 
@@ -108,7 +108,7 @@ class Exchange(Transform, abc.ABC):
     transport: TransportKind = "peer-to-peer"
 
     @abc.abstractmethod
-    def meet(self, messages: Sequence[Message]) -> list[Tensor]:
+    def combine(self, messages: Sequence[Message]) -> list[Tensor]:
         """The result for the sender of each message, in the order of the messages.
 
         Payloads are unpacked rows of shape (N,). The result does not depend on the order of
@@ -117,10 +117,10 @@ class Exchange(Transform, abc.ABC):
         """
 
     @abc.abstractmethod
-    def talk(
+    def synchronize(
         self, own_message: Message, memory: Memory, context: RoundContext
     ) -> Collective[SyncResult]:
-        """Synchronise by collective operations; the result equals `meet` of all messages.
+        """Synchronise by collective operations; the result equals `combine` of all messages.
 
         A member of weight zero does not contribute. Raises TrainingError if none does.
         """
@@ -157,29 +157,27 @@ class Exchange(Transform, abc.ABC):
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
         """Seconds that a synchronisation of two members or more takes at this link speed."""
 
-    def passes(self, payload: Payload, num_members: int) -> tuple[float, float]:
+    def codec_passes(self, payload: Payload, num_members: int) -> tuple[float, float]:
         """How many payloads' worth of values each member packs and unpacks."""
         return (1.0, 1.0) if num_members > 1 else (0.0, 0.0)
 
-    @accepts_former(anchor_K="global_params_K")
-    def bring(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
+    def to_payload(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
         """The payload of a member, from its update and the global parameters it started from."""
         return delta_K
 
-    @accepts_former(anchor_K="global_params_K")
-    def land(self, agreed_K: Tensor, global_params_K: Tensor) -> Tensor:
+    def to_update(self, agreed_K: Tensor, global_params_K: Tensor) -> Tensor:
         """The result as an update of the member's own global parameters."""
         return agreed_K
 
-    def shown(self, layout: Layout) -> Layout:
+    def payload_layout(self, layout: Layout) -> Layout:
         """The layout of a payload, given that of an update."""
         return layout
 
-    def waiting_for(self, num: int) -> Exchange:
+    def with_quorum(self, num: int) -> Exchange:
         """The same exchange with another quorum, if it has one."""
         return self
 
-    def least(self) -> int:
+    def required_members(self) -> int:
         """Fewest members that it is defined for."""
         return 1
 
@@ -200,7 +198,7 @@ class Reduce(Exchange):
     >>> import torch
     >>> from coterie.types import Message
     >>> rows = [Message("a", torch.tensor([3.0]), 1), Message("b", torch.tensor([0.0]), 2)]
-    >>> Reduce().meet(rows)
+    >>> Reduce().combine(rows)
     [tensor([1.]), tensor([1.])]
     """
 
@@ -227,7 +225,7 @@ class Reduce(Exchange):
         values = {
             "rule": rule if law is None else law,
             "weighted": weighted,
-            "transport": transport if road is None else TRANSPORT_OF_ROAD.get(road, road),
+            "transport": transport if road is None else TRANSPORTS.get(road, road),
             "quorum": quorum,
         }
         for name, value in values.items():
@@ -270,15 +268,15 @@ class Reduce(Exchange):
         """Whether each value of the result depends on its own column only."""
         return self.rule.coordinatewise
 
-    def waiting_for(self, num: int) -> Reduce:
+    def with_quorum(self, num: int) -> Reduce:
         """The same exchange with another quorum, if it has one.
 
-        >>> Reduce(transport="server", quorum=3).waiting_for(2), Reduce().waiting_for(2)
+        >>> Reduce(transport="server", quorum=3).with_quorum(2), Reduce().with_quorum(2)
         (Reduce(transport='server', quorum=2), Reduce())
         """
         return replace(self, quorum=num) if self.quorum else self
 
-    def least(self) -> int:
+    def required_members(self) -> int:
         """As many as the rule needs, and at least the quorum."""
         return max(self.rule.min_members, self.quorum)
 
@@ -290,15 +288,14 @@ class Reduce(Exchange):
         """The weight in the combination of a member with this many samples or this score."""
         return weight if self.weighted else float(weight > 0)
 
-    def meet(self, messages: Sequence[Message]) -> list[Tensor]:
+    def combine(self, messages: Sequence[Message]) -> list[Tensor]:
         """The combination, once for each message."""
         ordered = [m for m in sort_by_member(messages) if m.weight != 0]  # the rule checks the rest
         weight_M = [self.weigh(message.weight) for message in ordered]
         agreed_N = self.rule.combine([message.payload for message in ordered], weight_M)
         return [agreed_N] * len(messages)
 
-    @accepts_former(mine="own_message", room="context")
-    def talk(
+    def synchronize(
         self, own_message: Message, memory: Memory, context: RoundContext
     ) -> Collective[SyncResult]:
         """One all-reduce, one gathering, or parts that one member each combines."""
@@ -310,7 +307,7 @@ class Reduce(Exchange):
             return (yield from reduce_in_parts(self, own_message, memory, context))
         return (yield from reduce_by_gather(self, own_message, context))
 
-    @accepts_former(pace="link_speed")
+    @with_former_arguments
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
         """2(n−1)·L + 2(n−1)/n·S/bw as a ring or in parts; (n−1)·(L + S/bw) to gather.
 
@@ -335,15 +332,15 @@ class Reduce(Exchange):
             return 2 * hops * (latency_s + payload.part_bytes(num_members) / bytes_per_s)
         return hops * (latency_s + transfer_s)
 
-    def passes(self, payload: Payload, num_members: int) -> tuple[float, float]:
+    def codec_passes(self, payload: Payload, num_members: int) -> tuple[float, float]:
         """Members unpack every gathered packet; in parts, only their own part of each, then all.
 
         >>> packets = Payload(4_000, summable=False, divisible=True)
-        >>> Reduce().passes(packets, 2), Reduce().passes(packets, 4)
+        >>> Reduce().codec_passes(packets, 2), Reduce().codec_passes(packets, 4)
         ((1.0, 2.0), (1.25, 2.25))
         """
         if num_members <= 1 or payload.summable or self.transport == "server":
-            return super().passes(payload, num_members)
+            return super().codec_passes(payload, num_members)
         if payload.in_parts(num_members):
             return 1 + 1 / num_members, 2 + 1 / num_members
         return 1.0, float(num_members)
@@ -440,7 +437,7 @@ def reduce_by_gather(
     received_weights = {message.member: message.weight for message in messages}
     if not any(received_weights.values()):
         return checked_result(context.like_K, received_weights, None)
-    return checked_result(exchange.meet(messages)[0], received_weights, None)
+    return checked_result(exchange.combine(messages)[0], received_weights, None)
 
 
 def reduce_in_parts(
@@ -465,7 +462,7 @@ def reduce_in_parts(
     received_weights = {message.member: message.weight for message in messages}
     if not any(received_weights.values()):
         return checked_result(context.like_K, received_weights, memory)
-    packet, memory = _repack_part(exchange.meet(messages)[0], memory, context)
+    packet, memory = _repack_part(exchange.combine(messages)[0], memory, context)
     packets = yield AllGather(packet)
     return checked_result(_join_parts(packets, context), received_weights, memory)
 
@@ -491,7 +488,7 @@ def reduce_by_sketch(
         if own_message.weight > 0
         else own_message.payload.new_zeros(own_message.payload.shape)
     )
-    vector_K, memory = yield from sketch.talk(vector_K, share, memory, layout, context.ctx)
+    vector_K, memory = yield from sketch.synchronize(vector_K, share, memory, layout, context.ctx)
     return checked_result(vector_K, received_weights, memory)
 
 

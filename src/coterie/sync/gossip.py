@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from coterie import combine
 from coterie.errors import StrategyError
+from coterie.former_names import with_former_arguments
 from coterie.sync.collective_ops import Collective, SendRecv
 from coterie.sync.exchange import (
     Exchange,
@@ -24,7 +25,6 @@ from coterie.sync.exchange import (
     sort_by_member,
     split_weight,
 )
-from coterie.sync.former_names import accepts_former
 from coterie.sync.transforms import Memory, is_number
 from coterie.types import Layout, Message
 
@@ -59,7 +59,7 @@ class NeighbourExchange(Exchange):
     def mix(self, own_K: Tensor, received: Sequence[Tensor]) -> Tensor:
         """A member's result, from its own payload and the received ones."""
 
-    def meet(self, messages: Sequence[Message]) -> list[Tensor]:
+    def combine(self, messages: Sequence[Message]) -> list[Tensor]:
         """Each member's mixture in round 1."""
         return self.synchronize_round(messages, 1)
 
@@ -76,8 +76,7 @@ class NeighbourExchange(Exchange):
             mixed[member] = self.mix(rows[member], received)
         return [mixed[message.member] for message in messages]
 
-    @accepts_former(mine="own_message", room="context")
-    def talk(
+    def synchronize(
         self, own_message: Message, memory: Memory, context: RoundContext
     ) -> Collective[SyncResult]:
         """One send and receive for each peer; a peer's payload of weight zero is ignored."""
@@ -99,7 +98,7 @@ class NeighbourExchange(Exchange):
         }
         return SyncResult(self.mix(own_message.payload, received), counted_weights, memory)
 
-    @accepts_former(pace="link_speed")
+    @with_former_arguments
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
         """Latency and transfer time for each peer."""
         send_recv_s = link_speed.latency_s + payload.num_bytes / link_speed.bytes_per_s
@@ -115,7 +114,7 @@ class Gossip(NeighbourExchange):
 
     >>> import torch
     >>> rows = [Message(name, torch.tensor([float(i)]), 1) for i, name in enumerate("abcd")]
-    >>> [float(row) for row in Gossip("exponential").meet(rows)]
+    >>> [float(row) for row in Gossip("exponential").combine(rows)]
     [1.5, 0.5, 1.5, 2.5]
     """
 
@@ -142,13 +141,11 @@ class Gossip(NeighbourExchange):
         """The plain mean of all parameters."""
         return combine.mean([own_K, *received], [1.0] * (1 + len(received)))
 
-    @accepts_former(anchor_K="global_params_K")
-    def bring(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
+    def to_payload(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
         """The member's local parameters, since updates of different parameters have no mean."""
         return global_params_K - delta_K
 
-    @accepts_former(anchor_K="global_params_K")
-    def land(self, agreed_K: Tensor, global_params_K: Tensor) -> Tensor:
+    def to_update(self, agreed_K: Tensor, global_params_K: Tensor) -> Tensor:
         """The update that leads from the member's last synchronised parameters to the mixture."""
         return global_params_K - agreed_K
 
@@ -183,14 +180,13 @@ class Pairs(NeighbourExchange):
         """One other."""
         return (1,) if num_members > 1 else ()
 
-    @accepts_former(anchor_K="global_params_K")
-    def bring(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
+    def to_payload(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
         """The update, followed by the parameters that it started from."""
         both = delta_K.new_empty(2 * delta_K.numel())
         both[: delta_K.numel()], both[delta_K.numel() :] = delta_K, global_params_K
         return both
 
-    def shown(self, layout: Layout) -> Layout:
+    def payload_layout(self, layout: Layout) -> Layout:
         """Twice as many values."""
         return Layout((*layout.names, *(f"global.{n}" for n in layout.names)), 2 * layout.shapes)
 

@@ -1,6 +1,6 @@
 """Synchronises a large model with few copies of it: slice by slice, and in place.
 
-The results are those of `Strategy.talk` and `Strategy.land`.
+The results are those of `Strategy.synchronize` and `Strategy.apply`.
 Legend of shape suffixes: N values of the vector, S those of a slice.
 """
 
@@ -59,29 +59,29 @@ def confirms_results(strategy: Strategy, layout: Layout) -> bool:
     return exchange.transport == "peer-to-peer" and exchange.has_consensus and not strategy.overlap
 
 
-def talk(
+def synchronize(
     strategy: Strategy, own_message: Message, memory: Memories, context: RoundContext
 ) -> Collective[tuple[SyncResult, Memories]]:
-    """`Strategy.talk` where `reduces_whole` holds; the values of `context.like_K` are not read.
+    """Run `Strategy.synchronize` slice by slice, where `reduces_whole` holds.
 
     >>> import torch
     >>> from coterie.sync import recipes
     >>> from coterie.types import Message, StepContext
     >>> own = Message("a", torch.ones(2), 1.0)
     >>> context = RoundContext("a", ("a", "b"), {"a": 1, "b": 1}, own.payload, None, StepContext())
-    >>> next(talk(recipes.all_reduce(), own, (None,), context))
+    >>> next(synchronize(recipes.all_reduce(), own, (None,), context))
     AllReduce(vector_N=tensor([0.5000, 0.5000, 1.0000, 0.0000]), among=())
     """
     exchange, codec, index = strategy.exchange, strategy.codec, strategy.exchange_index
     payload, size = own_message.payload, context.like_K.numel()
     if codec is None and exchange.linear:  # one sum, in the memory of its result
-        result = yield from exchange.talk(own_message, memory[index], context)
+        result = yield from exchange.synchronize(own_message, memory[index], context)
         return result, memory
     agreed_N, residual_N = context.like_K.new_empty(size), cast("Tensor | None", memory[index])
     next_residual_N: Tensor | None = None  # the old one is needed again if the round is aborted
     weights: Mapping[str, float] = {}
     for where in slices(size, codec.block if codec else 1):
-        part = yield from exchange.talk(
+        part = yield from exchange.synchronize(
             replace(
                 own_message, payload=codec.part(payload, size, where) if codec else payload[where]
             ),
@@ -98,15 +98,15 @@ def talk(
     return SyncResult(agreed_N, weights, next_residual_N), next_memory
 
 
-def lands_in_place(strategy: Strategy, layout: Layout) -> bool:
+def applies_in_place(strategy: Strategy, layout: Layout) -> bool:
     """Whether a result changes large global parameters by an outer SGD, and by nothing else.
 
     >>> from coterie.sync import recipes
     >>> from coterie.types import Layout
-    >>> lands_in_place(recipes.diloco(8), Layout(("w",), ((10_000_000,),)))
+    >>> applies_in_place(recipes.diloco(8), Layout(("w",), ((10_000_000,),)))
     True
     """
-    following = strategy.pieces[strategy.exchange_index + 1 :]
+    following = strategy.transforms[strategy.exchange_index + 1 :]
     return (
         is_large(layout.size)
         and strategy.has_local_steps
@@ -117,24 +117,24 @@ def lands_in_place(strategy: Strategy, layout: Layout) -> bool:
     )
 
 
-def land_in_place(
+def apply_in_place(
     strategy: Strategy,
     agreed_N: Tensor,
     global_params_N: Tensor,
     memory: Memories,
     ctx: StepContext,
 ) -> None:
-    """Write the next global parameters and momentum over the present ones, where `lands_in_place`.
+    """Overwrite the global parameters and the momentum, where `applies_in_place` holds.
 
     >>> import torch
     >>> from coterie.sync import recipes
     >>> from coterie.types import StepContext
     >>> params_N = torch.ones(2)
-    >>> land_in_place(recipes.local_sgd(8), torch.eye(2)[0], params_N, (None,), StepContext())
+    >>> apply_in_place(recipes.local_sgd(8), torch.eye(2)[0], params_N, (None,), StepContext())
     >>> params_N
     tensor([0., 1.])
     """
-    outer, momentum_N = strategy.pieces[-1], cast("Tensor | None", memory[-1])
+    outer, momentum_N = strategy.transforms[-1], cast("Tensor | None", memory[-1])
     for where in split_range(agreed_N.numel(), SUM_BLOCK_COLUMNS):
         momentum_S = None if momentum_N is None else momentum_N[where]
         step_S, next_momentum_S = outer.update(agreed_N[where], momentum_S, ctx)

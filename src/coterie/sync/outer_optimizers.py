@@ -82,7 +82,7 @@ class Outer(OuterOptimizer):
         """lr·norm / (1 − momentum), a geometric series."""
         return None if norm is None else self.lr * norm / (1 - self.momentum)
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: 0.9 with a momentum above 0.5, else 1.
 
         In runs of 150 to 300 steps, with 16 and 32 local steps, DiLoCo's 0.9 took 1.0 to 1.2 times
@@ -90,7 +90,7 @@ class Outer(OuterOptimizer):
         """
         return 1.0 if self.momentum <= LOW_MOMENTUM else HIGH_MOMENTUM_EFFICIENCY
 
-    def regains(self, num_steps: int) -> float:
+    def recovered_fraction(self, num_steps: int) -> float:
         """Prior: Nesterov recovers half of the cost of more than 64 local steps.
 
         DiLoCo claims the quality of synchronous training at hundreds of steps (Douillard et al.
@@ -247,6 +247,6 @@ class DelayedNesterov(OuterOptimizer):
             return None
         return self.lr * norm * (1 / self.every + self.momentum / (1 - self.momentum))
 
-    def regains(self, num_steps: int) -> float:
+    def recovered_fraction(self, num_steps: int) -> float:
         """As `Outer` with Nesterov: per update the paper finds no difference."""
         return 0.5 if self.momentum and num_steps > MANY_LOCAL_STEPS else 0.0

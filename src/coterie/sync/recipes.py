@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+import coterie.former_names as former_names
 from coterie.sync.aggregation import CentredClip, Kin, Krum, Mean, Median, MultiKrum, TrimmedMean
 from coterie.sync.async_server import Merge, Push
 from coterie.sync.codecs import (
@@ -169,7 +170,7 @@ def streaming_diloco(h: int, fragments: int = 4, overlap: int = 1) -> Strategy:
 def decoupled_diloco(h: int, fragments: int = 4, quorum: int = 1) -> Strategy:
     """A server merges fragments while members train on (Douillard et al. 2026, Decoupled DiLoCo).
 
-    >>> decoupled_diloco(32, quorum=2).pieces[:3]
+    >>> decoupled_diloco(32, quorum=2).transforms[:3]
     (DyLU(32, fragments=4), ErrorFeedback(E3M0()), Merge(quorum=2))
     """
     outer = Outer(0.7, 0.5, nesterov=True)
@@ -350,16 +351,11 @@ _RECIPES: tuple[Callable[..., Strategy], ...] = (
     pipeline,
     dp_fedavg,
 )
-_FORMER_NAMES: Mapping[str, Callable[..., Strategy]] = {  # of the first release; still accepted
-    "kin": affinity_mean,
-    "private": dp_fedavg,
-    "robust": trimmed_mean,
-    "tiers": hierarchical,
-}
 RECIPE_NAMES = tuple(recipe.__name__.replace("_", "-") for recipe in _RECIPES)
+_BY_NAME = dict(zip(RECIPE_NAMES, _RECIPES, strict=True))
 RECIPES: Mapping[str, Callable[..., Strategy]] = {
-    **dict(zip(RECIPE_NAMES, _RECIPES, strict=True)),
-    **_FORMER_NAMES,
+    **_BY_NAME,
+    **{former: _BY_NAME[name] for former, name in former_names.RECIPES.items()},
 }
 _AGGREGATION_RULES = (Mean, Median, TrimmedMean, Krum, MultiKrum, CentredClip, Kin)
 _CODECS = (Fp16, Bf16, Int8, Int4, E3M0, Stochastic, Sign, TopK, ChunkTopK, RandomK, PowerSGD)

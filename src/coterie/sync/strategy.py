@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, TypeVar, cast
 
 import coterie.sync.fragments as fragments
 import coterie.sync.validation as validation
+from coterie.former_names import with_former_attributes
 from coterie.sync.codecs import Codec, ErrorFeedback, Pack, Sketch
 from coterie.sync.codecs.base import without_feedback
 from coterie.sync.collective_ops import Collective
@@ -24,7 +25,6 @@ from coterie.sync.exchange import (
     SyncResult,
     reduce_by_sketch,
 )
-from coterie.sync.former_names import accepts_former
 from coterie.sync.groups import WorkerGrouping
 from coterie.sync.outer_optimizers import OuterOptimizer
 from coterie.sync.privacy import Noise
@@ -51,7 +51,7 @@ Memories = tuple[Memory, ...]  # one for each transform; with fragments, a tuple
 
 @dataclass(frozen=True)
 class LocalContribution:
-    """A member's part in a round, as `Strategy.land` needs it."""
+    """A member's part in a round, as `Strategy.apply` needs it."""
 
     local_update_N: Tensor  # its gradient, or global − local parameters
     global_params_N: Tensor  # those that it started from; unused for a gradient
@@ -59,6 +59,7 @@ class LocalContribution:
     is_counted: bool = True  # whether it contributed to the result
 
 
+@with_former_attributes
 @dataclass(frozen=True, repr=False)
 class Strategy:
     """A chain of transforms, from a member's update to the change of the global parameters.
@@ -72,13 +73,13 @@ class Strategy:
     8
     """
 
-    pieces: tuple[Transform, ...]
+    transforms: tuple[Transform, ...]
 
     def __post_init__(self) -> None:
-        validation.check(self.pieces)
+        validation.check(self.transforms)
 
     def __repr__(self) -> str:
-        return validation.format_chain(self.pieces)
+        return validation.format_chain(self.transforms)
 
     # -- transforms -------------------------------------------------------------------------------
 
@@ -128,17 +129,19 @@ class Strategy:
     def min_members(self) -> int:
         """Fewest members that the strategy is defined for."""
         grouping = self.worker_grouping
-        return max(self.exchange.least(), grouping.min_members if grouping else 1)
+        return max(self.exchange.required_members(), grouping.min_members if grouping else 1)
 
     @property
     def exchange(self) -> Exchange:
         """The transform that combines the updates of several members."""
-        return cast("Exchange", self.pieces[self.exchange_index])
+        return cast("Exchange", self.transforms[self.exchange_index])
 
     @property
     def exchange_index(self) -> int:
-        """The position of the exchange in `pieces`."""
-        return next(i for i, transform in enumerate(self.pieces) if isinstance(transform, Exchange))
+        """The position of the exchange in `transforms`."""
+        return next(
+            i for i, transform in enumerate(self.transforms) if isinstance(transform, Exchange)
+        )
 
     @property
     def post_exchange_index(self) -> int:
@@ -170,7 +173,7 @@ class Strategy:
     @property
     def noise(self) -> Noise | None:
         """The noise that a server adds to the result before it sends it."""
-        following = self.pieces[self.exchange_index + 1 : self.exchange_index + 2]
+        following = self.transforms[self.exchange_index + 1 : self.exchange_index + 2]
         return next((transform for transform in following if isinstance(transform, Noise)), None)
 
     @property
@@ -183,7 +186,7 @@ class Strategy:
         """Whether gradients are averaged unchanged, which can start during the backward pass."""
         exchange = self.exchange
         return (
-            not self.pieces[: self.exchange_index]
+            not self.transforms[: self.exchange_index]
             and exchange.transport == "peer-to-peer"
             and exchange.linear
             and exchange.has_consensus
@@ -193,10 +196,12 @@ class Strategy:
     @property
     def keeps_gradients_on_device(self) -> bool:
         """Whether gradients are only averaged, for which they need not pass through main memory."""
-        return self.is_plain_average and len(self.pieces) == 1
+        return self.is_plain_average and len(self.transforms) == 1
 
     def _first_of(self, kind: type[P]) -> P | None:
-        return next((transform for transform in self.pieces if isinstance(transform, kind)), None)
+        return next(
+            (transform for transform in self.transforms if isinstance(transform, kind)), None
+        )
 
     # -- what is sent, and its cost ---------------------------------------------------------------
 
@@ -211,7 +216,7 @@ class Strategy:
 
     def narrowed(self, layout: Layout) -> Layout:
         """The shared part of a layout; all of it without `Only`."""
-        for transform in self.pieces:
+        for transform in self.transforms:
             layout = transform.narrow(layout)
         return layout
 
@@ -235,7 +240,7 @@ class Strategy:
         )
 
     def _payload_bytes(self, part: Layout) -> int:
-        payload_layout = self.exchange.shown(self.narrowed(part))
+        payload_layout = self.exchange.payload_layout(self.narrowed(part))
         if self.pack is None:
             return BYTES_PER_VALUE * payload_layout.size
         return self.pack.num_bytes(payload_layout)
@@ -244,13 +249,13 @@ class Strategy:
         """Predicted seconds of a synchronisation; JobError when a member has no link."""
         return self.exchange.price(self.payload(layout), num_members, links)
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior of the progress per sample relative to plain synchronous steps, in (0, 1].
 
         For three members of equal share; for others see `efficiency_prior`.
 
         >>> from coterie.sync.recipes import diloco, local_sgd
-        >>> local_sgd(128).keeps() < diloco(128).keeps() < 1
+        >>> local_sgd(128).efficiency() < diloco(128).efficiency() < 1
         True
         """
         return self.efficiency_prior.efficiency()
@@ -258,26 +263,30 @@ class Strategy:
     @property
     def efficiency_prior(self) -> EfficiencyPrior:
         """The product over all transforms; the outer optimizer recovers a part of the cost."""
-        recovered_share = max(transform.regains(self.steps_per_sync) for transform in self.pieces)
+        recovered_share = max(
+            transform.recovered_fraction(self.steps_per_sync) for transform in self.transforms
+        )
         other_efficiency = math.prod(
-            transform.keeps() for transform in self.pieces if not isinstance(transform, Every)
+            transform.efficiency()
+            for transform in self.transforms
+            if not isinstance(transform, Every)
         )
         if self.local_steps is None:
             return EfficiencyPrior(0.0, recovered_share, other_efficiency)
         return EfficiencyPrior(
             self.local_steps.progress_cost,
             recovered_share,
-            other_efficiency * self.local_steps.lands(),
+            other_efficiency * self.local_steps.overlap_efficiency(),
         )
 
     # -- a round -----------------------------------------------------------------------------------
 
-    def waiting_for(self, num: int) -> Strategy:
+    def with_quorum(self, num: int) -> Strategy:
         """The same strategy with another quorum, if it has one."""
         return chain(
             *(
-                transform.waiting_for(num) if isinstance(transform, Exchange) else transform
-                for transform in self.pieces
+                transform.with_quorum(num) if isinstance(transform, Exchange) else transform
+                for transform in self.transforms
             )
         )
 
@@ -291,8 +300,7 @@ class Strategy:
         memories = tuple(self._init_part(part, like) for part in parts)
         return memories if self.num_fragments > 1 else memories[0]
 
-    @accepts_former(anchor_N="global_params_N")
-    def prepare(
+    def encode(
         self,
         delta_N: Tensor,
         global_params_N: Tensor,
@@ -307,9 +315,9 @@ class Strategy:
         """
         if self.exchange.merges_fragments:
             return delta_N, memory
-        return self.prepare_part(delta_N, global_params_N, memory, layout, ctx)
+        return self.encode_fragment(delta_N, global_params_N, memory, layout, ctx)
 
-    def prepare_part(
+    def encode_fragment(
         self,
         delta_N: Tensor,
         global_params_N: Tensor,
@@ -321,20 +329,21 @@ class Strategy:
         part_memory, stop = self._part_memory(memory, ctx), self.exchange_index
         update_K = fragments.take(delta_N, layout, self.part(layout, ctx.round))
         payload, next_memory = apply_transforms(
-            self.pieces[:stop], update_K, part_memory[:stop], ctx
+            self.transforms[:stop], update_K, part_memory[:stop], ctx
         )
         if self.pack is None:
-            payload = self.exchange.bring(payload, self._take_shared(global_params_N, layout, ctx))
+            payload = self.exchange.to_payload(
+                payload, self._take_shared(global_params_N, layout, ctx)
+            )
         return payload, self._with_part_memory((*next_memory, *part_memory[stop:]), memory, ctx)
 
-    @accepts_former(mine="own_message", room="context")
-    def talk(
+    def synchronize(
         self, own_message: Message, memory: Memories, context: RoundContext, layout: Layout
     ) -> Collective[tuple[SyncResult, Memories]]:
         """Synchronise: the result, and the memory if the round counts."""
         part_memory, index = self._part_memory(memory, context.ctx), self.exchange_index
         if self.sketch is None:
-            result = yield from self.exchange.talk(own_message, part_memory[index], context)
+            result = yield from self.exchange.synchronize(own_message, part_memory[index], context)
             return result, self._with_transform_memory(result.memory, index, memory, context.ctx)
         pack_memory, has_feedback = part_memory[index - 1], isinstance(self.pack, ErrorFeedback)
         residual, sketch_memory = (
@@ -348,8 +357,7 @@ class Strategy:
         pack_memory = (residual, result.memory) if has_feedback else result.memory
         return result, self._with_transform_memory(pack_memory, index - 1, memory, context.ctx)
 
-    @accepts_former(me="own_name")
-    def room(
+    def round_context(
         self,
         own_name: str,
         members: tuple[str, ...],
@@ -359,16 +367,15 @@ class Strategy:
         ctx: StepContext,
     ) -> RoundContext:
         """The context of a round; `like_N` is any vector of the layout."""
-        payload_layout = self.exchange.shown(self.shared(layout, ctx.round))
+        payload_layout = self.exchange.payload_layout(self.shared(layout, ctx.round))
         like_K = like_N.new_zeros(payload_layout.size)
         return RoundContext(own_name, members, weights, like_K, self.pack, ctx)
 
-    def open(self, payload: Tensor, like_K: Tensor, ctx: StepContext) -> Tensor:
+    def decode(self, payload: Tensor, like_K: Tensor, ctx: StepContext) -> Tensor:
         """The row of shape (K,) in a payload, of the dtype and on the device of `like_K`."""
         return self.codec.decode(payload, like_K, ctx) if self.codec else payload
 
-    @accepts_former(mine="contribution")
-    def land(
+    def apply(
         self,
         agreed_K: Tensor,
         contribution: LocalContribution,
@@ -383,13 +390,15 @@ class Strategy:
         part_memory, part = self._part_memory(memory, ctx), self.part(layout, ctx.round)
         if contribution.is_counted and self.sketch and isinstance(self.pack, ErrorFeedback):
             index = self.exchange_index - 1
-            pack_memory = self.pack.settle(contribution.payload, agreed_K, part_memory[index])
+            pack_memory = self.pack.update_residual(
+                contribution.payload, agreed_K, part_memory[index]
+            )
             part_memory = (*part_memory[:index], pack_memory, *part_memory[index + 1 :])
         global_params_K = self._take_shared(contribution.global_params_N, layout, ctx)
         start = self.post_exchange_index
         update_K, next_memory = apply_transforms(
-            self.pieces[start:],
-            self.exchange.land(agreed_K, global_params_K),
+            self.transforms[start:],
+            self.exchange.to_update(agreed_K, global_params_K),
             part_memory[start:],
             ctx,
         )
@@ -397,14 +406,14 @@ class Strategy:
         update_F = fragments.put(local_update_F, update_K, part, self.narrowed(part))
         return update_F, self._with_part_memory((*part_memory[:start], *next_memory), memory, ctx)
 
-    def veil(self, agreed_K: Tensor, num_members: int, generator: Generator) -> Tensor:
+    def add_server_noise(self, agreed_K: Tensor, num_members: int, generator: Generator) -> Tensor:
         """The mean over `num_members` as a server sends it: with noise, if the strategy has any."""
         if self.noise is None:
             return agreed_K
-        norm = output_norm_bound(self.pieces[: self.exchange_index])
+        norm = output_norm_bound(self.transforms[: self.exchange_index])
         return self.noise.add_noise(agreed_K, self.noise.noise_std(norm, num_members), generator)
 
-    def unheard(self, before: Memories, after: Memories, ctx: StepContext) -> Memories:
+    def memory_if_uncounted(self, before: Memories, after: Memories, ctx: StepContext) -> Memories:
         """The memory of a member that did not contribute to the result.
 
         Up to the exchange that from before the round, because its update is still unsent. From the
@@ -414,7 +423,7 @@ class Strategy:
         index = self.exchange_index
         return self._with_part_memory((*memory_before[:index], *memory_after[index:]), before, ctx)
 
-    def inherit(self, memory: Memories, layout: Layout, like: Tensor) -> Memories:
+    def inherit_memory(self, memory: Memories, layout: Layout, like: Tensor) -> Memories:
         """The memory of a new member, given that of another.
 
         It copies what follows the exchange, which is equal on all members. What stands before it,
@@ -432,9 +441,9 @@ class Strategy:
 
     def _init_part(self, layout: Layout, like: Tensor) -> Memories:
         memory = []
-        for index, transform in enumerate(self.pieces):
+        for index, transform in enumerate(self.transforms):
             if isinstance(transform, Noise) and index < self.exchange_index:
-                norm = output_norm_bound(self.pieces[:index])
+                norm = output_norm_bound(self.transforms[:index])
                 memory.append(transform.initial_memory(norm, like, of_mean=False))
             else:
                 memory.append(transform.init(layout, like))

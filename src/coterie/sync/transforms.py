@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, fields
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeAlias, cast
 
 from coterie.errors import StrategyError
+from coterie.former_names import with_former_attributes
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -27,6 +28,7 @@ LOCAL_STEPS_COST, COST_PER_DOUBLING = 0.15, 0.02  # priors; see Every.progress_c
 LONG_INTERVAL_COST, FLAT_DOUBLINGS, OVERLAP_COST = 0.05, 5, 0.6
 
 
+@with_former_attributes
 @dataclass(frozen=True, repr=False)
 class Transform:
     """One part of a strategy: a function from a vector and a memory to a vector and a memory.
@@ -57,11 +59,11 @@ class Transform:
         """The layout of the result, given that of the input."""
         return layout
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior of the progress per sample relative to plain synchronous steps, in (0, 1]."""
         return 1.0
 
-    def regains(self, num_steps: int) -> float:
+    def recovered_fraction(self, num_steps: int) -> float:
         """Prior of the share of the progress lost by local steps that this recovers, in [0, 1]."""
         return 0.0
 
@@ -152,6 +154,7 @@ class EfficiencyPrior:
         )
 
 
+@with_former_attributes
 @dataclass(frozen=True, repr=False)
 class Every(LocalTransform):
     """Take `num_steps` optimizer steps alone; the update is then `global − local` parameters.
@@ -162,7 +165,7 @@ class Every(LocalTransform):
     synchronisation. Its result is then mixed with their local parameters: `mix` of the local ones,
     the rest of the result (Douillard et al. 2025, Streaming DiLoCo).
 
-    >>> Every(100).keeps() < Every(10).keeps() < Every(1).keeps()
+    >>> Every(100).efficiency() < Every(10).efficiency() < Every(1).efficiency()
     True
     >>> Every(100, fragments=4, overlap=5).steps_per_sync
     25
@@ -201,12 +204,12 @@ class Every(LocalTransform):
         """Optimizer steps between two synchronisations."""
         return self.num_steps // self.fragments
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior for three members: 1 / (1 + cost) / (1 + 0.6·overlap/h).
 
         No outer optimizer recovers what a late result costs.
         """
-        return self.lands() / (1 + self.progress_cost)
+        return self.overlap_efficiency() / (1 + self.progress_cost)
 
     @property
     def progress_cost(self) -> float:
@@ -221,7 +224,7 @@ class Every(LocalTransform):
         long_interval_cost = LONG_INTERVAL_COST * max(0.0, doublings - FLAT_DOUBLINGS)
         return LOCAL_STEPS_COST + COST_PER_DOUBLING * doublings + long_interval_cost
 
-    def lands(self) -> float:
+    def overlap_efficiency(self) -> float:
         """Efficiency of applying a result `overlap` steps late."""
         return 1 / (1 + OVERLAP_COST * self.overlap / self.num_steps)
 

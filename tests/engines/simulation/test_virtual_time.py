@@ -283,7 +283,7 @@ def test_each_sample_is_learned_once_whatever_fails(
     faults = [] if coordinator is None else [Fault("", *coordinator, "coordinator")]
     faults += [] if server is None else [Fault(SERVER, *server)]
     of_c = (
-        [] if parse(strategy).waiting_for(1).min_members > 1 else of_c
+        [] if parse(strategy).with_quorum(1).min_members > 1 else of_c
     )  # two are to be left for that
     for member, waits in (("b", of_b), ("c", of_c)):
         now_s = 1.3

@@ -107,7 +107,7 @@ def test_predictions_follow_the_formulas():
         1 / (0.8**2 + 0.2**2)
     )  # as by 1.5 members of equal share
     assert option.efficiency == pytest.approx(kept * math.exp(-PRIOR_UNCERTAINTY * (1 - kept)))
-    assert strategy.keeps() < kept < 1
+    assert strategy.efficiency() < kept < 1
     assert option.survival == pytest.approx(math.exp(-3e-3 * option.round_s), rel=1e-12)
     assert option.goodput_per_s == pytest.approx(
         10_000 / epoch_s * option.efficiency * option.survival, rel=1e-12

@@ -207,7 +207,7 @@ def test_unknown_norm_has_no_bound(codec: Codec) -> None:
 
 @every_codec
 def test_efficiency_is_a_share(codec: Codec) -> None:
-    assert 0 < codec.keeps() <= 1
+    assert 0 < codec.efficiency() <= 1
 
 
 @every_codec
@@ -355,7 +355,7 @@ def test_error_feedback_has_no_bound() -> None:
 def test_error_feedback_has_the_bytes_and_efficiency_of_its_codec() -> None:
     transform = ErrorFeedback(Fp16())
     assert transform.num_bytes(Layout(("w",), ((10,),))) == 20
-    assert transform.keeps() == Fp16().keeps()
+    assert transform.efficiency() == Fp16().efficiency()
 
 
 @pytest.mark.parametrize("codec", [ErrorFeedback(Int8()), "Int8()", None])

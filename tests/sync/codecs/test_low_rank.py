@@ -45,7 +45,7 @@ def run_round(
 ) -> tuple[Tensor, Memory, list[int]]:
     """Run all members in step: the result, the memory, and the sizes of the all-reduces."""
     collectives = [
-        transform.talk(row, share, memory, layout, StepContext())
+        transform.synchronize(row, share, memory, layout, StepContext())
         for row, share, memory in zip(rows, SHARES, memories, strict=True)
     ]
     requests, sizes = [next(collective) for collective in collectives], []
@@ -204,7 +204,7 @@ def test_the_mean_residual_is_what_the_result_lacks() -> None:
         sketches = [memory[1] for memory in memories if isinstance(memory, tuple)]
         agreed_N, after, _ = run_round(inner, wanted, sketches, MIXED)
         memories = [
-            transform.settle(w, agreed_N, (m[0], after))
+            transform.update_residual(w, agreed_N, (m[0], after))
             for w, m in zip(wanted, memories, strict=True)
             if isinstance(m, tuple)
         ]
@@ -221,7 +221,7 @@ def test_a_non_finite_update_is_rejected_before_any_all_reduce(broken: float) ->
     delta_N = random(MATRIX, 0)
     delta_N[7] = broken
     transform = PowerSGD(2)
-    collective = transform.talk(
+    collective = transform.synchronize(
         delta_N, 1.0, transform.init(MATRIX, delta_N), MATRIX, StepContext()
     )
     with pytest.raises(TrainingError, match="expected finite values"):
@@ -231,7 +231,7 @@ def test_a_non_finite_update_is_rejected_before_any_all_reduce(broken: float) ->
 @pytest.mark.parametrize("num_good", [0, 1])
 def test_a_non_finite_sum_is_rejected(num_good: int) -> None:
     delta_N, transform = random(MATRIX, 0), PowerSGD(2)
-    collective = transform.talk(
+    collective = transform.synchronize(
         delta_N, 1.0, transform.init(MATRIX, delta_N), MATRIX, StepContext()
     )
     request = next(collective)
@@ -285,4 +285,4 @@ def test_invalid_rank_is_rejected(rank: object) -> None:
 
 
 def test_efficiency_grows_with_the_rank() -> None:
-    assert 0 < PowerSGD(1).keeps() < PowerSGD(2).keeps() < PowerSGD(8).keeps() < 1
+    assert 0 < PowerSGD(1).efficiency() < PowerSGD(2).efficiency() < PowerSGD(8).efficiency() < 1

@@ -226,7 +226,7 @@ def agree(transform: RandomK, rows: list[Tensor], shares: list[float], ctx: Step
     """The result of all members, in memory, by one `AllReduce`."""
     layout = Layout(("w",), ((len(rows[0]),),))
     collectives = [
-        transform.talk(row, share, None, layout, ctx)
+        transform.synchronize(row, share, None, layout, ctx)
         for row, share in zip(rows, shares, strict=True)
     ]
     requests = [next(collective) for collective in collectives]
@@ -292,13 +292,15 @@ def test_random_k_with_feedback_loses_nothing_on_the_mean() -> None:
     for round_ in range(20):
         wanted = [transform.update(row, m, CTX)[0] for row, m in zip(first, memories, strict=True)]
         agreed_N = agree(RandomK(0.2), wanted, [0.5, 0.5], StepContext(round=round_))
-        memories = [transform.settle(w, agreed_N, m) for w, m in zip(wanted, memories, strict=True)]
+        memories = [
+            transform.update_residual(w, agreed_N, m) for w, m in zip(wanted, memories, strict=True)
+        ]
         mean_N = torch.stack([memory[0] for memory in memories]).mean(0)
         torch.testing.assert_close(mean_N + agreed_N, torch.stack(wanted).mean(0))
 
 
 def test_random_k_rejects_a_non_finite_update_before_any_all_reduce() -> None:
-    collective = RandomK(0.1).talk(
+    collective = RandomK(0.1).synchronize(
         torch.tensor([1.0] * 50 + [math.nan]), 1.0, None, Layout(("w",), ((51,),)), CTX
     )
     with pytest.raises(TrainingError, match="NaN"):
@@ -320,7 +322,7 @@ def test_invalid_chunks_are_rejected(args: tuple[int, int]) -> None:
 
 @pytest.mark.parametrize("transform", [TopK(), TopK(1e-6), ChunkTopK(), RandomK(), RandomK(1e-6)])
 def test_efficiency_is_a_share(transform: TopK | ChunkTopK | RandomK) -> None:
-    assert 0 < transform.keeps() < 1
+    assert 0 < transform.efficiency() < 1
 
 
 def test_sparse_packets_are_not_divisible() -> None:

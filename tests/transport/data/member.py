@@ -43,9 +43,9 @@ def agree(group: PeerToPeerTransport, me: str, expression: str, folder: Path) ->
     weights = dict(zip(NAMES, given["weight_M"].tolist(), strict=True))
     layout = Layout(("w",), (tuple(row_N.shape),))
     memory = strategy.init(layout, row_N)
-    payload, memory = strategy.prepare(row_N, row_N, memory, layout, ctx)
-    context = strategy.room(me, NAMES, weights, row_N, layout, ctx)
-    protocol = strategy.talk(Message(me, payload, weights[me]), memory, context, layout)
+    payload, memory = strategy.encode(row_N, row_N, memory, layout, ctx)
+    context = strategy.round_context(me, NAMES, weights, row_N, layout, ctx)
+    protocol = strategy.synchronize(Message(me, payload, weights[me]), memory, context, layout)
     answer: Any = None
     while True:
         try:

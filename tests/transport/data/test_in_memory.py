@@ -99,9 +99,9 @@ def run_strategy(strategy: Strategy) -> dict[str, Tensor]:
     layout, ctx, protocols = Layout(("w",), ((50,),)), StepContext(round=1), {}
     memory = strategy.init(layout, ROWS_MN[0])
     for name, row_N in ROWS.items():
-        payload, _ = strategy.prepare(row_N, row_N, memory, layout, ctx)
-        context = strategy.room(name, NAMES, WEIGHTS, row_N, layout, ctx)
-        protocols[name] = strategy.talk(
+        payload, _ = strategy.encode(row_N, row_N, memory, layout, ctx)
+        context = strategy.round_context(name, NAMES, WEIGHTS, row_N, layout, ctx)
+        protocols[name] = strategy.synchronize(
             Message(name, payload, WEIGHTS[name]), memory, context, layout
         )
     transport, operations, outcome = (
@@ -131,9 +131,9 @@ def test_a_collective_protocol_equals_its_aggregation_rule(
     """Exactly where nothing is compressed twice."""
     strategy, layout, ctx = chain(*packs, rule), Layout(("w",), ((50,),)), StepContext(round=1)
     memory = strategy.init(layout, ROWS_MN[0])
-    packets = {n: strategy.prepare(r, r, memory, layout, ctx)[0] for n, r in ROWS.items()}
-    rows = {name: strategy.open(packets[name], ROWS[name], ctx) for name in NAMES}
-    expected_N, *_ = rule.meet([Message(n, rows[n], WEIGHTS[n]) for n in NAMES])
+    packets = {n: strategy.encode(r, r, memory, layout, ctx)[0] for n, r in ROWS.items()}
+    rows = {name: strategy.decode(packets[name], ROWS[name], ctx) for name in NAMES}
+    expected_N, *_ = rule.combine([Message(n, rows[n], WEIGHTS[n]) for n in NAMES])
     found = run_strategy(strategy)
     assert same(found, dict.fromkeys(NAMES, found["ann"]))
     loss = 2 * ROWS_MN.abs().max().item() / 127 if packs else 1e-14

@@ -414,10 +414,10 @@ def expected_result(expression: str, rows_MN: torch.Tensor, weight_M: torch.Tens
     strategy, ctx = parse(expression), StepContext(round=1)
     layout = Layout(("w",), (tuple(rows_MN[0].shape),))
     memory = strategy.init(layout, rows_MN[0])
-    payloads = [strategy.prepare(r, r, memory, layout, ctx)[0] for r in rows_MN]
-    rows = [strategy.open(payload, rows_MN[0], ctx) for payload in payloads]
+    payloads = [strategy.encode(r, r, memory, layout, ctx)[0] for r in rows_MN]
+    rows = [strategy.decode(payload, rows_MN[0], ctx) for payload in payloads]
     met = zip(NAMES, rows, weight_M.tolist(), strict=True)
-    return strategy.exchange.meet([Message(*each) for each in met if each[2]])[0]
+    return strategy.exchange.combine([Message(*each) for each in met if each[2]])[0]
 
 
 @pytest.mark.processes

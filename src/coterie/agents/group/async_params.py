@@ -142,7 +142,7 @@ class AsyncParams:
         ctx = StepContext(round=round_number, num_steps=num_steps, staleness=staleness)
         start = strategy.post_exchange_index
         update_K, new_memory = apply_transforms(
-            strategy.pieces[start:], row_K, self._memory[start:], ctx
+            strategy.transforms[start:], row_K, self._memory[start:], ctx
         )
         self._memory = (*self._memory[:start], *new_memory)
         shared = strategy.shared(layout, round_number)

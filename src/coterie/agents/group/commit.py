@@ -53,8 +53,8 @@ def apply_result(
         member, contribution, member.last_result.private_P
     )
     global_params_N = update_N if member.global_params_N is None else member.global_params_N
-    if large_vectors.lands_in_place(strategy, layout):
-        large_vectors.land_in_place(strategy, agreed_K, global_params_N, memory, contribution.ctx)
+    if large_vectors.applies_in_place(strategy, layout):
+        large_vectors.apply_in_place(strategy, agreed_K, global_params_N, memory, contribution.ctx)
         member.memory = memory
         _load_global(member, global_params_N, layout)
         return
@@ -62,7 +62,7 @@ def apply_result(
     local_contribution = LocalContribution(
         update_N, global_params_N, contribution.payload, is_counted
     )
-    update_F, member.memory = strategy.land(
+    update_F, member.memory = strategy.apply(
         agreed_K, local_contribution, memory, layout, contribution.ctx
     )
     if member.global_params_N is None:

@@ -186,7 +186,7 @@ def _make_contribution(
     if member.global_params_N is not None and not skip_reason:
         torch.sub(global_params_N, update_N, out=update_N)
     ctx = member.step_context(work.round, leases)
-    payload, memory = strategy.prepare(update_N, global_params_N, member.memory, member.layout, ctx)
+    payload, memory = strategy.encode(update_N, global_params_N, member.memory, member.layout, ctx)
     weight = 0.0 if skip_reason else float(work.num_samples)
     if weight and member.learner.stated_weight is not None:  # without a target they count, too
         weight = max(MIN_WEIGHT, member.learner.stated_weight)

@@ -121,7 +121,7 @@ def queue_push(member: GroupMember, contribution: Contribution) -> None:
         for each in known.parts:
             each.unsent_weight += contribution.weight
         base_N, local_N = member.global_params(), member.learner.vector()
-        fields["payload"], member.memory = member.active_strategy.prepare_part(
+        fields["payload"], member.memory = member.active_strategy.encode_fragment(
             base_N - local_N, base_N, member.memory, layout, replace(contribution.ctx, round=turn)
         )
         local_F = fragments.take(local_N, layout, fragment.layout)
@@ -206,7 +206,7 @@ def _load_fragments(
         params_F = answer["payload"]
         if not params_F.is_floating_point():  # the change since the last answer
             ctx = StepContext(round=answer["answer"])
-            params_F = fragment.params_F + strategy.open(params_F, fragment.params_F, ctx)
+            params_F = fragment.params_F + strategy.decode(params_F, fragment.params_F, ctx)
         fragment.params_F, fragment.version = params_F, answer["version"]
         fragment.answer, fragment.verdicts = answer["answer"], answer["verdicts"]
         part = fragment.layout

@@ -53,7 +53,7 @@ class HeldFragment:
         self.params_F, self.verdicts = offer.params_F, offer.verdicts
         self.version = max(0, offer.version)
         self._strategy = strategy
-        self._outer = strategy.pieces[strategy.post_exchange_index :]
+        self._outer = strategy.transforms[strategy.post_exchange_index :]
         self._memory = tuple(transform.init(layout, self.params_F) for transform in self._outer)
         self._weights: dict[str, float] = {}  # of each member's last update
         self._member_copies: dict[str, tuple[int, Tensor]] = {}  # by the number of an answer
@@ -66,7 +66,7 @@ class HeldFragment:
         absent = set(members) - {update.member for update in updates}
         absent_weight = sum(self._weights.get(name, fmean(weights)) for name in sorted(absent))
         share = sum(weights) / (sum(weights) + absent_weight)
-        mean_F = self._strategy.exchange.meet(updates)[0]
+        mean_F = self._strategy.exchange.combine(updates)[0]
         step_F, self._memory = partial_step(self._outer, mean_F, self._memory, share)
         self.params_F = self.params_F - step_F
         self.version += 1

@@ -171,11 +171,11 @@ def _transform_mean(
     member: GroupMember, work: RoundWork, mean_N: Tensor, leases: Mapping[str, Lease]
 ) -> Tensor:
     """The mean gradient after the strategy's transforms that follow the exchange."""
-    if member.active_strategy.post_exchange_index == len(member.active_strategy.pieces):
+    if member.active_strategy.post_exchange_index == len(member.active_strategy.transforms):
         return mean_N
     mean_N = mean_N.to(member.vector_device)
     ctx, mean = member.step_context(work.round, leases), LocalContribution(mean_N, mean_N, mean_N)
-    update_N, member.memory = member.active_strategy.land(
+    update_N, member.memory = member.active_strategy.apply(
         mean_N, mean, member.memory, member.layout, ctx
     )
     return update_N

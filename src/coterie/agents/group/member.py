@@ -149,7 +149,7 @@ class GroupMember:
         if self.strategy is not None and repr(self.strategy) == text:
             return
         strategy = parse(text)
-        if self.strategy is not None and self.strategy.waiting_for(1) == strategy.waiting_for(1):
+        if self.strategy is not None and self.strategy.with_quorum(1) == strategy.with_quorum(1):
             self.strategy = strategy  # another quorum leaves its memory valid
             return
         if self.global_params_N is not None:
@@ -352,7 +352,7 @@ class GroupMember:
         self.sent_reports.clear()  # others have since repeated these rounds
         if self.strategy is not None:
             like_N = self.learner.vector()
-            self.memory = self.strategy.inherit(self.memory, self.layout, like_N)
+            self.memory = self.strategy.inherit_memory(self.memory, self.layout, like_N)
 
 
 def _extend_memory(old: Any, fresh: Any, old_layout: Layout, layout: Layout) -> Any:

@@ -107,7 +107,9 @@ class RoundAggregator:
         strategy = self._group.active_strategy
         generator = torch.Generator()
         generator.seed()  # nobody may know the noise
-        agreed_K = strategy.veil(strategy.exchange.meet(counted)[0], len(counted), generator)
+        agreed_K = strategy.add_server_noise(
+            strategy.exchange.combine(counted)[0], len(counted), generator
+        )
         return self._compress_result(agreed_K, round_number)
 
     def _compress_result(self, agreed_K: Tensor, round_number: int) -> Tensor:

@@ -81,7 +81,7 @@ class ServedGroup:
         if not math.isfinite(weight):
             return None, f"expected a finite weight, found {weight}"
         try:
-            row = strategy.open(payload, like_K, StepContext(round=round_number))
+            row = strategy.decode(payload, like_K, StepContext(round=round_number))
         except TrainingError as error:
             return None, str(error)
         if row.shape != like_K.shape:

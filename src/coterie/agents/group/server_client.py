@@ -61,7 +61,7 @@ def decode_result(member: GroupMember, result: Mapping[str, Any], ctx: StepConte
     like_K = member.learner.vector()[: strategy.shared(layout, ctx.round).size]
     vector_K = result["payload"]
     if not vector_K.is_floating_point():
-        vector_K = strategy.open(vector_K, like_K, ctx)
+        vector_K = strategy.decode(vector_K, like_K, ctx)
     mark_missing(vector_K, strategy.shared(layout, ctx.round), result.get("missing", ()))
     return SyncResult(vector_K, result["weights"], private_P=result["private"])
 
@@ -172,4 +172,6 @@ def _apply_params_change(member: GroupMember, answer: Mapping[str, Any]) -> Tens
         return change
     assert member.global_params_N is not None
     ctx = StepContext(round=answer["version"])
-    return member.global_params_N + member.active_strategy.open(change, member.global_params_N, ctx)
+    return member.global_params_N + member.active_strategy.decode(
+        change, member.global_params_N, ctx
+    )

@@ -98,7 +98,7 @@ def _snapshot_for_peer(member: GroupMember) -> Snapshot:
     snapshot = replace(member.snapshot(), here_N=None)
     if member.strategy is None:
         return snapshot
-    memory = member.strategy.inherit(member.memory, member.layout, member.global_params())
+    memory = member.strategy.inherit_memory(member.memory, member.layout, member.global_params())
     return replace(snapshot, memory=memory)
 
 

@@ -48,7 +48,7 @@ def synchronize(member: GroupMember) -> effects.EffectGenerator[None]:
         counted = tuple(m for m in member.cohort if agreed.weights.get(m, 0.0) > 0)
         member.cohort = counted or member.cohort
     if not agreed.weights.get(member.name, 0.0) > 0:
-        memory = member.active_strategy.unheard(member.memory, memory, contribution.ctx)
+        memory = member.active_strategy.memory_if_uncounted(member.memory, memory, contribution.ctx)
     yield from commit_round(member, agreed, memory)
     forget_confirmed(member, abort)
     yield from average_buffers(member, contribution.round, contribution.sample_weights)
@@ -118,9 +118,9 @@ def _collective_among(
     message = Message(member.name, contribution.payload, weight)
     if large_vectors.reduces_whole(strategy, layout):
         round_context = RoundContext(member.name, members, weights, like_N, strategy.pack, ctx)
-        return large_vectors.talk(strategy, message, contribution.memory, round_context)
-    round_context = strategy.room(member.name, members, weights, like_N, layout, ctx)
-    return strategy.talk(message, contribution.memory, round_context, layout)
+        return large_vectors.synchronize(strategy, message, contribution.memory, round_context)
+    round_context = strategy.round_context(member.name, members, weights, like_N, layout, ctx)
+    return strategy.synchronize(message, contribution.memory, round_context, layout)
 
 
 def _between_fast_groups(

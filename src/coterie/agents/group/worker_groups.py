@@ -70,13 +70,14 @@ def train_in_fast_group(
             weight = learner.batch_weight
         weights = {name: float(leases[name].samples_in_step(step)) for name in fast_link_group}
         ctx = StepContext(round=step + 1)
-        round_context = GROUP_ALL_REDUCE.room(
+        round_context = GROUP_ALL_REDUCE.round_context(
             member.name, fast_link_group, weights, gradient_N, layout, ctx
         )
         message = Message(member.name, gradient_N, weight)
         try:
             agreed, _ = yield from restrict_to_group(
-                fast_link_group, GROUP_ALL_REDUCE.talk(message, memory, round_context, layout)
+                fast_link_group,
+                GROUP_ALL_REDUCE.synchronize(message, memory, round_context, layout),
             )
         except TrainingError:  # no member of the group has a finite gradient: nobody steps
             continue

@@ -324,7 +324,7 @@ def with_reachable_quorum(requested: Strategy, num_members: int) -> Strategy:
     >>> with_reachable_quorum(parse("parameter-server(3)"), 2)
     chain(Reduce(transport='server', quorum=2))
     """
-    return requested.waiting_for(max(1, min(requested.exchange.quorum, num_members)))
+    return requested.with_quorum(max(1, min(requested.exchange.quorum, num_members)))
 
 
 def log_quorum(planning: PlanningState, outbox: Outbox) -> None:

@@ -337,7 +337,7 @@ def replan(run: Run, cause: str) -> Steps:
             yield from replan(run, cause)
             return
         strategy = planning.strategy
-        if strategy and strategy.exchange.least() > len(membership.group.members):
+        if strategy and strategy.exchange.required_members() > len(membership.group.members):
             raise  # too few members to agree on the round that was aborted
         planning.waiting_reason = str(error)
         return

@@ -44,7 +44,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
     if run.job.script:
         shares = absorb_single_samples(shares)  # a user's loop may not accept a single sample
     # An aggregation rule of several contributions needs them all, however small.
-    min_samples = 1 if strategy.exchange.least() > 1 else MIN_MEMBER_SAMPLES
+    min_samples = 1 if strategy.exchange.required_members() > 1 else MIN_MEMBER_SAMPLES
     num_rounds, num_steps = _block_size(run)
     may_issue = num_steps > 0 and not run.is_epoch_end_awaited
     leased = _lease(run, shares, num_rounds, num_steps, min_samples) if may_issue else None

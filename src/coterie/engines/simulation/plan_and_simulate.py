@@ -88,7 +88,7 @@ def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobReq
     """What the allocation needs to know of a job."""
     known, strategy = cluster.for_job(job.name).task, _requested_strategy(job)
     selects_parameters = strategy is not None and any(
-        isinstance(transform, Only) for transform in strategy.pieces
+        isinstance(transform, Only) for transform in strategy.transforms
     )
     if known.parameters is not None and known.samples is not None and not selects_parameters:
         layout, num_train = approximate_layout(int(known.parameters)), known.samples

@@ -100,13 +100,13 @@ def profile_of(strategy: Strategy, layout: Layout) -> StrategyProfile:
         strategy.narrowed(part).size
         for part in split(layout, local_steps.fragments if local_steps else 1)
     ]
-    pack_ns, unpack_ns = strategy.pack.takes_ns() if strategy.pack else (0.0, 0.0)
+    pack_ns, unpack_ns = strategy.pack.codec_time_ns() if strategy.pack else (0.0, 0.0)
     sums_in_buckets = strategy.is_plain_average and not local_steps
     return StrategyProfile(
         strategy=strategy,
         layout=layout,
         text=repr(strategy),
-        kind=str([_kind_key(transform) for transform in strategy.pieces]),
+        kind=str([_kind_key(transform) for transform in strategy.transforms]),
         exchange=strategy.exchange,
         worker_grouping=strategy.worker_grouping,
         steps_per_sync=strategy.steps_per_sync,
@@ -248,7 +248,7 @@ def codec_s(profile: StrategyProfile, num_members: int, cores: float = 1.0) -> f
     """
     times_s = []
     for payload, (pack_s, unpack_s) in zip(profile.payloads, profile.codec_times_s, strict=True):
-        num_packed, num_unpacked = profile.exchange.passes(payload, num_members)
+        num_packed, num_unpacked = profile.exchange.codec_passes(payload, num_members)
         times_s.append(num_packed * pack_s + num_unpacked * unpack_s)
     return mean_s(times_s) / min(1.0, cores)
 

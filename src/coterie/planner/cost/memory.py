@@ -8,7 +8,7 @@ from coterie.planner.cost.communication import BYTES_PER_VALUE, StrategyProfile
 from coterie.sync.codecs import ErrorFeedback
 from coterie.sync.fragments import is_large
 from coterie.sync.groups import Pipeline
-from coterie.sync.large_vectors import lands_in_place, reduces_whole
+from coterie.sync.large_vectors import applies_in_place, reduces_whole
 from coterie.world import World
 
 SLICE_VECTORS = 1.25  # measured: the copies of a slice, and the gaps that they leave in the heap
@@ -48,7 +48,7 @@ def _kept_vectors(profile: StrategyProfile, num_members: int) -> float:
     """Vectors that stay between rounds: global parameters, the outer state and residuals."""
     strategy = profile.strategy
     num_moments = (
-        2 if any(hasattr(each, "b2") for each in strategy.pieces) else strategy.momentum > 0
+        2 if any(hasattr(each, "b2") for each in strategy.transforms) else strategy.momentum > 0
     )
     return strategy.has_local_steps + num_moments + _num_residuals(profile, num_members)
 
@@ -65,7 +65,7 @@ def _passing_vectors(profile: StrategyProfile, num_members: int) -> float:
     strategy, layout = profile.strategy, profile.layout
     packet = max(each.num_bytes for each in profile.payloads) / (BYTES_PER_VALUE * layout.size)
     residuals = _num_residuals(profile, num_members)  # twice, until the round counts
-    if not strategy.has_local_steps or lands_in_place(strategy, layout):
+    if not strategy.has_local_steps or applies_in_place(strategy, layout):
         landing = 0.0
     else:
         landing = LANDING_VECTORS if strategy.momentum else LANDING_VECTORS / 2

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, cast
 
 from coterie.errors import StrategyError, TrainingError
+from coterie.former_names import with_former_attributes
 from coterie.sync.collective_ops import Collective
 from coterie.sync.fragments import is_large, slices
 from coterie.sync.transforms import Memory, Transform
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 VALUE_PASS_NS = 1.0  # per value, to read two vectors and write a new one
 
 
+@with_former_attributes
 class Pack(Transform, abc.ABC):
     """Compresses updates: the transform right before the exchange.
 
@@ -40,7 +42,7 @@ class Pack(Transform, abc.ABC):
         """Exact bytes that a member sends for a vector of `layout`."""
 
     @abc.abstractmethod
-    def takes_ns(self) -> tuple[float, float]:
+    def codec_time_ns(self) -> tuple[float, float]:
         """Prior of the time to pack and to unpack a value on one core, in nanoseconds."""
 
 
@@ -98,7 +100,7 @@ class Codec(Pack):
         """Bytes of the packet of the whole vector."""
         return self.packet_bytes(layout.size)
 
-    def takes_ns(self) -> tuple[float, float]:
+    def codec_time_ns(self) -> tuple[float, float]:
         """As measured on one core of a server."""
         return self.pack_ns, self.unpack_ns
 
@@ -107,6 +109,7 @@ class Codec(Pack):
         return self.encode(delta_N, ctx), memory
 
 
+@with_former_attributes
 class Sketch(Pack):
     """A pack that members compute together, by all-reduces of short vectors.
 
@@ -118,7 +121,7 @@ class Sketch(Pack):
     num_sums: ClassVar[int] = 2  # all-reduces per synchronisation: one of weights, one of values
 
     @abc.abstractmethod
-    def talk(
+    def synchronize(
         self, own_N: Tensor, share: float, memory: Memory, layout: Layout, ctx: StepContext
     ) -> Collective[tuple[Tensor, Memory]]:
         """Compute (about) the sum of share·own over all members, by `AllReduce`s in fixed order.
@@ -128,6 +131,7 @@ class Sketch(Pack):
         """
 
 
+@with_former_attributes
 @dataclass(frozen=True, repr=False)
 class ErrorFeedback(Pack):
     """Compress with a lossy codec, and add what was lost to the next update.
@@ -165,13 +169,16 @@ class ErrorFeedback(Pack):
         residual_N, codec_memory = cast("tuple[Tensor, Memory]", memory)
         wanted_N = delta_N + residual_N  # new: the old one is needed again if the round is aborted
         if isinstance(self.codec, Sketch):
-            return wanted_N, memory  # the loss is known after the synchronisation: see `settle`
+            return (
+                wanted_N,
+                memory,
+            )  # the loss is known after the synchronisation: see `update_residual`
         packed = self.codec.encode(wanted_N, ctx)
         for where, sent in self.codec.decode_slices(packed, wanted_N, ctx):
             wanted_N[where].sub_(sent)
         return packed, (wanted_N, codec_memory)
 
-    def settle(self, wanted_N: Tensor, agreed_N: Tensor, memory: Memory) -> Memory:
+    def update_residual(self, wanted_N: Tensor, agreed_N: Tensor, memory: Memory) -> Memory:
         """The memory after a sketch: the residual is what the result lacks of this update.
 
         The mean of the members' residuals is what the sketch lost (Vogels et al. 2019).
@@ -183,18 +190,18 @@ class ErrorFeedback(Pack):
         """The codec's bytes; residuals are not sent."""
         return self.codec.num_bytes(layout)
 
-    def takes_ns(self) -> tuple[float, float]:
+    def codec_time_ns(self) -> tuple[float, float]:
         """Packing includes unpacking and two more passes, to find the loss."""
-        pack_ns, unpack_ns = self.codec.takes_ns()
+        pack_ns, unpack_ns = self.codec.codec_time_ns()
         return pack_ns + unpack_ns + 2 * VALUE_PASS_NS, unpack_ns
 
     def bound(self, norm: float | None) -> float | None:
         """Unknown: a residual can exceed any clip norm."""
         return None
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """That of the codec: feedback gets no credit until it is measured."""
-        return self.codec.keeps()
+        return self.codec.efficiency()
 
 
 def without_feedback(pack: Pack | None) -> Pack | None:

@@ -19,7 +19,6 @@ from coterie.sync.codecs.base import (
     raise_unless_finite,
 )
 from coterie.sync.collective_ops import AllReduce, Collective
-from coterie.sync.former_names import accepts_former
 from coterie.sync.transforms import TINY, Memory, is_count
 from coterie.types import BYTES_PER_VALUE
 
@@ -65,8 +64,7 @@ class PowerSGD(Sketch):
             for _, (_, num_columns) in factored
         )
 
-    @accepts_former(mine_N="own_N")
-    def talk(
+    def synchronize(
         self, own_N: Tensor, share: float, memory: Memory, layout: Layout, ctx: StepContext
     ) -> Collective[tuple[Tensor, Memory]]:
         """An `AllReduce` of every P and of what is sent whole, then one of every Q.
@@ -108,11 +106,11 @@ class PowerSGD(Sketch):
         num_other_values: int = sum(where.stop - where.start for where in uncompressed)
         return BYTES_PER_VALUE * (num_factor_values + num_other_values)
 
-    def takes_ns(self) -> tuple[float, float]:
+    def codec_time_ns(self) -> tuple[float, float]:
         """Two products with r columns to compress, one to restore: 2r operations each."""
         return 4 * self.rank * VALUE_PASS_NS / 2, self.rank * VALUE_PASS_NS
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: 1 − 1.4/(1 + r).
 
         Rank 2 kept SGD's accuracy in long runs (Vogels et al. 2019). In runs of 150 to 300 steps

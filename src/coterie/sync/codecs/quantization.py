@@ -302,7 +302,7 @@ class Fp16(Codec):
         """Twice the norm: a value just above 3e-8, half of the smallest step, doubles."""
         return None if norm is None else 2 * norm
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: 16-bit pseudo-gradients lost nothing (OpenDiLoCo, 2024)."""
         return 0.999
 
@@ -340,7 +340,7 @@ class Bf16(Codec):
         """A value moves by at most 1/256 of itself."""
         return None if norm is None else norm * (1 + 2**-8)
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: as Fp16, with less precision but more range."""
         return 0.999
 
@@ -367,7 +367,7 @@ class Int8(Blockwise):
         """A value moves by at most 1/254 of its block's largest: norm · (1 + √block / 254)."""
         return None if norm is None else norm * (1 + math.sqrt(self.block) / (2 * INT8_MAX))
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: 8-bit pseudo-gradients cost next to nothing (INTELLECT-1, 2024)."""
         return 0.995
 
@@ -449,7 +449,7 @@ class Stochastic(Blockwise):
         num_levels = INT8_MAX if self.bits == 8 else INT4_MAX / (1 + 2**-6)  # as Int4.bound
         return norm * (1 + math.sqrt(self.block) / num_levels)
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: slightly below rounding to nearest, which has less noise."""
         return {16: 0.999, 8: 0.99, 4: 0.95}[self.bits]
 
@@ -540,7 +540,7 @@ class Int4(Blockwise):
             return None
         return norm * (1 + (1 + 2**-6) * math.sqrt(self.block) / (2 * INT4_MAX))
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: close to Int8."""
         return 0.99
 
@@ -585,7 +585,7 @@ class E3M0(Blockwise):
         """A value grows by at most a third: from 3/4 of a power of two to all of it."""
         return None if norm is None else norm * 4 / 3
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: 4-bit pseudo-gradients cost no quality (Streaming DiLoCo, 2025)."""
         return 0.985
 
@@ -658,7 +658,7 @@ class Sign(Blockwise):
         """The norm: √B times the mean absolute value of B values never exceeds their norm."""
         return norm
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: 1-bit Adam (2021) needed no more samples, but only after an exact warm-up."""
         return 0.9
 

@@ -25,7 +25,6 @@ from coterie.sync.codecs.base import (
     raise_unless_finite,
 )
 from coterie.sync.collective_ops import AllReduce, Collective
-from coterie.sync.former_names import accepts_former
 from coterie.sync.transforms import Memory, is_count, is_number
 from coterie.types import BYTES_PER_VALUE
 
@@ -96,7 +95,7 @@ class TopK(Codec):
         """Eight bytes for each of the ⌈density · size⌉ values sent."""
         return 2 * BYTES_PER_VALUE * _num_kept(self.density, size)
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: see `_sparse_efficiency`."""
         return _sparse_efficiency(self.density)
 
@@ -164,7 +163,7 @@ class ChunkTopK(Codec):
             for _, num_rows, num_kept in self._chunk_ranges(size)
         )
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: see `_sparse_efficiency`."""
         return _sparse_efficiency(self.k / self.chunk)
 
@@ -236,8 +235,7 @@ class RandomK(Sketch):
     def __post_init__(self) -> None:
         _check_density(self.density, self)
 
-    @accepts_former(mine_N="own_N")
-    def talk(
+    def synchronize(
         self, own_N: Tensor, share: float, memory: Memory, layout: Layout, ctx: StepContext
     ) -> Collective[tuple[Tensor, Memory]]:
         """One `AllReduce` of the drawn values; the others of the result are zero."""
@@ -257,11 +255,11 @@ class RandomK(Sketch):
         """Four bytes for each of the ⌈density · N⌉ values."""
         return BYTES_PER_VALUE * _num_kept(self.density, layout.size)
 
-    def takes_ns(self) -> tuple[float, float]:
+    def codec_time_ns(self) -> tuple[float, float]:
         """Few values are read; the others are set to zero."""
         return self.density * VALUE_PASS_NS, VALUE_PASS_NS
 
-    def keeps(self) -> float:
+    def efficiency(self) -> float:
         """Prior: as the largest values of half the density, since random ones hold less."""
         return _sparse_efficiency(self.density / 2)
 
