@@ -12,10 +12,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group import async_rounds, commit, compute_round, gradient_round, worker
+from coterie.agents.group import step
 from coterie.agents.group.async_params import AsyncParams
-from coterie.agents.group.contribution import RoundWork
 from coterie.agents.group.member import GroupMember
+from coterie.agents.group.round_state import RoundWork
 from coterie.agents.profiling import speed
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.simulation.faults import Fault
@@ -101,15 +101,12 @@ class Witness:
         self.learned: dict[tuple[str, int], tuple[int, Any]] = {}
         self.cohorts: dict[int, tuple[str, ...]] = {}  # of the last time a round was committed
         self.applied: list[int] = []  # rounds whose pushes are in the newest server's parameters
-        compute, finish, apply = (
-            compute_round.compute_contribution,
-            commit.finish_round,
-            AsyncParams._apply_push,
-        )
+        compute, finish, apply = step.compute, step.finish_round, AsyncParams._apply_push
 
-        def learning(member: GroupMember, number: int, data_epoch: int, leases: Any) -> Any:
-            self.learned[member.name, number] = (data_epoch, leases[member.name].spans)
-            return (yield from compute(member, number, data_epoch, leases))
+        def learning(member: GroupMember, work: RoundWork) -> Any:
+            spans = work.shares.leases[member.name].spans
+            self.learned[member.name, work.round] = work.data_epoch, spans
+            return (yield from compute(member, work))
 
         def finishing(member: GroupMember, work: RoundWork, *given: Any, **named: Any) -> Any:
             self.cohorts[work.round] = member.cohort
@@ -119,10 +116,8 @@ class Witness:
             self.applied = [*self.applied[: params.version], number]
             apply(params, row_N, number, *given)
 
-        for module in (worker, async_rounds):
-            patch.setattr(module, "compute_contribution", learning)
-        for module in (commit, gradient_round):
-            patch.setattr(module, "finish_round", finishing)
+        patch.setattr(step, "compute", learning)
+        patch.setattr(step, "finish_round", finishing)
         patch.setattr(AsyncParams, "_apply_push", applying)
 
     def events(self) -> list[dict[str, Any]]:

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 
-from coterie.agents.group import async_rounds, worker
-from coterie.agents.group.compute_round import compute_contribution
+from coterie.agents.group import step
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.server_client import SERVER_CHANNEL
+from coterie.agents.group.step import compute
 from coterie.engines.simulation.simulation import Simulation
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.transport.control import messages as say
@@ -48,19 +48,18 @@ def break_down(monkeypatch: pytest.MonkeyPatch, who: str, num_rounds: int) -> li
     """Make members compute non-finite numbers from a round on, for some rounds."""
     broken: list[int] = []
 
-    def working(member: GroupMember, number: int, *given: Any) -> Any:
-        whole = member.learner.task
+    def working(member: GroupMember, work: Any) -> Any:
+        whole, number = member.learner.task, work.round
         if member.name in who and number >= FIRST and len(broken) < num_rounds:
             broken.append(number)
             member.learner.task = torn = copy.copy(whole)
             object.__setattr__(torn, "loss", lambda *of: whole.loss(*of) * float("nan"))
         try:
-            return (yield from compute_contribution(member, number, *given))
+            return (yield from compute(member, work))
         finally:
             member.learner.task = whole
 
-    for module in (worker, async_rounds):
-        monkeypatch.setattr(module, "compute_contribution", working)
+    monkeypatch.setattr(step, "compute", working)
     return broken
 
 

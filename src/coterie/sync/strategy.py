@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import TYPE_CHECKING, TypeVar, cast
 
 import coterie.sync.fragments as fragments
@@ -79,109 +80,113 @@ class Strategy:
         validation.check(self.transforms)
 
     def __repr__(self) -> str:
+        return self._expression
+
+    @cached_property
+    def _expression(self) -> str:
         return validation.format_chain(self.transforms)
 
     # -- transforms -------------------------------------------------------------------------------
 
-    @property
+    @cached_property
     def local_steps(self) -> Every | None:
         """The local steps between synchronisations; None when gradients are exchanged."""
         return self._first_of(Every)
 
-    @property
+    @cached_property
     def steps_per_sync(self) -> int:
         """Optimizer steps between two synchronisations; 1 when gradients are exchanged."""
         return self.local_steps.steps_per_sync if self.local_steps else 1
 
-    @property
+    @cached_property
     def has_local_steps(self) -> bool:
         """Whether members take local steps, so that updates of parameters are exchanged."""
         return self.local_steps is not None
 
-    @property
+    @cached_property
     def has_dynamic_steps(self) -> bool:
         """Whether faster members take more local steps (DyLU)."""
         return self.local_steps is not None and self.local_steps.has_dynamic_steps
 
-    @property
+    @cached_property
     def overlap(self) -> int:
         """Local steps that members take during a synchronisation."""
         return self.local_steps.overlap if self.local_steps else 0
 
-    @property
+    @cached_property
     def momentum(self) -> float:
         """The momentum of the outer optimizer; 0 without one."""
         outer = self._first_of(OuterOptimizer)
         return getattr(outer, "momentum", getattr(outer, "b1", 0.0))
 
-    @property
+    @cached_property
     def proximal_mu(self) -> float:
         """How strongly local steps are pulled to the global parameters (FedProx); 0 for none."""
         prox = self._first_of(Prox)
         return prox.mu if prox else 0.0
 
-    @property
+    @cached_property
     def worker_grouping(self) -> WorkerGrouping | None:
         """How members are divided into worker groups; None without groups."""
         return self._first_of(WorkerGrouping)
 
-    @property
+    @cached_property
     def min_members(self) -> int:
         """Fewest members that the strategy is defined for."""
         grouping = self.worker_grouping
         return max(self.exchange.required_members(), grouping.min_members if grouping else 1)
 
-    @property
+    @cached_property
     def exchange(self) -> Exchange:
         """The transform that combines the updates of several members."""
         return cast("Exchange", self.transforms[self.exchange_index])
 
-    @property
+    @cached_property
     def exchange_index(self) -> int:
         """The position of the exchange in `transforms`."""
         return next(
             i for i, transform in enumerate(self.transforms) if isinstance(transform, Exchange)
         )
 
-    @property
+    @cached_property
     def post_exchange_index(self) -> int:
         """The position of the first transform that members apply to the result."""
         return self.exchange_index + (1 if self.noise is None else 2)
 
-    @property
+    @cached_property
     def pack(self) -> Pack | None:
         """The codec or sketch, with its error feedback; None when updates are sent dense."""
         return self._first_of(Pack)  # type: ignore[type-abstract]
 
-    @property
+    @cached_property
     def sketch(self) -> Sketch | None:
         """The sketch, if the pack is one."""
         inner_pack = without_feedback(self.pack)
         return inner_pack if isinstance(inner_pack, Sketch) else None
 
-    @property
+    @cached_property
     def codec(self) -> Codec | None:
         """The codec, if the pack is one."""
         inner_pack = without_feedback(self.pack)
         return inner_pack if isinstance(inner_pack, Codec) else None
 
-    @property
+    @cached_property
     def downlink_codec(self) -> Codec | None:
         """The codec of a server's answers: None where it would drop values."""
         return self.codec if self.codec is not None and self.codec.divisible else None
 
-    @property
+    @cached_property
     def noise(self) -> Noise | None:
         """The noise that a server adds to the result before it sends it."""
         following = self.transforms[self.exchange_index + 1 : self.exchange_index + 2]
         return next((transform for transform in following if isinstance(transform, Noise)), None)
 
-    @property
+    @cached_property
     def has_secret_noise(self) -> bool:
         """Whether random draws must be unpredictable to others."""
         return self._first_of(Noise) is not None
 
-    @property
+    @cached_property
     def is_plain_average(self) -> bool:
         """Whether gradients are averaged unchanged, which can start during the backward pass."""
         exchange = self.exchange
@@ -193,10 +198,15 @@ class Strategy:
             and exchange.weighted != "score"  # known after the pass only
         )
 
-    @property
+    @cached_property
     def keeps_gradients_on_device(self) -> bool:
         """Whether gradients are only averaged, for which they need not pass through main memory."""
         return self.is_plain_average and len(self.transforms) == 1
+
+    @cached_property
+    def hides_missing_gradients(self) -> bool:
+        """Whether the result no longer shows which parameters had no gradient on any agent."""
+        return not (self.has_local_steps or self.is_plain_average)
 
     def _first_of(self, kind: type[P]) -> P | None:
         return next(
@@ -205,7 +215,7 @@ class Strategy:
 
     # -- what is sent, and its cost ---------------------------------------------------------------
 
-    @property
+    @cached_property
     def num_fragments(self) -> int:
         """Parts of the parameters that are synchronised in turn."""
         return self.local_steps.fragments if self.local_steps else 1
@@ -260,7 +270,7 @@ class Strategy:
         """
         return self.efficiency_prior.efficiency()
 
-    @property
+    @cached_property
     def efficiency_prior(self) -> EfficiencyPrior:
         """The product over all transforms; the outer optimizer recovers a part of the cost."""
         recovered_share = max(

@@ -23,7 +23,7 @@ def test_a_gradient_is_computed_alone_if_its_sum_cannot_begin(env: Any) -> None:
     group.disconnected.add("a")
     group.resume("a", Aborted("a new membership was announced"))
     assert group.sent_by("a", messages.RunFailed) == []
-    assert group.workers["a"].pending.contribution.round == 1
+    assert group.workers["a"].pending.contribution.work.round == 1
     group.send(env.membership(2, "a", at_once=True), "a")
     assert group.workers["a"].committed_round == 1
 

@@ -130,4 +130,4 @@ def test_gradients_of_heads_are_scaled_in_local_steps(env: Any) -> None:
     assert set(private_parameters.gradient_scales(member, 1, whole).values()) == {1.0}
     member.adopt_strategy("local-sgd(2)")  # which shares them
     assert private_parameters.gradient_scales(member, 1, leases) == {}
-    assert not private_parameters.has_private_values(member, 1)
+    assert not member.path.has_private_values

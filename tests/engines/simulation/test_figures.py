@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from coterie.agents.group.round_report import PendingReport
+from coterie.agents.group.round_state import PendingReport
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import simulate

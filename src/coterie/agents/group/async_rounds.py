@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import suppress
 
-from coterie.agents.group.commit import commit_round, report_if_separate, send_report
-from coterie.agents.group.compute_round import compute_contribution
-from coterie.agents.group.contribution import Contribution, PendingSync, RoundWork
+from coterie.agents.group import step
 from coterie.agents.group.fragment_client import (
     exchange_until,
     known_fragments,
@@ -16,9 +14,8 @@ from coterie.agents.group.fragment_client import (
 )
 from coterie.agents.group.member import REPORT_INTERVAL_S, GroupMember
 from coterie.agents.group.recovery import handle_interrupt
+from coterie.agents.group.round_state import Contribution, Outcome
 from coterie.agents.group.server_client import (
-    decode_result,
-    poll_closed_round,
     pull_params,
     push_update,
 )
@@ -37,8 +34,7 @@ def push_round(
     if member.active_strategy.exchange.merges_fragments:
         yield from _push_fragment_round(member, round_number, data_epoch, leases)
         return
-    contribution = yield from compute_contribution(member, round_number, data_epoch, leases)
-    assert contribution is not None
+    contribution = yield from _contribute(member, round_number, data_epoch, leases)
     began_s = yield effects.Now()
     is_counted = yield from _push_until_answered(member, contribution)
     if is_counted is None:
@@ -47,14 +43,14 @@ def push_round(
     contribution.work.exchange_s += now_s - began_s
     member.committed_round = round_number
     if is_counted:
-        yield from report_if_separate(member, round_number, member.cohort)
+        yield from member.report_if_separate(round_number, member.cohort)
         member.memory = contribution.memory
         member.pending_report.add_round(contribution.work, member.cohort)
     else:  # the server reports it too, but its message may be lost
-        yield from send_report(member)
+        yield from member.send_report()
         member.pending_report.add_empty_round(round_number, ())
     if now_s - member.pending_report.started_at_s > REPORT_INTERVAL_S or not is_counted:
-        yield from send_report(member)
+        yield from member.send_report()
 
 
 def _push_until_answered(
@@ -84,8 +80,7 @@ def _push_fragment_round(
     if known.pulled_round < member.last_valid_round:  # it was excluded, and has fallen behind
         with suppress(Aborted):  # the next round tries again
             yield from pull_params(member)
-    contribution = yield from compute_contribution(member, round_number, data_epoch, leases)
-    assert contribution is not None
+    contribution = yield from _contribute(member, round_number, data_epoch, leases)
     began_s = yield effects.Now()
     with suppress(Aborted):  # raised again below, once this round is safe in the queue
         yield from take_arrived_answers(member)
@@ -99,7 +94,7 @@ def _push_fragment_round(
     now_s = yield effects.Now()
     contribution.work.exchange_s += now_s - began_s
     if now_s - member.pending_report.started_at_s > REPORT_INTERVAL_S:
-        yield from send_report(member)
+        yield from member.send_report()
 
 
 def pull_latest_params(member: GroupMember) -> effects.EffectGenerator[None]:
@@ -113,24 +108,10 @@ def pull_latest_params(member: GroupMember) -> effects.EffectGenerator[None]:
             return
 
 
-def accept_closed_round(
-    member: GroupMember, round_number: int, leases: Mapping[str, Lease]
-) -> effects.EffectGenerator[bool]:
-    """Apply the result of a round that closed before this member began it, if there is one."""
-    try:
-        result = yield from poll_closed_round(member, round_number)
-    except Aborted:
-        return False  # the round continues in another membership
-    if result is None:
-        return False
-    zero_N = member.learner.trained.no_gradient().to(member.vector_device)
-    ctx, sample_weights = member.step_context(round_number, leases), member.sample_weights(leases)
-    member.pending = PendingSync(
-        Contribution(
-            RoundWork(round_number), 0.0, zero_N, zero_N, member.memory, ctx, sample_weights
-        )
-    )
-    agreed = decode_result(member, result, ctx)
-    member.cohort = tuple(agreed.weights)
-    yield from commit_round(member, agreed, member.memory)
-    return True
+def _contribute(
+    member: GroupMember, round_number: int, data_epoch: int, leases: Mapping[str, Lease]
+) -> effects.EffectGenerator[Contribution]:
+    work = step.begin_round(member, round_number, data_epoch, leases)
+    update_N = yield from step.compute(member, work)
+    assert not isinstance(update_N, Outcome)  # there is no fast path, and no pending exchange
+    return (yield from step.encode(member, work, update_N))

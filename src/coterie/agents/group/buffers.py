@@ -5,15 +5,12 @@ All members run the same collective operations after a round, and none where no 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from coterie.agents.group.member import GroupMember
+from coterie.agents.group.round_state import RoundWork
 from coterie.agents.runtime import effects
 
 
-def average_buffers(
-    member: GroupMember, round_number: int, sample_weights: Mapping[str, float]
-) -> effects.EffectGenerator[None]:
+def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGenerator[None]:
     """Set buffers that members changed in a round to their mean, weighted by samples.
 
     Not where members are meant to differ, do not wait for each other, or add secret noise.
@@ -25,10 +22,11 @@ def average_buffers(
         return
     if strategy.overlap or strategy.has_secret_noise or not exchange.has_consensus:
         return
-    num_rounds = round_number - buffers.first_round
+    num_rounds = work.round - buffers.first_round
     if num_rounds & (num_rounds - 1) == 0:  # 1, 2, 4 ...: constant ones soon cost nothing
         counts_B = yield effects.AllReduce(buffers.have_changed())
         buffers.learned = counts_B.nonzero().flatten().tolist()
     if buffers.learned:
-        weight = max(1.0, sample_weights.get(member.name, 0.0))  # a pipeline's stage may have none
+        weight = work.shares.sample_weights.get(member.name, 0.0)
+        weight = max(1.0, weight)  # a pipeline's stage may have no samples of its own
         buffers.load_means((yield effects.AllReduce(buffers.weighted(weight))))

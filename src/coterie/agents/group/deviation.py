@@ -9,8 +9,8 @@ from collections.abc import Mapping
 
 from torch import Tensor
 
-from coterie.agents.group.contribution import Contribution, RoundWork
 from coterie.agents.group.member import GroupMember
+from coterie.agents.group.round_state import Contribution, RoundWork
 from coterie.sync import fragments
 
 UpdateNorms = tuple[float, float, float, float, float]  # see RoundReport
@@ -37,7 +37,7 @@ def update_norms(
         return None
     if own is None:
         square, product = member.learner.trained.gradient_products(agreed_K)
-    elif own.is_packed_only and strategy.codec is not None:
+    elif own.missing is not None and strategy.codec is not None:
         square = product = 0.0
         for where, sent in strategy.codec.decode_slices(own.payload, agreed_K, own.ctx):
             square += float(sent.dot(sent))

@@ -14,9 +14,8 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.agents.group.commit import report_if_separate
-from coterie.agents.group.contribution import Contribution, RoundWork
 from coterie.agents.group.member import GroupMember, ServerParams
+from coterie.agents.group.round_state import Contribution, RoundWork
 from coterie.agents.group.served_group import ANSWER_TIMEOUT_S, SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
@@ -189,7 +188,7 @@ def _take_answer(member: GroupMember, answer: Mapping[str, Any]) -> effects.Effe
     known.merged_turn = answer["merged_turn"]
     _load_fragments(member, [(push.fragment, answer["fragment"])])
     cohort = (member.name,) if answer["is_counted"] else ()
-    yield from report_if_separate(member, push.work.round, cohort)
+    yield from member.report_if_separate(push.work.round, cohort)
     if cohort:  # the server has reported the loss, which an idle member would do too late
         member.pending_report.add_round(replace(push.work, loss_sum=math.nan), cohort)
     else:

@@ -11,15 +11,25 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor
 
 from coterie.agents.frozen_weights import with_own_frozen
-from coterie.agents.group.contribution import PendingSync
-from coterie.agents.group.round_report import PendingReport
-from coterie.agents.group.round_shares import RoundShares, shares_of
+from coterie.agents.group.round_state import (
+    NO_RESULT,
+    Batches,
+    PendingReport,
+    PendingSync,
+    RoundPath,
+    RoundResult,
+    RoundShares,
+    RoundWork,
+    choose_path,
+    shares_of,
+)
+from coterie.agents.runtime import effects
 from coterie.agents.runtime.best_sender import BestSender
 from coterie.errors import TrainingError
 from coterie.leases import Lease
@@ -34,6 +44,7 @@ from coterie.training.serialization import Concatenation, as_vector, bytes_of, s
 from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
+    DataWarning,
     Hello,
     Membership,
     Reconnected,
@@ -46,18 +57,7 @@ MAX_KEPT_REPORTS = 64  # for a coordinator that was restarted
 REPORT_INTERVAL_S = 0.25  # short rounds are reported together
 ALONE_REPORT_INTERVAL_S = 2.0  # by a member whose reports change nobody's share
 
-
-@dataclass(frozen=True)
-class RoundResult:
-    """The result of a synchronisation, kept for a member that missed it."""
-
-    round: int  # 0 where there was none
-    agreed_K: Tensor | None
-    weights: Mapping[str, float]  # of the members that were counted
-    private_P: Tensor | None = None  # the sum of what members do not share
-
-
-NO_RESULT = RoundResult(0, None, {})
+T = TypeVar("T")
 
 
 @dataclass
@@ -120,6 +120,7 @@ class GroupMember:
         self.buffers = LearnedBuffers(self.learner.model)
         self.learner.random_state.seed(seed, self.name)  # different from every other member's
         self.learner.on_new_parameters = self._extend_vectors
+        self._path: tuple[object, object, object, RoundPath] | None = None
 
     @property
     def layout(self) -> Layout:
@@ -133,6 +134,29 @@ class GroupMember:
         return self.strategy
 
     @property
+    def path(self) -> RoundPath:
+        """The path that rounds take. It is chosen again when the plan or the parameters change."""
+        strategy, members, layout = self.active_strategy, self.membership.members, self.layout
+        known = self._path
+        if not (known and known[0] is strategy and known[1] is members and known[2] is layout):
+            has_private = self.owned_task is not None and (
+                strategy.narrowed(layout) != layout or bool(self.head_buffers())
+            )
+            is_alone, has_loop = members == (self.name,), self.learner.setup.user_loop is not None
+            path = choose_path(strategy, layout, is_alone, has_loop, has_private)
+            self._path = known = strategy, members, layout, path
+        return known[3]
+
+    def head_buffers(self) -> list[tuple[str, Tensor]]:
+        """Return the floating-point buffers of the heads of tasks that have owners."""
+        assert self.owned_task is not None
+        return [
+            (name, buffer)
+            for name, buffer in self.learner.model.named_buffers()
+            if buffer.is_floating_point() and self.owned_task.source_of(name) is not None
+        ]
+
+    @property
     def vector_device(self) -> torch.device:
         """Where its contributions lie: in main memory, but gradients that are only averaged not."""
         keeps_device = self.active_strategy.keeps_gradients_on_device
@@ -142,7 +166,7 @@ class GroupMember:
     def held_round(self) -> int:
         """The last round that this member holds a part of, or 0."""
         pending = self.pending
-        return 0 if pending is None else max(pending.contribution.round, pending.next_round)
+        return 0 if pending is None else max(pending.contribution.work.round, pending.next_round)
 
     def adopt_strategy(self, text: str) -> None:
         """Use this strategy from now on, starting at the global parameters."""
@@ -187,14 +211,9 @@ class GroupMember:
         """Who has how many samples in the round of these leases."""
         return shares_of(self.membership.members, leases, self.trust)
 
-    def sample_weights(self, leases: Mapping[str, Lease]) -> Mapping[str, float]:
-        """The samples of each member, times the trust in it."""
-        return self.shares(leases).sample_weights
-
-    def step_context(self, round_number: int, leases: Mapping[str, Lease]) -> StepContext:
+    def step_context(self, round_number: int, shares: RoundShares) -> StepContext:
         """What the transforms of the strategy may know of a round."""
-        shares = self.shares(leases)
-        member_index = shares.ranks.get(self.name, len(leases))
+        member_index = shares.ranks.get(self.name, len(shares.leases))
         generator = torch.Generator()
         if self.active_strategy.has_secret_noise:
             generator.seed()
@@ -204,7 +223,7 @@ class GroupMember:
         return StepContext(
             round=round_number,
             generator=generator,
-            num_steps=max(1, leases[self.name].num_steps) if self.name in leases else 1,
+            num_steps=max(1, shares.num_steps.get(self.name, 1)),
             mean_steps=shares.mean_steps,
             num_members=max(1, shares.num_with_samples),
         )
@@ -272,6 +291,52 @@ class GroupMember:
         """A hash of all that a step on a given gradient depends on, such as the optimizer."""
         private = {k: v for k, v in self.learner.private_state().items() if k != "draws"}
         return _hash_to_int(state_parts([Concatenation(self._global_parts()), private]))
+
+    # -- timings and reports ----------------------------------------------------------------------
+
+    def timed(
+        self, work: RoundWork, run: Callable[[], T], batches: Batches
+    ) -> effects.EffectGenerator[T]:
+        """Run a computation on some batches, record its time, and return its value."""
+        began_s = yield effects.Now()
+        value: T = yield effects.Compute(run, tuple(map(len, batches)))
+        now_s = yield effects.Now()
+        self.record_compute(work, batches, now_s - began_s, now_s)
+        return value
+
+    def record_compute(
+        self, work: RoundWork, batches: Batches, compute_s: float, now_s: float
+    ) -> None:
+        """Record a computation on some batches that has just ended."""
+        work.compute_s += compute_s
+        if num_samples := sum(map(len, batches)):
+            self.pending_report.add_compute_time(num_samples, len(batches), compute_s, now_s)
+
+    def report_if_separate(
+        self, round_number: int, cohort: tuple[str, ...]
+    ) -> effects.EffectGenerator[None]:
+        """Report earlier rounds now if they cannot share a report with this one."""
+        if not self.pending_report.can_include(round_number, cohort):
+            yield from self.send_report()
+
+    def send_report(self) -> effects.EffectGenerator[None]:
+        """Report the rounds that were committed since the last report."""
+        message = self.pending_report.to_message(self.membership.version, self.get_granted_cores)
+        self.pending_report = PendingReport(started_at_s=(yield effects.Now()))
+        if message is not None:
+            self.sent_reports.append(message)
+            yield effects.SendMessage(message)
+        yield from self.send_remarks()
+
+    def send_remarks(self) -> effects.EffectGenerator[None]:
+        """Report new warnings about the data."""
+        for text in self.remarks.new_remarks():
+            yield effects.SendMessage(DataWarning(text=text))
+
+    def send_best_weights(self) -> effects.EffectGenerator[None]:
+        """Send the best weights that this agent has held back, if there are any."""
+        if self.best_sender.release():
+            yield effects.SendInBackground(self.best_sender.messages)
 
     def report_due_s(self, round_number: int) -> float:
         """When to report after this round, with a comparison to what was agreed."""

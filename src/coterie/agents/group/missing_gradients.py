@@ -10,23 +10,21 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
-from typing import Any
 
 from torch import Tensor
 
-from coterie.agents.group.contribution import Contribution
 from coterie.agents.group.member import GroupMember
+from coterie.agents.group.round_state import Agreement, Contribution
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
 from coterie.sync.collective_ops import Collective
-from coterie.sync.exchange import SyncResult
 from coterie.types import Layout
 
 
 def find_missing(member: GroupMember, round_number: int, update_N: Tensor) -> tuple[str, ...]:
     """The shared parameters without a gradient in an update; none where the sum shows them."""
     strategy = member.active_strategy
-    if strategy.has_local_steps or strategy.is_plain_average:
+    if not strategy.hides_missing_gradients:
         return ()
     shared = strategy.shared(member.layout, round_number)
     return tuple(
@@ -38,22 +36,20 @@ def find_missing(member: GroupMember, round_number: int, update_N: Tensor) -> tu
 
 def own_missing(member: GroupMember, contribution: Contribution) -> list[str]:
     """The shared parameters without a gradient on this member; none where updates are shared."""
-    if contribution.is_packed_only:
+    if contribution.missing is not None:
         return list(contribution.missing)
-    return list(find_missing(member, contribution.round, contribution.update_N))
+    return list(find_missing(member, contribution.work.round, contribution.update_N))
 
 
 def with_missing(
     member: GroupMember,
     contribution: Contribution,
-    collective: Collective[tuple[SyncResult, tuple[Any, ...]]],
-) -> Collective[tuple[SyncResult, tuple[Any, ...]]]:
+    collective: Collective[Agreement],
+) -> Collective[Agreement]:
     """A collective; after it, members compare which of the gradients that came to zero are none."""
     strategy = member.active_strategy
     agreed, memory = yield from collective
-    if strategy.has_local_steps or strategy.is_plain_average:
-        return agreed, memory
-    shared = strategy.shared(member.layout, contribution.round)
+    shared = strategy.shared(member.layout, contribution.work.round)
     spans = dict(shared.slices())
     zero = [
         name

@@ -13,31 +13,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import Tensor
 
+from coterie.agents.group.member import GroupMember
+from coterie.agents.group.round_state import Agreement, Contribution, RoundWork
 from coterie.agents.runtime import effects
 from coterie.leases import Lease, clip_spans, count_positions
 from coterie.sync import fragments
 from coterie.sync.collective_ops import Collective
-from coterie.sync.exchange import SyncResult
 from coterie.tasks.base import MultiSourceTask
 from coterie.types import Layout
 
-if TYPE_CHECKING:
-    from coterie.agents.group.contribution import Contribution
-    from coterie.agents.group.member import GroupMember
-
 SourceSamples = tuple[Mapping[str, float], ...]  # of each source: its samples, by member
-
-
-def has_private_values(member: GroupMember, round_number: int) -> bool:
-    """Whether a round has values that the strategy does not share, but all members hold."""
-    return member.owned_task is not None and bool(
-        private_layout(member, round_number).size or _head_buffers(member)
-    )
 
 
 def private_layout(member: GroupMember, round_number: int) -> Layout:
@@ -91,20 +80,13 @@ def gradient_scales(
 
 
 def weigh_private_values(
-    member: GroupMember,
-    round_number: int,
-    update_N: Tensor,
-    leases: Mapping[str, Lease],
-    is_counted: bool,
-) -> Tensor | None:
-    """This member's private values, times its fraction of their samples; None if there are none.
-
-    `is_counted` is whether its contribution to the round counts.
-    """
-    if not has_private_values(member, round_number):
-        return None
+    member: GroupMember, work: RoundWork, update_N: Tensor, is_counted: bool
+) -> Tensor:
+    """Return this agent's private values, multiplied by its fraction of their samples."""
     assert member.owned_task is not None
-    cohort = {name: leases[name] for name in member.cohort if name in leases}
+    cohort = {
+        name: work.shares.leases[name] for name in member.cohort if name in work.shares.leases
+    }
     weights = {name: member.trust.get(name, 1.0) for name in cohort}
     num_samples = {name: float(lease.num_samples) for name, lease in cohort.items()}
     by_source = samples_by_source(member.owned_task, cohort)
@@ -114,28 +96,22 @@ def weigh_private_values(
     ]
     weighted = [
         fractions[_fraction_index(member, name, buffer)] * values
-        for name, values, buffer in _iterate_values(member, round_number, update_N)
+        for name, values, buffer in _iterate_values(member, work.round, update_N)
     ]
     return torch.cat([*weighted, update_N.new_tensor(fractions)])
 
 
-def with_private_sum(
-    contribution: Contribution, collective: Collective[tuple[SyncResult, tuple[Any, ...]]]
-) -> Collective[tuple[SyncResult, tuple[Any, ...]]]:
-    """A collective, followed by the sum of private values."""
+def with_private_sum(private_P: Tensor, collective: Collective[Agreement]) -> Collective[Agreement]:
+    """Run an exchange, and then sum the private values."""
     agreed, memory = yield from collective
-    if contribution.private_P is None:
-        return agreed, memory
-    private_P = yield effects.AllReduce(contribution.private_P)
-    return replace(agreed, private_P=private_P), memory
+    return replace(agreed, private_P=(yield effects.AllReduce(private_P))), memory
 
 
 def merge_private_values(
-    member: GroupMember, contribution: Contribution, private_P: Tensor | None
+    member: GroupMember, contribution: Contribution, private_P: Tensor
 ) -> Tensor:
-    """A member's own update with the sum of private values in it; buffers are set at once."""
-    if private_P is None or member.owned_task is None:
-        return contribution.update_N
+    """Return this agent's update with the summed private values in it, and set the buffers."""
+    assert member.owned_task is not None
     num_fractions = 1 + len(member.owned_task.source_sizes)
     fractions, at, merged = private_P[-num_fractions:].tolist(), 0, []
     own_fractions = (
@@ -143,9 +119,9 @@ def merge_private_values(
         if contribution.private_P is None
         else contribution.private_P[-num_fractions:].tolist()
     )
-    buffers = dict(_head_buffers(member))
+    buffers = dict(member.head_buffers())
     for name, values, is_buffer in _iterate_values(
-        member, contribution.round, contribution.update_N
+        member, contribution.work.round, contribution.update_N
     ):
         index, end = _fraction_index(member, name, is_buffer), at + values.numel()
         fraction, values_sum, at = fractions[index], private_P[at:end], end
@@ -155,7 +131,7 @@ def merge_private_values(
             merged.append(values_sum / fraction if fraction else torch.full_like(values_sum, -0.0))
     if not merged:
         return contribution.update_N
-    layout = private_layout(member, contribution.round)
+    layout = private_layout(member, contribution.work.round)
     return fragments.put(contribution.update_N, torch.cat(merged), member.layout, layout)
 
 
@@ -166,7 +142,7 @@ def _iterate_values(
     spans = dict(member.layout.slices())
     for name in private_layout(member, round_number).names:
         yield name, update_N[spans[name]], False
-    for name, buffer in _head_buffers(member):
+    for name, buffer in member.head_buffers():
         yield name, buffer.reshape(-1).to(update_N), True
 
 
@@ -186,13 +162,3 @@ def _sample_fraction(
 ) -> float:
     total = sum(num * weights[other] for other, num in num_by_member.items())
     return num_by_member.get(name, 0.0) * weights.get(name, 0.0) / total if total else 0.0
-
-
-def _head_buffers(member: GroupMember) -> list[tuple[str, Tensor]]:
-    """Floating-point buffers of heads, such as the means of batch normalisation."""
-    assert member.owned_task is not None
-    return [
-        (name, buffer)
-        for name, buffer in member.learner.model.named_buffers()
-        if buffer.is_floating_point() and member.owned_task.source_of(name) is not None
-    ]

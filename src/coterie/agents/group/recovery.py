@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from coterie.agents.frozen_weights import describe_frozen
-from coterie.agents.group.commit import commit_round, send_best_weights, send_report
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.server_client import pull_params
 from coterie.agents.group.state_transfer import receive_state, send_state
@@ -56,7 +55,7 @@ class MemberProgress(NamedTuple):
 def wait_for_membership(member: GroupMember) -> effects.EffectGenerator[None]:
     """After an aborted collective, keep the contribution and wait for the next membership."""
     member.aborted_at_s = yield effects.Now()
-    yield from send_report(member)
+    yield from member.send_report()
     yield effects.SendMessage(RoundAborted(group_version=member.membership.version))
     while not (yield from handle_interrupt(member)):
         continue
@@ -64,7 +63,7 @@ def wait_for_membership(member: GroupMember) -> effects.EffectGenerator[None]:
 
 def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
     """Carry out an urgent order, and keep others for later; whether it was a new membership."""
-    yield from send_report(member)
+    yield from member.send_report()
     while True:
         order = yield effects.ReceiveMessage()
         if isinstance(order, Stop) and order.at_once:
@@ -85,7 +84,7 @@ def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
 def join_group(member: GroupMember, membership: Membership) -> effects.EffectGenerator[None]:
     """Build the group of a membership, and reach a common state with its members."""
     member.membership = membership
-    yield from send_best_weights(member)  # no copy of its state may follow
+    yield from member.send_best_weights()  # no copy of its state may follow
     if member.pending is not None and member.pending.collective is not None:
         collective, member.pending.collective = member.pending.collective, None
         yield effects.AbandonCollective(collective)  # the others have left it
@@ -175,7 +174,7 @@ def _progress_of(member: GroupMember) -> MemberProgress:
     return MemberProgress(
         member.committed_round,
         member.held_round,
-        member.pending.contribution.round if member.pending else 0,
+        member.pending.contribution.work.round if member.pending else 0,
         member.last_result.round,
         member.full_digest() if member.membership.needs_equal_optimizers else member.digest(),
         int(frozen_digest[:14] or "0", 16),
@@ -211,7 +210,7 @@ def _receive_result(member: GroupMember, peer: str) -> effects.EffectGenerator[N
     names = yield effects.ReceiveTensor(peer, torch.zeros(sizes[0], dtype=torch.uint8))
     values = yield effects.ReceiveTensor(peer, torch.zeros(sizes[1], dtype=torch.float64))
     weights = dict(zip(names.numpy().tobytes().decode().split("\n"), values.tolist(), strict=True))
-    size = member.active_strategy.shared(member.layout, contribution.round).size
+    size = member.active_strategy.shared(member.layout, contribution.work.round).size
     into_K = contribution.update_N.new_empty(size, device="cpu")
     agreed_K = (yield effects.ReceiveTensor(peer, into_K)).to(member.vector_device)
     private_P = None
@@ -221,7 +220,8 @@ def _receive_result(member: GroupMember, peer: str) -> effects.EffectGenerator[N
     counted = tuple(name for name in member.cohort if weights.get(name, 0.0) > 0)
     member.cohort = counted or member.cohort
     memory = contribution.memory if weights.get(member.name, 0.0) > 0 else member.memory
-    yield from commit_round(member, SyncResult(agreed_K, weights, private_P=private_P), memory)
+    agreed = SyncResult(agreed_K, weights, private_P=private_P)
+    yield from member.pending.commit(member, contribution, agreed, memory)
 
 
 def _bytes_to_tensor(data: bytes) -> Tensor:

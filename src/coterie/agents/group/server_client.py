@@ -10,10 +10,10 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.agents.group.contribution import Contribution
 from coterie.agents.group.fragment_client import merges_fragments, pull_fragments
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.missing_gradients import mark_missing, own_missing
+from coterie.agents.group.round_state import Agreement, Contribution
 from coterie.agents.group.served_group import ANSWER_TIMEOUT_S, SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
@@ -25,12 +25,12 @@ from coterie.types import StepContext
 
 def exchange_with_server(
     member: GroupMember, contribution: Contribution
-) -> effects.EffectGenerator[tuple[SyncResult, tuple[Any, ...]]]:
+) -> effects.EffectGenerator[Agreement]:
     """Send this member's contribution to a round, and wait until the server closes it."""
     packet = {
         "kind": "contribution",
         "group_version": member.membership.version,
-        "round": contribution.round,
+        "round": contribution.work.round,
         "weight": contribution.weight,
         "payload": contribution.payload,
         "private": contribution.private_P,
@@ -39,7 +39,7 @@ def exchange_with_server(
     yield effects.SendBytes(SERVER, SERVER_CHANNEL, pack_state(packet))
     while True:
         result = yield from _receive_result(member, wait=True)
-        if result["round"] == contribution.round:
+        if result["round"] == contribution.work.round:
             return decode_result(member, result, contribution.ctx), contribution.memory
 
 
@@ -118,7 +118,7 @@ def push_update(
     packet = {
         "kind": "push",
         "group_version": member.membership.version,
-        "round": contribution.round,
+        "round": contribution.work.round,
         "base_version": base_version,
         "last_answer": member.server_params.last_answer,
         "num_steps": contribution.work.num_steps,

@@ -13,17 +13,7 @@ from functools import partial
 from typing import Any
 
 from coterie.agents.frozen_weights import weights_to_send
-from coterie.agents.group.async_rounds import accept_closed_round, pull_latest_params, push_round
-from coterie.agents.group.buffers import average_buffers
-from coterie.agents.group.commit import (
-    report_if_separate,
-    send_best_weights,
-    send_remarks,
-    send_report,
-)
-from coterie.agents.group.compute_round import compute_contribution
-from coterie.agents.group.contribution import PendingSync
-from coterie.agents.group.local_steps import finish_sync
+from coterie.agents.group.async_rounds import pull_latest_params, push_round
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.recovery import (
     Stopped,
@@ -31,7 +21,8 @@ from coterie.agents.group.recovery import (
     join_group,
     wait_for_membership,
 )
-from coterie.agents.group.synchronize import sync_collective, synchronize
+from coterie.agents.group.round_state import Outcome
+from coterie.agents.group.step import finish_sync, synchronize, train_round
 from coterie.agents.profiling.speed import probe_links, probe_steps
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
@@ -79,7 +70,7 @@ class Worker(GroupMember):
     def run_loop(self) -> effects.EffectGenerator[str]:
         """Carry out orders until told to stop; the reason why it stopped."""
         try:
-            yield from send_remarks(self)
+            yield from self.send_remarks()
             while True:
                 try:
                     order = (
@@ -153,7 +144,7 @@ class Worker(GroupMember):
             yield from finish_sync(self)
         else:
             yield from finish_sync(self)
-            yield from send_report(self)
+            yield from self.send_report()
             yield from join_group(self, membership)
 
     def _handle_group_order(self, order: Any) -> effects.EffectGenerator[None]:
@@ -166,7 +157,7 @@ class Worker(GroupMember):
                     yield from wait_for_membership(self)
             case FinishSync():
                 yield from finish_sync(self)
-                yield from send_report(self)
+                yield from self.send_report()
             case Evaluate():
                 yield from self._evaluate(order)
             case OfferEpoch():
@@ -199,12 +190,12 @@ class Worker(GroupMember):
             self.best_sender.hold(self.committed_round, weights, score, metadata)
         self.best_sender.chunk_bytes = order.chunk_bytes
         if not order.holds_best:
-            yield from send_best_weights(self)
+            yield from self.send_best_weights()
 
     def _begin_epoch(self, order: OfferEpoch) -> effects.EffectGenerator[None]:
         """Let the user's own loop end its epoch and begin the next one, or end."""
         yield from finish_sync(self)
-        yield from send_report(self)
+        yield from self.send_report()
         yield from pull_latest_params(self)
         self.learner.end_epoch(order.data_epoch, order.epoch_loss)
         request = partial(self.learner.request_epoch, order.data_epoch)
@@ -239,7 +230,7 @@ class Worker(GroupMember):
             else:
                 yield from self._run_round(round_number, block, leases)
         if block.tells in (0, last_round):
-            yield from send_report(self)
+            yield from self.send_report()
 
     def _enter_epoch(self, block: Block) -> effects.EffectGenerator[None]:
         """End all earlier epochs, and begin this one where it has not begun."""
@@ -247,7 +238,7 @@ class Worker(GroupMember):
         if block.data_epoch > self.learner.data_epoch and hooks.may_unfreeze:
             yield from finish_sync(self)
         if block.data_epoch > self.learner.data_epoch:  # a report's loss belongs to one epoch
-            yield from send_report(self)
+            yield from self.send_report()
         self.learner.end_epoch(block.data_epoch, block.epoch_loss, block.epoch_scores)
         hooks.before_epoch()
         if hooks.may_unfreeze:
@@ -263,7 +254,7 @@ class Worker(GroupMember):
         while self.committed_round < round_number and self.name in self.membership.members:
             if self._is_outdated(block, round_number):
                 return
-            is_new = self.pending is None or self.pending.contribution.round < round_number
+            is_new = self.pending is None or self.pending.contribution.work.round < round_number
             self.cohort = self.shares(leases).cohort
             if not any(leases[member].num_samples for member in self.cohort):
                 if self.pending is not None and is_new:
@@ -274,38 +265,19 @@ class Worker(GroupMember):
             try:
                 if self.has_loop_ended:  # nor does it step without samples: the script is over
                     raise LoopEnded("the loop has ended")
-                if is_new and not (yield from self._contribute(round_number, block, leases)):
+                if not is_new:
+                    yield from synchronize(self)
                     continue
-                if is_new and self.active_strategy.overlap:
-                    assert self.pending is not None
-                    collective = sync_collective(self)
-                    self.pending.collective = yield effects.StartCollective(collective)
+                outcome = yield from train_round(self, round_number, block.data_epoch, leases)
+                if outcome is Outcome.IN_BACKGROUND:
                     return
-                yield from synchronize(self)
             except (Aborted, LoopEnded) as error:
                 self.has_loop_ended |= isinstance(error, LoopEnded)
                 yield from wait_for_membership(self)
 
-    def _contribute(
-        self, round_number: int, block: Block, leases: dict[str, Lease]
-    ) -> effects.EffectGenerator[bool]:
-        """Compute a contribution to be synchronised; false if the round needs none any more."""
-        if self.active_strategy.exchange.quorum and (
-            yield from accept_closed_round(self, round_number, leases)
-        ):
-            return False
-        contribution = yield from compute_contribution(self, round_number, block.data_epoch, leases)
-        if contribution is None:
-            if self.committed_round == round_number:  # without a synchronisation of its own
-                yield from average_buffers(self, round_number, self.sample_weights(leases))
-            return False
-        self.pending = PendingSync(contribution)
-        self.cohort = self.shares(leases).cohort
-        return True
-
     def _skip_round(self, round_number: int) -> effects.EffectGenerator[None]:
         """Commit a round without samples: all members that had some have left."""
-        yield from report_if_separate(self, round_number, self.cohort)
+        yield from self.report_if_separate(round_number, self.cohort)
         self.pending_report.add_empty_round(round_number, self.cohort)
         self.committed_round = round_number
         self.drop_pending()
@@ -315,7 +287,7 @@ class Worker(GroupMember):
     def _save_state(self, order: SendState) -> effects.EffectGenerator[None]:
         """Copy this member's state, and go on: the copy is sent in the background."""
         began_s = yield effects.Now()
-        yield from send_best_weights(self)
+        yield from self.send_best_weights()
         yield from finish_sync(self)
         yield from pull_latest_params(self)
         if order.next_epoch is not None:

@@ -7,23 +7,21 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from itertools import zip_longest
+from typing import Any
 
-from coterie.agents.group.contribution import RoundWork
-from coterie.agents.group.gradient_round import (
-    Batches,
-    LocalResult,
-    compute_gradient,
-)
+from torch import Tensor
+
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.recovery import wait_for_membership
-from coterie.agents.group.synchronize import restrict_to_group
+from coterie.agents.group.round_state import Agreement, Contribution, Outcome, RoundWork
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, NonFiniteError, TrainingError
-from coterie.leases import Lease
-from coterie.sync.groups import Pipeline
+from coterie.sync.collective_ops import Collective
+from coterie.sync.exchange import SyncResult
+from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.recipes import all_reduce
 from coterie.training.user_loop import StepSkipped
 from coterie.types import Message, StepContext
@@ -31,9 +29,24 @@ from coterie.types import Message, StepContext
 GROUP_ALL_REDUCE = all_reduce()  # averages each gradient within a fast-link group
 
 
-def undo_if_aborted(
-    member: GroupMember, steps: effects.EffectGenerator[LocalResult]
-) -> effects.EffectGenerator[LocalResult | None]:
+def train_in_fast_group(
+    member: GroupMember, work: RoundWork, islands: Islands
+) -> effects.EffectGenerator[Tensor | Outcome]:
+    """Take local steps with each gradient averaged over this agent's fast-link group."""
+    group = islands.worker_group_of(member.name, member.cohort)
+    return _undo_if_aborted(member, _fast_group_steps(member, work, group))
+
+
+def train_in_pipeline(
+    member: GroupMember, work: RoundWork, pipeline: Pipeline
+) -> effects.EffectGenerator[Tensor | Outcome]:
+    """Take local steps on this agent's stage of a pipeline."""
+    return _undo_if_aborted(member, _pipeline_steps(member, work, pipeline))
+
+
+def _undo_if_aborted(
+    member: GroupMember, steps: effects.EffectGenerator[Tensor]
+) -> effects.EffectGenerator[Tensor | Outcome]:
     """Take steps that need a collective each; where one is aborted, undo them all."""
     assert member.global_params_N is not None
     private_state = copy.deepcopy(member.learner.private_state())
@@ -43,31 +56,16 @@ def undo_if_aborted(
         member.learner.restore(member.learner.weights(), private_state)
         member.learner.load_vector(member.global_params_N)
         yield from wait_for_membership(member)
-        return None
+        return Outcome.RESTART
 
 
-def train_in_fast_group(
-    member: GroupMember,
-    work: RoundWork,
-    batches: Batches,
-    leases: Mapping[str, Lease],
-    fast_link_group: tuple[str, ...],
-) -> effects.EffectGenerator[LocalResult]:
-    """Average every gradient over the fast-link group, as one machine would compute it."""
-    learner, layout, loss_sum = member.learner, member.layout, 0.0
+def _fast_group_steps(
+    member: GroupMember, work: RoundWork, fast_link_group: tuple[str, ...]
+) -> effects.EffectGenerator[Tensor]:
+    learner, layout, leases = member.learner, member.layout, work.shares.leases
     memory = GROUP_ALL_REDUCE.init(layout, learner.vector())
     for step in range(max(leases[name].num_steps for name in fast_link_group)):
-        own_batches = batches[step : step + 1]
-        try:
-            loss, gradient_N = yield from compute_gradient(member, work, own_batches)
-        except NonFiniteError as error:  # the others take the step without it
-            if not isinstance(error, StepSkipped):
-                work.missed_step_reason = str(error)
-            loss, gradient_N, own_batches = 0.0, learner.trained.no_gradient(), []
-        loss_sum += loss
-        weight = float(sum(map(len, own_batches)))
-        if own_batches and learner.batch_weight is not None:
-            weight = learner.batch_weight
+        gradient_N, weight = yield from _weighted_gradient(member, work, step)
         weights = {name: float(leases[name].samples_in_step(step)) for name in fast_link_group}
         ctx = StepContext(round=step + 1)
         round_context = GROUP_ALL_REDUCE.round_context(
@@ -75,7 +73,7 @@ def train_in_fast_group(
         )
         message = Message(member.name, gradient_N, weight)
         try:
-            agreed, _ = yield from restrict_to_group(
+            agreed, _ = yield from _restrict_to_group(
                 fast_link_group,
                 GROUP_ALL_REDUCE.synchronize(message, memory, round_context, layout),
             )
@@ -83,29 +81,44 @@ def train_in_fast_group(
             continue
         learner.apply_gradient(agreed.vector_K)
     learner.release_gradients()
-    return loss_sum, learner.vector()
+    return learner.vector()
 
 
-def train_in_pipeline(
-    member: GroupMember,
-    work: RoundWork,
-    data_epoch: int,
-    leases: Mapping[str, Lease],
-    pipeline: Pipeline,
-) -> effects.EffectGenerator[LocalResult]:
+def _weighted_gradient(
+    member: GroupMember, work: RoundWork, step: int
+) -> effects.EffectGenerator[tuple[Tensor, float]]:
+    """Compute the gradient of one step and its weight, which is 0 without a usable batch."""
+    learner = member.learner
+    if step >= len(work.batches):
+        return learner.trained.no_gradient(), 0.0
+    batch = work.batches[step]
+    try:
+        loss, gradient_N = yield from member.timed(work, partial(learner.gradient, batch), [batch])
+    except NonFiniteError as error:  # the others take the step without this agent
+        if not isinstance(error, StepSkipped):
+            work.missed_step_reason = str(error)
+        return learner.trained.no_gradient(), 0.0
+    learner.release_gradients()
+    work.loss_sum += loss * len(batch)
+    return gradient_N, float(len(batch)) if learner.batch_weight is None else learner.batch_weight
+
+
+def _pipeline_steps(
+    member: GroupMember, work: RoundWork, pipeline: Pipeline
+) -> effects.EffectGenerator[Tensor]:
     """Run every batch through the stages of a worker group; step on this member's stage alone.
 
     All other parameters return to the global ones. The update of a stage counts once for each
     stage, since the members of a pipeline share its weight.
     """
-    learner, global_params_N = member.learner, member.global_params_N
+    learner, global_params_N, leases = member.learner, member.global_params_N, work.shares.leases
     assert global_params_N is not None
     worker_group, lease_holders = pipeline.pipeline_of(member.name, member.cohort)
     if member.name not in worker_group:  # a spare: its samples go through a complete pipeline
-        return 0.0, global_params_N.clone()
+        return global_params_N.clone()
     stage = learner.stages(pipeline.cuts)[worker_group.index(member.name)]
     batches_by_member = [
-        list(member.sample_order.batches(data_epoch, leases[name])) for name in lease_holders
+        list(member.sample_order.batches(work.data_epoch, leases[name])) for name in lease_holders
     ]
     loss_sum = 0.0
     for parts in zip_longest(*batches_by_member, fillvalue=()):
@@ -130,4 +143,55 @@ def train_in_pipeline(
     for span in (spans[name] for name in stage.parameter_names):
         result_N[span] += len(worker_group) * (local_params_N[span] - global_params_N[span])
     num_samples = max(1, sum(leases[name].num_samples for name in lease_holders))
-    return loss_sum * leases[member.name].num_samples / num_samples, result_N
+    work.loss_sum = loss_sum * work.num_samples / num_samples
+    return result_N
+
+
+def between_fast_groups(
+    member: GroupMember,
+    contribution: Contribution,
+    islands: Islands,
+    exchange_among: Callable[[tuple[str, ...], Mapping[str, float], float], Collective[Agreement]],
+) -> Collective[Agreement]:
+    """Exchange among the first agents of all fast-link groups, which pass the result on."""
+    members, groups = member.membership.members, islands.worker_groups(member.cohort)
+    weights = contribution.work.shares.weights_of(member.cohort)
+    representatives = tuple(group[0] for group in groups)
+    group_weights = {group[0]: sum(weights[name] for name in group) for group in groups}
+    own_group = next(group for group in groups if member.name in group)
+    agreed, memory = None, contribution.memory
+    if member.name in representatives:
+        weight = group_weights[member.name] if not contribution.work.skip_reason else 0.0
+        collective = exchange_among(representatives, group_weights, weight)
+        agreed, memory = yield from _restrict_to_group(representatives, collective)
+    shared = member.active_strategy.shared(member.layout, contribution.work.round)
+    agreed_K = agreed.vector_K if agreed else contribution.update_N.new_zeros(shared.size)
+    if len(own_group) > 1:
+        agreed_K = yield effects.AllReduce(agreed_K, among=own_group)
+    missed_steps = contribution.update_N.new_zeros(len(members))
+    missed_steps[members.index(member.name)] = float(bool(contribution.work.missed_step_reason))
+    missed_steps = yield effects.AllReduce(missed_steps)
+    for name, has_missed in zip(members, missed_steps.tolist(), strict=True):
+        if has_missed and name in weights:
+            weights[name] = 0.0  # its samples have to be learned again
+    return SyncResult(agreed_K, weights), memory
+
+
+def _restrict_to_group(
+    worker_group: tuple[str, ...], collective: Collective[Any]
+) -> Collective[Any]:
+    """The same collective, among some of the members."""
+    answer: Any = None
+    while True:
+        try:
+            operation = collective.send(answer)
+        except StopIteration as end:
+            return end.value
+        if isinstance(operation, effects.AllReduce):
+            answer = yield effects.AllReduce(operation.vector_N, worker_group)
+        elif isinstance(operation, effects.AllGather):
+            answer = yield effects.AllGather(operation.vector_N, worker_group)
+        elif isinstance(operation, effects.AllToAll):
+            answer = yield effects.AllToAll(operation.parts, worker_group)
+        else:
+            answer = yield operation

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.agents.group.contribution import RoundWork
-from coterie.agents.group.round_report import PendingReport
+from coterie.agents.group.round_state import PendingReport, RoundWork
 
 
 def work(round_number: int, num_samples: int, loss: float) -> RoundWork:

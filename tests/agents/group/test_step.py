@@ -34,7 +34,7 @@ def test_it_does_not_step_on_a_gradient_that_is_not_finite(env, alone):
     alone.workers["a"].learner.model.bias.register_hook(lambda gradient: gradient * torch.inf)
     alone.send(env.block(1, 1, 8, shares={"a": 8}))
     (skipped,) = alone.sent_by("a", messages.RoundSkipped)
-    assert "expected finite values" in skipped.reason
+    assert "contains NaN or infinity" in skipped.reason
     assert torch.equal(alone.workers["a"].learner.vector(), before)
 
 

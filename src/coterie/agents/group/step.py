@@ -1,0 +1,591 @@
+"""One training round on one agent, from top to bottom: compute, encode, exchange, apply.
+
+1. `compute` produces the agent's update: a gradient, or the parameters after local steps.
+2. `encode` passes it through the strategy's transforms, such as a codec.
+3. `exchange` combines it with the updates of the other agents.
+4. `apply` steps the optimizer on the result, or moves the global parameters by it.
+
+An aborted exchange is repeated with the same contribution in the next group, so a lost agent costs
+the others no computation. Two fast paths do all four at once within `compute`: an agent that trains
+alone, and a plain all-reduce during the backward pass.
+
+Shape suffixes: N trainable parameters, F those of the round's fragment, K the shared part of these.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import cast
+
+import torch
+from torch import Tensor
+
+from coterie.agents.group import missing_gradients, private_parameters, server_client, worker_groups
+from coterie.agents.group.buffers import average_buffers
+from coterie.agents.group.deviation import update_norms
+from coterie.agents.group.member import GroupMember
+from coterie.agents.group.recovery import wait_for_membership
+from coterie.agents.group.round_state import (
+    NO_RESULT,
+    Agreement,
+    Batches,
+    Computation,
+    Contribution,
+    Outcome,
+    PendingSync,
+    RoundResult,
+    RoundWork,
+)
+from coterie.agents.runtime import effects
+from coterie.agents.runtime.effects import EffectGenerator
+from coterie.errors import Aborted, NonFiniteError, TrainingError
+from coterie.leases import Lease
+from coterie.sync import fragments, large_vectors
+from coterie.sync.collective_ops import Collective
+from coterie.sync.exchange import NoContributions, Reduce, RoundContext, SyncResult
+from coterie.sync.groups import Islands, Pipeline
+from coterie.sync.strategy import LocalContribution, Memories
+from coterie.training.user_loop import LoopEnded, StepSkipped
+from coterie.transport.control.messages import RoundSkipped
+from coterie.transport.data.nccl import have_own_gpus
+from coterie.types import Layout, Message
+
+MIN_WEIGHT = 1e-30  # negligible, but still above zero as a float32
+NO_LEASE = Lease((), 1)
+
+
+def train_round(
+    member: GroupMember, round_number: int, data_epoch: int, leases: Mapping[str, Lease]
+) -> EffectGenerator[Outcome]:
+    """Make one attempt at a round. If it raises `Aborted`, `synchronize` resumes it."""
+    strategy = member.active_strategy
+    if strategy.exchange.quorum and (yield from _accept_closed_round(member, round_number, leases)):
+        return Outcome.COMMITTED
+    work = begin_round(member, round_number, data_epoch, leases)
+    update_N = yield from compute(member, work)
+    if isinstance(update_N, Outcome):
+        return update_N
+    member.pending = PendingSync((yield from encode(member, work, update_N)), commit)
+    del update_N  # of a large model, only the packet is kept
+    member.cohort = member.shares(leases).cohort
+    if strategy.overlap:
+        collective = _collective(member, member.pending.contribution)
+        member.pending.collective = yield effects.StartCollective(collective)
+        return Outcome.IN_BACKGROUND
+    yield from synchronize(member)
+    return Outcome.COMMITTED
+
+
+def synchronize(member: GroupMember) -> EffectGenerator[None]:
+    """Exchange the pending contribution, or wait for its exchange to end, and apply the result."""
+    assert member.pending is not None
+    contribution = member.pending.contribution
+    began_s = yield effects.Now()
+    agreed, memory = yield from exchange(member, member.pending)
+    abort = yield from _confirm_result(member)
+    contribution.work.exchange_s += (yield effects.Now()) - began_s
+    if member.path.computation is not Computation.PIPELINE:  # it trains on its spares' samples too
+        counted = tuple(name for name in member.cohort if agreed.weights.get(name, 0.0) > 0)
+        member.cohort = counted or member.cohort
+    if not agreed.weights.get(member.name, 0.0) > 0:
+        memory = member.active_strategy.memory_if_uncounted(member.memory, memory, contribution.ctx)
+    yield from commit(member, contribution, agreed, memory)
+    yield from _after_commit(member, contribution.work, abort)
+
+
+def finish_sync(member: GroupMember) -> EffectGenerator[None]:
+    """Synchronise the pending contribution, if there is one, and retry in each new group."""
+    while member.pending is not None and member.name in member.membership.members:
+        try:
+            yield from synchronize(member)
+        except Aborted:
+            yield from wait_for_membership(member)
+
+
+# -- 1. compute -----------------------------------------------------------------------------------
+
+
+def begin_round(
+    member: GroupMember, round_number: int, data_epoch: int, leases: Mapping[str, Lease]
+) -> RoundWork:
+    """Cut this agent's lease into batches, and tell a user's loop which ones to prefetch."""
+    lease = leases.get(member.name, NO_LEASE)
+    batches = list(member.sample_order.batches(data_epoch, lease))
+    if (user_loop := member.learner.setup.user_loop) is not None:
+        user_loop.upcoming_batches = lambda: [*batches, *_next_batches(member, data_epoch, leases)]
+        user_loop.batch_ratio = _batch_ratio(member, lease, leases, user_loop.batch_size)
+    member.learner.stated_weight = None
+    member.batch_in_progress = min(lease.batch, lease.num_samples)
+    sizes, shares = (lease.num_samples, lease.num_steps), member.shares(leases)
+    return RoundWork(round_number, *sizes, data_epoch=data_epoch, shares=shares, batches=batches)
+
+
+def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
+    """Compute this agent's update, or return an outcome if there is nothing left to exchange.
+
+    An agent whose values are not finite skips the round: it contributes zeros with a weight of 0.
+    """
+    try:
+        update_N = yield from _computation(member, work)
+        if isinstance(update_N, Outcome):
+            return update_N
+        # A sum is fast, and the single values have to be checked only if it overflows.
+        if not (update_N.sum().isfinite() or update_N.isfinite().all()):
+            raise NonFiniteError(f"The update of round {work.round} contains NaN or infinity.")
+    except StepSkipped:  # as gradient scalers do, which is not a failure
+        work.loss_sum, work.is_step_skipped = math.nan, True
+        update_N = member.learner.trained.no_gradient()
+    except (NonFiniteError, LoopEnded) as error:
+        # No other agent waits for an asynchronous one, so the server has to be told.
+        if isinstance(error, LoopEnded) and not member.active_strategy.exchange.asynchronous:
+            raise
+        work.loss_sum, work.skip_reason = 0.0, str(error)
+    if work.skip_reason:
+        return (yield from _skip_round(member, work))
+    if work.missed_step_reason:
+        yield _skipped_message(member, work.round, work.missed_step_reason)
+    member.num_skipped_rounds = member.num_skipped_rounds + 1 if work.missed_step_reason else 0
+    return update_N
+
+
+def _computation(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
+    """Return the path's computation, or the general one if this round cannot take a fast path."""
+    grouping = member.active_strategy.worker_grouping
+    match member.path.computation:
+        case Computation.ALONE if work.batches:
+            return _step_alone(member, work)
+        case Computation.STREAMED if _can_stream(member, work.round):
+            return _step_on_streamed_mean(member, work)
+        case Computation.ALONE | Computation.STREAMED | Computation.GRADIENT:
+            return _compute_gradient(member, work)
+    if isinstance(grouping, Islands):
+        return worker_groups.train_in_fast_group(member, work, grouping)
+    if isinstance(grouping, Pipeline) and len(member.cohort) >= grouping.min_members:
+        return worker_groups.train_in_pipeline(member, work, grouping)
+    return _take_local_steps(member, work)
+
+
+def _compute_gradient(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor]:
+    if not work.batches:
+        return member.learner.trained.no_gradient()
+    (batch,) = work.batches
+    loss, gradient_N = yield from member.timed(
+        work, partial(member.learner.gradient, batch), [batch]
+    )
+    member.learner.release_gradients()
+    work.loss_sum = loss * len(batch)
+    return gradient_N
+
+
+def _take_local_steps(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
+    """Step on each batch. The previous round's exchange may overlap with the first steps."""
+    scales = private_parameters.gradient_scales(member, work.round, work.shares.leases)
+    num_overlapping = member.active_strategy.overlap if member.pending is not None else 0
+    work.loss_sum = yield from _run_steps(member, work, work.batches[:num_overlapping], scales)
+    if not (yield from _finish_previous_sync(member, work.round)):
+        return Outcome.RESTART
+    work.loss_sum += yield from _run_steps(member, work, work.batches[num_overlapping:], scales)
+    member.learner.release_gradients()
+    return member.learner.vector()
+
+
+def _run_steps(
+    member: GroupMember, work: RoundWork, batches: Batches, gradient_scales: Mapping[str, float]
+) -> EffectGenerator[float]:
+    learner, proximal_mu = member.learner, member.active_strategy.proximal_mu
+    global_params_N = member.global_params().to(learner.trained.device) if proximal_mu else None
+
+    def step(batch: list[int]) -> float:
+        try:
+            return learner.step(batch, proximal_mu, global_params_N, gradient_scales) * len(batch)
+        except StepSkipped:
+            return math.nan
+
+    def run(some: Batches) -> float:
+        return sum(map(step, some))
+
+    loss_sum, middle = 0.0, -(-len(batches) // 2)  # two timings reveal a change of speed
+    for half in (batches[:middle], batches[middle:]):
+        if half:
+            loss_sum += yield from member.timed(work, partial(run, half), half)
+    return loss_sum
+
+
+def _finish_previous_sync(member: GroupMember, round_number: int) -> EffectGenerator[bool]:
+    """Finish the previous round's exchange, and return whether this round is still valid."""
+    pending = member.pending
+    if pending is None:
+        return True
+    pending.next_round = round_number
+    yield from finish_sync(member)
+    return not pending.is_dropped
+
+
+def _skip_round(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
+    """Tell the coordinator, return to the global parameters, and contribute nothing."""
+    yield _skipped_message(member, work.round, work.skip_reason)
+    if not (yield from _finish_previous_sync(member, work.round)):
+        return Outcome.RESTART
+    if member.global_params_N is not None:
+        member.learner.load_vector(member.global_params_N)
+        member.learner.reset_optimizer()
+    member.learner.release_gradients()
+    member.num_skipped_rounds += 1
+    return member.learner.trained.no_gradient()
+
+
+def _skipped_message(member: GroupMember, round_number: int, reason: str) -> effects.SendMessage:
+    num = member.num_skipped_rounds + 1
+    return effects.SendMessage(RoundSkipped(round=round_number, reason=reason, num_in_a_row=num))
+
+
+def _batch_ratio(
+    member: GroupMember, lease: Lease, leases: Mapping[str, Lease], batch_size: int
+) -> float:
+    """Return how many samples of the global batch each of this agent's samples stands for."""
+    strategy = member.active_strategy
+    if strategy.has_dynamic_steps or strategy.exchange.asynchronous:
+        return batch_size / lease.batch
+    return sum(other.num_samples for other in leases.values()) / max(1, lease.num_samples)
+
+
+def _next_batches(
+    member: GroupMember, data_epoch: int, leases: Mapping[str, Lease]
+) -> Iterator[list[int]]:
+    """Guess the next round's batches by assuming that all shares stay the same."""
+    if member.active_strategy.exchange.asynchronous:
+        return iter(())  # the others take an unknown number of samples meanwhile
+    lease, stop = leases.get(member.name, NO_LEASE), member.sample_order.num_train
+    num = sum(other.num_samples for other in leases.values())
+    spans = tuple((min(a + num, stop), min(b + num, stop)) for a, b in lease.spans)
+    return member.sample_order.batches(data_epoch, replace(lease, spans=spans))
+
+
+# -- 2. encode ------------------------------------------------------------------------------------
+
+
+def encode(member: GroupMember, work: RoundWork, update_N: Tensor) -> EffectGenerator[Contribution]:
+    """Apply the transforms that precede the exchange, and weigh the update."""
+    strategy, path = member.active_strategy, member.path
+    began_s = yield effects.Now()
+    update_N = update_N.to(member.vector_device)
+    global_params_N = update_N if member.global_params_N is None else member.global_params_N
+    if member.global_params_N is not None and not work.skip_reason:
+        torch.sub(global_params_N, update_N, out=update_N)
+    ctx = member.step_context(work.round, work.shares)
+    payload, memory = strategy.encode(update_N, global_params_N, member.memory, member.layout, ctx)
+    weight, private_P, missing = _weight(member, work), None, None
+    if path.has_private_values:
+        private_P = private_parameters.weigh_private_values(member, work, update_N, weight > 0)
+    work.exchange_s += (yield effects.Now()) - began_s
+    if path.is_sliced and strategy.codec is not None:  # a retry needs only the packet
+        missing = missing_gradients.find_missing(member, work.round, update_N)
+        update_N = update_N.new_zeros(1).expand(update_N.shape)
+    return Contribution(work, weight, update_N, payload, memory, ctx, private_P, missing)
+
+
+def _weight(member: GroupMember, work: RoundWork) -> float:
+    if work.skip_reason or work.is_step_skipped or not work.num_samples:
+        return 0.0
+    weight = float(work.num_samples)
+    if member.active_strategy.exchange.weighted == "score":
+        weight = max(MIN_WEIGHT, math.exp(-work.loss_sum / work.num_samples))
+    elif member.learner.stated_weight is not None:  # samples without a target are used up too
+        weight = max(MIN_WEIGHT, member.learner.stated_weight)
+    return weight * member.trust.get(member.name, 1.0)
+
+
+# -- 3. exchange ----------------------------------------------------------------------------------
+
+
+def exchange(member: GroupMember, pending: PendingSync) -> EffectGenerator[Agreement]:
+    """Combine this agent's contribution with those of the others."""
+    contribution = pending.contribution
+    try:
+        if member.path.is_own_mean and contribution.weight > 0:
+            weights = contribution.work.shares.weights_of(member.cohort)
+            return SyncResult(contribution.payload, weights), contribution.memory
+        if pending.collective is not None:
+            handle, pending.collective = pending.collective, None  # it is over even if it fails
+            return cast("Agreement", (yield effects.FinishCollective(handle)))
+        if member.active_strategy.exchange.transport == "server":
+            return (yield from server_client.exchange_with_server(member, contribution))
+        return (yield from _collective(member, contribution))
+    except TrainingError as error:
+        has_user_loop, reason = (
+            member.learner.setup.user_loop is not None,
+            contribution.work.skip_reason,
+        )
+        if reason or not (has_user_loop and isinstance(error, NoContributions)):
+            raise TrainingError(reason or str(error)) from error
+    # Every user's loop skipped its batch. The samples count as used, and nobody steps.
+    size = member.active_strategy.shared(member.layout, contribution.work.round).size
+    nothing_K = contribution.update_N.new_zeros(size)
+    return SyncResult(nothing_K, dict.fromkeys(member.cohort, 0.0)), member.memory
+
+
+def _collective(member: GroupMember, contribution: Contribution) -> Collective[Agreement]:
+    """Build the peer-to-peer exchange. It may run in a thread, so the cohort is read beforehand."""
+    grouping, weight = member.active_strategy.worker_grouping, contribution.weight
+    weights = contribution.work.shares.weights_of(member.cohort)
+    among = partial(_strategy_collective, member, contribution)
+    if isinstance(grouping, Pipeline) and len(member.cohort) >= grouping.min_members:
+        weights = grouping.effective_weights(weights)
+        weight = 0.0 if contribution.work.skip_reason else weights[member.name]
+    if isinstance(grouping, Islands):
+        collective = worker_groups.between_fast_groups(member, contribution, grouping, among)
+    else:
+        collective = among(member.membership.members, weights, weight)
+    if member.active_strategy.hides_missing_gradients:
+        collective = missing_gradients.with_missing(member, contribution, collective)
+    if contribution.private_P is not None:
+        collective = private_parameters.with_private_sum(contribution.private_P, collective)
+    return collective
+
+
+def _strategy_collective(
+    member: GroupMember,
+    contribution: Contribution,
+    members: tuple[str, ...],
+    weights: Mapping[str, float],
+    weight: float,
+) -> Collective[Agreement]:
+    strategy, layout = member.active_strategy, member.layout
+    like_N, ctx = contribution.update_N, contribution.ctx
+    message = Message(member.name, contribution.payload, weight)
+    if member.path.is_sliced:
+        context = RoundContext(member.name, members, weights, like_N, strategy.pack, ctx)
+        return large_vectors.synchronize(strategy, message, contribution.memory, context)
+    context = strategy.round_context(member.name, members, weights, like_N, layout, ctx)
+    return strategy.synchronize(message, contribution.memory, context, layout)
+
+
+def _accept_closed_round(
+    member: GroupMember, round_number: int, leases: Mapping[str, Lease]
+) -> EffectGenerator[bool]:
+    """Commit a round that a quorum closed before this agent began it, and return whether it did."""
+    try:
+        result = yield from server_client.poll_closed_round(member, round_number)
+    except Aborted:
+        return False  # the round continues in the next group
+    if result is None:
+        return False
+    zero_N = member.learner.trained.no_gradient().to(member.vector_device)
+    ctx = member.step_context(round_number, member.shares(leases))
+    agreed = server_client.decode_result(member, result, ctx)
+    member.cohort = tuple(agreed.weights)
+    nothing = Contribution(RoundWork(round_number), 0.0, zero_N, zero_N, member.memory, ctx)
+    yield from commit(member, nothing, agreed, member.memory)
+    return True
+
+
+def _confirm_result(member: GroupMember) -> EffectGenerator[Aborted | None]:
+    """Wait until all agents have the result of a large model, so that none has to keep it.
+
+    An agent that gets here commits the round even if the wait is aborted, so the error is returned
+    for `_after_commit` to raise.
+    """
+    if member.path.confirms_results and len(member.membership.members) > 1:
+        try:
+            yield effects.AllReduce(torch.zeros(1))
+        except Aborted as abort:
+            member.learner.abandon_send_buffers()  # one of them may hold the result
+            return abort
+    return None
+
+
+# -- 4. apply -------------------------------------------------------------------------------------
+
+
+def commit(
+    member: GroupMember, contribution: Contribution, agreed: SyncResult, memory: Memories
+) -> EffectGenerator[None]:
+    """Apply the result of a round and record it. From here on, the round's samples count."""
+    work = contribution.work
+    yield from member.report_if_separate(work.round, member.cohort)
+    began_s = yield effects.Now()
+    if began_s > member.report_due_s(work.round) and not work.skip_reason:
+        norms = update_norms(member, work, contribution, agreed.vector_K, agreed.weights)
+        member.pending_report.norms = norms
+    member.last_result = RoundResult(work.round, agreed.vector_K, agreed.weights, agreed.private_P)
+    apply(member, contribution, agreed, memory)
+    yield from finish_round(member, work, began_s)
+
+
+def apply(
+    member: GroupMember, contribution: Contribution, agreed: SyncResult, memory: Memories
+) -> None:
+    """Step the optimizer on an agreed gradient, or move the global parameters by an update."""
+    strategy, layout, ctx = member.active_strategy, member.layout, contribution.ctx
+    if member.global_params_N is None and not any(agreed.weights.values()):
+        return  # every user's loop skipped its batch
+    update_N = contribution.update_N
+    if agreed.private_P is not None:
+        update_N = private_parameters.merge_private_values(member, contribution, agreed.private_P)
+    global_params_N = update_N if member.global_params_N is None else member.global_params_N
+    if member.path.applies_in_place:
+        large_vectors.apply_in_place(strategy, agreed.vector_K, global_params_N, memory, ctx)
+        member.memory = memory
+        _load_global_params(member, global_params_N, layout)
+        return
+    is_counted = agreed.weights.get(member.name, 0.0) > 0
+    own = LocalContribution(update_N, global_params_N, contribution.payload, is_counted)
+    update_F, member.memory = strategy.apply(agreed.vector_K, own, memory, layout, ctx)
+    if member.global_params_N is None:
+        member.learner.apply_gradient(update_F)
+        return
+    round_layout = strategy.part(layout, contribution.work.round)
+    global_params_F = fragments.take(global_params_N, layout, round_layout) - update_F
+    member.global_params_N = fragments.put(global_params_N, global_params_F, layout, round_layout)
+    del global_params_N, own, update_F  # each may be as large as the model
+    _load_global_params(member, global_params_F, round_layout)
+
+
+def _load_global_params(member: GroupMember, global_params_F: Tensor, round_layout: Layout) -> None:
+    """Load the new global parameters. After an overlap, mix them with the local ones."""
+    learner, layout, every = member.learner, member.layout, member.active_strategy.local_steps
+    assert every is not None
+    if round_layout == layout and not every.overlap:
+        learner.load_vector(global_params_F)
+        return
+    learner.release_gradients()
+    local_params_N, local_params_F = learner.vector(), global_params_F
+    if every.overlap:
+        local_params_F = fragments.take(local_params_N, layout, round_layout)
+        torch.lerp(global_params_F, local_params_F, every.mix, out=local_params_F)
+    for where, inner in fragments.matching_slices(layout, round_layout):
+        local_params_N[where] = local_params_F[inner]
+    learner.load_vector(local_params_N)
+
+
+def finish_round(member: GroupMember, work: RoundWork, began_s: float) -> EffectGenerator[None]:
+    """Record a round whose result was applied from `began_s` on, and send a report if it is due."""
+    now_s = yield effects.Now()
+    report = member.pending_report
+    member.committed_round, member.pending = work.round, None
+    if member.active_strategy.has_local_steps:
+        report.exchange_s += now_s - began_s
+    else:
+        report.add_step_time(now_s - began_s)
+    if member.aborted_at_s is not None and member.committed_at_s is not None:
+        report.gap_s = now_s - member.committed_at_s
+    member.committed_at_s, member.aborted_at_s = now_s, None
+    report.add_round(work, member.cohort)
+    if work.round == member.digest_round:
+        report.digest = member.digest()
+    is_due = now_s > member.report_due_s(work.round) or work.round in member.report_rounds
+    if is_due or report.gap_s:
+        yield from member.send_report()
+
+
+def _after_commit(
+    member: GroupMember, work: RoundWork, abort: Aborted | None
+) -> EffectGenerator[None]:
+    """Free a result that all agents have confirmed, and average the model's buffers."""
+    if abort is not None:
+        raise abort
+    if member.path.confirms_results:
+        member.last_result = NO_RESULT
+    yield from average_buffers(member, work)
+
+
+# -- fast paths: all four at once -----------------------------------------------------------------
+
+
+def _step_alone(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:
+    """Take the step of a plain loop, without copying the gradient unless it is not finite."""
+    learner, (batch,) = member.learner, work.batches
+    yield from member.report_if_separate(work.round, member.cohort)
+    loss = yield from member.timed(work, partial(learner.backward, batch), [batch])
+    work.loss_sum = loss * len(batch)
+    began_s = yield effects.Now()
+    if not math.isfinite(learner.trained.gradient_sum()):
+        return _own_gradient(member)
+    member.last_result = NO_RESULT
+    learner.apply_gradient()
+    yield from finish_round(member, work, began_s)
+    return Outcome.COMMITTED
+
+
+def _can_stream(member: GroupMember, round_number: int) -> bool:
+    """Return whether all agents stream this round's gradients, since all have to do the same.
+
+    In a round that began in an earlier group, another agent may hold its contribution already.
+    """
+    is_new = round_number > member.last_valid_round
+    has_peers = len(member.cohort) > 1
+    return is_new and has_peers and member.streams_gradients and member.learner.can_stream
+
+
+def _step_on_streamed_mean(
+    member: GroupMember, work: RoundWork
+) -> EffectGenerator[Tensor | Outcome]:
+    """All-reduce the gradient in buckets during the backward pass, and step on the mean.
+
+    If the sum is aborted or not finite, this agent's own gradient takes the general path instead.
+    """
+    learner, shares = member.learner, work.shares
+    reduce = cast("Reduce", member.active_strategy.exchange)
+    weights, counted = shares.cohort_weights, shares.counted
+    total_weight = shares.total_weight if reduce.weighted else len(counted)
+    factor = reduce.weigh(weights.get(member.name, 0.0)) / total_weight
+    batch, mean_N = work.batches[0] if work.batches else [], learner.next_send_buffer()
+    yield from member.report_if_separate(work.round, counted)
+    report_due_s = member.report_due_s(work.round)
+    try:
+        yield from _connect_gpus(member)
+        began_s = yield effects.Now()
+        loss, is_complete, computed_s = yield effects.StreamGradient(
+            partial(learner.stream_gradient, batch, mean_N, factor), tuple(map(len, work.batches))
+        )
+    except Aborted:  # before the backward pass began
+        return (yield from _compute_gradient(member, work))
+    is_agreed = is_complete and bool(mean_N.sum().isfinite())
+    abort = (yield from _confirm_result(member)) if is_agreed else None
+    now_s = yield effects.Now()
+    work.loss_sum, work.exchange_s = loss * len(batch), now_s - began_s - computed_s
+    if is_agreed:
+        member.cohort, member.last_result = counted, RoundResult(work.round, mean_N, weights)
+        if now_s > report_due_s:
+            member.pending_report.norms = update_norms(member, work, None, mean_N, weights)
+        learner.apply_gradient(_transform_mean(member, work, mean_N))
+    member.record_compute(work, [batch], computed_s, now_s)
+    member.pending_report.edits_gradients = learner.edits_gradients
+    if not is_agreed:
+        return _own_gradient(member)
+    yield from finish_round(member, work, now_s)
+    yield from _after_commit(member, work, abort)
+    return Outcome.COMMITTED
+
+
+def _own_gradient(member: GroupMember) -> Tensor:
+    """Return this agent's gradient after a failed sum, which may still write into its buffer."""
+    member.learner.abandon_send_buffers()
+    gradient_N = member.learner.gradient_vector()
+    member.learner.release_gradients()
+    return gradient_N
+
+
+def _connect_gpus(member: GroupMember) -> EffectGenerator[None]:
+    """Connect the GPUs of a new group. This takes seconds, which no timing should include."""
+    membership = member.membership
+    if member.connected_version < membership.version and have_own_gpus(membership.devices):
+        yield effects.AllReduce(member.learner.trained.no_gradient()[:1])
+    member.connected_version = membership.version
+
+
+def _transform_mean(member: GroupMember, work: RoundWork, mean_N: Tensor) -> Tensor:
+    """Apply the transforms that follow the exchange to a streamed mean."""
+    strategy = member.active_strategy
+    if len(strategy.transforms) == 1:
+        return mean_N
+    mean_N = mean_N.to(member.vector_device)
+    ctx, own = (
+        member.step_context(work.round, work.shares),
+        LocalContribution(mean_N, mean_N, mean_N),
+    )
+    update_N, member.memory = strategy.apply(mean_N, own, member.memory, member.layout, ctx)
+    return update_N
