@@ -1,12 +1,15 @@
-"""What a synchronous step of ours costs beyond one of PyTorch's DistributedDataParallel.
+"""Compare the cost of an all-reduce step in Coterie, in PyTorch DDP and in an older Coterie.
 
-Two processes on the loopback, one thread each, learn the same task (`shakespeare`) with the same
-batch and optimizer. Lean: each process holds both arms, a plain DDP loop and a worker driven
-without a coordinator, and takes turns between them, so that whatever else the machine does
-falls on both. Whole: `coterie train` with two local agents in turn with two processes of the plain
-loop; CPU-seconds of the training processes between two marks of their steady state.
+Two processes with one thread each train the same character transformer over loopback.
 
-    python benchmarks/bench_overhead.py [--turns 12] [--steps 25] [--runs 5]
+The "step" part drives Coterie's worker without a coordinator. Each process alternates between a few
+DDP steps and a few Coterie steps, so that changes in the machine's speed affect both alike. The
+"run" part times `coterie train` with two local agents, in turns with two DDP processes.
+
+With `--baseline`, a second pair of processes runs the Coterie that is installed in another Python,
+and the two versions take turns:
+
+    python benchmarks/bench_overhead.py --baseline OLD_VENV/bin/python --size narrow --runs 2
 """
 
 from __future__ import annotations
@@ -14,18 +17,13 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import platform
 import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
-from datetime import date
-from importlib import metadata
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from resource import RUSAGE_SELF, getrusage
-from statistics import median
 from typing import Any
 
 import psutil
@@ -36,360 +34,279 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import TensorDataset
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE.parent)]
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.common import shakespeare  # noqa: E402
-from benchmarks.common.ranks import Place, await_all, free_port  # noqa: E402
+from benchmarks import ROOT
+from benchmarks.common import shakespeare
+from benchmarks.common.report import Row, environment, make_parser, print_table, progress
 
 NUM_RANKS = 2
-WARM_UP = 10  # steps of each arm before the first turn: DDP builds its buckets anew after the first
-SIZES = {"narrow": 144, "wide": 384}  # width: 1.03 M and 7.2 M parameters
-MARKS = (60, 180)  # steps of a whole run between which CPU-seconds are counted
-NUM_WINDOWS = 8000  # of a data epoch: a mark falls into no evaluation
+WARM_UP_STEPS = 10  # DDP rebuilds its buckets after the first step
+SIZES = {"narrow": 144, "wide": 384}  # widths that give 1.03 and 7.2 million parameters
+MARKS = (60, 180)  # a whole run is timed between these steps
+NUM_WINDOWS = 8000  # enough that no epoch ends, and no evaluation runs, between the marks
+ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+
+Cost = dict[str, float]  # cpu_s and wall_s per step
+Turn = dict[str, Cost]  # by arm
 
 
-def narrow() -> nn.Module:
-    """The task's own model."""
-    return _model("narrow")
-
-
-def wide() -> nn.Module:
-    """The same with wider layers."""
-    return _model("wide")
-
-
-def _model(size: str) -> nn.Module:
+def network(size: str) -> nn.Module:
     shakespeare.WIDTH = SIZES[size]
     return shakespeare.network()
 
 
 def train_set() -> TensorDataset:
-    """A data epoch long enough that none ends between the marks."""
     text = shakespeare.encoded()
     return shakespeare.windows(text[: len(text) * 9 // 10], NUM_WINDOWS)
 
 
 def test_set() -> TensorDataset:
-    """As little to score as there can be."""
     return shakespeare.windows(shakespeare.encoded(), 2)
 
 
-# -- one process of the lean bench ----------------------------------------------------------------
+# -- one rank ------------------------------------------------------------------------------------
 
 
-class Plain:
-    """The loop of PyTorch's documentation, with default settings."""
+class DdpLoop:
+    """A plain DDP training loop with default settings."""
 
     def __init__(self, size: str) -> None:
         torch.manual_seed(0)
-        model = _model(size)
-        self.replica = DistributedDataParallel(model)
-        self.optimizer = torch.optim.Adam(model.parameters(), lr=shakespeare.LEARNING_RATE)
-        self.data = train_set()
-        self.batches = self._batches()
-
-    def _batches(self) -> Iterator[list[int]]:
-        share = shakespeare.BATCH // NUM_RANKS
-        while True:
-            order = torch.randperm(NUM_WINDOWS).tolist()
-            for start in range(0, NUM_WINDOWS - share, share):
-                yield order[start : start + share]
+        self.model, self.data = DistributedDataParallel(network(size)), train_set()
+        self.optimizer = torch.optim.Adam(self.model.parameters(), lr=shakespeare.LEARNING_RATE)
+        self.batches = shakespeare.batches(0, NUM_WINDOWS, shakespeare.BATCH // NUM_RANKS)
 
     def run(self, num_steps: int) -> None:
-        """Some steps."""
         for _ in range(num_steps):
             x_BT, y_BT = self.data[next(self.batches)]
             self.optimizer.zero_grad()
-            shakespeare.loss(self.replica(x_BT), y_BT).backward()
+            shakespeare.loss(self.model(x_BT), y_BT).backward()
             self.optimizer.step()
 
 
-class Deaf:
-    """A control channel to nobody: what is told is encoded and thrown away."""
+class NullChannel:
+    """A control channel that pays for encoding each message and then drops it."""
 
     def __init__(self) -> None:
         from coterie.transport.control.channel import Inbox
-
-        self.inbox = Inbox()
-
-    def send(self, message: Any) -> None:
-        """Pay for the encoding."""
         from coterie.transport.control.encoding import encode
 
-        encode(message)
+        self.inbox, self.send = Inbox(), encode
 
 
-@dataclass
-class Turns:
-    """Both arms by turns; what each turn cost this process."""
-
-    rank: int
-    size: str
-    num_turns: int
-    num_steps: int
-
-    def measure(self) -> list[dict[str, Any]]:
-        """Live a worker's life; its orders come from a script that lets the other arm run too."""
-        from coterie.agents.group.worker import Worker
-        from coterie.agents.runtime import effects as do
-        from coterie.agents.runtime.executor import (
-            AgentEffectExecutor,
-            AgentTransports,
-            run_effects,
-        )
-        from coterie.tasks.supervised import Supervised
-        from coterie.training.learner import LearnerSetup, ModelLearner
-        from coterie.transport.control.keys import CoordinatorKeys
-
-        task = Supervised(
-            "overhead", globals()[self.size], train_set, test_set, shakespeare.loss
-        )  # fmt: skip
-        lr = shakespeare.LEARNING_RATE
-        learner = ModelLearner(LearnerSetup(task, lambda params: torch.optim.Adam(params, lr=lr)))
-        me, client = f"agent-{self.rank}", Deaf()
-        roads = AgentTransports("127.0.0.1", CoordinatorKeys.make().join_key, me, client.inbox)
-        perform = AgentEffectExecutor(me, client, roads, lambda seconds: 0.0)
-        self.turns: list[dict[str, Any]] = []
-        script = self._script(roads.p2p_transport.store_endpoint)
-
-        def carry_out(effect: Any) -> Any:
-            return next(script) if isinstance(effect, do.ReceiveMessage) else perform(effect)
-
-        why = run_effects(Worker(me, learner).run_loop(), carry_out)
-        if why != "done":
-            raise SystemExit(why)
-        return self.turns
-
-    def _script(self, own_store: str) -> Iterator[Any]:
-        from coterie.transport.control.messages import Membership, Stop
-
-        stores: list[Any] = [None] * NUM_RANKS
-        dist.all_gather_object(stores, own_store)
-        members = tuple(f"agent-{rank}" for rank in range(NUM_RANKS))
-        yield Membership(version=1, members=members, store_endpoint=stores[0])
-        plain, done = Plain(self.size), 0
-        plain.run(WARM_UP)
-        yield self._block(members, done, WARM_UP)
-        done += WARM_UP
-        for _ in range(self.num_turns):
-            with self._timed("ddp"):
-                plain.run(self.num_steps)
-            with self._timed("ours"):
-                yield self._block(members, done, self.num_steps)
-            done += self.num_steps
-        yield Stop(reason="done")
-
-    def _block(self, members: tuple[str, ...], done: int, num_steps: int) -> Any:
-        from coterie.transport.control.messages import Block
-
-        start = done * shakespeare.BATCH % (NUM_WINDOWS // 2)
-        return Block(
-            term=1,
-            first_round=done + 1,
-            data_epoch=0,
-            spans=((start, start + num_steps * shakespeare.BATCH),),
-            shares=dict.fromkeys(members, shakespeare.BATCH // NUM_RANKS),
-            every=1,
-            strategy="chain(Reduce())",
-        )
-
-    def _timed(self, arm: str) -> Timed:
-        return Timed(arm, self.num_steps, self.turns)
+@contextmanager
+def timed(turn: Turn, arm: str, num_steps: int) -> Iterator[None]:
+    dist.barrier()
+    cpu_s, wall_s = time.process_time(), time.perf_counter()
+    yield
+    cpu_s = time.process_time() - cpu_s
+    dist.barrier()
+    turn[arm] = {"cpu_s": cpu_s / num_steps, "wall_s": (time.perf_counter() - wall_s) / num_steps}
 
 
-class Timed:
-    """A turn from one barrier to the next; its costs are those of a step."""
+def coordinator_messages(store_endpoint: str, size: str, num_steps: int) -> Iterator[Any]:
+    """Play the coordinator: run and print one turn of both arms for each line on stdin."""
+    from coterie.transport.control.messages import Block, Membership, Stop
 
-    def __init__(self, arm: str, num_steps: int, turns: list[dict[str, Any]]) -> None:
-        self._arm, self._num_steps, self._turns = arm, num_steps, turns
-
-    def __enter__(self) -> None:
-        dist.barrier()
-        self._faults = getrusage(RUSAGE_SELF).ru_minflt
-        self._cpu_s, self._wall_s = time.process_time(), time.perf_counter()
-
-    def __exit__(self, *_: object) -> None:
-        cpu_s = (time.process_time() - self._cpu_s) / self._num_steps
-        dist.barrier()
-        wall_s = (time.perf_counter() - self._wall_s) / self._num_steps
-        faults = (getrusage(RUSAGE_SELF).ru_minflt - self._faults) / self._num_steps
-        turn = {"arm": self._arm, "cpu_s": cpu_s, "wall_s": wall_s, "faults": faults}
-        self._turns.append(turn)
-
-
-# -- the benches ----------------------------------------------------------------------------------
-
-
-def ranks(options: Sequence[str]) -> list[list[dict[str, Any]]]:
-    """Run this script as every rank; what each wrote, in the order of ranks."""
-    with tempfile.TemporaryDirectory() as name:
-        place, folder, port = Place(None), Path(name), str(free_port())
-        shared = {"WORLD_SIZE": str(NUM_RANKS), "MASTER_ADDR": place.master, "MASTER_PORT": port}
-        logs = [folder / f"{rank}.log" for rank in range(NUM_RANKS)]
-        programs = []
-        for rank, log in enumerate(logs):
-            to = ["--to", str(folder / f"{rank}.json")]
-            argv = [sys.executable, __file__, *options, *to]
-            programs.append(place.start(rank, argv, {**shared, "RANK": str(rank)}, log))
-        await_all(programs, lambda: "\n".join(log.read_text()[-2000:] for log in logs))
-        return [json.loads((folder / f"{r}.json").read_text()) for r in range(NUM_RANKS)]
+    members, stores = tuple(f"agent-{rank}" for rank in range(NUM_RANKS)), [None] * NUM_RANKS
+    dist.all_gather_object(stores, store_endpoint)
+    yield Membership(version=1, members=members, store_endpoint=stores[0])
+    ddp, num_done = DdpLoop(size), 0
+    while sys.stdin.readline():
+        turn: Turn = {}
+        num = num_steps if num_done else WARM_UP_STEPS
+        start = num_done * shakespeare.BATCH % (NUM_WINDOWS // 2)
+        with timed(turn, "ddp", num):
+            ddp.run(num)
+        with timed(turn, "coterie", num):
+            yield Block(
+                term=1,
+                first_round=num_done + 1,
+                data_epoch=0,
+                spans=((start, start + num * shakespeare.BATCH),),
+                shares=dict.fromkeys(members, shakespeare.BATCH // NUM_RANKS),
+                every=1,
+                strategy="chain(Reduce())",
+            )
+        num_done += num
+        print(json.dumps(turn), flush=True)
+    yield Stop(reason="done")
 
 
-def be_rank(said: argparse.Namespace) -> None:
-    """One process of a bench."""
+def run_worker(size: str, num_steps: int) -> None:
+    """Run Coterie's worker on the messages of `coordinator_messages`."""
+    from coterie.agents.group.worker import Worker
+    from coterie.agents.runtime import effects
+    from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
+    from coterie.tasks.supervised import Supervised
+    from coterie.training.learner import LearnerSetup, ModelLearner
+    from coterie.transport.control.keys import CoordinatorKeys
+
+    task = Supervised("overhead", lambda: network(size), train_set, test_set, shakespeare.loss)
+    lr = shakespeare.LEARNING_RATE
+    learner = ModelLearner(LearnerSetup(task, lambda params: torch.optim.Adam(params, lr=lr)))
+    name, channel = f"agent-{dist.get_rank()}", NullChannel()
+    transports = AgentTransports("127.0.0.1", CoordinatorKeys.make().join_key, name, channel.inbox)
+    perform = AgentEffectExecutor(name, channel, transports, lambda seconds: 0.0)
+    messages = coordinator_messages(transports.p2p_transport.store_endpoint, size, num_steps)
+
+    def execute(effect: Any) -> Any:
+        return next(messages) if isinstance(effect, effects.ReceiveMessage) else perform(effect)
+
+    if (reason := run_effects(Worker(name, learner).run_loop(), execute)) != "done":
+        raise SystemExit(reason)
+
+
+def run_rank(args: argparse.Namespace) -> None:
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)  # as agents do
-    dist.init_process_group("gloo")
-    rank = dist.get_rank()
-    if said.be == "both":
-        turns = Turns(rank, said.size, said.turns, said.steps).measure()
+    dist.init_process_group("gloo", args.store, rank=args.rank, world_size=NUM_RANKS)
+    if args.role == "both":
+        run_worker(args.size, args.steps)
     else:
-        plain, turns = Plain(said.size), list[dict[str, Any]]()
-        plain.run(MARKS[0])
-        with Timed("ddp", MARKS[1] - MARKS[0], turns):
-            plain.run(MARKS[1] - MARKS[0])
-    said.to.write_text(json.dumps(turns))
-    dist.barrier()
-    os._exit(0)  # groups of threads that wait for one another are no part of the measurement
+        ddp, turn = DdpLoop(args.size), Turn()
+        ddp.run(MARKS[0])
+        sys.stdin.readline()
+        with timed(turn, "ddp", MARKS[1] - MARKS[0]):
+            ddp.run(MARKS[1] - MARKS[0])
+        print(json.dumps(turn), flush=True)
+    os._exit(0)  # a normal exit would wait for Gloo's threads
 
 
-def lean(said: argparse.Namespace, size: str) -> list[dict[str, dict[str, float]]]:
-    """Pairs of turns: costs of a step of each arm, CPU-seconds summed over both processes."""
-    options = ["--be", "both", "--size", size]
-    options += ["--turns", str(said.turns), "--steps", str(said.steps)]
-    both = [
-        {
-            "arm": turn[0]["arm"],
-            "cpu_s": sum(t["cpu_s"] for t in turn),
-            "wall_s": max(t["wall_s"] for t in turn),
-            "faults": sum(t["faults"] for t in turn),
+# -- the comparison ------------------------------------------------------------------------------
+
+
+@contextmanager
+def start_ranks(python: str, *options: str) -> Iterator[list[subprocess.Popen[str]]]:
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
+        command = [python, __file__, *options, "--store", Path(folder, "store").as_uri(), "--rank"]
+        pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        ranks = []
+        for rank in range(NUM_RANKS):
+            process = subprocess.Popen([*command, str(rank)], env=ENVIRONMENT, **pipes)
+            ranks.append(stack.enter_context(process))
+            stack.callback(process.kill)
+        yield ranks
+
+
+def take_turn(ranks: list[subprocess.Popen[str]]) -> Turn:
+    """Run one turn on all ranks. CPU time is summed, and wall time is that of the slowest."""
+    for rank in ranks:
+        print(file=rank.stdin, flush=True)
+    lines = [rank.stdout.readline() for rank in ranks]
+    if not all(lines):
+        raise SystemExit("A training process has failed. Its error is printed above.")
+    turns = list(map(json.loads, lines))
+    return {
+        arm: {
+            "cpu_s": sum(turn[arm]["cpu_s"] for turn in turns),
+            "wall_s": max(turn[arm]["wall_s"] for turn in turns),
         }
-        for turn in zip(*ranks(options), strict=True)
-    ]
-    return [{a["arm"]: a, b["arm"]: b} for a, b in zip(both[::2], both[1::2], strict=True)]
-
-
-def whole(size: str) -> dict[str, dict[str, float]]:
-    """One run of each arm, in processes of its own."""
-    turns = [turn for (turn,) in ranks(["--be", "ddp", "--size", size])]
-    ddp = {
-        "cpu_s": sum(turn["cpu_s"] for turn in turns),
-        "wall_s": max(turn["wall_s"] for turn in turns),
+        for arm in turns[0]
     }
-    return {"ddp": ddp, "ours": train(size)}
 
 
-def train(size: str) -> dict[str, float]:
-    """Costs of a step of `coterie train` with two local agents, between two marks."""
-    names = {"model": size, "train": "train_set", "test": "test_set"}
-    task = {key: f"benchmarks.bench_overhead:{name}" for key, name in names.items()}
+def in_turn(pythons: Mapping[str, str], number: int) -> list[str]:
+    return list(pythons)[:: -1 if number % 2 else 1]
+
+
+def time_steps(pythons: Mapping[str, str], size: str, args: argparse.Namespace) -> Iterator[Turn]:
+    options = "--role", "both", "--size", size, "--steps", str(args.steps)
+    with ExitStack() as stack:
+        ranks = {arm: stack.enter_context(start_ranks(p, *options)) for arm, p in pythons.items()}
+        for each in ranks.values():
+            take_turn(each)  # warm-up
+        for number in range(args.turns):
+            turns = {arm: take_turn(ranks[arm]) for arm in in_turn(pythons, number)}
+            yield {"ddp": turns["current"]["ddp"]} | {a: t["coterie"] for a, t in turns.items()}
+
+
+def time_runs(pythons: Mapping[str, str], size: str, args: argparse.Namespace) -> Iterator[Turn]:
+    for number in range(args.runs):
+        with start_ranks(sys.executable, "--role", "ddp", "--size", size) as ranks:
+            ddp = take_turn(ranks)
+        yield ddp | {arm: time_command(pythons[arm], size) for arm in in_turn(pythons, number)}
+
+
+def time_command(python: str, size: str) -> Cost:
+    """Time the steps of `coterie train` between the two marks."""
+    module = "benchmarks.bench_overhead"
     job = {
         "name": "overhead",
-        "task": {**task, "loss": "benchmarks.common.shakespeare:loss"},
+        "task": {
+            "model": {"call": f"{module}:network", "with": {"size": size}},
+            **{role: f"{module}:{role}_set" for role in ("train", "test")},
+            "loss": "benchmarks.common.shakespeare:loss",
+        },
         "optimizer": {"call": "torch.optim:Adam", "with": {"lr": shakespeare.LEARNING_RATE}},
         "batch": shakespeare.BATCH,
         "strategy": "all-reduce",
-        "until": {"steps": MARKS[1] + 50.0},
-        "agents": {"local": NUM_RANKS},
+        "until": {"steps": MARKS[1] + 50},
+        "agents": {"local": NUM_RANKS, "use_all": True},
         "checkpoint_every_s": 1e6,
-        "root": str(HERE.parent),
+        "root": str(ROOT),
     }
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        (folder / "job.yaml").write_text(yaml.safe_dump(job))
-        command = [sys.executable, "-m", "coterie.cli", "train", str(folder / "job.yaml")]
-        with (folder / "words").open("w") as words:
-            program = subprocess.Popen(
-                [*command, "--runs", name, "--plain"], stdout=words, stderr=words,
-                env={**os.environ, "OMP_NUM_THREADS": "1"},
-            )  # fmt: skip
-        try:
-            return _between_marks(folder / "overhead" / "events.jsonl", program)
-        finally:
-            program.terminate()
-            program.wait()
+    with tempfile.TemporaryDirectory() as folder:
+        (path := Path(folder, "job.yaml")).write_text(yaml.safe_dump(job))
+        command = [python, "-m", "coterie.cli", "train", str(path), "--runs", folder, "--plain"]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, env=ENVIRONMENT) as process:
+            try:
+                return cost_between_marks(Path(folder, "overhead", "events.jsonl"), process)
+            finally:
+                process.terminate()
 
 
-def _between_marks(log: Path, program: subprocess.Popen[bytes]) -> dict[str, float]:
-    from coterie.runs.event_log import read
+def cost_between_marks(log: Path, process: subprocess.Popen[bytes]) -> Cost:
+    from coterie.runs.event_log import follow
 
-    marks: list[tuple[int, float, float]] = []  # steps, CPU-seconds, time
-    while len(marks) < 2:
-        time.sleep(0.05)
-        if program.poll() is not None:
-            raise RuntimeError(f"the run ended before its marks; see {log}")
-        if not log.exists():
-            continue
-        events = read(log)
-        done = max((e["last_round"] for e in events if e["kind"] == "committed"), default=0)
-        if done >= MARKS[len(marks)]:
-            pids = [e["pid"] for e in events if e["kind"] == "agent" and "pid" in e]
-            times = [psutil.Process(pid).cpu_times() for pid in pids]
-            marks.append((done, sum(t.user + t.system for t in times), time.perf_counter()))
-    (first, cpu_0, wall_0), (last, cpu_1, wall_1) = marks
-    return {"cpu_s": (cpu_1 - cpu_0) / (last - first), "wall_s": (wall_1 - wall_0) / (last - first)}
+    agents, marks = [], []
+    for event in follow(log, lambda: process.poll() is not None, lambda _: time.sleep(0.02)):
+        if event["kind"] == "agent" and "pid" in event:
+            agents.append(psutil.Process(event["pid"]))
+        if event["kind"] == "work" and event["last_round"] >= MARKS[len(marks)]:
+            cpu_s = sum(sum(agent.cpu_times()[:2]) for agent in agents)
+            marks.append((event["last_round"], cpu_s, time.perf_counter()))
+            if len(marks) == len(MARKS):
+                num_steps, cpu_s, wall_s = (b - a for a, b in zip(*marks, strict=True))
+                return {"cpu_s": cpu_s / num_steps, "wall_s": wall_s / num_steps}
+    raise SystemExit("`coterie train` ended before it could be timed. Its error is printed above.")
 
 
-# -- the page -------------------------------------------------------------------------------------
+def as_rows(turn: Turn) -> Iterator[Row]:
+    for clock, key in (("CPU", "cpu_s"), ("wall", "wall_s")):
+        ms = {arm: 1e3 * cost[key] for arm, cost in sorted(turn.items())}
+        ratios = {f"current ÷ {arm}": ms["current"] / ms[arm] for arm in ms if arm != "current"}
+        yield {"clock": clock, **{f"{arm}, ms": value for arm, value in ms.items()}, **ratios}
 
 
-def row(words: str, pairs: Sequence[dict[str, dict[str, float]]], figure: str) -> str:
-    """One figure: both arms' medians, and the ratio's median and range over pairs."""
-    ratios = [pair["ours"][figure] / pair["ddp"][figure] for pair in pairs]
-    mid = {arm: 1e3 * median(pair[arm][figure] for pair in pairs) for arm in ("ddp", "ours")}
-    least = [min(pair[arm][figure] for pair in pairs) for arm in ("ours", "ddp")]
-    return (
-        f"| {words} | {len(pairs)} | {mid['ddp']:.2f} | {mid['ours']:.2f} | {median(ratios):.3f} "
-        f"| {min(ratios):.3f} | {max(ratios):.3f} | {least[0] / least[1]:.3f} |"
-    )
-
-
-def page(said: argparse.Namespace) -> Iterator[str]:
-    """The page, line by line, as it is measured."""
-    versions = ", ".join(f"{n} {metadata.version(n)}" for n in ("torch", "numpy", "pyzmq"))
-    yield (
-        f"{date.today()}; {os.cpu_count()} cores, {platform.machine()}, load "
-        f"{os.getloadavg()[0]:.1f} at the start; Python {platform.python_version()}, {versions}."
-    )
-    yield ""
-    yield "| per step | pairs | DDP, ms | ours, ms | ratio | least | most | ratio of least |"
-    yield "|---|---|---|---|---|---|---|---|"
-    benches: list[tuple[str, Callable[[str], Any]]] = []
-    if said.turns:
-        benches.append(("lean", lambda size: lean(said, size)))
-    if said.runs:
-        benches.append(("whole", lambda size: [whole(size) for _ in range(said.runs)]))
-    for size in [said.size] if said.size else SIZES:
-        for name, bench in benches:
-            pairs = bench(size)
-            for figure in ("cpu_s", "wall_s"):
-                what = "CPU, both processes" if figure == "cpu_s" else "wall"
-                yield row(f"{size}, {name}: {what}", pairs, figure)
-            if name == "lean":
-                mid = {arm: median(p[arm]["faults"] for p in pairs) for arm in ("ddp", "ours")}
-                yield (
-                    f"| {size}, lean: page faults, both processes | {len(pairs)} "
-                    f"| {mid['ddp']:.0f} | {mid['ours']:.0f} | | | | |"
-                )
-    yield ""
-    yield f"Load {os.getloadavg()[0]:.1f} at the end."
+def installed_coterie(python: str) -> str:
+    code = "import coterie; print(coterie.__path__[0])"
+    return subprocess.check_output([python, "-c", code], text=True).strip()
 
 
 def main() -> None:
-    """Measure and print, or be one process of a bench."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--turns", type=int, default=12, help="of each arm of the lean bench")
-    parser.add_argument("--steps", type=int, default=25, help="of a turn")
-    parser.add_argument("--runs", type=int, default=5, help="of each arm of the whole bench")
-    parser.add_argument("--size", choices=SIZES, help="only this one")
-    parser.add_argument("--be", choices=("both", "ddp"), help=argparse.SUPPRESS)
-    parser.add_argument("--to", type=Path, help=argparse.SUPPRESS)
-    said = parser.parse_args()
-    if said.be:
-        be_rank(said)
-    for line in page(said):
-        print(line, flush=True)
+    parser = make_parser(__doc__)
+    parser.add_argument("--baseline", metavar="PYTHON", help="a Python with another Coterie")
+    parser.add_argument("--turns", type=int, default=12, help='turns of the "step" part')
+    parser.add_argument("--steps", type=int, default=25, help="steps per arm and turn")
+    parser.add_argument("--runs", type=int, default=5, help='turns of the "run" part')
+    parser.add_argument("--size", choices=SIZES, help="time only this model")
+    for name, kind in (("--role", str), ("--store", str), ("--rank", int)):
+        parser.add_argument(name, type=kind, help=argparse.SUPPRESS)
+    args = parser.parse_args()
+    if args.role:
+        run_rank(args)
+    pythons = {"current": sys.executable} | ({"baseline": args.baseline} if args.baseline else {})
+    versions = {arm: installed_coterie(python) for arm, python in pythons.items()}
+    if len(set(versions.values())) < len(versions):
+        parser.error(f"Both interpreters import {versions['current']}. Choose another baseline.")
+    print(json.dumps({**environment(), **versions, "load": os.getloadavg()[0]}))
+    for size in [args.size] if args.size else SIZES:
+        for part, measure, num in (("step", time_steps, args.turns), ("run", time_runs, args.runs)):
+            progress(f"{size} model: {num} turns of the {part} part")
+            rows = (row for turn in measure(pythons, size, args) for row in as_rows(turn))
+            print_table(f"Time per step, {size} model, {part} part", rows if num else (), "clock")
 
 
 if __name__ == "__main__":

@@ -9,12 +9,11 @@ from __future__ import annotations
 import functools
 import gzip
 import math
-import os
 import zipfile
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path, PurePosixPath
+from pathlib import PurePosixPath
 
 import numpy as np
 import torch
@@ -22,6 +21,8 @@ import torch.nn.functional as F
 from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import TensorDataset
+
+from benchmarks.common.data import data_file
 
 SIDE = 28  # pixels
 NUM_CLASSES = 10  # of clothes, and of digits
@@ -99,19 +100,6 @@ class Split:
         return Split(*(each and Images(each.images_NHW, told[each.labels_N]) for each in parts))
 
 
-def folder(*parts: str, source: str) -> Path:
-    """A file of the data folder; FileNotFoundError that says where to get it."""
-    own = os.environ.get("COTERIE_DATA")
-    root = Path(own) if own else Path(__file__).resolve().parents[3] / "shared" / "data"
-    path = root.joinpath(*parts)
-    if not path.is_file():
-        raise FileNotFoundError(
-            f"expected {path}, found none; save {source}/{parts[-1]} as {'/'.join(parts)} in a "
-            "folder and set COTERIE_DATA to that folder"
-        )
-    return path
-
-
 def bits(png: bytes) -> NDArray[np.uint8]:
     """The pixels of a PNG file of one bit a pixel without filters, as all of Omniglot's are.
 
@@ -134,7 +122,8 @@ def drawings() -> Mapping[str, Tensor]:
     """Omniglot's eight small alphabets: for each, (characters, 20, 1, 28, 28), ink is one."""
     found: dict[str, dict[str, list[NDArray[np.uint8]]]] = {}
     for number in (1, 2):
-        path = folder("omniglot", f"images_background_small{number}.zip", source=OMNIGLOT)
+        archive = f"images_background_small{number}.zip"
+        path = data_file(f"omniglot/{archive}", f"{OMNIGLOT}/{archive}")
         with zipfile.ZipFile(path) as files:
             names = [PurePosixPath(name) for name in sorted(files.namelist())]
             drawn = [name for name in names if name.suffix == ".png" and len(name.parts) == 4]
@@ -172,7 +161,8 @@ def clothes() -> Split:
 
     def part(name: str) -> Images:
         def content(kind: str, skip: int) -> Tensor:
-            path = folder("fashion-mnist", f"{name}-{kind}-ubyte.gz", source=FASHION)
+            archive = f"{name}-{kind}-ubyte.gz"
+            path = data_file(f"fashion-mnist/{archive}", f"{FASHION}/{archive}")
             with gzip.open(path) as file:
                 return torch.from_numpy(np.frombuffer(file.read(), np.uint8, offset=skip).copy())
 
@@ -197,7 +187,7 @@ def letters() -> Split:
 @functools.cache
 def mnist() -> Split:
     """5,000 digits of MNIST: a third, drawn once for all, is tested on."""
-    path = folder("mnist", "mnist_5k.csv.gz", source=MNIST)
+    path = data_file("mnist/mnist_5k.csv.gz", f"{MNIST}/mnist_5k.csv.gz")
     with gzip.open(path, "rt") as file:
         told_NV = torch.from_numpy(np.loadtxt(file, np.uint8, delimiter=","))  # the label is last
     images = Images(told_NV[:, :-1].reshape(-1, 1, SIDE, SIDE), told_NV[:, -1].long())

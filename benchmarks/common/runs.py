@@ -6,8 +6,6 @@ links, which no figure is about.
 
 from __future__ import annotations
 
-import os
-import platform
 import subprocess
 import sys
 import time
@@ -15,8 +13,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from datetime import date
-from importlib import metadata
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -145,18 +141,3 @@ def _programs() -> Iterator[list[subprocess.Popen[str]]]:
             if program.poll() is None:
                 program.terminate()
             program.wait()
-
-
-def say(words: str) -> None:
-    """Tell how it goes, on stderr: stdout belongs to the page."""
-    print(f"{time.strftime('%H:%M:%S')} {words}", file=sys.stderr, flush=True)
-
-
-def about() -> str:
-    """The first line of a page: when and on what it was measured."""
-    versions = ", ".join(f"{name} {metadata.version(name)}" for name in ("torch", "numpy", "pyzmq"))
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    return (
-        f"{date.today()}; {os.cpu_count()} cores, {platform.machine()}, load {load} at the end; "
-        f"Python {platform.python_version()}, {versions}."
-    )

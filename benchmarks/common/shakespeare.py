@@ -12,16 +12,15 @@ Legend of shape suffixes: B windows, T characters of a window, D width, V charac
 from __future__ import annotations
 
 import functools
-import os
-import sys
 from collections.abc import Iterator
-from pathlib import Path
 
 import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
+
+from benchmarks.common.data import data_file
 
 WINDOW = 32  # characters seen at once
 WIDTH, NUM_BLOCKS, NUM_HEADS = 144, 4, 4  # 1.03 M parameters, 4.1 MB as float32
@@ -113,15 +112,7 @@ def encoded() -> Tensor:
 
     Errors: FileNotFoundError that tells where to get the text.
     """
-    folder = os.environ.get("COTERIE_DATA")
-    root = Path(folder) if folder else Path(__file__).resolve().parents[3] / "shared" / "data"
-    path = root / "tinyshakespeare" / "input.txt"
-    if not path.is_file():
-        raise FileNotFoundError(
-            f"expected the text at {path}, found none; save {SOURCE} as "
-            "tinyshakespeare/input.txt in a folder and set COTERIE_DATA to that folder"
-        )
-    text = path.read_text(encoding="utf-8")
+    text = data_file("tinyshakespeare/input.txt", SOURCE).read_text(encoding="utf-8")
     numbers = {character: number for number, character in enumerate(sorted(set(text)))}
     return torch.tensor([numbers[character] for character in text])
 
@@ -145,29 +136,3 @@ def begin(seed: int) -> nn.Module:
 def held_out_loss(model: nn.Module) -> float:
     """The loss over the whole test set."""
     return float(loss(model(test_set().tensors[0]), test_set().tensors[1]))
-
-
-def curve(seed: int, lr: float, num_steps: int, every: int) -> Iterator[tuple[int, float]]:
-    """Held-out losses of one process that learns alone: (steps, loss)."""
-    model, data = begin(seed), train_set()
-    optimizer = torch.optim.Adam(model.parameters(), lr=lr)
-    for step, indices in enumerate(batches(seed), start=1):
-        x_BT, y_BT = data[indices]
-        optimizer.zero_grad()
-        loss(model(x_BT), y_BT).backward()
-        optimizer.step()
-        if step % every == 0:
-            yield step, held_out_loss(model)
-        if step == num_steps:
-            return
-
-
-def main() -> None:
-    """Print loss curves of one process, one row per learning rate."""
-    for lr in map(float, sys.argv[1:] or ["1e-3", "2e-3", "3e-3"]):
-        points = [f"{step}: {value:.3f}" for step, value in curve(0, lr, 300, 20)]
-        print(f"lr {lr:g}:", ", ".join(points), flush=True)
-
-
-if __name__ == "__main__":
-    main()

@@ -11,7 +11,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.common.runs import say
+from benchmarks.common.report import progress
 from benchmarks.faults.analysis import absent_s, committed_samples, recount, typical_s
 from benchmarks.faults.analysis import goodput as goodput_of
 from benchmarks.faults.fault_runs import BACK_S, START_S, Running, job, running_on
@@ -57,7 +57,7 @@ def silences(folder: Path, kinds: Sequence[str], num: int, cut_s: float, stop_s:
                 for kind in kinds:
                     time.sleep(CALM_S)
                     outcome = silence(bed, run, kind, host, cut_s if kind == "cut" else stop_s)
-                    say(f"{kind} of {host}: {outcome}")
+                    progress(f"{kind} of {host}: {outcome}")
                     yield {"part": "silence", "kind": kind, "host": host, **outcome}
                     if not outcome["survived"]:
                         return
@@ -128,7 +128,7 @@ def books(run: Running) -> dict[str, Any]:
 
 def goodput(folder: Path, minutes: float, every_s: float, seed: int) -> Found:
     """Faults of all kinds for minutes: what is learned of what would be without them."""
-    luck = random.Random(seed)
+    rng = random.Random(seed)
     free_s = min(FREE_S, 30.0 * minutes)
     with testbed(hosts()) as bed:
         wanted = job("goodput", seed, until={"steps": FAR})
@@ -142,9 +142,9 @@ def goodput(folder: Path, minutes: float, every_s: float, seed: int) -> Found:
             time.sleep(free_s)
             faults_s, faults = time.time(), []
             for number in range(int(minutes * 60 / every_s)):
-                at_s = faults_s + number * every_s + luck.uniform(0.0, every_s / 3)
+                at_s = faults_s + number * every_s + rng.uniform(0.0, every_s / 3)
                 time.sleep(max(0.0, at_s - time.time()))
-                faults.append(strike(bed, run, luck))
+                faults.append(strike(bed, run, rng))
                 if run.command.poll() is not None:
                     break
             time.sleep(max(0.0, faults_s + minutes * 60 - time.time()))
@@ -169,11 +169,11 @@ def goodput(folder: Path, minutes: float, every_s: float, seed: int) -> Found:
             }  # fmt: skip
 
 
-def strike(bed: Bed, run: Running, luck: random.Random) -> dict[str, Any]:
+def strike(bed: Bed, run: Running, rng: random.Random) -> dict[str, Any]:
     """One fault of a random kind on a random host."""
-    kind, host = luck.choice(("kill", "stop", "cut")), luck.choice(list(bed.hosts))
+    kind, host = rng.choice(("kill", "stop", "cut")), rng.choice(list(bed.hosts))
     pid, fault_s = run.pid(host), time.time()
-    say(f"goodput: {kind} of {host}")
+    progress(f"goodput: {kind} of {host}")
     try:
         if kind == "kill":
             os.kill(pid, signal.SIGKILL)

@@ -6,7 +6,6 @@ import json
 import os
 import random
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -15,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from benchmarks.common.ranks import free_port
 from benchmarks.faults.analysis import first_after, longest_gap_s, pause_s, thrown_away, typical_s
 from benchmarks.faults.fault_runs import doing, end_all
 
@@ -145,22 +145,22 @@ def standing(peer: Peer) -> Iterator[Peer]:
 
 
 def kills(
-    kind: str, python: str, folder: Path, seed: int, num: int, say: Callable[[str], None]
+    kind: str, python: str, folder: Path, seed: int, num: int, progress: Callable[[str], None]
 ) -> Iterator[dict[str, Any]]:
     """Put kills into a peer, one after the other; after one that it did not survive, begin anew."""
-    luck, done, lives = random.Random(seed), 0, 0
+    rng, done, lives = random.Random(seed), 0, 0
     while done < num and lives < 2 * num + 2:
         lives += 1
         with standing(Peer(kind, python, folder / f"{kind}-{seed}-{lives}", seed)) as peer:
             why = peer.wait(lambda: all_steady(peer, 0.0), START_S)
             if why:
-                say(f"{kind} did not start: {why}\n{peer.words()}")
+                progress(f"{kind} did not start: {why}\n{peer.words()}")
                 yield {"arm": kind, "seed": seed, "failed": why, "words": peer.words()}
                 continue
             while done < num:
                 done += 1
-                outcome = kill_one(peer, luck)
-                say(f"{kind}: kill {done} of {num}: {told(outcome)}")
+                outcome = kill_one(peer, rng)
+                progress(f"{kind}: kill {done} of {num}: {told(outcome)}")
                 yield {"arm": kind, "seed": seed, "life": lives, **outcome}
                 if not outcome["survived"]:
                     break
@@ -174,11 +174,11 @@ def all_steady(peer: Peer, since_s: float) -> bool:
     )
 
 
-def kill_one(peer: Peer, luck: random.Random) -> dict[str, Any]:
+def kill_one(peer: Peer, rng: random.Random) -> dict[str, Any]:
     """One kill -9 at a random moment, and what came of it."""
-    victim = luck.randrange(NUM_PROCESSES)
+    victim = rng.randrange(NUM_PROCESSES)
     survivors = [rank for rank in range(NUM_PROCESSES) if rank != victim]
-    time.sleep(luck.uniform(0.0, CALM_S))
+    time.sleep(rng.uniform(0.0, CALM_S))
     before = {rank: len(peer.steps(rank)) for rank in range(NUM_PROCESSES)}
     at = {rank: doing(peer.pid(rank)) for rank in range(NUM_PROCESSES)}
     fault_s = time.time()
@@ -233,9 +233,3 @@ def told(outcome: Mapping[str, Any]) -> str:
         return f"not survived: {outcome['why']}"
     pauses = ", ".join(f"{pause:.2f}" for pause in outcome["pauses_s"])
     return f"pauses {pauses} s, back after {outcome['back_s']:.1f} s ({outcome['victim_was']})"
-
-
-def free_port() -> int:
-    """A port that nobody has at this moment."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])

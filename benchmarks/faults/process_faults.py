@@ -15,7 +15,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.common.runs import say
+from benchmarks.common.report import progress
 from benchmarks.faults.analysis import longest_gap_s, recount, typical_s
 from benchmarks.faults.fault_runs import BACK_S, NUM_AGENTS, START_S, Running, doing, job, running
 from coterie.runs.audit import audit
@@ -35,33 +35,33 @@ def kills(folder: Path, seed: int, num: int, steps: int) -> Found:
     arm = "kills" if num else "free"
     agents = {"local": NUM_AGENTS, "spares": 1}
     wanted = job(arm, seed, until={"steps": steps}, agents=agents)
-    luck, killed = random.Random(seed), Counter[str]()
+    rng, killed = random.Random(seed), Counter[str]()
     with running(wanted, folder / f"{arm}-{seed}") as run:
         began = run.find(lambda e: e["kind"] == "decision", START_S)
         if began is None:
-            say(f"the run did not begin:\n{run.words()}")
+            progress(f"the run did not begin:\n{run.words()}")
             yield {"part": "run", "arm": arm, "seed": seed, "code": None, "words": run.words()}
             return
         for number in range(num):
-            at = (number + luck.uniform(0.5, 1.0)) / (num + 1) * steps
+            at = (number + rng.uniform(0.5, 1.0)) / (num + 1) * steps
             if not run.await_round(int(at)):
                 break
             await_whole(run)
-            time.sleep(luck.uniform(0.0, 0.3))
+            time.sleep(rng.uniform(0.0, 0.3))
             if run.command.poll() is not None:
                 break
-            victim = choose(run, killed, luck)
+            victim = choose(run, killed, rng)
             killed[victim] += 1
             outcome = kill(run, victim)
-            say(f"{arm} {seed}: {told(outcome)}")
+            progress(f"{arm} {seed}: {told(outcome)}")
             yield {"part": "kills", "seed": seed, **outcome}
         yield {"part": "run", "arm": arm, "seed": seed, "asked": num, **ending(run, steps)}
 
 
-def choose(run: Running, killed: Counter[str], luck: random.Random) -> str:
+def choose(run: Running, killed: Counter[str], rng: random.Random) -> str:
     """Whom to kill: of those at work, one that may still be started again."""
     here = [name for name in members(run) if killed[name] < STARTS]
-    return luck.choice(here or [name for name in NAMES if killed[name] < STARTS])
+    return rng.choice(here or [name for name in NAMES if killed[name] < STARTS])
 
 
 def members(run: Running) -> list[str]:
@@ -195,7 +195,7 @@ def spare(folder: Path, seed: int, num: int, spares: int) -> Found:
     """Kills with a spare that is warm each time, or without any."""
     agents = {"local": NUM_AGENTS, "spares": spares}
     wanted = job("spare", seed, until={"steps": FAR}, agents=agents)
-    luck, killed = random.Random(seed), Counter[str]()
+    rng, killed = random.Random(seed), Counter[str]()
     with running(wanted, folder / f"spare-{spares}-{seed}") as run:
         if run.find(lambda e: e["kind"] == "decision", START_S) is None:
             yield {"part": "spare", "spares": spares, "survived": False, "words": run.words()}
@@ -204,11 +204,11 @@ def spare(folder: Path, seed: int, num: int, spares: int) -> Found:
             if not (await_more(run) and await_whole(run)):
                 break
             if spares and not await_warm(run):
-                say("no spare became warm")
-            victim = choose(run, killed, luck)
+                progress("no spare became warm")
+            victim = choose(run, killed, rng)
             killed[victim] += 1
             outcome = kill(run, victim)
-            say(f"{spares} spares: {told(outcome)}")
+            progress(f"{spares} spares: {told(outcome)}")
             yield {"part": "spare", "spares": spares, "seed": seed, **outcome}
             if outcome["back_s"] is None:
                 break
@@ -237,7 +237,7 @@ def coordinator(folder: Path, seed: int, num: int) -> Found:
     """Kill -9 of the coordinating process in mid-run, so many times in one run."""
     agents = {"local": NUM_AGENTS, "spares": 0}
     wanted = job("coordinator", seed, until={"steps": FAR}, agents=agents)
-    luck = random.Random(seed)
+    rng = random.Random(seed)
     with running(wanted, folder / f"coordinator-{seed}") as run:
         if run.find(lambda e: e["kind"] == "decision", START_S) is None:
             yield {"part": "coordinator", "survived": False, "words": run.words()}
@@ -245,9 +245,9 @@ def coordinator(folder: Path, seed: int, num: int) -> Found:
         for _ in range(num):
             if not await_more(run):
                 break
-            time.sleep(luck.uniform(0.0, 2.0))
+            time.sleep(rng.uniform(0.0, 2.0))
             outcome = kill_coordinator(run)
-            say(f"coordinator: {told(outcome)}")
+            progress(f"coordinator: {told(outcome)}")
             yield {"part": "coordinator", "seed": seed, **outcome}
             if not outcome["survived"]:
                 break

@@ -10,9 +10,7 @@ memory and in time to join. Needs root. Prints a page of results.
 
 from __future__ import annotations
 
-import argparse
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -21,15 +19,13 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from datetime import date
 from pathlib import Path
 from statistics import median
 from typing import Any
 
 import psutil
 
-from benchmarks import ROOT
-from benchmarks.common.runs import say
+from benchmarks.common.report import Results, make_parser, print_table, progress
 from benchmarks.faults.analysis import recount
 from benchmarks.faults.fault_runs import Running, job
 from benchmarks.faults.ray_bed import SHORT, RayBed, ray_bed
@@ -71,11 +67,13 @@ from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.messages import Hello
 from coterie.transport.control.keys import JoinKey
 client = ControlClient(sys.argv[1], JoinKey.parse(sys.stdin.readline()), "control")
-client.tell(Hello(name="control", pid=os.getpid(), cores=1, memory_bytes=1, device="cpu", store=""))
+machine = dict(cores=1, memory_bytes=1, device="cpu", endpoint="127.0.0.1:1")
+hello = Hello(name="control", pid=os.getpid(), **machine)
+client.send(hello)
 sys.stdin.read()
 """
 
-Told = dict[str, Any]
+Record = dict[str, Any]
 
 
 @contextmanager
@@ -107,7 +105,7 @@ def regrouped_s(run: Running, without: str, since_s: float) -> float | None:
     return first["time_s"] - since_s if first else None
 
 
-def killed(run: Running, cluster: RayBed) -> Told:
+def killed(run: Running, cluster: RayBed) -> Record:
     """Everything on a node killed at once; then its Ray is started again."""
     name = cluster.bed.address_of(KILLED)
     time.sleep(CALM_S)
@@ -130,7 +128,7 @@ def killed(run: Running, cluster: RayBed) -> Told:
     }
 
 
-def cut_off(run: Running, cluster: RayBed) -> Told:
+def cut_off(run: Running, cluster: RayBed) -> Record:
     """A link cut until Ray has given its node up, then mended; then its Ray is started again."""
     name, pid = cluster.bed.address_of(CUT), run.pid(cluster.bed.address_of(CUT))
     time.sleep(CALM_S)
@@ -164,7 +162,7 @@ def pss_mb(processes: Sequence[psutil.Process]) -> float:
     return sum(process.memory_full_info().pss for process in processes) / 1e6
 
 
-def control_alone(bed: Bed, env: Mapping[str, str]) -> Told:
+def control_alone(bed: Bed, env: Mapping[str, str]) -> Record:
     """A process that is an agent's control channel and nothing else: PSS, and time to be heard."""
     keys = CoordinatorKeys.make()
     server = ControlServer(f"{bed.address}:0", keys)
@@ -186,7 +184,7 @@ def control_alone(bed: Bed, env: Mapping[str, str]) -> Told:
     return found
 
 
-def torch_alone(bed: Bed, env: Mapping[str, str], what: str) -> Told:
+def torch_alone(bed: Bed, env: Mapping[str, str], what: str) -> Record:
     """A Python that has loaded torch, and may have learned: PSS, and how long loading took."""
     began_s, pipe = time.time(), subprocess.PIPE
     argv = [sys.executable, "-c", LOOP, what]
@@ -198,10 +196,10 @@ def torch_alone(bed: Bed, env: Mapping[str, str], what: str) -> Told:
     return found
 
 
-def footprints(run: Running, cluster: RayBed, nodes_mb: float) -> Told:
+def footprints(run: Running, cluster: RayBed, nodes_mb: float) -> Record:
     """What agents take beside a node of Ray."""
     agents = [psutil.Process(run.pid(cluster.bed.address_of(host))) for host in NODES]
-    took: dict[str, list[Told]] = {"loop": [], "load": [], "control": []}
+    took: dict[str, list[Record]] = {"loop": [], "load": [], "control": []}
     for _ in range(NUM_TRIALS):
         for what in ("loop", "load"):
             took[what].append(torch_alone(cluster.bed, cluster.env, what))
@@ -228,13 +226,13 @@ def helpers(cluster: RayBed, host: str) -> list[psutil.Process]:
     return [process for process, words in processes if any(word in words for word in mine)]
 
 
-def measured(patience: str, folder: Path) -> Told:
+def measured(patience: str, folder: Path) -> Record:
     """One cluster and one run on it."""
     hosts = [Host(name) for name in (HEAD, *NODES)]
     with testbed(hosts) as bed, ray_bed(bed, HEAD, PATIENCES[patience]) as cluster:
         took_s = cluster.build(NODES)
         started_s = {host: cluster.started_s(host) for host in NODES}
-        say(f"nodes joined after {took_s}, ray start was done after {started_s}")
+        progress(f"nodes joined after {took_s}, ray start was done after {started_s}")
         time.sleep(CALM_S)
         nodes_mb = median(pss_mb(helpers(cluster, host)) for host in NODES)
         with running_on(cluster, folder) as run:
@@ -243,11 +241,11 @@ def measured(patience: str, folder: Path) -> Told:
                 raise RuntimeError(f"the run did not begin: {run.words()} {cluster.words()}")
             time.sleep(CALM_S)
             size = footprints(run, cluster, nodes_mb)
-            say(f"footprints {size}")
+            progress(f"footprints {size}")
             kill = killed(run, cluster)
-            say(f"kill {kill}")
+            progress(f"kill {kill}")
             cut = cut_off(run, cluster)
-            say(f"cut {cut}")
+            progress(f"cut {cut}")
             time.sleep(CALM_S)
             run.command.send_signal(signal.SIGTERM)
             code = run.finish(60.0)
@@ -266,124 +264,23 @@ def measured(patience: str, folder: Path) -> Told:
     }
 
 
-def spread(values: Sequence[float | None]) -> str:
-    """Median (least, most), of those that there are.
-
-    >>> spread([1.0, None, 3.0])
-    '2 (1, 3)'
-    """
-    found = sorted(value for value in values if value is not None)
-    if not found:
-        return "never"
-    return f"{median(found):.3g} ({found[0]:.3g}, {found[-1]:.3g})"
-
-
-def page(found: Sequence[Told], minutes: float) -> str:
-    """The page of the outcomes."""
-    import platform
-
-    import ray
-    import torch
-
-    load = ", ".join(f"{value:.3g}" for value in os.getloadavg())
-    machine = f"{os.cpu_count()} shared virtual cores, {platform.machine()}"
-    lines = [
-        f"{date.today()}; {machine}, load {load}; "
-        f"python {platform.python_version()}, ray {ray.__version__}, torch {torch.__version__}; "
-        f"{len(found)} runs, {minutes:.0f} minutes. Figures are medians (least, most).",
-        "",
-        "## A node dies, a node is cut off",
-        "",
-        "| Ray's patience | fault | ours: the others learn on after, s | Ray marks the node dead "
-        "after, s | ours: back at work, s | Ray: node back by itself |",
-        "|---|---|---|---|---|---|",
-    ]
-    for patience in dict.fromkeys(each["patience"] for each in found):
-        runs = [each for each in found if each["patience"] == patience]
-        for fault, words in (("kill", "node killed"), ("cut", "link cut, returned")):
-            told = [each[fault] for each in runs]
-            by_itself = sum(each.get("ray_back_by_itself", False) for each in told)
-            column = f"{by_itself} of {len(told)}" if fault == "cut" else "-"
-            lines.append(
-                f"| {patience} | {words} | {spread([t['regrouped_s'] for t in told])} | "
-                f"{spread([t['ray_dead_s'] for t in told])} | "
-                f"{spread([t['back_s'] for t in told])} | {column} |"
-            )
-    return "\n".join([*lines, "", *sums(found), "", *sizes(found)])
-
-
-def sums(found: Sequence[Told]) -> list[str]:
-    """What was lost, and who was taken over."""
-    books = {key: sum(each[key] for each in found) for key in ("lost", "repeated")}
-    own = {
-        key: sum(each["recount"][key] for each in found) for key in ("lost", "repeated", "epochs")
-    }
-    taken = sum(each["cut"]["taken_over"] for each in found)
-    codes = ", ".join(str(code) for code in sorted({each["code"] for each in found}))
-    return [
-        f"Samples lost {books['lost']}, repeated {books['repeated']} by the log's audit; "
-        f"{own['lost']} and {own['repeated']} by a count of our own, over {own['epochs']} whole "
-        f"data epochs. Exit codes: {codes} (130: ended by us). Agents that were found alive when "
-        f"their node's Ray was started again, and not started twice: {taken} of {len(found)}."
-    ]
-
-
-def sizes(found: Sequence[Told]) -> list[str]:
-    """Memory and time to join."""
-    starts_s = [median(each["node_start_s"]) for each in found]
-
-    def row(what: str, mb: Sequence[float], join_s: Sequence[float]) -> str:
-        parts = [a / each["node_mb"] for a, each in zip(mb, found, strict=True)]
-        times = [a / b for a, b in zip(join_s, starts_s, strict=True)]
-        cells = (what, *(spread(values) for values in (mb, parts, join_s, times)))
-        return f"| {' | '.join(cells)} |"
-
-    joins = [each["kill"]["agent_join_s"] for each in found]
-    listed_s = [value for each in found for value in each["node_join_s"]]
-    return [
-        "## What it takes beside a node of Ray",
-        "",
-        "| | PSS, MB | of a node's | joined after, s | of `ray start` |",
-        "|---|---|---|---|---|",
-        row("a node: raylet and its helpers, no worker", [e["node_mb"] for e in found], starts_s),
-        row("an agent at work, torch and all", [e["agent_mb"] for e in found], joins),
-        row(
-            "less a plain loop on the same task; less loading torch",
-            [e["agent_mb"] - e["loop_mb"] for e in found],
-            [a - e["load_s"] for a, e in zip(joins, found, strict=True)],
-        ),
-        row(
-            "less a Python that has loaded torch",
-            [e["agent_mb"] - e["load_mb"] for e in found],
-            [a - e["load_s"] for a, e in zip(joins, found, strict=True)],
-        ),
-        row(
-            "its control channel alone",
-            [e["control_mb"] for e in found],
-            [e["control_join_s"] for e in found],
-        ),
-        "",
-        f"`ray start` is done after what the table says; the head lists the node as alive after "
-        f"{spread(listed_s)} s.",
-    ]
-
-
 def main() -> None:
-    """Measure, write the numbers, print the page."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--rounds", type=int, default=2)
-    parser.add_argument("--patiences", nargs="*", default=list(PATIENCES))
-    parser.add_argument("--keep", type=Path, help="where the runs are kept; by default nowhere")
-    said = parser.parse_args()
-    began_s, found = time.monotonic(), list[Told]()
-    results = ROOT / "benchmarks" / "results" / f"ray-{date.today():%Y%m%d}.json"
+    parser.add_argument("--patiences", nargs="+", choices=PATIENCES, default=list(PATIENCES))
+    parser.add_argument("--keep", type=Path, help="keep the runs in this folder")
+    args = parser.parse_args()
+    results = Results(args, [])
     with tempfile.TemporaryDirectory(prefix="coterie-ray-") as folder:
-        for number in range(said.rounds):
-            for patience in said.patiences:
-                say(f"round {number + 1} of {said.rounds}: {patience} patience")
-                found.append(measured(patience, Path(said.keep or folder, f"{patience}-{number}")))
-                results.write_text(json.dumps(found, indent=1))
-    print(page(found, (time.monotonic() - began_s) / 60))
+        for number in () if args.show else range(args.rounds):
+            for patience in args.patiences:
+                progress(f"round {number + 1} of {args.rounds}: {patience} health checks")
+                results.add([measured(patience, Path(args.keep or folder, f"{patience}-{number}"))])
+    runs = results.measured
+    rows = [{**run, "fault": fault, **run[fault]} for run in runs for fault in ("kill", "cut")]
+    columns = ("regrouped_s", "ray_dead_s", "back_s", "lost", "repeated")
+    print_table("Node failures", rows, "patience fault", columns)
+    print_table("Memory", runs, columns=("agent_mb", "loop_mb", "control_mb", "node_mb"))
 
 
 if __name__ == "__main__":

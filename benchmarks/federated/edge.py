@@ -6,13 +6,13 @@ Five guests learn digits with the rounds and checks of real runs, in simulated t
 from __future__ import annotations
 
 import itertools
-from statistics import fmean, stdev
 
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
 from torch.utils.data import TensorDataset
 
+from benchmarks.common.report import make_parser, print_table
 from coterie.config.job import parse_job
 from coterie.federation.messages import Train
 from coterie.federation.offline import OfflineGuest
@@ -22,7 +22,7 @@ from coterie.federation.shared_values import to_bytes
 from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.tasks.supervised import Supervised
 
-NUM_GUESTS, NUM_SEEDS = 5, 5
+NUM_GUESTS = 5
 ROUNDS_BEFORE, ROUNDS_CUT, ROUNDS_AFTER = 3, 20, 5
 
 
@@ -86,13 +86,16 @@ def accuracies(owner: OwnerAgent, num_cut: int, learns_alone: bool) -> list[floa
 
 
 def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--seeds", type=int, default=5)
+    seeds = range(parser.parse_args().seeds)
     torch.set_num_threads(1)
-    print("dirichlet | guests cut off | learn alone | at the edge | 1 round later | 5 rounds later")
-    arms = [(0, False), *itertools.product((1, NUM_GUESTS), (False, True))]
-    for dirichlet, arm in itertools.product((None, 0.3), arms):
-        runs = [accuracies(make_owner(dirichlet, seed), *arm) for seed in range(NUM_SEEDS)]
-        figures = [f"{fmean(each):.3f} ± {stdev(each):.3f}" for each in zip(*runs, strict=True)]
-        print(dirichlet, *arm, *figures, sep=" | ", flush=True)
+    arms, rows = [(0, False), *itertools.product((1, NUM_GUESTS), (False, True))], []
+    for dirichlet, (num_cut, trains), seed in itertools.product((None, 0.3), arms, seeds):
+        found = accuracies(make_owner(dirichlet, seed), num_cut, trains)
+        figures = zip(("at the edge", "1 round later", "5 rounds later"), found, strict=True)
+        rows.append({"dirichlet": dirichlet, "cut_off": num_cut, "trains": trains, **dict(figures)})
+    print_table("Accuracy after a disconnection", rows, "dirichlet cut_off trains")
 
 
 if __name__ == "__main__":

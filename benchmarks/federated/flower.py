@@ -24,6 +24,7 @@ import torch.nn.functional as F
 import yaml
 from safetensors.torch import save_file
 
+from benchmarks.common.report import make_parser, print_table
 from benchmarks.federated import rounds as ours
 from benchmarks.federated.bad_replies import BAD_REPLIES
 from coterie.runs import event_log
@@ -151,17 +152,23 @@ def speed(folder: Path) -> None:
         by_round = {score["round"]: score for score in scores}
         seconds[arm].append((whole_s, by_round[50]["time_s"] - by_round[1]["time_s"]))
         print(arm.__name__, np.round(seconds[arm][-1], 2), by_round[50]["metrics"], flush=True)
-    own, other = np.array(seconds[coterie]).T, np.array(seconds[flower]).T
-    for name, own_s, other_s in zip(("command", "rounds 2 to 50"), own, other, strict=True):
-        print(name, *map(ours.spread, (own_s, other_s, other_s / own_s)), sep=" | ")
+    rows = (
+        {"span": span, "Coterie": own_s, "Flower": other_s, "speed-up": other_s / own_s}
+        for own, other in zip(seconds[coterie], seconds[flower], strict=True)
+        for span, own_s, other_s in zip(("command", "rounds 2 to 50"), own, other, strict=True)
+    )
+    print_table("Seconds", rows, "span")
 
 
 def main() -> None:
+    known = {"replies": replies, "speed": speed}
+    parser = make_parser(__doc__)
+    parser.add_argument("--parts", nargs="+", choices=known, default=list(known))
+    args = parser.parse_args()
     os.environ.update(OFFLINE)
     torch.set_num_threads(1)
-    known = {"replies": replies, "speed": speed}
     with tempfile.TemporaryDirectory() as folder:
-        for name in sys.argv[1:] or known:
+        for name in args.parts:
             print(f"\n{known[name].__doc__}", flush=True)
             known[name](Path(folder))
 

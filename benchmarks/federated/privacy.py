@@ -7,7 +7,6 @@
 
 from __future__ import annotations
 
-import argparse
 import functools
 import gc
 import multiprocessing
@@ -27,6 +26,7 @@ import yaml
 from torch import nn
 
 import coterie
+from benchmarks.common.report import make_parser, print_table
 from coterie.capacity.privacy_plan import COSTS_FILE, MEASURED_BATCH, MEASURED_ROUNDS, MeasuredCost
 from coterie.runs import checkpoint
 from coterie.sync.privacy import mechanism
@@ -162,23 +162,20 @@ def measure_costs() -> list[MeasuredCost]:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__)
     parser.add_argument("parts", nargs="*", default=["kills", "secure", "accuracy"])
     parser.add_argument("--kills", type=int, default=1000)
     parser.add_argument("--write", action="store_true")
     options = parser.parse_args()
     if unknown := set(options.parts) - set(parser.get_default("parts")):
-        parser.error(f"expected kills, secure or accuracy, found {min(unknown)}")
+        parser.error(f"Unknown part {min(unknown)}. Choose kills, secure or accuracy.")
     torch.set_num_threads(1)
     if "kills" in options.parts:
         with tempfile.TemporaryDirectory() as folder:
             print(dict(count_kills(options.kills, Path(folder))))
     for size, dropped, repeats in [(10, 3, 5), (50, 16, 1)] * ("secure" in options.parts):
         runs = [time_secure_sum(size, dropped, 10**6) for _ in range(repeats)]
-        print(f"exact with {dropped} of {size} dropped out, at a million values; CPU seconds:")
-        for who in runs[0]:
-            each = [run[who] for run in runs]
-            print(f"  {who}: {statistics.median(each):.3f} ({min(each):.3f} to {max(each):.3f})")
+        print_table(f"CPU seconds of a secure sum; {dropped} of {size} guests drop out", runs)
     if "accuracy" in options.parts:
         rows = {"digits": [asdict(cost) for cost in measure_costs()]}
         if options.write:

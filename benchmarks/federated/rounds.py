@@ -14,14 +14,13 @@ import itertools
 import multiprocessing
 import os
 import random
-import statistics
-import sys
 import tempfile
 import time
 from contextlib import redirect_stdout
 from pathlib import Path
 from typing import get_args
 
+import numpy as np
 import psutil
 import torch
 import torch.nn.functional as F
@@ -31,6 +30,7 @@ from torch.utils.data import TensorDataset
 
 import coterie
 from benchmarks import ROOT
+from benchmarks.common.report import make_parser, print_table, summarize
 from benchmarks.federated.bad_replies import BAD_REPLIES, spoil
 from coterie.cli import app
 from coterie.config.federation import Rule
@@ -81,12 +81,6 @@ SGD = functools.partial(torch.optim.SGD, lr=LR)
 TRUSTED = TensorDataset(*TASK.train[:NUM_TRUSTED])
 
 
-def spread(values) -> str:
-    """Median (least, most)."""
-    values = list(values)
-    return f"{statistics.median(values):.3g} ({min(values):.3g}, {max(values):.3g})"
-
-
 def simulate(runs: Path, until: dict, guests=10, seed=0, **settings) -> dict:
     """The summary of a whole run, with its folder, events and checkpoint."""
     settings |= {"trusted": TRUSTED} if settings.get("rule") == "fltrust" else {}
@@ -127,17 +121,16 @@ def loop(runs: Path) -> None:
         "coterie": lambda: simulate(runs, {"rounds": 50}, guests)["metrics"]["accuracy"],
     }
     print("accuracy", {name: round(arm(), 4) for name, arm in arms.items()})
-    times = {(name, clock): [] for name in arms for clock in ("wall", "CPU")}
+    rows = []
     for _ in range(9):
+        times = {}
         for name, arm in arms.items():
-            began_s, began_cpu_s = time.perf_counter(), time.process_time()
+            began_s = np.array([time.perf_counter(), time.process_time()])
             arm()
-            times[name, "wall"].append(time.perf_counter() - began_s)
-            times[name, "CPU"].append(time.process_time() - began_cpu_s)
-    for clock in ("wall", "CPU"):
-        bare, ours = times["bare", clock], times["coterie", clock]
-        ratios = (a / b for a, b in zip(ours, bare, strict=True))
-        print(f"{clock} s: bare {spread(bare)}, coterie {spread(ours)}, ratio {spread(ratios)}")
+            times[name] = np.array([time.perf_counter(), time.process_time()]) - began_s
+        for clock, bare_s, own_s in zip(("wall", "CPU"), *times.values(), strict=True):
+            rows.append({"clock": clock, "bare": bare_s, "coterie": own_s, "ratio": own_s / bare_s})
+    print_table("Seconds for 50 rounds", rows, "clock")
 
 
 def thousand(runs: Path) -> None:
@@ -206,11 +199,13 @@ def attacks(runs: Path) -> None:
                 simulate, runs, {"rounds": 25}, rule=rule, faulty=2, local_steps=5
             )
             cells.append(
-                spread(run(seed=s, simulation=simulation)["metrics"]["accuracy"] for s in range(3))
+                summarize(
+                    run(seed=s, simulation=simulation)["metrics"]["accuracy"] for s in range(3)
+                )
             )
-        print(f"| `{rule}` | {' | '.join(cells)} |")
+        print(f"{rule}: {cells[0]} without an attack, {cells[1]} with it")
     alone = (simulate(runs, {"rounds": 25}, {"owner": TRUSTED}, s, local_steps=5) for s in range(3))
-    print("the trusted samples alone:", spread(end["metrics"]["accuracy"] for end in alone))
+    print("the trusted samples alone:", summarize(end["metrics"]["accuracy"] for end in alone))
 
 
 def slow(runs: Path) -> None:
@@ -227,8 +222,8 @@ def slow(runs: Path) -> None:
         ]
         assert all(end["metrics"]["accuracy"] >= 0.9 for end in ends)
         seconds[buffer] = [end["simulated_s"] for end in ends]
-        print(f"buffer {buffer}: {spread(seconds[buffer])} s")
-    print("times sooner:", spread(a / b for a, b in zip(*seconds.values(), strict=True)))
+        print(f"buffer {buffer}: {summarize(seconds[buffer])} s")
+    print("speed-up:", summarize(a / b for a, b in zip(*seconds.values(), strict=True)))
 
 
 class RealRun:
@@ -281,7 +276,9 @@ def real(runs: Path) -> None:
     for num, privacy in ((3, None), (10, None), (10, noise), (10, masks), (3, records)):
         events = RealRun(runs, job_of(30, guests=num) | {"privacy": privacy}).finish()
         ends_s = [event["time_s"] for event in events if event["kind"] == "round"]
-        print(f"{num} guests, {privacy}: {spread(b - a for a, b in itertools.pairwise(ends_s))} s")
+        print(
+            f"{num} guests, {privacy}: {summarize(b - a for a, b in itertools.pairwise(ends_s))} s"
+        )
 
 
 def slow_real(runs: Path) -> None:
@@ -293,8 +290,8 @@ def slow_real(runs: Path) -> None:
         summary = RealRun(runs, job, "slow_part").finish()[-2]
         assert summary["metrics"]["accuracy"] >= 0.9
         seconds[buffer].append(summary["seconds"])
-    print(*(f"buffer {buffer}: {spread(each)} s" for buffer, each in seconds.items()), sep="\n")
-    print("times sooner:", spread(a / b for a, b in zip(*seconds.values(), strict=True)))
+    print(*(f"buffer {buffer}: {summarize(each)} s" for buffer, each in seconds.items()), sep="\n")
+    print("speed-up:", summarize(a / b for a, b in zip(*seconds.values(), strict=True)))
 
 
 def kills(runs: Path) -> None:
@@ -329,9 +326,12 @@ def main() -> None:
         each.__name__: each
         for each in (loop, thousand, replies, attacks, slow, slow_real, real, kills)
     }
+    parser = make_parser(__doc__)
+    parser.add_argument("--parts", nargs="+", choices=known, default=list(known))
+    args = parser.parse_args()
     with tempfile.TemporaryDirectory() as runs:
         simulate(Path(runs), {"rounds": 1})  # imports
-        for name in sys.argv[1:] or known:
+        for name in args.parts:
             print(f"\n{known[name].__doc__}", flush=True)
             known[name](Path(runs))
 

@@ -35,7 +35,7 @@ NUM_DIGITS = 190  # that each learns from
 OPPOSED_STEPS = 400
 GROUPING_STEP = 30
 HOSTILE_STEPS = 250
-LIE = 3.0  # times what an honest teacher would say, with the other sign
+LIE = 3.0  # times what an honest teacher would progress, with the other sign
 CLAIM = Evidence(1e9, 1e9)  # samples and utility that the liar speaks of
 
 

@@ -14,20 +14,14 @@ from __future__ import annotations
 
 import argparse
 import importlib
-import json
-import os
-import platform
 import time
-from collections.abc import Iterator
-from datetime import date
-from importlib import metadata
-from pathlib import Path
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
 
-from benchmarks import ROOT
-from benchmarks.common.runs import say
+from benchmarks.common.report import Results, Row, make_parser, print_table, progress
+from benchmarks.knowledge.analysis import Curve, gain, sooner, tuned, worst_gain
 
 # What each part measures, of one seed, and where: "module:function".
 PARTS = {
@@ -47,69 +41,66 @@ PARTS = {
 QUIET = ("processes", "speeds")  # says nothing on a busy machine: only where it is asked for
 
 
-def about() -> dict[str, Any]:
-    """What was measured, on what, when."""
-    names = ("torch", "numpy", "scikit-learn")
-    return {
-        "date": f"{date.today()}",
-        "machine": f"{os.cpu_count()} shared virtual cores, {platform.machine()}, one thread",
-        "python": platform.python_version(),
-        "versions": {name: metadata.version(name) for name in names},
-    }
-
-
-def measured(said: argparse.Namespace, done: set[tuple[str, int]]) -> Iterator[dict[str, Any]]:
+def measured(args: argparse.Namespace, done: set[tuple[str, int]]) -> Iterator[dict[str, Any]]:
     """One outcome for each seed and part, the parts of a seed one after the other."""
-    for seed in range(said.first_seed, said.first_seed + said.seeds):
-        for part in said.parts:
+    for seed in range(args.first_seed, args.first_seed + args.seeds):
+        for part in args.parts:
             if (part, seed) in done:
                 continue
             module, function = PARTS[part].split(":")
-            say(f"{part}, seed {seed}")
+            progress(f"{part}, seed {seed}")
             began_s = time.process_time()
-            found = getattr(importlib.import_module(f"benchmarks.{module}"), function)(seed)
+            found = getattr(importlib.import_module(module), function)(seed)
             yield {
                 "part": part,
                 "seed": seed,
-                "load": round(os.getloadavg()[0], 1),
                 "cpu_s": round(time.process_time() - began_s, 1),
                 **found,
             }
 
 
-def words() -> argparse.ArgumentParser:
-    """What can be said on the command line."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--parts", default=",".join(part for part in PARTS if part not in QUIET))
-    parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--first-seed", type=int, default=0)
-    parser.add_argument("--resume", action="store_true", help="measure what is missing alone")
-    results = ROOT / "benchmarks" / "results" / f"knowledge-{date.today():%Y%m%d}.json"
-    parser.add_argument("--results", type=Path, default=results)
-    parser.add_argument("--page", type=Path, help="print the page of these results, measure none")
-    return parser
+def arm_rows(outcome: Row) -> Iterator[Row]:
+    """Compare each arm of one part and seed with the baseline at its better learning rate."""
+    curves = {name: Curve.read(each) for name, each in outcome["curves"].items()}
+    baseline = tuned(curves, "mean" if outcome["part"] == "laws" else "alone")
+    for arm, curve in curves.items():
+        times = sooner(curve, baseline, 1.0)
+        yield {
+            "part": outcome["part"],
+            "arm": arm,
+            "best accuracy, %": 100 * curve.best(),
+            "final accuracy, %": 100 * curve.means()[-1],
+            "gain": gain(curve, baseline),
+            "smallest gain of a task": worst_gain(curve, baseline),
+            "relative CPU time to the baseline's best": times and times[1],
+            "MB": curve.num_bytes / 1e6,
+        }
+
+
+def report(outcomes: Sequence[Row]) -> None:
+    arms = (row for outcome in outcomes if "curves" in outcome for row in arm_rows(outcome))
+    print_table("Accuracy, and gain in percentage points", arms, "part arm")
+    for key, title in (("ways", "Finding groups of related tasks"), ("runs", "Real processes")):
+        rows = (
+            {"part": outcome["part"], "arm": arm, **figures}
+            for outcome in outcomes
+            for arm, figures in outcome.get(key, {}).items()
+        )
+        print_table(title, rows, "part arm")
 
 
 def main() -> None:
-    """Measure, keep every number; or print the page."""
-    said = words().parse_args()
-    if said.page:
-        from benchmarks.knowledge import knowledge_page
-
-        print(knowledge_page.page(json.loads(said.page.read_text())))
-        return
-    said.parts = said.parts.split(",")
-    if unknown := set(said.parts) - PARTS.keys():
-        raise SystemExit(f"expected parts of {', '.join(PARTS)}, found {', '.join(unknown)}")
+    parser = make_parser(__doc__, has_results=True)
+    default_parts = [part for part in PARTS if part not in QUIET]
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=default_parts)
+    parser.add_argument("--seeds", type=int, default=5)
+    parser.add_argument("--first-seed", type=int, default=1, help="seed 0 was used for tuning")
+    args = parser.parse_args()
     torch.set_num_threads(1)
-    told: dict[str, Any] = {"about": about(), "measured": []}
-    if said.resume and said.results.is_file():
-        told["measured"] = json.loads(said.results.read_text())["measured"]
-    said.results.parent.mkdir(parents=True, exist_ok=True)
-    for each in measured(said, {(old["part"], old["seed"]) for old in told["measured"]}):
-        told["measured"].append(each)
-        told["measured"].sort(key=lambda found: (list(PARTS).index(found["part"]), found["seed"]))
-        said.results.write_text(json.dumps(told) + "\n")
+    results = Results(args, [])
+    if not args.show:
+        results.add(measured(args, {(row["part"], row["seed"]) for row in results.measured}))
+    report(results.measured)
 
 
 if __name__ == "__main__":

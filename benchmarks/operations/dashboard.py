@@ -1,4 +1,4 @@
-"""Time from typing `coterie dashboard` to its first picture, for 50 agents and a million events.
+"""Time from typing `coterie dashboard` to its first paint, for 50 agents and a million events.
 
     python -m benchmarks.operations.dashboard [NUM_EVENTS] [NUM_TURNS]
 
@@ -18,12 +18,12 @@ import time
 from collections.abc import Iterator
 from itertools import combinations, count, islice
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 import psutil
 from playwright.sync_api import Browser, sync_playwright
 
+from benchmarks.common.report import make_parser, print_table
 from coterie.monitor.dashboard.index import INDEX_FILE
 
 AGENTS = [f"agent-{number}" for number in range(50)]
@@ -94,7 +94,7 @@ def open_run(browser: Browser, folder: Path) -> dict[str, float]:
             url = json.loads(server.stdout.readline())["url"]
             figures = {"link, s": time.monotonic() - began_s}
             page.goto(url)
-            for name, selector in (("first picture", "canvas"), ("whole run", "#notice:empty")):
+            for name, selector in (("first paint", "canvas"), ("whole run", "#notice:empty")):
                 is_there = "selector => document.querySelector(selector)"
                 page.wait_for_function(is_there, arg=selector, timeout=0, polling=20)
                 page.evaluate(PAINTED)
@@ -105,24 +105,22 @@ def open_run(browser: Browser, folder: Path) -> dict[str, float]:
             server.terminate()
 
 
-def main(num_events: int = 1_000_000, num_turns: int = 3) -> None:
-    """Open a short run, and a long one without and with its index, in turns."""
+def main() -> None:
+    parser = make_parser(__doc__)
+    parser.add_argument("--events", type=int, default=1_000_000)
+    parser.add_argument("--turns", type=int, default=3)
+    args = parser.parse_args()
     if (chromium := shutil.which("chromium")) is None:
-        print("skipped: expected chromium on PATH, found none; install it")
-        return
+        raise SystemExit("chromium is not on PATH. Install it to run this benchmark.")
     with tempfile.TemporaryDirectory() as runs, sync_playwright() as playwright:
-        short, long = write_run(Path(runs, "a"), 5000), write_run(Path(runs, "b"), num_events)
+        short, long = write_run(Path(runs, "a"), 5000), write_run(Path(runs, "b"), args.events)
         browser = playwright.chromium.launch(executable_path=chromium, args=["--disable-gpu"])
-        arms, turns = {"short log": short, "without index": long, "with index": long}, []
-        for _ in range(num_turns):
+        arms, rows = {"short log": short, "without index": long, "with index": long}, []
+        for _ in range(args.turns):
             (long / INDEX_FILE).unlink(missing_ok=True)
-            turns.append({arm: open_run(browser, folder) for arm, folder in arms.items()})
-        print(*(f"{path.name} {path.stat().st_size / 1e6:.1f} MB" for path in long.iterdir()))
-    for arm in arms:
-        for name in turns[0][arm]:
-            values = [turn[arm][name] for turn in turns]
-            print(f"{arm:14}{name:18}{median(values):6.2f} ({min(values):.2f}, {max(values):.2f})")
+            rows += ({"arm": arm, **open_run(browser, folder)} for arm, folder in arms.items())
+    print_table("Time to open a run", rows, "arm")
 
 
 if __name__ == "__main__":
-    main(*map(int, sys.argv[1:]))
+    main()

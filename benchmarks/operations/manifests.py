@@ -6,11 +6,9 @@ Needs etcd, kube-apiserver and kubectl on PATH, and KubeRay's definitions in FOL
 started here, on the loopback; it has no nodes and no controllers, so no pod runs.
 """
 
-import argparse
 import http.client
 import json
 import secrets
-import socket
 import ssl
 import subprocess
 import tempfile
@@ -19,17 +17,13 @@ from collections import Counter
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from benchmarks.common.ranks import free_port
+from benchmarks.common.report import make_parser
 from coterie.deploy.check.report import check_together, read_definitions
 from coterie.deploy.check.schemas import Schemas
 from tests.support.deployments import CASES, changes, generate, program
 
 START_S = 120
-
-
-def free_port():
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
 
 
 class ApiServer:
@@ -115,7 +109,7 @@ def compare(server, manifests, schemas):
 
 
 def main():
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__)
     parser.add_argument("--crds", type=Path, required=True)
     parser.add_argument("cases", nargs="*", default=list(CASES))
     options, total = parser.parse_args(), Counter()

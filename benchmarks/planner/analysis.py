@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from statistics import median
@@ -17,7 +17,7 @@ from coterie.planner.partition.batch_shares import (
 )
 from coterie.world import Device
 
-Told = Mapping[str, Any]
+Record = Mapping[str, Any]
 
 MIN_ROUNDS = 3  # before a decision's prediction is compared
 ASYNCHRONOUS = ("Push(", "Merge(")  # in the expression of a strategy
@@ -44,7 +44,7 @@ def met_s(points: Sequence[Sequence[float]], target: float) -> float | None:
     return None
 
 
-def plans(events: Sequence[Told]) -> list[dict[str, Any]]:
+def plans(events: Sequence[Record]) -> list[dict[str, Any]]:
     """Each decision of a run: what it promised of a round, and what rounds then took.
 
     By the words of members, between the first and the last that came while the plan stood, less
@@ -80,7 +80,7 @@ def plans(events: Sequence[Told]) -> list[dict[str, Any]]:
     return found
 
 
-def _rounds(events: Sequence[Told], start_s: float, end_s: float) -> tuple[int, float | None]:
+def _rounds(events: Sequence[Record], start_s: float, end_s: float) -> tuple[int, float | None]:
     """Rounds that members told of between two moments, and the seconds of one."""
     here = [event for event in events if start_s < event["time_s"] < end_s]
     paces: list[tuple[int, float]] = []
@@ -99,7 +99,7 @@ def _rounds(events: Sequence[Told], start_s: float, end_s: float) -> tuple[int, 
 
 
 def _pushed_rounds(
-    events: Sequence[Told], decision: Told, end_s: float
+    events: Sequence[Record], decision: Record, end_s: float
 ) -> tuple[int, float | None]:
     """The same for asynchronous members, by their samples a second.
 
@@ -117,7 +117,7 @@ def _pushed_rounds(
     return int(num_samples / per_round), per_round / samples_per_s if samples_per_s else None
 
 
-def error(plan: Told) -> float | None:
+def error(plan: Record) -> float | None:
     """How far a promise of a round lay from what it took, relative to that.
 
     >>> error({"promised_s": 1.1, "achieved_s": 1.0}), error({"achieved_s": None})
@@ -127,35 +127,19 @@ def error(plan: Told) -> float | None:
     return abs(plan["promised_s"] / achieved_s - 1) if achieved_s else None
 
 
-def judged(outcome: Told) -> dict[str, float | None]:
+def judged(outcome: Record) -> dict[str, float | None]:
     """The errors of a run: of its first plan, from probes alone, and of the last that was met."""
     errors = [error(plan) for plan in outcome.get("plans", ())]
     known = [each for each in errors if each is not None]
     return {"first": errors[0] if errors else None, "last": known[-1] if known else None}
 
 
-def share_changes(outcomes: Iterable[Told]) -> tuple[int, int]:
-    """How often plans changed in runs in which nothing did, and in how many rounds.
-
-    >>> plan = {"strategy": "s", "shares": {"a": 8}, "num_rounds": 50}
-    >>> share_changes([{"plans": [plan, {**plan, "shares": {"a": 7}}, plan]}])
-    (2, 150)
-    """
-    changes = num_rounds = 0
-    for outcome in outcomes:
-        told = outcome.get("plans", ())
-        num_rounds += sum(plan["num_rounds"] for plan in told)
-        changes += sum(
-            (before["strategy"], before["shares"]) != (after["strategy"], after["shares"])
-            for before, after in pairwise(told)
-        )
-    return changes, num_rounds
-
-
 # -- adapting ------------------------------------------------------------------------------------
 
 
-def recovered(events: Sequence[Told], changed_s: float, host: str, factor: float) -> dict[str, Any]:
+def recovered(
+    events: Sequence[Record], changed_s: float, host: str, factor: float
+) -> dict[str, Any]:
     """How soon after a host became slower the shares were near the best of the new speeds.
 
     The new speeds are those believed before, the host's divided by `factor`; the best are those of
@@ -175,7 +159,7 @@ def recovered(events: Sequence[Told], changed_s: float, host: str, factor: float
     return found
 
 
-def over_best(block: Told, total: int, devices: Sequence[Device]) -> float:
+def over_best(block: Record, total: int, devices: Sequence[Device]) -> float:
     """How much longer a step of a block takes than with the best shares of its kind.
 
     Where a block names the batch of all its steps, slow members take fewer of them.
@@ -197,7 +181,7 @@ def _paced_s(shares: Mapping[str, int], batch: int, devices: Sequence[Device]) -
     return max(shares.get(d.name, 0) / batch * d.step_s(batch) for d in devices)
 
 
-def done_by(events: Sequence[Told], at_s: float) -> int:
+def done_by(events: Sequence[Record], at_s: float) -> int:
     """Rounds that had ended by a moment: those told of, and those since, at the pace of late.
 
     >>> work = {"kind": "work", "member": "a"}
@@ -229,7 +213,7 @@ def slower(device: Device, factor: float) -> Device:
     )
 
 
-def per_s(events: Sequence[Told], start_s: float, end_s: float) -> float:
+def per_s(events: Sequence[Record], start_s: float, end_s: float) -> float:
     """Samples a second that members told of between two moments.
 
     >>> work = {"kind": "work", "num_samples": 30, "last_round": 1}
@@ -240,10 +224,10 @@ def per_s(events: Sequence[Told], start_s: float, end_s: float) -> float:
     return float(num / max(1e-9, end_s - start_s))
 
 
-def switched(events: Sequence[Told], changed_s: float) -> dict[str, Any]:
+def switched(events: Sequence[Record], changed_s: float) -> dict[str, Any]:
     """What strategy and members a run had before a change, and when it took others, if ever."""
 
-    def told(decision: Told) -> str:
+    def told(decision: Record) -> str:
         chosen = decision["chosen"]
         return f"{chosen['strategy']} on {', '.join(sorted(chosen['shares']))}"
 
@@ -260,5 +244,5 @@ def switched(events: Sequence[Told], changed_s: float) -> dict[str, Any]:
     return found
 
 
-def _is_work(event: Told, start_s: float, end_s: float) -> bool:
+def _is_work(event: Record, start_s: float, end_s: float) -> bool:
     return bool(event["kind"] == "work" and start_s < event["time_s"] <= end_s)

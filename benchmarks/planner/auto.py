@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import signal
 import subprocess
 import sys
@@ -30,19 +29,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field
-from datetime import date
 from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
 
-from benchmarks import ROOT
-from benchmarks.common.runs import say
+from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from benchmarks.faults.fault_runs import START_S
-from benchmarks.planner import auto_page, auto_runs, auto_task, changes
+from benchmarks.planner import auto_runs, changes
+from benchmarks.planner.analysis import judged
 from benchmarks.planner.auto_runs import Hosts, warmed
-from benchmarks.planner.cells import CELLS, hosts_of
-from benchmarks.planner.ratios import Cell, cell_of, closest, in_order, limit_s
+from benchmarks.planner.cells import SUITES, hosts_of
+from benchmarks.planner.ratios import Cell, cell_of, closest, compared, in_order, limit_s
 from benchmarks.testbed import measure, testbed
 from coterie.errors import CoterieError
 
@@ -56,40 +54,38 @@ GRID = (
     "streaming-diloco(32)",
     "diloco(32)",
 )
-PARTS = ("twenty", "adapt", "links", "gauntlet", "finals", "replan", "simulate")
 MOST_S = 60.0  # of an arm, where nothing is known of its cell yet
-TWENTY, TWENTY_SKEW = 20.0, "4:2:1"
 SIMULATED_AT_ONCE = 2
 
 FAILURES = (RuntimeError, OSError, subprocess.SubprocessError, StopIteration, CoterieError)
 
-Told = dict[str, Any]
-Found = Iterator[Told]
+Record = dict[str, Any]
+Found = Iterator[Record]
 
 
 @dataclass
 class Campaign:
     """What is asked for, where it leaves its files, and what was found so far."""
 
-    said: argparse.Namespace
+    args: argparse.Namespace
     folder: Path
     until_s: float
-    found: list[Told] = field(default_factory=list)
+    found: list[Record] = field(default_factory=list)
     num_runs: int = 0
 
-    def of(self, cell: Cell) -> list[Told]:
+    def of(self, cell: Cell) -> list[Record]:
         """Outcomes of a cell."""
         runs = [each for each in self.found if each["part"] == "run"]
         return [e for e in runs if (e["size"], e["skew"], e["mbit"]) == cell]
 
-    def alone(self, cell: Cell) -> list[Told]:
+    def alone(self, cell: Cell) -> list[Record]:
         """What the fastest host of a cell came to alone."""
         return [each for each in self.of(cell) if each["arm"] == "single"]
 
     @property
     def cells(self) -> list[Cell]:
         """Those that are asked for."""
-        return [CELLS[number] for number in self.said.cells]
+        return list(SUITES[self.args.suite][: self.args.max_cells])
 
     def room(self) -> Path:
         """A folder for the next run."""
@@ -102,7 +98,7 @@ class Campaign:
         return time.monotonic() > self.until_s
 
 
-def guarded(cell: Cell, arm: str, seed: int, run: Callable[[], Told]) -> Told:
+def guarded(cell: Cell, arm: str, seed: int, run: Callable[[], Record]) -> Record:
     """One outcome; a failure is one too."""
     size, skew, mbit = cell
     here = {"part": "run", "size": size, "skew": skew, "mbit": mbit, "arm": arm, "seed": seed}
@@ -113,29 +109,29 @@ def guarded(cell: Cell, arm: str, seed: int, run: Callable[[], Told]) -> Told:
     took, failed = outcome["seconds"], outcome.get("failed")
     came = f"{took:.1f} s" if took else "failed" if failed else "not in time"
     rate = f"{mbit:g} Mbit/s" if mbit else "unshaped"
-    say(f"{size}, {skew}, {rate}, seed {seed}: {arm}: {came}")
+    progress(f"{size}, {skew}, {rate}, seed {seed}: {arm}: {came}")
     return {**here, **outcome}
 
 
-# -- the gauntlet --------------------------------------------------------------------------------
+# -- comparisons ---------------------------------------------------------------------------------
 
 
-def gauntlet(campaign: Campaign) -> Found:
+def compare(campaign: Campaign) -> Found:
     """Every cell, the most telling first."""
-    said = campaign.said
-    for seed in range(said.seeds):
+    args = campaign.args
+    for seed in range(args.seeds):
         for cell in campaign.cells:
             if campaign.late:
-                say("its minutes are over")
+                progress("its minutes are over")
                 return
-            yield from one_cell(campaign, cell, seed, said.grid)
+            yield from one_cell(campaign, cell, seed, args.grid)
 
 
 def one_cell(campaign: Campaign, cell: Cell, seed: int, grid: Sequence[str]) -> Found:
     """A bed, and on it all arms of a cell that were not run before."""
     _, skew, mbit = cell
     done = [each["arm"] for each in campaign.of(cell) if each["seed"] == seed]
-    if {"auto", *(grid or ["ddp"])} <= set(done):
+    if {"auto", "ddp", *grid} <= set(done):
         return  # before this campaign was resumed
     with testbed(hosts_of(skew, mbit)) as bed:
         figures = [asdict(figure) for figure in measure(bed, seconds=0.4)]
@@ -154,7 +150,7 @@ def arms(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int, grid: Sequence
     for arm in in_turn(campaign, size, grid):
         if arm not in done:
             yield ours(campaign, hosts, cell, arm, seed)
-    if not (grid or "ddp" in done):
+    if "ddp" not in done:
         yield ddp(campaign, hosts, cell, seed)
 
 
@@ -167,33 +163,33 @@ def in_turn(campaign: Campaign, size: str, grid: Sequence[str]) -> list[str]:
     return [*ranked[:place], "auto", *ranked[place:]]
 
 
-def ours(campaign: Campaign, hosts: Hosts, cell: Cell, arm: str, seed: int) -> Told:
+def ours(campaign: Campaign, hosts: Hosts, cell: Cell, arm: str, seed: int) -> Record:
     """One run of ours; a fixed strategy is given up once it cannot be the best of its cell."""
     size, _, _ = cell
     rivals = [each for each in campaign.of(cell) if each["arm"] not in ("ddp", "single")]
     if arm != "auto":
         rivals += campaign.alone(cell)
-    patience = campaign.said.patience if arm != "auto" else campaign.said.auto_patience
+    patience = campaign.args.patience if arm != "auto" else campaign.args.auto_patience
     most_s = limit_s(rivals, patience, MOST_S)
     how = (size, arm, seed)
     run = partial(auto_runs.to_target, hosts, campaign.room(), how, most_s)
     return guarded(cell, arm, seed, run)
 
 
-def ddp(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int) -> Told:
+def ddp(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int) -> Record:
     """Torch's DDP: steps of one device on the whole batch, seconds of a steady step here."""
     size, _, _ = cell
     steps = next((each.get("steps") for each in campaign.alone(cell)), None)
-    timed_s = campaign.said.ddp_s
+    timed_s = campaign.args.ddp_s
     run = partial(auto_runs.ddp, hosts, campaign.room(), (size, seed), steps, timed_s)
     return guarded(cell, "ddp", seed, run)
 
 
-def finals(campaign: Campaign) -> Found:
+def paired(campaign: Campaign) -> Found:
     """`auto` at the same time as the best fixed strategy, then as the fastest host alone."""
     done = {(cell_of(e), e["seed"]) for e in campaign.found if e["part"] == "final"}
-    for seed, cell in product(range(campaign.said.repeats), campaign.cells):
-        fixed = [each for each in campaign.of(cell) if each["arm"] in campaign.said.grid]
+    for seed, cell in product(range(campaign.args.repeats), campaign.cells):
+        fixed = [each for each in campaign.of(cell) if each["arm"] in campaign.args.grid]
         if campaign.late or (cell, seed) in done or not fixed:
             continue
         _, skew, mbit = cell
@@ -209,7 +205,7 @@ def finals(campaign: Campaign) -> Found:
 
 def final(
     cell: Cell, seed: int, begin: Callable[[], object], arm: str, hosts: Hosts, folder: Path
-) -> Told:
+) -> Record:
     """One arm of a final; both call `begin` when they are ready to train."""
     size, _, _ = cell
     if arm == "single":
@@ -219,18 +215,12 @@ def final(
     return guarded(cell, arm, seed, run)
 
 
-def twenty(campaign: Campaign) -> Found:
-    """`auto` and DDP alone at 20 Mbit/s."""
-    for size in campaign.said.sizes:
-        yield from one_cell(campaign, (size, TWENTY_SKEW, TWENTY), 0, ())
-
-
 # -- changes, and what needs no bed --------------------------------------------------------------
 
 
-def tried(what: str, run: Callable[[], Told]) -> Told:
+def tried(what: str, run: Callable[[], Record]) -> Record:
     """One outcome of a bed that changes; a failure is one too."""
-    say(what)
+    progress(what)
     try:
         return run()
     except FAILURES as error:
@@ -240,7 +230,7 @@ def tried(what: str, run: Callable[[], Told]) -> Told:
 def adapt(campaign: Campaign) -> Found:
     """One of three equal hosts becomes three times slower in mid-run."""
     with testbed(hosts_of("equal", changes.MBIT)) as bed, warmed(bed) as hosts:
-        for number in range(campaign.said.repeats):
+        for number in range(campaign.args.repeats):
             for strategy in ("all-reduce", "local-sgd(8)", "auto"):
                 how = ("small", strategy, number)
                 run = partial(changes.slowdown, hosts, campaign.room(), how)
@@ -249,9 +239,9 @@ def adapt(campaign: Campaign) -> Found:
 
 def links(campaign: Campaign) -> Found:
     """All links become ten times slower in mid-run of `auto`."""
-    for size in campaign.said.sizes:
+    for size in campaign.args.sizes:
         with testbed(hosts_of("equal", changes.MBIT)) as bed, warmed(bed) as hosts:
-            watched_s = campaign.said.link_s
+            watched_s = campaign.args.link_s
             run = partial(changes.slow_links, hosts, campaign.room(), size, watched_s)
             yield tried(f"links, {size}", run)
 
@@ -267,15 +257,15 @@ def simulate(campaign: Campaign) -> Found:
     runs = [each for each in campaign.found if each["part"] == "run"]
     played = {(e["size"], e["skew"], e["mbit"]) for e in campaign.found if e["part"] == "simulated"}
     cells = dict.fromkeys((each["size"], each["skew"], each["mbit"]) for each in runs)
-    chosen: list[Told] = []
+    chosen: list[Record] = []
     for cell in (cell for cell in cells if cell not in played):
-        fixed = [e for e in campaign.of(cell) if e["seconds"] and e["arm"] in campaign.said.grid]
-        chosen += sorted(fixed, key=lambda each: each["seconds"])[: campaign.said.simulated]
+        fixed = [e for e in campaign.of(cell) if e["seconds"] and e["arm"] in campaign.args.grid]
+        chosen += sorted(fixed, key=lambda each: each["seconds"])[: campaign.args.simulated]
     with ThreadPoolExecutor(SIMULATED_AT_ONCE) as pool:
         yield from pool.map(play, chosen)
 
 
-def play(run: Told) -> Told:
+def play(run: Record) -> Record:
     """One run in virtual time, in a process of its own."""
     asked = {key: run[key] for key in ("size", "seed", "world")}
     asked |= {"strategy": run["arm"], "limit_s": 4 * run["seconds"]}
@@ -285,80 +275,67 @@ def play(run: Told) -> Told:
     here |= {"part": "simulated", "bed_s": run["seconds"]}
     if done.returncode:
         return {**here, "seconds": None, "failed": done.stderr[-600:]}
-    outcome: Told = json.loads(done.stdout)
-    say(f"simulated {run['arm']}: {outcome['seconds'] or float('nan'):.1f} of {run['seconds']:.1f}")
+    outcome: Record = json.loads(done.stdout)
+    progress(
+        f"simulated {run['arm']}: {outcome['seconds'] or float('nan'):.1f} of {run['seconds']:.1f}"
+    )
     return {**here, **outcome}
 
 
 # -- the campaign --------------------------------------------------------------------------------
 
-DO: Mapping[str, Callable[[Campaign], Found]] = {
-    "twenty": twenty,
+PARTS: Mapping[str, Callable[[Campaign], Found]] = {
     "adapt": adapt,
     "links": links,
-    "gauntlet": gauntlet,
-    "finals": finals,
+    "compare": compare,
+    "paired": paired,
     "replan": replan,
     "simulate": simulate,
 }
 
 
-def words() -> argparse.ArgumentParser:
-    """What can be said on the command line."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--parts", type=split, default=PARTS, help="default: all")
-    numbers = range(len(CELLS))
-    parser.add_argument("--cells", type=int, nargs="+", choices=numbers, default=numbers)
-    parser.add_argument("--sizes", type=split, default=("small", "large"), help="of other parts")
-    parser.add_argument("--grid", nargs="+", default=GRID, help="fixed strategies")
-    parser.add_argument("--seeds", type=int, default=1, help="of the whole gauntlet")
-    parser.add_argument("--patience", type=float, default=1.25, help="× the soonest of a cell")
-    parser.add_argument("--auto-patience", type=float, default=3.0, help="the same, of auto")
-    parser.add_argument("--ddp-s", type=float, default=4.0, help="that steady steps are timed")
-    parser.add_argument("--repeats", type=int, default=1, help="of each slowdown and final")
-    parser.add_argument("--link-s", type=float, default=30.0, help="watched after links slowed")
-    parser.add_argument("--simulated", type=int, default=1, help="runs of each cell, soonest first")
-    parser.add_argument("--minutes", type=float, default=90.0, help="then no cell is begun")
-    results = ROOT / "benchmarks" / "results" / f"decide-{date.today():%Y%m%d}.json"
-    parser.add_argument("--results", type=Path, default=results)
-    parser.add_argument("--resume", action="store_true", help="go on with the results kept")
-    parser.add_argument("--page", type=Path, nargs="+", help="print the page of these results")
-    return parser
-
-
-def split(text: str) -> tuple[str, ...]:
-    """Words between commas.
-
-    >>> split("a,b")
-    ('a', 'b')
-    """
-    return tuple(text.split(","))
+def report(measured: Sequence[Row]) -> None:
+    runs = [*select(measured, part="run"), *select(measured, part="final")]
+    cells = dict.fromkeys(map(cell_of, select(runs, arm="auto")))
+    rows = [{**compared(runs, cell), "cell": " ".join(map(str, cell))} for cell in cells]
+    ratios = ("over_best", "over_single", "ddp_over")
+    print_table("Time to the target loss", rows, "cell", ("auto", "best_arm", *ratios))
+    print_table("All settings", rows, columns=ratios)
+    errors = [{"arm": run["arm"], **judged(run)} for run in runs if "plans" in run]
+    print_table("Relative error of the predicted round time, by plan", errors, "arm")
+    changed = ("rounds", "seconds", "before_per_s", "after_per_s")
+    print_table("Recovery from a slowdown", select(measured, part="slowdown"), "arm", changed)
+    print_table("Reaction to slow links", select(measured, part="links"), "size from to", changed)
+    print_table("Time per decision", select(measured, part="replan"), "size world", ["ms"])
+    simulated = select(measured, part="simulated")
+    print_table("Virtual and real time", simulated, "size skew mbit arm", ("seconds", "bed_s"))
+    print_table("Failed runs", [row for row in measured if row.get("failed")], "part", ["failed"])
 
 
 def main() -> None:
-    """Measure, keep every number, print the page."""
-    said = words().parse_args()
-    if said.page:
-        kept = [json.loads(path.read_text()) for path in said.page]
-        print(auto_page.page({**kept[0], "measured": [m for k in kept for m in k["measured"]]}))
-        return
-    if unknown := set(said.parts) - DO.keys():
-        raise SystemExit(f"expected parts of {', '.join(DO)}, found {', '.join(unknown)}")
-    said.results.parent.mkdir(parents=True, exist_ok=True)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # what was started is ended then too
-    told: Told = {"about": auto_page.about(auto_task, said.patience), "measured": []}
-    if said.resume and said.results.exists():
-        told["measured"] = json.loads(said.results.read_text())["measured"]
-    began_s = time.monotonic()
-    with tempfile.TemporaryDirectory(prefix="coterie-decide-") as name:
-        campaign = Campaign(said, Path(name), began_s + 60 * said.minutes, told["measured"])
-        for part in said.parts:
-            for each in DO[part](campaign):
-                load = round(os.getloadavg()[0], 2)
-                minute = round((time.monotonic() - began_s) / 60, 1)
-                told["measured"].append({"minute": minute, "load": load, **each})
-                said.results.write_text(json.dumps(told) + "\n")
-    print(auto_page.page(told))
+    parser = make_parser(__doc__, has_results=True)
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    parser.add_argument("--suite", choices=SUITES, default="held-out", help="the settings to run")
+    parser.add_argument("--max-cells", type=int, help="run only the first settings of the suite")
+    parser.add_argument("--sizes", nargs="+", default=("small", "large"), help="models for links")
+    parser.add_argument("--grid", nargs="*", default=GRID, help="fixed strategies")
+    parser.add_argument("--seeds", type=int, default=1)
+    parser.add_argument("--patience", type=float, default=1.25, help="time limit ÷ the best time")
+    parser.add_argument("--auto-patience", type=float, default=3.0, help="that limit for auto")
+    parser.add_argument("--ddp-s", type=float, default=4.0, help="seconds of timed DDP steps")
+    parser.add_argument("--repeats", type=int, default=1, help="of adapt and paired")
+    parser.add_argument("--link-s", type=float, default=30.0, help="seconds to watch slow links")
+    parser.add_argument("--simulated", type=int, default=1, help="runs to simulate per setting")
+    parser.add_argument("--minutes", type=float, default=90.0, help="start no setting after this")
+    args = parser.parse_args()
+    results = Results(args, [])
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that child processes are stopped
+    with tempfile.TemporaryDirectory(prefix="coterie-auto-") as name:
+        until_s = time.monotonic() + 60 * args.minutes
+        campaign = Campaign(args, Path(name), until_s, results.measured)
+        for part in () if args.show else args.parts:
+            results.add(PARTS[part](campaign))
+    report(results.measured)
 
 
 if __name__ == "__main__":

@@ -36,7 +36,7 @@ END_S = 5.0  # for a process that was killed
 MINUTES = 10.0  # no run of ours ends by its clock
 DDP_STEPS = 2  # timed, at least; the first builds buckets and is left out
 
-Told = Mapping[str, Any]
+Record = Mapping[str, Any]
 
 
 def job(name: str, size: str, strategy: str, seed: int, num_hosts: int) -> dict[str, Any]:
@@ -135,7 +135,7 @@ def _answer(program: subprocess.Popen[str]) -> str:
 
 
 @contextmanager
-def started(hosts: Hosts, given: Told, folder: Path) -> Iterator[Running]:
+def started(hosts: Hosts, given: Record, folder: Path) -> Iterator[Running]:
     """A run that is coordinated on the bridge, with an agent on every host; killed at the end."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "job.yaml"
@@ -182,7 +182,7 @@ def _follow(run: Running, hosts: Hosts) -> None:
 
 
 @contextmanager
-def decided(hosts: Hosts, given: Told, folder: Path) -> Iterator[tuple[Running, Told]]:
+def decided(hosts: Hosts, given: Record, folder: Path) -> Iterator[tuple[Running, Record]]:
     """A run that has decided for the first time, and that decision."""
     with started(hosts, given, folder) as run:
         first = run.find(lambda e: e["kind"] == "decision", START_S)
@@ -202,7 +202,7 @@ def to_target(
     size, strategy, seed = arm
     target = auto_task.SIZES[size].target
 
-    def met(event: Told) -> bool:
+    def met(event: Record) -> bool:
         loss = event.get("metrics", {}).get("test_loss", float("inf"))
         return event["kind"] == "scores" and bool(loss <= target)
 
@@ -224,7 +224,7 @@ def to_target(
     }
 
 
-def summed(events: Sequence[Told], first: float, target: float) -> dict[str, Any]:
+def summed(events: Sequence[Record], first: float, target: float) -> dict[str, Any]:
     """What a run came to, by its events; seconds count from the first decision."""
     run = ours(events, first, auto_task.BATCH)
     points = [(point.seconds, point.loss) for point in run.points]
@@ -268,10 +268,10 @@ def plain(
     names: Sequence[str],
     folder: Path,
     arm: tuple[str, int],
-    over: Callable[[Sequence[Told]], bool],
+    over: Callable[[Sequence[Record]], bool],
     most_s: float,
     begin: Callable[[], object] = lambda: None,
-) -> list[Told]:
+) -> list[Record]:
     """Rank 0's log of a plain torch loop, (model, seed), on the hosts named: DDP where several."""
     size, seed = arm
     bed = hosts.bed
@@ -317,7 +317,7 @@ def single(
     target = auto_task.SIZES[size].target
     host = max(hosts.cores, key=hosts.cores.__getitem__)
 
-    def over(log: Sequence[Told]) -> bool:
+    def over(log: Sequence[Record]) -> bool:
         return any(line.get("loss", target + 1) <= target for line in log)
 
     log = plain(hosts, [host], folder, arm, over, most_s, begin)
@@ -342,10 +342,10 @@ def ddp(
     the whole batch, whatever the links.
     """
 
-    def timed(log: Sequence[Told]) -> list[float]:
+    def timed(log: Sequence[Record]) -> list[float]:
         return [line["seconds"] for line in log if line["kind"] == "step"]
 
-    def over(log: Sequence[Told]) -> bool:
+    def over(log: Sequence[Record]) -> bool:
         ends = timed(log)
         return len(ends) > DDP_STEPS and ends[-1] - ends[0] >= timed_s
 

@@ -11,8 +11,6 @@ Run by itself it prints the loss curves of one process, from which the targets a
 
 from __future__ import annotations
 
-import sys
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -140,36 +138,3 @@ def held_out_loss(model: nn.Module) -> float:
     """The loss over the whole test set."""
     x_ST, y_ST = test_set().tensors
     return float(shakespeare.loss(model(x_ST), y_ST))
-
-
-def curve(size: str, lr: float, num_steps: int, every: int) -> Iterator[tuple[int, float, float]]:
-    """One process that learns alone: (steps, CPU-seconds, held-out loss)."""
-    model, data = begin(size, 0), train_set()
-    optimizer = torch.optim.Adam(model.parameters(), lr=lr, fused=True)
-    seconds = 0.0
-    for step, indices in enumerate(batches(0), start=1):
-        began_s = time.process_time()
-        x_BT, y_BT = data[indices]
-        optimizer.zero_grad()
-        shakespeare.loss(model(x_BT), y_BT).backward()
-        optimizer.step()
-        seconds += time.process_time() - began_s
-        if step % every == 0:
-            yield step, seconds, held_out_loss(model)
-        if step == num_steps:
-            return
-
-
-def main() -> None:
-    """Print loss curves of one process, one row per model and learning rate."""
-    torch.set_num_threads(1)
-    for size in SIZES:
-        num = sum(p.numel() for p in begin(size, 0).parameters())
-        for lr in map(float, sys.argv[1:] or ["1e-3", "2e-3", "4e-3"]):
-            told = curve(size, lr, 192, 32)
-            points = [f"{step}: {loss:.3f} ({seconds:.1f} s)" for step, seconds, loss in told]
-            print(f"{size}, {num:,} parameters, lr {lr:g}:", ", ".join(points), flush=True)
-
-
-if __name__ == "__main__":
-    main()

@@ -14,7 +14,8 @@ SKEWS: Mapping[str, Sequence[float]] = {  # cores of each host
     "pair": (0.42, 0.21),
     "3:3:2:1": (0.21, 0.21, 0.14, 0.07),
 }
-CELLS: Sequence[Cell] = (  # Mbit/s are None for unshaped links
+# A bandwidth of None means an unlimited link. The planner's constants were fitted on these cells.
+FITTED: Sequence[Cell] = (
     ("small", "equal", 100.0),
     ("small", "4:2:1", 100.0),
     ("small", "equal", 10.0),
@@ -25,7 +26,8 @@ CELLS: Sequence[Cell] = (  # Mbit/s are None for unshaped links
     ("large", "4:2:1", 20.0),
     ("large", "equal", None),
     ("large", "8x", None),
-    # The planner's constants were fitted on the cells above, and on none of these.
+)
+HELD_OUT: Sequence[Cell] = (
     ("small", "pair", 3.0),
     ("small", "3:3:2:1", 30.0),
     ("small", "equal", 1.0),
@@ -37,6 +39,18 @@ CELLS: Sequence[Cell] = (  # Mbit/s are None for unshaped links
     ("recurrent", "pair", 300.0),
     ("recurrent", "3:3:2:1", 10.0),
 )
+THREE_HOSTS: Sequence[Cell] = tuple(
+    (size, skew, mbit)
+    for size, mbit in (
+        ("small", 100.0),
+        ("large", 100.0),
+        ("small", None),
+        ("large", None),
+        ("small", 10.0),
+    )
+    for skew in ("equal", "4:2:1", "8x")
+)
+SUITES = {"fitted": FITTED, "held-out": HELD_OUT, "three-hosts": THREE_HOSTS}
 
 
 def cores_of(skew: str) -> dict[str, float]:

@@ -25,7 +25,7 @@ MORE_S = 5.0  # after a strategy was changed
 SETTLED_S = 6.0  # at the end, in which the new speed is taken
 REPEATS = 7  # of a decision that is timed
 
-Told = Mapping[str, Any]
+Record = Mapping[str, Any]
 
 
 def endless(size: str, strategy: str, seed: int, num_hosts: int) -> dict[str, Any]:
@@ -33,7 +33,7 @@ def endless(size: str, strategy: str, seed: int, num_hosts: int) -> dict[str, An
     return {**job("changes", size, strategy, seed, num_hosts), "until": {"minutes": 10.0}}
 
 
-def steady(run: Running, first: Told) -> None:
+def steady(run: Running, first: Record) -> None:
     """Wait until a run has been under way for a while; RuntimeError where it is over before."""
     run.await_round(STEADY_ROUNDS, 60.0)
     time.sleep(max(0.0, first["time_s"] + STEADY_S - time.time()))
@@ -91,7 +91,7 @@ def slow_links(hosts: Hosts, folder: Path, size: str, watched_s: float) -> dict[
     }
 
 
-def fresh(events: Sequence[Told], changed_s: float) -> str:
+def fresh(events: Sequence[Record], changed_s: float) -> str:
     """What a first decision would take on what was believed before, with links as slow as then."""
     told = [e for e in events if e["kind"] == "decision" and e["time_s"] <= changed_s][-1]
     layout = next(event for event in events if event["kind"] == "layout")
@@ -107,7 +107,7 @@ def fresh(events: Sequence[Told], changed_s: float) -> str:
 # -- deciding ------------------------------------------------------------------------------------
 
 
-def replans(runs: Sequence[Told]) -> Iterator[dict[str, Any]]:
+def replans(runs: Sequence[Record]) -> Iterator[dict[str, Any]]:
     """CPU-milliseconds of a decision: on the newest world of each model, and on eight devices."""
     newest = {run["size"]: run for run in runs}
     for size, run in newest.items():

@@ -9,20 +9,14 @@ a page of results:
 from __future__ import annotations
 
 import math
-import os
-import platform
 import random
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from datetime import UTC, datetime
 from functools import partial
-from importlib import metadata
 from itertools import combinations
-from statistics import median
 from typing import Any
 
-from coterie.errors import JobError
+from benchmarks.common.report import Row, make_parser, print_table
 from coterie.planner.decide import decide
 from coterie.planner.partition.batch_shares import equal_shares, exact_shares, step_s
 from coterie.planner.partition.pipeline_split import (
@@ -42,15 +36,8 @@ NUM_SHARES, NUM_SPLITS, NUM_ASSIGNMENTS, NUM_CLUSTERS = 1_000, 200, 200, 300
 NUM_TIMED = 7
 
 
-def quantile(values: Sequence[float], part: float) -> float:
-    """The value below which this part of all lies."""
-    return sorted(values)[min(len(values) - 1, int(part * len(values)))]
-
-
-def row(what: str, figure: str, values: Sequence[float]) -> str:
-    """A figure over all instances: how many, median, 90th percentile, most."""
-    listed = [f"{each:.3f}" for each in (median(values), quantile(values, 0.9), max(values))]
-    return f"| {what} | {figure} | {len(values)} | {' | '.join(listed)} |"
+def row(planner: str, figure: str, values: Sequence[float]) -> Row:
+    return {"planner": planner, "figure": figure, "instances": len(values), "ratio": list(values)}
 
 
 def by_weight(total: int, weights: Sequence[float]) -> list[int]:
@@ -73,7 +60,7 @@ def cpu_s(call: Callable[[], Any]) -> float:
 # -- shares ------------------------------------------------------------------------------------
 
 
-def shares(num: int) -> Iterator[str]:
+def shares(num: int) -> Iterator[Row]:
     """Exact shares, shares in proportion to speed and equal shares, over the MILP's optimum."""
     ours, proportional, equal, full = [], [], [], 0
     for seed in range(num):
@@ -88,8 +75,10 @@ def shares(num: int) -> Iterator[str]:
         else:
             full += 1
     yield row("shares", "exact ÷ MILP", ours)
-    yield row("", f"in proportion to speed ÷ MILP ({full} more overfill a memory)", proportional)
-    yield row("", "equal, as memory allows ÷ MILP", equal)
+    yield row(
+        "shares", f"in proportion to speed ÷ MILP ({full} more overfill a memory)", proportional
+    )
+    yield row("shares", "equal, as memory allows ÷ MILP", equal)
 
 
 # -- split -------------------------------------------------------------------------------------
@@ -118,7 +107,7 @@ def layers_by(world: World, m: int, weights: Sequence[float], room: Mapping[str,
     return max(taken)
 
 
-def splits(num: int) -> Iterator[str]:
+def splits(num: int) -> Iterator[Row]:
     """Our step, and the bottlenecks of rules by memory and by speed, over the exact optimum."""
     ours = []
     rules: dict[str, list[float]] = {"memory": [], "speed": []}
@@ -142,7 +131,7 @@ def splits(num: int) -> Iterator[str]:
     yield row("split", f"step ÷ exhaustive ({num_refused} more fit nowhere)", ours)
     for name, found in rules.items():
         why = f"({num_apart[name]} more do not fit or lack a link)"
-        yield row("", f"layers in proportion to {name} ÷ exhaustive {why}", found)
+        yield row("split", f"layers in proportion to {name} ÷ exhaustive {why}", found)
 
 
 def large_chain(num_devices: int, num_layers: int, seed: int) -> World:
@@ -178,7 +167,7 @@ def one_by_one(world: World, claims: Sequence[DeviceRequest], table: Mapping[Any
     return total
 
 
-def assignments(num: int) -> Iterator[str]:
+def assignments(num: int) -> Iterator[Row]:
     """U of brute force over ours, and over first come, first served."""
     ours, served = [], []
     for seed in range(num):
@@ -190,8 +179,10 @@ def assignments(num: int) -> Iterator[str]:
         ours.append(best / found.total_utility)
         served.append(best / max(1e-9, one_by_one(world, claims, table)))
     yield row("assignment", "brute force ÷ U of the program", ours)
-    yield row("", "brute force ÷ U of first come, first served", served)
-    yield row("", "brute force ÷ U of the program, 8 devices, 36 of 255 sets", of_runs(num // 4))
+    yield row("assignment", "brute force ÷ U of first come, first served", served)
+    yield row(
+        "assignment", "brute force ÷ U of the program, 8 devices, 36 of 255 sets", of_runs(num // 4)
+    )
 
 
 def of_runs(num: int) -> list[float]:
@@ -231,7 +222,7 @@ def best_of_all_sets(claims: Sequence[DeviceRequest], brings: Callable[..., floa
 # -- offloading --------------------------------------------------------------------------------
 
 
-def requests(num: int) -> Iterator[str]:
+def requests(num: int) -> Iterator[Row]:
     """E[T] of ours, of the best place alone and in proportion to speed, over the better one."""
     ours, alone, proportional, num_over = [], [], [], 0
     for seed in range(num):
@@ -247,14 +238,18 @@ def requests(num: int) -> Iterator[str]:
         else:
             alone.append(alone_s / found_s)
     yield row("offloading", "E[T] ÷ SLSQP's", ours)
-    yield row("", f"best place alone ÷ ours (every place alone overloaded: {num_over} more)", alone)
-    yield row("", "in proportion to speed ÷ ours", proportional)
+    yield row(
+        "offloading",
+        f"best place alone ÷ the planner (every place alone overloaded: {num_over} more)",
+        alone,
+    )
+    yield row("offloading", "in proportion to speed ÷ the planner", proportional)
 
 
 # -- time --------------------------------------------------------------------------------------
 
 
-def timed() -> Iterator[str]:
+def timed() -> Iterator[Row]:
     """CPU milliseconds of single calls."""
     layout = Layout(("w",), ((5_000_000,),))
     calls: list[tuple[str, Callable[[int], Any]]] = [
@@ -271,7 +266,7 @@ def timed() -> Iterator[str]:
     for what, call in calls:
         call(NUM_TIMED)  # loads what it needs; a split that was found is kept, so of another seed
         ms = [1e3 * cpu_s(partial(call, seed)) for seed in range(NUM_TIMED)]
-        yield f"| {what} | {median(ms):.1f} | {max(ms):.1f} |"
+        yield {"call": what, "CPU ms": ms}
 
 
 def _split_chain(num_devices: int) -> Callable[[int], Any]:
@@ -290,36 +285,19 @@ def _assign_some(num_devices: int) -> Callable[[int], Any]:
     return lambda seed: assign_devices(world, claims, bring)
 
 
-def page(part: float) -> str:
-    """All figures as a page."""
-    versions = ", ".join(f"{name} {metadata.version(name)}" for name in ("numpy", "scipy"))
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    sizes = (NUM_SHARES, NUM_SPLITS, NUM_ASSIGNMENTS, NUM_CLUSTERS)
-    parts = (shares, splits, assignments, requests)
-    rows = [line for of, num in zip(parts, sizes, strict=True) for line in of(int(num * part))]
-    return "\n".join(
-        [
-            f"{datetime.now(UTC):%Y-%m-%d}, `python -m benchmarks.planner.oracles`. Seeds from 0; "
-            f"{os.cpu_count()} virtual cores, {platform.machine()}, load {load} at the start; "
-            f"Python {platform.python_version()}, {versions}.",
-            "",
-            "| planner | ratio | instances | median | 90 % below | most |",
-            "|---|---|---|---|---|---|",
-            *rows,
-            "",
-            f"| call | CPU ms, median of {NUM_TIMED} | most |",
-            "|---|---|---|",
-            *timed(),
-        ]
-    )
-
-
 def main() -> None:
-    """Run and print; a part of all instances where a number below 1 is given."""
-    try:
-        print(page(float(sys.argv[1]) if len(sys.argv) > 1 else 1.0))
-    except JobError as error:
-        raise SystemExit(str(error)) from error
+    parser = make_parser(__doc__)
+    parser.add_argument("--fraction", type=float, default=1.0, help="of the instances to solve")
+    fraction = parser.parse_args().fraction
+    parts = {
+        shares: NUM_SHARES,
+        splits: NUM_SPLITS,
+        assignments: NUM_ASSIGNMENTS,
+        requests: NUM_CLUSTERS,
+    }
+    rows = (each for part, num in parts.items() for each in part(int(num * fraction)))
+    print_table("Quality of plans", rows, "planner figure")
+    print_table("Planning time", timed(), "call")
 
 
 if __name__ == "__main__":

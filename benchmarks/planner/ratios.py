@@ -8,16 +8,16 @@ from itertools import pairwise
 from statistics import fmean
 from typing import Any
 
-Told = Mapping[str, Any]
+Record = Mapping[str, Any]
 Cell = tuple[str, str, float | None]  # model, skew, Mbit/s
 
 
-def cell_of(outcome: Told) -> Cell:
+def cell_of(outcome: Record) -> Cell:
     """Where an outcome was measured."""
     return outcome["size"], outcome["skew"], outcome["mbit"]
 
 
-def in_order(recipes: Sequence[str], found: Sequence[Told], size: str) -> list[str]:
+def in_order(recipes: Sequence[str], found: Sequence[Record], size: str) -> list[str]:
     """Recipes in the order in which they did in the newest cell of a model that knows each.
 
     >>> done = [{"arm": "b", "size": "small", "seconds": 2.0},
@@ -29,7 +29,7 @@ def in_order(recipes: Sequence[str], found: Sequence[Told], size: str) -> list[s
     return sorted(recipes, key=lambda recipe: took.get(recipe, float("inf")))
 
 
-def limit_s(found: Iterable[Told], patience: float, most_s: float) -> float:
+def limit_s(found: Iterable[Record], patience: float, most_s: float) -> float:
     """How long an arm may take: so many times the soonest of its cell.
 
     >>> limit_s([{"seconds": 4.0}, {"seconds": None}], 1.5, 60.0), limit_s([], 1.5, 60.0)
@@ -39,7 +39,7 @@ def limit_s(found: Iterable[Told], patience: float, most_s: float) -> float:
     return float(min([most_s, *(patience * seconds for seconds in took)]))
 
 
-def compared(found: Sequence[Told], cell: Cell) -> dict[str, Any]:
+def compared(found: Sequence[Record], cell: Cell) -> dict[str, Any]:
     """One cell: `auto` against the best fixed strategy, the best single device, and DDP.
 
     Ratios are those of its finals. Without any, and where no fixed strategy was as soon as its
@@ -80,7 +80,7 @@ def compared(found: Sequence[Told], cell: Cell) -> dict[str, Any]:
     }
 
 
-def _ratios(finals: Iterable[Told]) -> list[float]:
+def _ratios(finals: Iterable[Record]) -> list[float]:
     pairs = [(e, e["rival"]) for e in finals if not (e.get("failed") or e["rival"].get("failed"))]
     return [(a["seconds"] or a["limit_s"]) / (b["seconds"] or b["limit_s"]) for a, b in pairs]
 
@@ -91,7 +91,7 @@ def _ratio(of_finals: Sequence[float], auto_s: float | None, other_s: float | No
     return auto_s / other_s if auto_s and other_s else None
 
 
-def closest(fixed: Sequence[Told]) -> str:
+def closest(fixed: Sequence[Record]) -> str:
     """The fixed strategy of the lowest loss when the first of them ended, or was given up."""
     ran = [each for each in fixed if each.get("points")]
     at_s = min(each["seconds"] or each["limit_s"] for each in ran)
@@ -107,7 +107,7 @@ def _loss_at(points: Sequence[Sequence[float]], at_s: float) -> float:
     return loss + (next_loss - loss) * math.log(at_s / left_s, right_s / left_s)
 
 
-def soonest(fixed: Sequence[Told]) -> tuple[str, float | None]:
+def soonest(fixed: Sequence[Record]) -> tuple[str, float | None]:
     """The fixed strategy that was soonest, on the mean of its runs; at least their limits if none.
 
     >>> soonest([{"arm": "a", "seconds": None, "limit_s": 9.0}])
@@ -122,10 +122,10 @@ def soonest(fixed: Sequence[Told]) -> tuple[str, float | None]:
     return (f"none within {min(limits):.3g} s", min(limits)) if limits else ("-", None)
 
 
-def _arms(found: Iterable[Told]) -> list[str]:
+def _arms(found: Iterable[Record]) -> list[str]:
     return list(dict.fromkeys(each["arm"] for each in found))
 
 
-def _mean(found: Iterable[Told]) -> float | None:
+def _mean(found: Iterable[Record]) -> float | None:
     took = [each["seconds"] for each in found]
     return None if None in took or not took else fmean(took)

@@ -5,10 +5,10 @@ python -m benchmarks.reinforcement.games [--seeds 3] [speed] [spread-mappo] ...
 
 from __future__ import annotations
 
-import argparse
 import functools
 import tempfile
 import time
+from collections.abc import Iterator
 from typing import Any
 
 import gymnasium
@@ -19,6 +19,7 @@ from mpe2.simple_spread.simple_spread import parallel_env as simple_spread
 from pettingzoo.classic.tictactoe.tictactoe import raw_env as tictactoe
 
 import coterie
+from benchmarks.common.report import Row, make_parser, print_table
 from coterie.tasks.environments.make import Game
 from coterie.tasks.reinforcement import Adam
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
@@ -50,14 +51,13 @@ def steps_per_cpu_s(source: Any, num: int) -> float:
     return num * len(actions) / (time.process_time() - began_s)
 
 
-def compare_speeds() -> None:
-    for name, sources in SOURCES.items():
-        rates = np.array([list(map(steps_per_cpu_s, sources, (64, 4))) for _ in range(5)]).T
-        texts = (f"{np.median(r):,.0f} ({r.min():,.0f} to {r.max():,.0f})" for r in rates)
-        print(f"{name}, steps per CPU second: {'; reference '.join(texts)}", flush=True)
+def speeds() -> Iterator[Row]:
+    for name, sources in [*SOURCES.items()] * 5:
+        rates = map(steps_per_cpu_s, sources, (64, 4))
+        yield {"environment": name, **dict(zip(("built-in", "reference"), rates, strict=False))}
 
 
-def learn(name: str, seed: int) -> None:
+def learn(name: str, seed: int) -> Row:
     (task, num_updates), began_s = RUNS[name], time.process_time()
     torch.manual_seed(seed)
     model, optimizer = task.build(), functools.partial(Adam, lr=2e-3, eps=1e-5)
@@ -66,21 +66,19 @@ def learn(name: str, seed: int) -> None:
         options: Any = {"seed": seed, "runs": runs, "show": lambda event: None}
         result = coterie.train(task, optimizer, 2048, {"steps": num_updates}, **options)
         model.load_state_dict(result.weights())
-    after = ", ".join(f"{k} {v:.3g}" for k, v in task.play(model, 200, seed).scores().items())
-    took_s = time.process_time() - began_s
-    print(f"{name}, seed {seed}: untrained {before:.3g}; {after}; {took_s:.0f} CPU s", flush=True)
+    after = task.play(model, 200, seed).scores()
+    return {"run": name, "untrained": before, **after, "CPU s": time.process_time() - began_s}
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__)
     parser.add_argument("parts", nargs="*", default=["speed", *RUNS])
     parser.add_argument("--seeds", type=int, default=3)
     args = parser.parse_args()
     if "speed" in args.parts:
-        compare_speeds()
-    for seed in range(args.seeds):
-        for name in (name for name in args.parts if name != "speed"):
-            learn(name, seed)
+        print_table("Steps per CPU second", speeds(), "environment")
+    names = [name for name in args.parts if name != "speed"]
+    print_table("Returns", (learn(n, seed) for seed in range(args.seeds) for n in names), "run")
 
 
 if __name__ == "__main__":

@@ -11,14 +11,12 @@ The limits were chosen on seeds from 100 on.
 
 from __future__ import annotations
 
-import argparse
-import json
 import statistics
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
+from benchmarks.common.report import Results, make_parser, print_table
 from coterie.agents.separate.acting.tables import TabularStudent, rows_of
 from coterie.agents.separate.learner_slot import make_student
 from coterie.agents.separate.transfer_settings import make_exchange_rules, make_transfer_methods
@@ -28,7 +26,7 @@ from coterie.tasks.environments.native import Grids
 from coterie.training.job_setup import setup_for_task
 
 NUM_LEARNERS = 8
-UNMERGED = "a row for each step"
+UNMERGED = "transitions, unmerged"
 
 
 class Goal(NamedTuple):
@@ -118,41 +116,20 @@ def run(name: str, arm: str, seed: int) -> dict[str, float]:
     }
 
 
-def report(name: str, arms: dict[str, list[dict[str, float]]]) -> None:
-    """Means over seeds; the gain is the steps saved, as a part of what all transitions save."""
-
-    def mean(arm: str, key: str = "steps") -> float:
-        return statistics.fmean(each[key] for each in arms[arm])
-
-    print(name)
-    for arm, runs in arms.items():
-        steps = [each["steps"] for each in runs]
-        gain = (mean("alone") - mean(arm)) / (mean("alone") - mean(UNMERGED))
-        print(
-            f"  {arm:22}{mean(arm):8,.0f} steps ({min(steps):,} to {max(steps):,}), "
-            f"{mean('alone') / mean(arm):.1f}x fewer, {gain:.0%} of the gain, "
-            f"{mean(arm, 'bytes') / 1000:,.1f} kB "
-            f"({mean(arm, 'bytes') / mean(UNMERGED, 'bytes'):.0%}), "
-            f"{mean(arm, 'test_steps'):,.0f} steps of tests, {mean(arm, 'is_reached'):.0%} reached",
-            flush=True,
-        )
-
-
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--environments", nargs="+", choices=GOALS, default=list(GOALS))
-    parser.add_argument("--out", type=Path)
     args = parser.parse_args()
-    results = {}
-    for name in args.environments:
-        results[name] = {
-            arm: [run(name, arm, seed) for seed in range(args.seeds)]
-            for arm in arms_of(GOALS[name])
-        }
-        report(name, results[name])
-    if args.out:
-        args.out.write_text(json.dumps(results) + "\n")
+    results = Results(args, [])
+    results.add(
+        {"environment": name, "arm": arm, "seed": seed, **run(name, arm, seed)}
+        for name in (() if args.show else args.environments)
+        for arm in arms_of(GOALS[name])
+        for seed in range(args.seeds)
+    )
+    columns = ("is_reached", "steps", "bytes", "test_steps")
+    print_table("Cost per learner", results.measured, "environment arm", columns)
 
 
 if __name__ == "__main__":

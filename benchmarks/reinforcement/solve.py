@@ -10,7 +10,7 @@ again.
 
 from __future__ import annotations
 
-import argparse
+import itertools
 import json
 import os
 import resource
@@ -18,12 +18,10 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
-from pathlib import Path
-from statistics import median
 from typing import Any
 
 from benchmarks import ROOT
+from benchmarks.common.report import Results, make_parser, print_table, progress, select
 from benchmarks.reinforcement.stopping_rule import GOALS, Race
 
 EXAMPLES = ROOT / "examples" / "17_reinforcement"
@@ -89,37 +87,20 @@ def run_module(*words: str) -> dict[str, Any]:
     return {**json.loads(done.stdout.splitlines()[-1]), **costs}
 
 
-def spread(values: Sequence[float]) -> str:
-    """The median, the least and the most."""
-    if not values:
-        return ""
-    three = median(values), min(values), max(values)
-    return "{} ({} to {})".format(*(f"{x:,.0f}" if abs(x) >= 100 else f"{x:.3g}" for x in three))
-
-
 def main() -> None:
-    """Run all arms in turn, and print each result and a table."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__, has_results=True)
     parser.add_argument("task", nargs="?", choices=GOALS, default="cartpole")
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=["coterie"])
     parser.add_argument("--seeds", type=int, default=5)
-    parser.add_argument("--results", type=Path, metavar="FILE")
-    options = parser.parse_args()
-    task, path = options.task, options.results
-    results = json.loads(path.read_text()) if path and path.exists() else {}
-    for seed in range(options.seeds):
-        for arm in options.arms:
-            if (key := f"{task} {arm} {seed}") not in results:
-                results[key] = {**run(arm, task, seed), "load": os.getloadavg()[0]}
-                print(key, json.dumps(results[key]), file=sys.stderr, flush=True)
-                if path:
-                    path.write_text(json.dumps(results, indent=1) + "\n")
-    print("| arm | solved |", " | ".join(FIGURES), "|\n" + "|---" * (2 + len(FIGURES)) + "|")
-    for arm in options.arms:
-        runs = [results[f"{task} {arm} {seed}"] for seed in range(options.seeds)]
-        num_solved = sum(each["return"] >= GOALS[task].mean_return for each in runs)
-        cells = (spread([each[name] for each in runs if name in each]) for name in FIGURES)
-        print(f"| {arm} | {num_solved} of {len(runs)} |", " | ".join(cells), "|")
+    args = parser.parse_args()
+    results = Results(args, [])
+    for seed, arm in () if args.show else itertools.product(range(args.seeds), args.arms):
+        case = {"task": args.task, "arm": arm, "seed": seed}
+        if not select(results.measured, **case):
+            progress(f"{arm}, seed {seed}")
+            results.add([{**case, **run(arm, args.task, seed)}])
+    rows = ({**r, "solved": r["return"] >= GOALS[r["task"]].mean_return} for r in results.measured)
+    print_table("Cost of solving an environment", rows, "task arm", ("solved", *FIGURES))
 
 
 if __name__ == "__main__":

@@ -24,7 +24,8 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.reinforcement.solve import EXAMPLES, spread
+from benchmarks.common.report import make_parser, print_table
+from benchmarks.reinforcement.solve import EXAMPLES
 from coterie.config.job import Agents, Drill, load_job
 from coterie.engines.processes.local_processes import THROTTLED_FRACTION
 from coterie.launch.choose_trainer import launch
@@ -119,7 +120,7 @@ def events_of(arm: str, seed: int, runs: Path) -> list[Any]:
     return list(read(result.folder / "events.jsonl"))
 
 
-def whole_passes(
+def whole_epochs(
     events: list[Any], never_waiting: bool = False
 ) -> Iterator[tuple[Interval, float]]:
     """The time and the steps of each pass in which all three took part, without its test.
@@ -189,18 +190,18 @@ def figures(arm: str, seed: int, runs: Path) -> dict[str, float]:
     }
     if summary["agents"] > 1:
         found |= {name: summary[name] for name in ("kills_survived", "rejoined")}
-        timed = list((times_with_all if arm == "asynchronous" else whole_passes)(events))
+        timed = list((times_with_all if arm == "asynchronous" else whole_epochs)(events))
         alone = runs / f"{arm}-seed{seed}-alone"
         num_alone = sum(steps_alone(alone, interval) for interval, _ in timed)
         found["of_sum"] = sum(num for _, num in timed) / num_alone
         if arm == "auto":
-            found["never waiting"] = sum(num for _, num in whole_passes(events, True)) / num_alone
+            found["never waiting"] = sum(num for _, num in whole_epochs(events, True)) / num_alone
     return {**found, "each step counted once": audit(events).is_exact}
 
 
 def main() -> None:
     """Run the arms in turn, and print a table."""
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__)
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS))
     parser.add_argument("--runs", type=Path, metavar="FOLDER")
@@ -208,15 +209,13 @@ def main() -> None:
     options = parser.parse_args()
     if options.alone is not None:
         learn_alone(options.alone)
-    results: dict[str, list[dict[str, float]]] = {arm: [] for arm in options.arms}
     with tempfile.TemporaryDirectory() as folder:
-        for seed in range(options.seeds):
-            for arm, found in results.items():
-                found.append(figures(arm, seed, options.runs or Path(folder)))
-    print("| figure |", " | ".join(results), "|\n" + "|---" * (1 + len(results)) + "|")
-    for name in dict.fromkeys(name for found in results.values() for name in found[0]):
-        cells = (spread([run[name] for run in found if name in run]) for found in results.values())
-        print(f"| {name} |", " | ".join(cells), "|")
+        rows = [
+            {"arm": arm, **figures(arm, seed, options.runs or Path(folder))}
+            for seed in range(options.seeds)
+            for arm in options.arms
+        ]
+    print_table("PPO on unequal agents", rows, "arm")
 
 
 if __name__ == "__main__":

@@ -8,16 +8,16 @@ them in turns. The link is slow, then fast, then cut. Needs root, for the test e
 
 from __future__ import annotations
 
-import argparse
 import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean
 
-from benchmarks.serving.load import Load, send_load
+from benchmarks.common.report import make_parser, print_table
+from benchmarks.serving.load import send_load
 from benchmarks.serving.throughput import our_server, train
 from benchmarks.testbed import Bed, Host, testbed
 from coterie.serving.http.access import Access
@@ -46,19 +46,9 @@ def join(bed: Bed, folder: Path, lines: Iterator[str]) -> None:
     print(next(line for line in lines if "cloud" in line and " ready" in line), end="", flush=True)
 
 
-def show(link: str, loads: Mapping[str, list[Load]]) -> None:
-    """Print a row of mean times."""
-    cells = []
-    for each in loads.values():
-        times_ms = sorted(1e3 * mean(load.latencies_s) for load in each)
-        cells.append(f"{median(times_ms):.0f} ({times_ms[0]:.0f}, {times_ms[-1]:.0f})")
-    num_failed = sum(load.num_failed + load.num_refused for each in loads.values() for load in each)
-    print(f"| {link} | {' | '.join(cells)} | {num_failed} |", flush=True)
-
-
 def main() -> None:
     """Print the milliseconds of a request for each link and arm."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5)
     options = parser.parse_args()
@@ -74,14 +64,13 @@ def main() -> None:
                 join(bed, folder, lines)
 
         def ask_all(link: str) -> None:
-            loads: dict[str, list[Load]] = {arm: [] for arm in ARMS}
+            rows = []
             for arm in [*ARMS] * options.turns:
-                loads[arm].append(
-                    send_load(*servers[arm], 1, options.seconds, bed.address_of("device"))
-                )
-            show(link, loads)
+                load = send_load(*servers[arm], 1, options.seconds, bed.address_of("device"))
+                failed = load.num_failed + load.num_refused
+                rows.append({"arm": arm, "ms": 1e3 * mean(load.latencies_s), "failed": failed})
+            print_table(f"Mean latency with the link at: {link}", rows, "arm")
 
-        print(f"\n| link | {' | '.join(ARMS)} | failed |\n|---|---|---|---|---|")
         ask_all(f"{SLOW_MBIT} Mbit/s")
         bed.change("cloud", mbit=FAST_MBIT)
         ask_all(f"{FAST_MBIT} Mbit/s")

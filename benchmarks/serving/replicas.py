@@ -15,12 +15,12 @@ import json
 import random
 import sys
 import time
-from statistics import median
 from typing import Any
 
 import numpy as np
 import psutil
 
+from benchmarks.common.report import make_parser, print_table, ratio
 from coterie.machine.throttle import CgroupThrottle
 from coterie.serving.figures import quantile
 from coterie.serving.replicas.pool import ReplicaPool
@@ -119,7 +119,7 @@ async def measure(num_turns: int, seconds: float) -> dict[str, list[tuple[float,
 
 def main() -> None:
     """Print each arm's figures and their ratios."""
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--turns", type=int, default=4)
     parser.add_argument("--seconds", type=float, default=5.0)
     parser.add_argument("--replica", default="", help=argparse.SUPPRESS)
@@ -128,18 +128,13 @@ def main() -> None:
         replica(options.replica)
         return
     arms = asyncio.run(measure(options.turns, options.seconds))
-    for arm, results in arms.items():
-        rates, p99s_s = zip(*results, strict=True)
-        print(
-            f"{arm:10} {median(rates):7.1f} requests/s ({min(rates):.1f} to {max(rates):.1f}), "
-            f"p99 {1e3 * median(p99s_s):.0f} ms"
-        )
-    turns = list(zip(*([rate for rate, _ in results] for results in arms.values()), strict=True))
-    for what, ratios in {
-        "routed / random": [routed / at_random for *_, at_random, routed in turns],
-        "routed / sum of each alone": [routed / (a + b) for a, b, _, routed in turns],
-    }.items():
-        print(f"{what}: {median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+    rows = []
+    for turn in zip(*arms.values(), strict=True):
+        fast, slow, at_random, _ = (rate for rate, _ in turn)
+        for arm, (rate, p99_s) in zip(arms, turn, strict=True):
+            ratios = {"÷ random": ratio(rate, at_random), "÷ sum alone": ratio(rate, fast + slow)}
+            rows.append({"arm": arm, "requests/s": rate, "p99, s": p99_s, **ratios})
+    print_table("Routing between unequal replicas", rows, "arm")
 
 
 if __name__ == "__main__":

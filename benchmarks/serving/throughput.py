@@ -19,18 +19,20 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import numpy as np
 import psutil
 import torch
 import yaml
 
+from benchmarks.common.ranks import free_port
+from benchmarks.common.report import Row, make_parser, print_table, ratio
 from benchmarks.serving import serving_task
 from benchmarks.serving.load import http_request, send_load
 
@@ -66,13 +68,6 @@ class Server:
             except psutil.NoSuchProcess:
                 continue
         return total_s
-
-
-def free_port() -> int:
-    """A port on which nothing listens."""
-    with socket.create_server(("127.0.0.1", 0)) as sock:
-        port: int = sock.getsockname()[1]
-        return port
 
 
 @contextmanager
@@ -172,45 +167,24 @@ def raw_cpu_ms(kind: str, seconds: float) -> float:
     return 1e3 * (time.process_time() - start_cpu_s) / num
 
 
-@dataclass
-class Figures:
-    """What an arm took in each round."""
-
-    cpu_ms: list[float] = field(default_factory=list)
-    per_s: list[float] = field(default_factory=list)
-    latencies_s: list[float] = field(default_factory=list)
-    num_failed: int = 0
-
-
-def compare(kind: str, arms: Mapping[str, Server], rounds: int, seconds: float) -> None:
-    """Ask all servers in turns, and print what a request took."""
-    figures: defaultdict[str, Figures] = defaultdict(Figures)
+def compare(kind: str, arms: Mapping[str, Server], rounds: int, seconds: float) -> Iterator[Row]:
+    """Send load to the servers in turn, and yield the cost of a request in each round."""
     for _ in range(rounds):
-        figures[RAW].cpu_ms.append(raw_cpu_ms(kind, seconds / 2))
+        rows: list[dict[str, Any]] = []
         for name, server in arms.items():
             before_s = server.cpu_s()
             load = send_load(server.port, server.request, NUM_CONNECTIONS, seconds)
-            found = figures[name]
-            found.cpu_ms.append(1e3 * (server.cpu_s() - before_s) / max(load.num_answered, 1))
-            found.per_s.append(load.num_answered / load.seconds)
-            found.latencies_s += load.latencies_s
-            found.num_failed += load.num_failed + load.num_refused
-    ours = median(figures["Coterie"].cpu_ms)
-    print(f"\n| {kind} | CPU ms a request | ÷ Coterie | requests/s | median ms | failed |")
-    print("|---|---|---|---|---|---|")
-    for name, found in figures.items():
-        cpu_ms = sorted(found.cpu_ms)
-        print(
-            f"| {name} | {median(cpu_ms):.3f} ({cpu_ms[0]:.3f}, {cpu_ms[-1]:.3f}) "
-            f"| {median(cpu_ms) / ours:.2f} "
-            + (
-                f"| {median(found.per_s):,.0f} | {1e3 * median(found.latencies_s):.1f} "
-                f"| {found.num_failed} |"
-                if found.per_s
-                else "| | | |"
-            ),
-            flush=True,
-        )
+            rows.append(
+                {
+                    "arm": name,
+                    "CPU ms": 1e3 * (server.cpu_s() - before_s) / max(load.num_answered, 1),
+                    "requests/s": load.num_answered / load.seconds,
+                    "latency, ms": 1e3 * median(load.latencies_s) if load.latencies_s else None,
+                    "failed": load.num_failed + load.num_refused,
+                }
+            )
+        rows.append({"arm": RAW, "CPU ms": raw_cpu_ms(kind, seconds / 2)})
+        yield from ({**row, "÷ Coterie": ratio(row["CPU ms"], rows[0]["CPU ms"])} for row in rows)
 
 
 def peak_mb(process: psutil.Process, begin: bool = False) -> float:
@@ -238,27 +212,23 @@ def send_huge_body(server: Server, is_announced: bool) -> str:
         return sock.recv(1 << 16).split(b" ", 2)[1].decode()
 
 
-def measure_memory(server: Server) -> None:
-    """Print the peak memory of a server for huge bodies and for thousands of clients."""
-    print("\n| MLP server | peak memory, MB |\n|---|---|")
+def measure_memory(server: Server) -> Iterator[Row]:
+    """Yield the server's peak memory under normal load, huge requests and thousands of clients."""
     send_load(server.port, server.request, NUM_CONNECTIONS, 1.0)
-    print(f"| 32 clients | {peak_mb(server.process, begin=True):.0f} |")
-    for is_announced, name in ((True, "with its length"), (False, "in chunks")):
+    yield {"load": "32 clients", "MB": peak_mb(server.process, begin=True)}
+    for is_announced, name in ((True, "with Content-Length"), (False, "chunked")):
         status = send_huge_body(server, is_announced)
-        print(f"| a body of 500 MB, {name}: {status} | {peak_mb(server.process):.0f} |")
+        yield {"load": f"500 MB body, {name}", "MB": peak_mb(server.process), "outcome": status}
     load = send_load(server.port, server.request, NUM_CLIENTS, 10.0)
-    print(
-        f"| {NUM_CLIENTS:,} clients at once: {load.num_answered:,} answers, {load.num_refused:,} "
-        f"refused with 503, {load.num_failed} failed | {peak_mb(server.process):.0f} |",
-        flush=True,
-    )
+    outcome = f"{load.num_answered} served, {load.num_refused} refused, {load.num_failed} failed"
+    yield {"load": f"{NUM_CLIENTS:,} clients", "MB": peak_mb(server.process), "outcome": outcome}
 
 
 def main() -> None:
     """Run all parts."""
-    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser = make_parser(__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=2.0, help="of each arm in a round")
+    parser.add_argument("--seconds", type=float, default=2.0, help="seconds per arm and round")
     parser.add_argument("--models", nargs="+", default=["mlp", "cnn"], choices=["mlp", "cnn"])
     parser.add_argument("--peers-python", help="a Python with ray[serve] and litserve")
     parser.add_argument("--peers", nargs="+", default=[*PEERS], choices=[*PEERS])
@@ -280,9 +250,9 @@ def main() -> None:
                     arms[peer] = servers.enter_context(running(*command, private | PEERS[peer][1]))
                 except RuntimeError as error:
                     print(f"{peer} is left out: {error}", flush=True)
-            compare(kind, arms, options.rounds, options.seconds)
+            print_table(kind, compare(kind, arms, options.rounds, options.seconds), "arm")
             if kind == "mlp" and options.memory:
-                measure_memory(arms["Coterie"])
+                print_table("Peak memory", measure_memory(arms["Coterie"]), "load")
 
 
 if __name__ == "__main__":

@@ -18,26 +18,21 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import os
+import itertools
 import pkgutil
-import platform
-import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from datetime import date
 from functools import partial
-from pathlib import Path
-from statistics import median
 
 import torch
 from torch import Tensor
 
+from benchmarks.common.report import Row, make_parser, print_table, ratio
 from coterie.sync import codecs
 from coterie.sync.codecs import Codec
 from coterie.types import StepContext
 
 SIZES = (1_000_000, 10_000_000)
-LEAST_REPEATS = 15
 VARIANTS: dict[str, tuple[tuple[int, ...], ...]] = {"Stochastic": ((16,), (8,), (4, 64))}
 
 
@@ -92,68 +87,31 @@ def measure(values_N: Tensor, made: Sequence[Codec], num_repeats: int) -> dict[s
     return times
 
 
-def ratio(above_s: Sequence[float], below_s: Sequence[float]) -> str:
-    """Median of the ratios repeat by repeat, and their least and most."""
-    ratios = [above / below for above, below in zip(above_s, below_s, strict=True)]
-    return f"{median(ratios):.2f} ({min(ratios):.2f} … {max(ratios):.2f})"
-
-
-def table(values_N: Tensor, made: Sequence[Codec], num_repeats: int) -> list[str]:
-    """One table: a row for each codec."""
+def compare(values_N: Tensor, made: Sequence[Codec], num_repeats: int) -> Iterator[Row]:
     num, times = values_N.numel(), measure(values_N, made, num_repeats)
-    clone_s, copy_s = times["clone"], times["copy_"]
-    lines = [
-        f"## {num:,} float32 values, {values_N.device.type}",
-        "",
-        f"One `clone()` takes {1e3 * median(clone_s):.3g} ms, one warm `copy_()` "
-        f"{1e3 * median(copy_s):.3g} ms (medians of {num_repeats}).",
-        "",
-        "| codec | bytes/value | encode, ms | decode, ms | both / `clone()` | both / `copy_()` |",
-        "|---|---|---|---|---|---|",
-    ]
-    for codec in made:
-        encode_s, decode_s = times[f"{codec} encode"], times[f"{codec} decode"]
-        both_s = [one + other for one, other in zip(encode_s, decode_s, strict=True)]
-        lines.append(
-            f"| `{codec}` | {codec.packet_bytes(num) / num:.4g} | {1e3 * median(encode_s):.3g} | "
-            f"{1e3 * median(decode_s):.3g} | {ratio(both_s, clone_s)} | {ratio(both_s, copy_s)} |"
-        )
-    return [*lines, ""]
-
-
-def cpu() -> str:
-    """The name of the processor, where the system tells it."""
-    listed = Path("/proc/cpuinfo")
-    lines = listed.read_text(encoding="utf-8").splitlines() if listed.exists() else []
-    names = [line.partition(":")[2].strip() for line in lines if line.startswith("model name")]
-    return names[0] if names else platform.processor() or platform.machine()
-
-
-def page(num_repeats: int) -> str:
-    """All tables, with what they were measured on."""
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    kept = "MALLOC_MMAP_THRESHOLD_" in os.environ
-    gpus = [torch.cuda.get_device_name()] if torch.cuda.is_available() else []
-    lines = [
-        f"{date.today()}; {', '.join([cpu(), *gpus])}; 1 thread; load {load} before; Python "
-        f"{platform.python_version()}, torch {torch.__version__}; freed memory is "
-        f"{'kept by the process' if kept else 'given back as the system pleases'}. Ratios are "
-        "medians (least … most).",
-        "",
-    ]
-    made = found()
-    for device in ("cpu", *(["cuda"] if gpus else [])):
-        generator = torch.Generator().manual_seed(0)
-        for num in SIZES:
-            values_N = torch.randn(num, generator=generator).to(device)
-            lines += table(values_N, made, num_repeats)
-    return "\n".join(lines).rstrip()
+    for codec, repeat in itertools.product(made, range(num_repeats)):
+        encode_s, decode_s = (times[f"{codec} {way}"][repeat] for way in ("encode", "decode"))
+        yield {
+            "codec": repr(codec),
+            "bytes per value": codec.packet_bytes(num) / num,
+            "encode, ms": 1e3 * encode_s,
+            "decode, ms": 1e3 * decode_s,
+            "both ÷ clone()": ratio(encode_s + decode_s, times["clone"][repeat]),
+            "both ÷ copy_()": ratio(encode_s + decode_s, times["copy_"][repeat]),
+        }
 
 
 def main() -> None:
-    """Measure and print."""
+    parser = make_parser(__doc__)
+    parser.add_argument("--repeats", type=int, default=15)
+    parser.add_argument("--sizes", type=int, nargs="+", default=SIZES, help="numbers of values")
+    args = parser.parse_args()
     torch.set_num_threads(1)
-    print(page(int(sys.argv[1]) if len(sys.argv) > 1 else LEAST_REPEATS))
+    for device in ("cpu", "cuda") if torch.cuda.is_available() else ("cpu",):
+        for num in args.sizes:
+            values_N = torch.randn(num, generator=torch.Generator().manual_seed(0)).to(device)
+            rows = compare(values_N, found(), args.repeats)
+            print_table(f"{num:,} float32 values on {device}", rows, "codec")
 
 
 if __name__ == "__main__":

@@ -15,15 +15,12 @@ the target are steps × those of a steady step. The other arms always run to the
 
 from __future__ import annotations
 
-import argparse
 import json
-import os
 import subprocess
 import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from datetime import date
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -34,6 +31,7 @@ from benchmarks import ROOT
 from benchmarks.common import curves, shakespeare
 from benchmarks.common.curves import Outcome, Point, at, crossing, extrapolated
 from benchmarks.common.ranks import TIMEOUT_S, Meter, Place, await_all, free_port
+from benchmarks.common.report import Results, Row, make_parser, print_table, progress, ratio, select
 from benchmarks.testbed import Bed, Host, measure, testbed
 
 NUM_HOSTS = 4
@@ -62,11 +60,6 @@ class Campaign:
     strategies: tuple[str, ...]
     peers_python: str
     full: bool
-    few: tuple[float, ...] = ()  # rates at which only ours and DDP are run
-
-    def say(self, words: str) -> None:
-        """Tell how it goes, on stderr: stdout belongs to the page."""
-        print(f"{time.strftime('%H:%M:%S')} {words}", file=sys.stderr, flush=True)
 
 
 # -- peers ---------------------------------------------------------------------------------------
@@ -225,18 +218,16 @@ def ours_to_target(campaign: Campaign, place: Place, strategy: str, seed: int) -
     events, meter = run_ours(campaign, place.bed, strategy, seed)
     run = curves.ours(events, first_loss(seed), shakespeare.BATCH)
     seconds = crossing([(p.seconds, p.loss) for p in run.points], campaign.target)
-    stop_s = run.training_began_s + run.clock(
-        seconds if seconds is not None else run.points[-1].seconds
-    )
+    stop_s = run.began_s + run.clock(seconds if seconds is not None else run.points[-1].seconds)
     reached = seconds is not None
     return Outcome(
         strategy, seed, place.mbit, seconds,
         crossing([(p.steps, p.loss) for p in run.points], campaign.target),
         run.points, "run to the target",
-        num_bytes=meter.num_bytes(run.training_began_s, stop_s) if reached else None,
-        host_cores=meter.cores(run.training_began_s, stop_s),
+        num_bytes=meter.num_bytes(run.began_s, stop_s) if reached else None,
+        host_cores=meter.cores(run.began_s, stop_s),
         before_s=run.before_s,
-        before_bytes=meter.num_bytes(run.training_began_s - run.before_s, run.training_began_s),
+        before_bytes=meter.num_bytes(run.began_s - run.before_s, run.began_s),
     )  # fmt: skip
 
 
@@ -255,15 +246,13 @@ def outcomes(
             with testbed(hosts) as bed:
                 figures = [asdict(figure) for figure in measure(bed)]
                 yield {"kind": "bed", "seed": seed, "mbit": mbit, "figures": figures}
-                here = [a for a in arms if mbit not in campaign.few or a in ("ours", "ddp")]
                 turned = [*arms[seed % len(arms) :], *arms[: seed % len(arms)]]
-                for arm in (arm for arm in turned if arm in here):
+                for arm in turned:
                     for setting in grid(campaign, arm, tried.get((arm, mbit), [])):
-                        campaign.say(f"seed {seed}, {mbit:g} Mbit/s: {setting}")
+                        progress(f"seed {seed}, {mbit:g} Mbit/s: {setting}")
                         done = one(campaign, Place(bed, mbit), arm, setting, seed, whole)
                         tried.setdefault((arm, mbit), []).append(done)
-                        load = os.getloadavg()[0]
-                        yield {"kind": "outcome", "arm": arm, "load": load, **asdict(done)}
+                        yield {"kind": "outcome", "arm": arm, **asdict(done)}
 
 
 def grid(campaign: Campaign, arm: str, tried: Sequence[Outcome]) -> Sequence[str]:
@@ -294,41 +283,44 @@ def one(
             whole[setting, seed] = peer_to_target(campaign, Place(None), setting, seed)
         return peer_by_steps(campaign, place, whole[setting, seed], seed)
     except (RuntimeError, subprocess.TimeoutExpired) as error:
-        campaign.say(f"{setting} failed: {error}")
+        progress(f"{setting} failed: {error}")
         return Outcome(setting, seed, place.mbit, None, None, (), f"failed: {str(error)[-400:]}")
 
 
-def words() -> argparse.ArgumentParser:
-    """What can be said on the command line."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--mbit", type=float, action="append", help="default: 10 and 100")
-    parser.add_argument("--arms", default=",".join(ARMS))
-    parser.add_argument("--strategy", action="append", help=f"of ours; default: {OURS}")
-    parser.add_argument("--target", type=float, default=shakespeare.TARGET)
-    parser.add_argument(
-        "--few", type=float, action="append", default=[], help="a rate for ours and DDP alone"
-    )
-    parser.add_argument("--full", action="store_true", help="run DDP to the target as well")
-    own = os.environ.get("COTERIE_PEERS_PYTHON", sys.executable)
-    parser.add_argument("--peers-python", default=own, help="an environment with torchft")
-    results = ROOT / "benchmarks" / "results" / f"sync-{date.today():%Y%m%d}.json"
-    parser.add_argument("--results", type=Path, default=results)
-    return parser
+def report(measured: Sequence[Row]) -> None:
+    outcomes = select(measured, kind="outcome")
+    ddp = {(row["mbit"], row["seed"]): row for row in select(outcomes, setting="fp32")}
+    rows = []
+    for row in outcomes:
+        base = ddp.get((row["mbit"], row["seed"]), {})
+        rows.append(
+            {
+                **{key: row[key] for key in ("mbit", "setting", "seconds", "steps")},
+                "measuring, s": row["before_s"],
+                "MB": ratio(row["num_bytes"], 1e6),
+                "speed-up over DDP": ratio(base.get("seconds"), row["seconds"]),
+                "bytes saved, factor": ratio(base.get("num_bytes"), row["num_bytes"]),
+                "extrapolated": row["step_s"] is not None,
+            }
+        )
+    print_table("Time and traffic until the target loss", rows, "mbit setting")
 
 
 def main() -> None:
-    """Measure, keep every number, print the page."""
-    said = words().parse_args()
-    strategies = tuple(said.strategy or [OURS])
-    campaign = Campaign(said.target, strategies, said.peers_python, said.full, tuple(said.few))
-    said.results.parent.mkdir(parents=True, exist_ok=True)
-    told = {"about": curves.about(campaign.target, shakespeare), "measured": []}
-    arms = said.arms.split(",")
-    for measured in outcomes(campaign, arms, said.seeds, said.mbit or [10.0, 100.0]):
-        told["measured"].append(measured)
-        said.results.write_text(json.dumps(told, indent=1) + "\n")
-    print(curves.page(told))
+    parser = make_parser(__doc__, has_results=True)
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--mbit", type=float, nargs="+", default=[10.0, 100.0])
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
+    parser.add_argument("--strategy", nargs="+", default=[OURS], help="strategies for Coterie")
+    parser.add_argument("--target", type=float, default=shakespeare.TARGET, help="held-out loss")
+    parser.add_argument("--full", action="store_true", help="run DDP all the way to the target")
+    parser.add_argument("--peers-python", default=sys.executable, help="a Python with torchft")
+    args = parser.parse_args()
+    results = Results(args, [])
+    if not args.show:
+        campaign = Campaign(args.target, tuple(args.strategy), args.peers_python, args.full)
+        results.add(outcomes(campaign, args.arms, args.seeds, args.mbit))
+    report(results.measured)
 
 
 if __name__ == "__main__":

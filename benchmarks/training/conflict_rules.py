@@ -9,21 +9,17 @@ figures are medians of CPU time. Prints three tables:
 
 from __future__ import annotations
 
-import argparse
-import os
-import platform
 import time
 import warnings
-from collections.abc import Callable, Sequence
-from datetime import UTC, datetime
-from importlib import metadata
-from statistics import median, quantiles
+from collections.abc import Callable, Iterator, Sequence
+from statistics import median
 
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
+from benchmarks.common.report import Row, make_parser, print_table, ratio
 from coterie import combine
 from coterie.tasks import GradientConflictRule, MultiTask, Supervised
 
@@ -80,7 +76,7 @@ def cpu_s(call: Callable[[], object]) -> float:
     return time.process_time() - began_s
 
 
-def difference(name: str, num: int, dtype: torch.dtype, peer: Peer) -> str:
+def difference(name: str, num: int, dtype: torch.dtype, peer: Peer) -> list[float]:
     """The largest distance to TorchJD over random rows, as a part of the result's length.
 
     Directions are compared for Nash-MTL, whose length TorchJD cuts to one.
@@ -95,7 +91,7 @@ def difference(name: str, num: int, dtype: torch.dtype, peer: Peer) -> str:
         if name == "nash_mtl":
             ours_N, theirs_N = ours_N / ours_N.norm(), theirs_N / theirs_N.norm()
         far.append(float((ours_N - theirs_N).norm() / ours_N.norm()))
-    return f"{median(far):.0e} / {max(far):.0e}"
+    return far
 
 
 def random_rows(num: int, size: int, own: float) -> list[Tensor]:
@@ -105,7 +101,7 @@ def random_rows(num: int, size: int, own: float) -> list[Tensor]:
     return list(own * torch.randn(num, size, generator=generator) + (1 - own) * common_N)
 
 
-def cost(name: str, rows: list[Tensor], times: int) -> str:
+def cost(name: str, rows: list[Tensor], times: int) -> Iterator[Row]:
     """Median CPU ms of ours, over TorchJD's with its middle half, and over our mean's, as cells."""
     law, peer = PAIRS[name]
     weights, theirs = [1.0] * len(rows), peer(len(rows))
@@ -116,10 +112,9 @@ def cost(name: str, rows: list[Tensor], times: int) -> str:
     )
     for arm in arms:
         arm()
-    taken = [[cpu_s(arm) for arm in arms] for _ in range(times)]
-    ours, peers, mean = (median(column) for column in zip(*taken, strict=True))
-    lower, _, upper = quantiles([ours / theirs for ours, theirs, _ in taken], n=4)
-    return f"{1e3 * ours:.2f} | {ours / peers:.2f} ({lower:.2f} to {upper:.2f}) | {ours / mean:.2f}"
+    for _ in range(times):
+        own_s, peer_s, mean_s = map(cpu_s, arms)
+        yield {"ms": 1e3 * own_s, "÷ TorchJD": ratio(own_s, peer_s), "÷ mean": ratio(own_s, mean_s)}
 
 
 def network() -> nn.Module:
@@ -174,37 +169,31 @@ def their_step(num: int, law: Callable[[Tensor], Tensor]) -> Callable[[], None]:
 
 
 def main() -> None:
-    """Print the tables, with what they were measured on."""
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--times", type=int, default=41, help="calls of each arm")
+    parser = make_parser(__doc__)
+    parser.add_argument("--times", type=int, default=41, help="calls per arm")
     times = parser.parse_args().times
     if aggregation is None:
-        print("expected torchjd, found none: nothing is compared; pip install 'torchjd[full]'")
-        return
+        raise SystemExit("TorchJD is not installed. Run: pip install 'torchjd[full]==0.18.0'")
     warnings.filterwarnings("ignore")
     torch.set_num_threads(1)
-    versions = ", ".join(f"{p} {metadata.version(p)}" for p in ("torch", "torchjd", "numpy"))
-    print(f"{datetime.now(UTC):%Y-%m-%d}, {platform.machine()}, {os.cpu_count()} cores; {versions}")
-    print("\n| law | M = 2 | M = 5 | M = 10 | M = 5, float32 |\n|---|---|---|---|---|")
-    for name, (_, usual) in PAIRS.items():
-        for peer, said in ((usual, ""), (EXACT.get(name), ", told to be exact")):
-            if peer is not None:
-                cells = [difference(name, num, torch.float64, peer) for num in (2, 5, 10)]
-                cells.append(difference(name, 5, torch.float32, peer))
-                print(f"| {name}{said} | {' | '.join(cells)} |")
-    print("\n| law | rows | ours, ms | over TorchJD's | over the mean |\n|---|---|---|---|---|")
-    for name in PAIRS:
+    distances, costs, step_times = [], [], []
+    for name, (_, default) in PAIRS.items():
+        peers = {"default": default} | ({"exact": EXACT[name]} if name in EXACT else {})
+        for settings, peer in peers.items():
+            row = {f"{num} tasks": difference(name, num, torch.float64, peer) for num in (2, 5, 10)}
+            row["5 tasks, float32"] = difference(name, 5, torch.float32, peer)
+            distances.append({"rule": name, "TorchJD": settings, **row})
         for num, size, own in SIZES:
-            alike = "" if own == 1 else ", almost alike"
-            cells = cost(name, random_rows(num, size, own), times)
-            print(f"| {name} | {num} × {size:,}{alike} | {cells} |")
-    print("\n| balance | tasks | step, ms | over separate passes | over one pass |")
-    print("|---|---|---|---|---|")
+            case = {"rule": name, "tasks": num, "values": size, "distinct": own}
+            costs += ({**case, **row} for row in cost(name, random_rows(num, size, own), times))
     for num in (2, 5, 10):
         found = steps(num, times)
-        for name, each in found.items():
-            ratios = f"{each / found['mean']:.2f} | {each / found['equal']:.2f}"
-            print(f"| {name} | {num} | {1e3 * each:.1f} | {ratios} |")
+        for name, seconds in found.items():
+            ratios = {f"÷ {base}": seconds / found[base] for base in ("mean", "equal")}
+            step_times.append({"balance": name, "tasks": num, "ms": 1e3 * seconds, **ratios})
+    print_table("Relative distance to TorchJD's result", distances, "rule TorchJD")
+    print_table("CPU time of a rule", costs, "rule tasks values distinct")
+    print_table("CPU time of a training step", step_times, "balance tasks")
 
 
 if __name__ == "__main__":

@@ -15,20 +15,15 @@ scored.
 
 from __future__ import annotations
 
-import argparse
-import json
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from datetime import date
+from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
-from pathlib import Path
 from typing import Any
 
-from benchmarks import ROOT
 from benchmarks.common import curves
 from benchmarks.common.curves import at, crossing
-from benchmarks.common.runs import about, say
+from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from benchmarks.training.fine_tuning_runs import (
     JOB_FILES,
     MAX_EPOCHS,
@@ -110,27 +105,19 @@ def measure_ours(cell: Cell, alone: Figures) -> Figures:
     }
 
 
-@dataclass
-class Results:
-    """All measurements so far, by name, in a file."""
-
-    path: Path
-
-    def __post_init__(self) -> None:
-        self.kept = json.loads(self.path.read_text()) if self.path.exists() else {}
+class Measurements(Results):
+    """Measurements by name. One that the result file already has is not repeated."""
 
     def get(self, what: str, cell: Cell) -> Figures | None:
-        """A measurement, if it was made."""
-        return self.kept.get(_name(what, cell))
+        return self.measured.get(_name(what, cell))
 
     def ensure(self, what: str, cell: Cell, measure: Any, *arguments: Any) -> Figures:
-        """A measurement, which is made and kept unless it was before."""
         name = _name(what, cell)
-        if name not in self.kept:
-            say(name)
-            self.kept[name] = {**measure(cell, *arguments), "about": about()}
-            self.path.write_text(json.dumps(self.kept, indent=1) + "\n")
-        return self.kept[name]
+        if name not in self.measured:
+            progress(name)
+            self.measured[name] = measure(cell, *arguments)
+            self.save()
+        return self.measured[name]
 
 
 def _name(what: str, cell: Cell) -> str:
@@ -138,7 +125,7 @@ def _name(what: str, cell: Cell) -> str:
     return f"{cell.workload}, seed {cell.seed}{rate}: {what}"
 
 
-def measure_cell(results: Results, cell: Cell, arms: Sequence[str]) -> None:
+def measure_cell(results: Measurements, cell: Cell, arms: Sequence[str]) -> None:
     """Measure what these arms still lack."""
     unlimited = replace(cell, mbit=None)
     alone = results.ensure("alone", unlimited, measure_alone)
@@ -151,48 +138,24 @@ def measure_cell(results: Results, cell: Cell, arms: Sequence[str]) -> None:
         results.ensure("diloco round", cell, measure_diloco_round)
 
 
-def peer_seconds(results: Results, cell: Cell) -> dict[str, tuple[str, float]]:
-    """Of each measured peer: how its time is known, and its seconds to the target."""
+def compared(results: Measurements, cell: Cell) -> Row:
+    """Return the seconds that each measured arm needs to reach the target."""
     unlimited = replace(cell, mbit=None)
     alone, ddp = results.get("alone", unlimited), results.get("ddp step", cell)
     steps, timed = results.get("diloco steps", unlimited), results.get("diloco round", cell)
-    found = {"alone": ("", alone["seconds"])} if alone else {}
+    row: Figures = {"workload": cell.workload, "mbit": cell.mbit}
+    if ours := results.get("ours", cell):
+        _, strategy, shares = ours["plans"][-1]
+        row |= {"measuring": ours["before_s"], "training": ours["seconds"]}
+        row["plan"] = f"{strategy} on {len(shares)} hosts" if len(shares) > 1 else "one host"
+    if alone:
+        row["fastest host alone"] = alone["seconds"]
     if alone and ddp:
-        found["ddp"] = "≈ ", alone["steps"] * ddp["step_s"]
+        row["DDP, extrapolated"] = alone["steps"] * ddp["step_s"]
     if steps and timed:
-        num_steps = steps["steps"] or steps["curve"][-1][0]
         step_s = timed["step_s"] + timed["sync_s"] / EPOCH_STEPS
-        found["diloco"] = "≈ " if steps["steps"] else "> ", num_steps * step_s
-    return found
-
-
-def table(results: Results, cells: Sequence[Cell]) -> Iterator[str]:
-    """Seconds to the target; beside a peer's, their ratio to ours without and with measuring."""
-    yield "| workload | Mbit/s | ours: measuring + training | alone | DDP | DiLoCo | MB | plan |"
-    yield "|---|---|---|---|---|---|---|---|"
-    for cell in cells:
-        ours, peers = results.get("ours", cell), peer_seconds(results, cell)
-        words = [_against(peers.get(arm), ours) for arm in ("alone", "ddp", "diloco")]
-        own, *rest = _of_ours(ours) if ours else ("not run", "", "")
-        row = [f"{cell.workload}, seed {cell.seed}", f"{cell.mbit:g}", own, *words, *rest]
-        yield f"| {' | '.join(row)} |"
-
-
-def _of_ours(ours: Mapping[str, Any]) -> tuple[str, str, str]:
-    training = "cut off" if ours["seconds"] is None else f"{ours['seconds']:.0f} s"
-    _, strategy, shares = ours["plans"][-1]
-    plan = f"{strategy} on {len(shares)}" if len(shares) > 1 else "one host"
-    return f"{ours['before_s']:.0f} + {training}", f"{ours['num_bytes'] / 1e6:,.0f}", plan
-
-
-def _against(peer: tuple[str, float] | None, ours: Figures | None) -> str:
-    if peer is None:
-        return "not run"
-    mark, seconds = peer
-    if not ours or ours["seconds"] is None:
-        return f"{mark}{seconds:,.0f} s"
-    ratios = seconds / ours["seconds"], seconds / (ours["seconds"] + ours["before_s"])
-    return f"{mark}{seconds:,.0f} s ({ratios[0]:.2f}×, {ratios[1]:.2f}×)"
+        row["DiLoCo, extrapolated"] = steps["steps"] and steps["steps"] * step_s
+    return row
 
 
 def download_models() -> None:
@@ -205,27 +168,26 @@ def download_models() -> None:
 
 def main() -> None:
     """Measure what is missing, and print the table."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--workload", action="append", choices=JOB_FILES, help="default: all")
     parser.add_argument("--mbit", type=float, action="append", help="default: 20 and 200")
-    parser.add_argument("--arms", default=",".join(ARMS), help="empty: only print the table")
+    parser.add_argument("--arms", nargs="+", choices=ARMS, default=ARMS)
     parser.add_argument("--seeds", type=int, default=1)
-    parser.add_argument("--timeout-s", type=float, default=900.0, help="of one measurement")
-    default = ROOT / "benchmarks" / "results" / f"fine-tuning-{date.today():%Y%m%d}.json"
-    parser.add_argument("--results", type=Path, default=default)
-    given = parser.parse_args()
+    parser.add_argument("--timeout-s", type=float, default=900.0, help="limit per measurement")
+    args = parser.parse_args()
     cells = [
-        Cell(workload, seed, mbit, given.timeout_s)
-        for seed in range(given.seeds)
-        for workload in given.workload or JOB_FILES
-        for mbit in given.mbit or (20.0, 200.0)
+        Cell(workload, seed, mbit, args.timeout_s)
+        for seed in range(args.seeds)
+        for workload in args.workload or JOB_FILES
+        for mbit in args.mbit or (20.0, 200.0)
     ]
-    results = Results(given.results)
-    if given.arms:
+    results = Measurements(args, {})
+    if not args.show:
         download_models()
         for cell in cells:
-            measure_cell(results, cell, given.arms.split(","))
-    print("\n".join(table(results, cells)))
+            measure_cell(results, cell, args.arms)
+    rows = (compared(results, cell) for cell in cells)
+    print_table("Seconds to the target loss", rows, "workload mbit")
 
 
 if __name__ == "__main__":

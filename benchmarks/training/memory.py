@@ -10,7 +10,6 @@ without what Python and torch take with a tiny model: the planner sees what is f
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import subprocess
@@ -27,6 +26,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from benchmarks import ROOT
+from benchmarks.common.report import make_parser, print_table, ratio
 
 MODULE = "benchmarks.training.memory"
 WIDTH, BATCH, NUM_STEPS = 1000, 8, 6
@@ -110,7 +110,7 @@ def planned_bytes(arm: str, num_values: int, num_agents: int) -> int | None:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__)
     arms = ["plain", "alone", "all-reduce", "all-reduce-fp16", "diloco(2)"]
     parser.add_argument("arms", nargs="*", default=arms)
     parser.add_argument("--millions", type=int, default=100)
@@ -118,16 +118,19 @@ def main() -> None:
     args = parser.parse_args()
     num_values = args.millions * LAYER_VALUES
     runtime_bytes = peak_bytes("alone", 1, 1)["learner"] - FLOOR_BYTES * LAYER_VALUES
-    print(f"Python and torch: {runtime_bytes / 1e9:.2f} GB")
+    rows = []
     for arm in args.arms:
-        for role, peak in peak_bytes(arm, args.millions, args.agents).items():
-            line = f"{arm:18} {role:12} {peak / 1e9:.2f} GB, {peak / num_values:.1f} a parameter"
-            if role == "learner":
-                net_bytes = peak - runtime_bytes
-                line += f", net {net_bytes / num_values:.1f}"
-                if planned := planned_bytes(arm, num_values, args.agents):
-                    line += f", planned {planned / num_values:.1f} ({planned / net_bytes:.2f})"
-            print(line, flush=True)
+        peaks = peak_bytes(arm, args.millions, args.agents)
+        rows.append(
+            {
+                "arm": arm,
+                "peak": peaks["learner"] / num_values,
+                "net": (peaks["learner"] - runtime_bytes) / num_values,
+                "planned": ratio(planned_bytes(arm, num_values, args.agents), num_values),
+                "coordinator, GB": ratio(peaks.get("coordinator"), 1e9),
+            }
+        )
+    print_table("Peak bytes per parameter", rows, "arm")
 
 
 if __name__ == "__main__":

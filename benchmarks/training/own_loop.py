@@ -16,7 +16,6 @@ It measures, adds to the results file if there is one, and prints tables.
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
 import signal
@@ -27,12 +26,10 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
-from itertools import chain
 from pathlib import Path
-from statistics import median
 from typing import Any
 
-from benchmarks.common.runs import about, say
+from benchmarks.common.report import Results, Row, make_parser, print_table, progress, select
 from coterie.engines.processes.local_processes import THROTTLED_FRACTION
 from coterie.machine.resources import granted_cores
 from coterie.machine.throttle import Throttle, make_throttles
@@ -243,7 +240,7 @@ def unequal() -> dict[str, Any]:
             with tempfile.TemporaryDirectory() as name:
                 group = RUN[arm](Path(name))
             found[arm] = vars(group) | {"reference_per_s": speed(*group.window_s)}
-            say(f"{arm}: {sum(group.per_s):.1f} samples/s {group.strategies}")
+            progress(f"{arm}: {sum(group.per_s):.1f} samples/s {group.strategies}")
     return found
 
 
@@ -276,71 +273,35 @@ def _steps(arm: str) -> dict[str, float]:
     }
 
 
-# -- the page ------------------------------------------------------------------------------------
-
-
-def spread(values: Sequence[float]) -> str:
-    """Median, least, most, as cells of a table."""
-    return f"{median(values):.3f} | {min(values):.3f} | {max(values):.3f}"
-
-
-def page(results: Mapping[str, Sequence[Mapping[str, Any]]]) -> Iterator[str]:
-    """The tables, line by line."""
-    if repeats := results.get("unequal"):
-        yield f"{len(repeats)} repeats of {MEASURE_S:g} s each, quotas {SPEEDS}."
-        yield ""
-        yield "| figure | median | least | most |"
-        yield "|---|---|---|---|"
-        sums = {arm: [sum(repeat[arm]["per_s"]) for repeat in repeats] for arm in ARMS}
-        for arm in ARMS:
-            yield f"| {arm}, samples/s | {spread(sums[arm])} |"
-        speeds = {arm: [repeat[arm]["reference_per_s"] for repeat in repeats] for arm in ARMS}
-        yield f"| the reference, samples per CPU-second | {spread([*chain(*speeds.values())])} |"
-        sums = {arm: [a / b for a, b in zip(sums[arm], speeds[arm], strict=True)] for arm in ARMS}
-        for arm in ARMS[1:]:
-            ratios = [a / b for a, b in zip(sums[arm], sums["solo"], strict=True)]
-            yield f"| {arm} ÷ sum of the agents alone | {spread(ratios)} |"
-        for arm in ARMS[2:]:
-            ratios = [a / b for a, b in zip(sums[arm], sums["ddp"], strict=True)]
-            yield f"| {arm} ÷ DDP | {spread(ratios)} |"
-        taken = {repeat["ours"]["strategies"][-1] for repeat in repeats}
-        yield ""
-        yield "Taken last by `auto`: " + ", ".join(f"`{name}`" for name in sorted(taken))
-        yield ""
-    if pairs := results.get("alone"):
-        yield f"{len(pairs)} pairs of {NUM_STEPS} steps each."
-        yield ""
-        yield "| figure | median | least | most |"
-        yield "|---|---|---|---|"
-        for arm in ALONE[1:]:
-            for key, name in (("cpu_s", "CPU-seconds"), ("wall_s", "wall")):
-                ratios = [pair[arm][key] / pair["plain"][key] for pair in pairs]
-                yield f"| {arm} ÷ plain Python, {name} | {spread(ratios)} |"
-        yield ""
-    yield about()
+def report(measured: Sequence[Row]) -> None:
+    rows = []
+    for arms in (row["arms"] for row in select(measured, part="unequal")):
+        speeds = {arm: sum(each["per_s"]) / each["reference_per_s"] for arm, each in arms.items()}
+        for arm, speed in speeds.items():
+            ratios = {
+                "÷ sum of solo speeds": speed / speeds["solo"],
+                "÷ DDP": speed / speeds["ddp"],
+            }
+            rows.append({"arm": arm, **ratios, "strategies": arms[arm]["strategies"]})
+    print_table("Throughput on unequal agents", rows, "arm")
+    rows = [
+        {"arm": arm, **{key: value / row["arms"]["plain"][key] for key, value in costs.items()}}
+        for row in select(measured, part="alone")
+        for arm, costs in row["arms"].items()
+    ]
+    print_table("Time per step on one device, relative to the plain script", rows, "arm")
 
 
 def main() -> None:
-    """Measure, keep, print."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
-    parser.add_argument("--parts", default="unequal,alone", help="which to measure; empty for none")
-    parser.add_argument("--repeats", type=int, default=3, help="of all arms of 4 : 2 : 1")
-    parser.add_argument("--pairs", type=int, default=10, help="of processes on one device")
-    parser.add_argument("--results", type=Path, help="JSON that is added to")
-    said = parser.parse_args()
-    results: dict[str, list[Any]] = {"unequal": [], "alone": []}
-    if said.results and said.results.exists():
-        results = json.loads(said.results.read_text())
-    makes = {"unequal": lambda _: unequal(), "alone": alone}
-    nums = {"unequal": said.repeats, "alone": said.pairs}
-    for part in filter(None, said.parts.split(",")):
-        for turn in range(nums[part]):
-            say(f"{part} {turn + 1} of {nums[part]}")
-            results[part].append(makes[part](turn))
-            if said.results:
-                said.results.write_text(json.dumps(results, indent=1) + "\n")
-    for line in page(results):
-        print(line, flush=True)
+    parser = make_parser(__doc__, has_results=True)
+    parser.add_argument("--repeats", type=int, default=3, help="repetitions on unequal agents")
+    parser.add_argument("--pairs", type=int, default=10, help="repetitions on one device")
+    args = parser.parse_args()
+    results = Results(args, [])
+    if not args.show:
+        results.add({"part": "unequal", "arms": unequal()} for _ in range(args.repeats))
+        results.add({"part": "alone", "arms": alone(turn)} for turn in range(args.pairs))
+    report(results.measured)
 
 
 if __name__ == "__main__":

@@ -9,8 +9,6 @@ that wait count as CPU time.
 
 from __future__ import annotations
 
-import argparse
-import statistics
 import tempfile
 import time
 import tracemalloc
@@ -27,6 +25,7 @@ from typer.testing import CliRunner
 
 import coterie
 from benchmarks import ROOT
+from benchmarks.common.report import make_parser, print_table
 from coterie.cli import app
 from coterie.runs.audit import audit as audit_events
 from coterie.runs.event_log import EventLog, StoredEvents
@@ -164,12 +163,14 @@ PARTS = {
     "losses": Part(partial(losses, "equal"), 20, "that of losses-plain"),
     "upgrad": Part(partial(losses, "upgrad"), 20, "10 for gradients, 1,000 for their projections"),
     "separate": Part(partial(separate, None), 10),
-    "separate-sharing": Part(partial(separate, {"every": 10}), 4, "10 to 100: all read all"),
+    "separate-sharing": Part(
+        partial(separate, {"every": 10}), 4, "10 to 100, since every task reads every update"
+    ),
 }
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__)
     parser.add_argument("parts", nargs="*", default=list(PARTS), help=", ".join(PARTS))
     parser.add_argument("--turns", type=int, default=3)
     args = parser.parse_args()
@@ -178,14 +179,8 @@ def main() -> None:
         part = PARTS[name]
         part.cost(2)  # imports
         turns = [(part.cost(part.size), part.cost(10 * part.size)) for _ in range(args.turns)]
-        small, large = map(statistics.median, zip(*turns, strict=True))
-        ratios = [large / small for small, large in turns]
-        print(
-            f"{name:17} {part.size:>5}: {small:.3f} {part.unit}  {10 * part.size:>6}: {large:.3f} "
-            f"{part.unit}  ratio {statistics.median(ratios):.1f} ({min(ratios):.1f}, "
-            f"{max(ratios):.1f})  floor {part.floor}",
-            flush=True,
-        )
+        rows = ({"small": small, "large": large, "ratio": large / small} for small, large in turns)
+        print_table(f"{name}, in {part.unit}; the ideal ratio is {part.floor}", rows)
 
 
 if __name__ == "__main__":

@@ -11,16 +11,15 @@ results; needs root:
 
 from __future__ import annotations
 
-import argparse
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from statistics import fmean, median
+from statistics import fmean
 from typing import Any
 
 from benchmarks import ROOT
 from benchmarks.common import shakespeare
-from benchmarks.common.curves import spread
-from benchmarks.common.runs import Work, about, run_on, say, solo_per_s
-from benchmarks.testbed import Bed, Figure, Host, measure, testbed
+from benchmarks.common.report import make_parser, print_table, progress, select
+from benchmarks.common.runs import Work, run_on, solo_per_s
+from benchmarks.testbed import Bed, Host, testbed
 
 HOST_CORES, SLOW_CORES, MBIT = 0.45, 0.045, 100.0
 ADAM = {"lr": shakespeare.LEARNING_RATE, "fused": True}  # unfused it costs as much as samples
@@ -30,9 +29,7 @@ BATCH = 128  # windows of a step, over all hosts
 STEPS = 48  # of a walk
 MINUTES = 0.25
 WINDOWS_ALONE = 0.05  # minutes that are over once the comparison windows are
-STEADY = 0.1  # how far sums of solo speeds may lie apart before the page says so
-CLAIM, CLAIMED = 0.9, ("asynchronous", "DyLU")
-SENTENCES = {
+STRATEGIES = {
     "asynchronous": (
         f"chain(DyLU({STEPS}), ErrorFeedback(Int8()), Push(), Discount(0.5), Outer(1.0))"
     ),
@@ -58,7 +55,7 @@ def job(bed: Bed, arm: str, seed: int) -> dict[str, Any]:
         "optimizer": {"call": "torch.optim:Adam", "with": ADAM},
         "batch": BATCH,
         "seed": seed,
-        "strategy": SENTENCES.get(arm, "all-reduce-fp16"),
+        "strategy": STRATEGIES.get(arm, "all-reduce-fp16"),
         "until": {"minutes": WINDOWS_ALONE if arm == EQUAL else MINUTES},
         "baselines": ["solo", "equal"] if arm == EQUAL else [],
         "agents": {"local": 0, "remote": NUM_HOSTS, "join_timeout_s": 120.0},
@@ -83,16 +80,15 @@ def runs(num_seeds: int, arms: Sequence[str]) -> Iterator[dict[str, Any]]:
     """Every run's figures, as it ends; the first thing is what the bed measured of itself."""
     hosts = [Host(f"h{rank}", HOST_CORES, MBIT) for rank in range(NUM_HOSTS - 1)]
     with testbed([Host(SLOW, SLOW_CORES, MBIT), *hosts]) as bed:
-        yield {"figures": measure(bed)}
         for seed in range(num_seeds):
             here = [arm for arm in arms if seed == 0 or arm != EQUAL]  # once: it is far off
             turned = [*here[seed % len(here) :], *here[: seed % len(here)]]
             for arm in turned:
-                say(f"seed {seed}: {arm}")
+                progress(f"seed {seed}: {arm}")
                 try:
                     events = run_on(bed, job(bed, arm, seed), slowing(bed))
                 except RuntimeError as error:
-                    say(f"failed: {error}")
+                    progress(f"failed: {error}")
                     yield {"arm": arm, "seed": seed, "failed": True}
                     continue
                 yield {"arm": arm, "seed": seed, **figures(events, arm)}
@@ -144,79 +140,17 @@ def compared(done: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     return found
 
 
-COLUMNS = {
-    "of_solo": "÷ sum of solo speeds",
-    "per_s": "samples/s",
-    "solo_per_s": "sum of solo speeds",
-    "fast_of_solo": "a fast host ÷ its solo",
-    "slow_of_solo": "the slow host ÷ its solo",
-    "fast_busy": "busy, fast",
-    "slow_busy": "busy, slow",
-    "waiting": "in exchanges",
-    "batch": "samples of a step",
-}
-
-
-def page(bed: Sequence[Figure], done: Sequence[Mapping[str, Any]], arms: Sequence[str]) -> str:
-    """The results in Markdown."""
-    good = compared(done)
-    shares = ", ".join(f"{figure.host.name} {figure.cores:.3f}" for figure in bed)
-    lines = [
-        about(),
-        "",
-        f"{NUM_HOSTS - 1} hosts with {HOST_CORES:g} of a core and one with {SLOW_CORES:g} "
-        f"(measured: {shares}), {MBIT:g} Mbit/s; batch {BATCH}, {MINUTES:g} min a run.",
-        "",
-        f"| arm | {' | '.join(COLUMNS.values())} |",
-        "|---" * (1 + len(COLUMNS)) + "|",
-    ]
-    for arm in arms:
-        here = [each for each in good if each["arm"] == arm]
-        cells = (spread(flat(each.get(key) for each in here)) for key in COLUMNS)
-        lines.append(f"| {arm} | {' | '.join(cells)} |")
-    lines += ["", *(f"- {arm}: `{SENTENCES.get(arm, 'all-reduce-fp16')}`" for arm in arms)]
-    return "\n".join([*lines, "", "## What was not good", "", *complaints(good, len(done))])
-
-
-def flat(values: Any) -> list[float | None]:
-    """Numbers and lists of numbers as one list.
-
-    >>> flat([1.0, [2.0, 3.0]])
-    [1.0, 2.0, 3.0]
-    """
-    return [part for value in values for part in (value if isinstance(value, list) else [value])]
-
-
-def complaints(good: Sequence[Mapping[str, Any]], num: int) -> list[str]:
-    """What the figures themselves have against the claim."""
-    found = [f"- {num - len(good)} of {num} runs failed."] if len(good) < num else []
-    for arm in CLAIMED:
-        reached = [each["of_solo"] for each in good if each["arm"] == arm]
-        if reached and median(reached) < CLAIM:
-            found.append(f"- {arm} reached {median(reached):.2f} of the sum, less than {CLAIM:g}.")
-    for arm in SENTENCES:
-        alone = [each["slow_of_solo"] is None for each in good if each["arm"] == arm]
-        if any(alone):
-            found.append(
-                f"- {arm}: the slow host was left out of {sum(alone)} of {len(alone)} runs."
-            )
-    sums = [each["solo_per_s"] for each in good]
-    if sums and max(sums) > (1 + STEADY) * min(sums):
-        found.append(
-            f"- Sums of solo speeds went from {min(sums):.0f} to {max(sums):.0f} a second."
-        )
-    return found or ["Nothing in the figures."]
+COLUMNS = ("of_solo", "per_s", "fast_of_solo", "slow_of_solo", "fast_busy", "slow_busy", "waiting")
 
 
 def main() -> None:
-    """Measure and print the page."""
-    parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
+    parser, arms = make_parser(__doc__), [*STRATEGIES, EQUAL]
     parser.add_argument("--seeds", type=int, default=3)
-    parser.add_argument("--arms", default=",".join((*SENTENCES, EQUAL)))
-    said = parser.parse_args()
-    arms = said.arms.split(",")
-    told = list(runs(said.seeds, arms))
-    print(page(told[0]["figures"], told[1:], arms))
+    parser.add_argument("--arms", nargs="+", choices=arms, default=arms)
+    args = parser.parse_args()
+    rows = list(runs(args.seeds, args.arms))
+    print_table("Throughput with one slow host", compared(rows), "arm", COLUMNS)
+    print_table("Failed runs", select(rows, failed=True), "arm", ["seed"])
 
 
 if __name__ == "__main__":

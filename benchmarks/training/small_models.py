@@ -14,14 +14,12 @@ plain one, when both alternate in one process.
 
 from __future__ import annotations
 
-import argparse
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
-from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,8 +28,8 @@ import torch
 import yaml
 from torch.utils.data import DataLoader, TensorDataset
 
-from benchmarks.common.curves import spread
 from benchmarks.common.images import clothes
+from benchmarks.common.report import make_parser, print_table
 from benchmarks.training import small_networks
 from coterie.config.job import load_job
 from coterie.runs.event_log import read
@@ -119,14 +117,14 @@ def step_ratio(kind: str, folder: Path) -> float:
 
 
 def compare(kind: str, folder: Path, strategy: str, num_turns: int) -> None:
-    rows, chosen = [], Counter[str]()
+    rows = []
     for _ in range(num_turns):
         floor_s, theirs = import_s(folder), plain(kind, folder)
         own, text = ours(kind, folder, strategy)
         ddp = plain(kind, folder, is_ddp=True)
-        chosen[text] += 1
         rows.append(
             {
+                "final plan": text,
                 "plain step, ms": 1e3 * BATCH / theirs.samples_per_s,
                 "speed ÷ plain": own.samples_per_s / theirs.samples_per_s,
                 "computing": own.busy_fraction,
@@ -139,17 +137,16 @@ def compare(kind: str, folder: Path, strategy: str, num_turns: int) -> None:
                 "DDP's start ÷ imports": ddp.start_s / floor_s,
             }
         )
-    print(f"{kind}: {'; '.join(f'{num} × {text}' for text, num in chosen.items())}")
-    for name in rows[0]:
-        print(f"  {name:22}{spread(row[name] for row in rows)}", flush=True)
+    figures = ({"figure": name, "value": value} for row in rows for name, value in row.items())
+    print_table(kind, figures, "figure")
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = make_parser(__doc__)
     parser.add_argument("models", nargs="*", default=list(small_networks.MODELS))
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--strategy", default="auto")
-    parser.add_argument("--keep", type=Path, help="a folder in which the last run stays")
+    parser.add_argument("--keep", type=Path, help="keep the last run in this folder")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         folder = args.keep or Path(name)

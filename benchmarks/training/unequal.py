@@ -8,16 +8,11 @@ shares, rounds as planned. One agent is killed on the way. Prints a table:
 
 from __future__ import annotations
 
-import os
-import platform
-import sys
 import tempfile
-from collections.abc import Mapping, Sequence
-from importlib import metadata
 from pathlib import Path
-from statistics import median
 from typing import Any
 
+from benchmarks.common.report import make_parser, print_table
 from coterie.launch import demo
 from coterie.launch.choose_trainer import launch
 from coterie.runs.event_log import read
@@ -34,35 +29,13 @@ def once(seed: int, runs: Path) -> dict[str, Any]:
     return {**result.summary, "errors": errors}
 
 
-def row(name: str, values: Sequence[float]) -> str:
-    """A figure over all runs: median, least, most."""
-    return f"| {name} | {median(values):.3g} | {min(values):.3g} | {max(values):.3g} |"
-
-
-def page(summaries: Sequence[Mapping[str, Any]]) -> str:
-    """The results as a table, with what they were measured on."""
-    versions = ", ".join(f"{n} {metadata.version(n)}" for n in ("torch", "numpy", "pyzmq"))
-    load = ", ".join(f"{value:.1f}" for value in os.getloadavg())
-    lines = [
-        f"{len(summaries)} runs; {os.cpu_count()} cores, {platform.machine()}, load {load} at the "
-        f"end; Python {platform.python_version()}, {versions}.",
-        "",
-        "| figure | median | least | most |",
-        "|---|---|---|---|",
-        *(row(name, [float(s[name]) for s in summaries]) for name in FIGURES),
-        row("prediction error", [error for s in summaries for error in s["errors"]]),
-        "",
-        "Strategies chosen last with everybody: "
-        + ", ".join(sorted({f"`{s['strategy']}`" for s in summaries})),
-    ]
-    return "\n".join(lines)
-
-
 def main() -> None:
-    """Run and print."""
-    num_runs = int(sys.argv[1]) if len(sys.argv) > 1 else 3
+    parser = make_parser(__doc__)
+    parser.add_argument("--seeds", type=int, default=3)
+    seeds = range(parser.parse_args().seeds)
     with tempfile.TemporaryDirectory() as runs:
-        print(page([once(seed, Path(runs)) for seed in range(num_runs)]))
+        rows = [once(seed, Path(runs)) for seed in seeds]
+    print_table("The demo on unequal agents", rows, columns=(*FIGURES, "errors", "strategy"))
 
 
 if __name__ == "__main__":

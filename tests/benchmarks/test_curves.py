@@ -1,4 +1,4 @@
-"""Laws of what the synchronisation benchmark makes of its measurements."""
+"""Tests the interpolation of loss curves."""
 
 from __future__ import annotations
 
@@ -9,16 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from benchmarks.common.curves import (
-    NUM_EQUAL,
     Point,
     at,
     crossing,
-    equal_loss,
     extrapolated,
     likelihood,
     ours,
-    ratios,
-    spread,
 )
 
 
@@ -90,17 +86,3 @@ def test_a_run_that_stops_at_the_metric_has_passed_the_target() -> None:
 def test_steps_that_are_timed_add_up_to_the_run() -> None:
     steps = [9.0, *[2.0] * 19]
     assert extrapolated(steps[0], 2.0, len(steps) - 1) == sum(steps)
-
-
-def test_a_ratio_needs_both_sides_of_its_own_seed() -> None:
-    base = {0: {"seconds": 10.0}, 1: {"seconds": None}}
-    runs = [{"seed": seed, "seconds": 2.0} for seed in range(3)]
-    assert ratios(runs, base, "seconds") == [5.0, None, None]
-    assert spread([5.0, None, None]) == "5"
-
-
-def test_losses_are_compared_only_between_scores() -> None:
-    first, before, after = (0, 0.0, 9.0), (NUM_EQUAL - 50, 1.0, 4.0), (NUM_EQUAL + 50, 9.0, 2.0)
-    assert equal_loss([first, before, after]) == 3.0
-    assert equal_loss([first, after]) is None
-    assert equal_loss([first, before]) is None

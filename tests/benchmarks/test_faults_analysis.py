@@ -1,4 +1,4 @@
-"""Laws of what the fault benchmark makes of its measurements."""
+"""Tests the analysis of the recovery benchmark."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from benchmarks.faults.analysis import (
     thrown_away,
     typical_s,
 )
-from benchmarks.faults.faults_page import page, tails
 from coterie.runs.audit import audit
 
 gaps = st.lists(st.floats(0.01, 2.0), min_size=3, max_size=20)
@@ -96,9 +95,3 @@ def test_nobody_is_away_for_longer_than_one_looked(pairs: list[tuple[float, floa
 def test_goodput_is_whole_where_the_others_lose_nothing() -> None:
     assert goodput(90, 1.0, 90.0, 0.0, 3) == {"gross": 1.0, "capacity": 1.0, "net": 1.0}
     assert goodput(60, 1.0, 90.0, 1.0, 3)["net"] == pytest.approx(1.0)
-
-
-def test_a_page_of_nothing_says_so() -> None:
-    told = {"about": {"date": "d", "machine": "m", "versions": {}}, "measured": []}
-    assert "Nothing in the figures." in page(told)
-    assert tails([]) == "-"

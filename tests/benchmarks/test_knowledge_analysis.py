@@ -1,8 +1,6 @@
-"""Laws of what the benchmark of sharing makes of its measurements."""
+"""Tests the analysis of the knowledge-transfer benchmark."""
 
 from __future__ import annotations
-
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -18,8 +16,6 @@ from benchmarks.knowledge.analysis import (
     tuned,
     worst_gain,
 )
-from benchmarks.knowledge.claims import CLAIMS, Claim, claim_lines, shares_of_fusion
-from benchmarks.knowledge.knowledge_page import page
 
 parts = st.floats(0.0, 1.0)
 looks = st.lists(st.tuples(parts, parts), min_size=1, max_size=8)
@@ -105,55 +101,3 @@ def test_the_largest_gap_parts_who_is_near_from_who_is_far(camps: list[int]) -> 
     }
     true = [[n for n, camp in zip(names, camps, strict=True) if camp == which] for which in (0, 1)]
     assert same_groups(largest_gap(likeness), true)
-
-
-def outcome(part: str, seed: int, **arms: Curve) -> dict[str, Any]:
-    written = {name: each.write() for name, each in arms.items()}
-    return {"part": part, "seed": seed, "load": 1.0, "curves": written}
-
-
-def test_a_claim_holds_by_its_median_and_says_in_how_many_seeds() -> None:
-    claim = Claim("points", "x", lambda each: each["value"], 6.0)
-    told = [{"part": "x", "value": value} for value in (5.0, 7.0, 8.0)]
-    assert claim.line([*told, {"part": "y", "value": 0.0}]) == (
-        "| points | ≥ 6 | 7 (5, 8) | yes | 2 of 3 |"
-    )
-    assert claim.line([]) is None
-
-
-def test_what_was_never_reached_is_no_success() -> None:
-    claim = Claim("time", "x", lambda each: each["value"], 0.5, at_least=False)
-    told = [{"part": "x", "value": value} for value in (None, None, 0.1)]
-    assert claim.line(told) == "| time | ≤ 0.5 | 0.1 | **no** | 1 of 3 |"
-
-
-def test_prototypes_are_measured_by_the_gain_and_the_bytes_of_fusion() -> None:
-    alone = curve([(0.5,)])
-    told = {
-        "prototypes": curve([(0.55,)], num_bytes=10),
-        "labels": curve([(0.52,)], num_bytes=50),
-    }
-    fusion = curve([(0.6,)], num_bytes=1000)
-    found = [
-        outcome("kin", 0, alone=alone, fusion=fusion, **told),
-        outcome("widths", 0, alone=alone, **told),
-    ]
-    part = shares_of_fusion(found)["prototypes"][0]
-    assert (part.gain, part.num_bytes) == (pytest.approx(0.5), 0.01)
-    assert any("| ≥ 0.4 | 0.5 | yes |" in line for line in claim_lines(found))
-    assert shares_of_fusion(found[1:]) == {}
-
-
-def test_a_page_tells_only_of_what_was_measured() -> None:
-    about = {"date": "d", "machine": "m", "python": "3", "versions": {}}
-    assert "##" not in page({"about": about, "measured": []})
-    alone, ours = curve([(0.4,) * 8]), curve([(0.5,) * 8])
-    arms = {"alone": alone, "alone, fast": alone, "trunk": ours, "fusion": ours}
-    told = page({"about": about, "measured": [outcome("alphabets", 0, **arms)]})
-    assert told.count("\n## ") == 2
-    assert "| yes |" in told
-
-
-def test_no_two_claims_are_called_alike() -> None:
-    words = [claim.words for claim in CLAIMS]
-    assert len(set(words)) == len(words)

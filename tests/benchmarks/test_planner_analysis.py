@@ -1,4 +1,4 @@
-"""Laws of what the benchmark of decisions makes of its measurements, and what its page says."""
+"""Tests the analysis of the planner benchmark."""
 
 from __future__ import annotations
 
@@ -15,15 +15,12 @@ from benchmarks.planner.analysis import (
     met_s,
     plans,
     recovered,
-    share_changes,
     switched,
 )
-from benchmarks.planner.auto_page import page
 from benchmarks.planner.ratios import closest, compared, in_order, limit_s, soonest
 
 HERE = {"part": "run", "size": "small", "skew": "equal", "mbit": 10.0, "seed": 0}
 CELL = ("small", "equal", 10.0)
-TERMS = {"batch": 48, "epoch": 32, "targets": "2.3 (small)", "patience": 1.25}
 
 
 def event(kind: str, time_s: float, **fields: Any) -> dict[str, Any]:
@@ -44,11 +41,6 @@ def work(time_s: float, last_round: int, member: str = "a") -> dict[str, Any]:
 
 def run(arm: str, seconds: float | None, **fields: Any) -> dict[str, Any]:
     return {**HERE, "arm": arm, "seconds": seconds, **fields}
-
-
-def told(*found: dict[str, Any]) -> dict[str, Any]:
-    facts = {"date": "d", "machine": "m", "versions": {}, "num_cores": 2, "terms": TERMS}
-    return {"about": facts, "measured": list(found)}
 
 
 @given(st.floats(0.1, 2.0), st.floats(1.0, 50.0), st.floats(0.2, 0.9))
@@ -80,12 +72,6 @@ def test_too_few_rounds_judge_no_promise() -> None:
     [plan] = plans([decision(0.0, {"a": 42}), work(1.0, 1), work(2.0, 2)])
     assert plan["achieved_s"] is None
     assert judged({"plans": [plan]}) == {"first": None, "last": None}
-
-
-def test_a_plan_that_is_decided_anew_but_alike_is_no_change() -> None:
-    plan = {"strategy": "s", "shares": {"a": 1}, "num_rounds": 10}
-    assert share_changes([{"plans": [plan, plan]}, {}]) == (0, 20)
-    assert share_changes([{"plans": [plan, {**plan, "strategy": "t"}]}]) == (1, 20)
 
 
 def test_shares_are_right_again_with_the_first_block_near_the_best_of_the_new_speeds() -> None:
@@ -136,7 +122,6 @@ def test_an_arm_that_failed_once_is_not_the_best() -> None:
 def test_where_no_fixed_strategy_came_in_time_the_ratio_is_an_upper_bound() -> None:
     found = [run("auto", 6.0), run("a", None, limit_s=7.5), run("b", None, failed="torn")]
     assert compared(found, CELL)["over_best"] == pytest.approx(0.8)
-    assert "no fixed strategy came within its limit" in page(told(*found))
 
 
 def test_the_rival_of_a_final_is_the_soonest_or_else_the_nearest() -> None:
@@ -154,39 +139,6 @@ def test_ratios_are_those_of_arms_that_ran_at_the_same_time() -> None:
     found += [run("auto", 9.0, part="final", rival=run("a", None, failed="torn"))]
     row = compared(found, CELL)
     assert (row["over_best"], row["over_single"]) == (0.9, 0.5)
-    assert "| small, equal, 10 Mbit/s | 0 | 9 | single | 18 |" in page(told(*found))
-
-
-def test_a_page_of_nothing_says_what_is_missing() -> None:
-    words = page(told())
-    assert "0 of 20 cells were measured." in words
-    assert "A slowdown was not measured." in words
-
-
-@pytest.mark.parametrize(("auto", "is_named"), [(10.4, False), (14.0, True)])
-def test_a_page_names_every_cell_beyond_the_claim(auto: float, is_named: bool) -> None:
-    plan = {"strategy": "s", "shares": {"a": 1}, "num_rounds": 9}
-    plan |= {"promised_s": 1.5, "achieved_s": 1.0}
-    single = run("single", 10.0)
-    found = (single, run("auto", auto, plans=[plan]), run("a", 10.0, plans=[plan]))
-    changed = [
-        {"part": "slowdown", "arm": "a", "size": "small", "rounds": 7, "seconds": 3.0,
-         "over_at_last": 0.02, "before_per_s": 9.0, "after_per_s": 5.0},
-        {"part": "links", "size": "small", "from": "s on a", "to": None, "wanted": "t on a",
-         "seconds": None, "rounds": None, "watched_s": 30.0, "before_per_s": 9.0,
-         "slow_per_s": 1.0, "after_per_s": 1.0},
-        {"part": "replan", "size": "small", "world": "this bed", "ms": 300.0, "most_ms": 400.0},
-        {**HERE, "part": "simulated", "arm": "a", "seconds": 13.0, "bed_s": 10.0},
-    ]  # fmt: skip
-    words = page(told(*found, *changed, run("ddp", 40.0), run("b", None, limit_s=12.5)))
-    assert "7 rounds (3.0 s) until shares were near, more than 5" in words
-    assert "s on a was kept for 30 s" in words
-    assert "A decision, small, this bed: 300 ms." in words
-    assert "within 15% of the bed's in 0 of 1 cells" in words
-    assert (f"{auto / 10:.2f} times a, above 1.05" in words) is is_named
-    assert "times the time of the best single device" in words
-    assert "50 % (50, 50)" in words
-    assert "> 12.5" in words
 
 
 def test_a_round_of_asynchronous_members_is_one_push_of_each() -> None:
