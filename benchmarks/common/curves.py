@@ -1,4 +1,4 @@
-"""What the synchronisation benchmark makes of its measurements: crossings, ratios, the page."""
+"""Extracts loss curves from event logs, and finds where they reach a target."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-SLACK = 1e-3  # of the target loss: a run of ours that stops stands strictly below it
+SLACK = 1e-3  # makes a run stop strictly below the target loss
 
 
 class Point(NamedTuple):
-    """A held-out loss: after how many steps of the global batch, after how many seconds."""
+    """A held-out loss, with the steps and seconds after which it was measured."""
 
     steps: float
     seconds: float
@@ -21,38 +21,38 @@ class Point(NamedTuple):
 
 @dataclass(frozen=True)
 class Outcome:
-    """What one setting came to with one seed at one rate; None where the target was not reached."""
+    """The result of one setting, seed and bandwidth. Fields are None if it missed the target."""
 
     setting: str
     seed: int
     mbit: float | None  # None: loopback
     seconds: float | None  # to the target
-    steps: float | None  # to the target, of the global batch
+    steps: float | None  # to the target
     points: tuple[Point, ...]
     how: str
     num_bytes: float | None = None  # to the target, over all links
-    step_s: float | None = None  # of a steady step
-    host_cores: float = 0.0  # used by one host, on the mean
-    before_s: float = 0.0  # of measuring before the first decision, outside `seconds`
+    step_s: float | None = None  # time of a steady step, if the time was extrapolated
+    host_cores: float = 0.0  # mean cores used per host
+    before_s: float = 0.0  # initial measurements, which `seconds` leaves out
     before_bytes: float = 0.0
 
 
 @dataclass(frozen=True)
 class OurRun:
-    """A run of ours as its events tell it; its clock rests while a model is scored."""
+    """The loss curve of a Coterie run, on a clock that stops during evaluations."""
 
-    began_s: float  # time of day of the first decision
-    before_s: float  # from the moment all agents were ready to then
+    began_s: float  # Unix time of the first plan
+    before_s: float  # from the last agent being ready to the first plan
     points: tuple[Point, ...]
-    pauses: tuple[tuple[float, float], ...]  # seconds of the clock, length
+    pauses: tuple[tuple[float, float], ...]  # (training seconds, duration) of each evaluation
 
     def clock(self, seconds: float) -> float:
-        """Seconds of the wall since the beginning, at a moment of the resting clock."""
+        """Convert training seconds to wall-clock seconds since the first plan."""
         return seconds + sum(length for at_s, length in self.pauses if at_s < seconds)
 
 
 def crossing(line: Sequence[tuple[float, float]], target: float) -> float | None:
-    """Where a falling line of (x, loss) first meets the target; straight between its points.
+    """Find the x at which a curve of (x, loss) first reaches the target, by linear interpolation.
 
     >>> crossing([(0, 4.0), (10, 3.0), (20, 2.0)], 2.5)
     15.0
@@ -67,7 +67,7 @@ def crossing(line: Sequence[tuple[float, float]], target: float) -> float | None
 
 
 def at(line: Sequence[tuple[float, float]], x: float) -> float:
-    """The value of a line of (x, y) at x; beyond its ends, that of the end.
+    """Interpolate a curve of (x, y) at x. Beyond its ends, the curve is constant.
 
     >>> at([(0, 0.0), (10, 5.0)], 4), at([(0, 0.0), (10, 5.0)], 11)
     (2.0, 5.0)
@@ -81,7 +81,7 @@ def at(line: Sequence[tuple[float, float]], x: float) -> float:
 
 
 def likelihood(target: float) -> float:
-    """The metric at which a run of ours stops: exp(−loss), a little beyond the target.
+    """Return the value of exp(−loss) at which a run stops, slightly beyond the target loss.
 
     >>> likelihood(2.2) > math.exp(-2.2)
     True
@@ -90,7 +90,7 @@ def likelihood(target: float) -> float:
 
 
 def ours(events: Sequence[Mapping[str, Any]], first_loss: float, batch: int) -> OurRun:
-    """A run of ours from its events.
+    """Extract the loss curve of a Coterie run from its events.
 
     >>> def event(kind, time_s, **fields): return {"kind": kind, "time_s": time_s, **fields}
     >>> run = ours([
@@ -125,7 +125,7 @@ def ours(events: Sequence[Mapping[str, Any]], first_loss: float, batch: int) -> 
 
 
 def extrapolated(first: float, per_step: float, num_steps: float) -> float:
-    """The sum over a run: what the first steps took, then the same for each of the others.
+    """Add the cost of the first steps and that of `num_steps` steady steps.
 
     >>> extrapolated(7.0, 5.0, 100)
     507.0

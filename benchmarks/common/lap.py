@@ -1,7 +1,7 @@
-"""What the ranks of every peer share: options, a clock that rests while rank 0 scores, a log.
+"""The options, clock and log that the baseline scripts share.
 
-Each rank is started with RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT in its environment, as by
-torchrun. Rank 0 writes JSON lines: step, samples, seconds, loss.
+Each rank needs RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT in its environment, as with torchrun.
+Rank 0 writes JSON lines with the step, samples, seconds and loss.
 """
 
 from __future__ import annotations
@@ -23,24 +23,22 @@ from benchmarks.common import shakespeare
 
 
 def options(description: str, methods: str) -> argparse.ArgumentParser:
-    """The options that every peer takes."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("method", help=methods)
-    parser.add_argument("--steps", type=int, default=1000, help="at most, of the global batch")
+    parser.add_argument("--steps", type=int, default=1000, help="maximum number of steps")
     parser.add_argument("--until-loss", type=float, default=0.0, help="stop at this held-out loss")
-    parser.add_argument("--score-every", type=int, default=10, help="steps; 0 for never")
+    parser.add_argument("--score-every", type=int, default=10, help="steps between evaluations")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--lr", type=float, default=shakespeare.LEARNING_RATE)
-    parser.add_argument("--log", type=Path, required=True, help="of rank 0, JSON lines")
+    parser.add_argument("--log", type=Path, required=True, help="the JSON lines log of rank 0")
     return parser
 
 
 @dataclass
 class Lap:
-    """One run's clock and log; all ranks call it at the same steps.
+    """The clock and log of one run. All ranks must call it at the same steps.
 
-    Seconds count from a barrier after the first weights were built, and stand still from the
-    moment the last rank arrives at a scored step until the loss is known to all.
+    The clock starts at a barrier after the model is built, and stops during evaluations.
     """
 
     log: Path
@@ -50,11 +48,10 @@ class Lap:
     batch: int = shakespeare.BATCH
     began_s: float = 0.0
     paused_s: float = 0.0
-    cpu_s: float = 0.0  # of this process, evaluation left out
+    cpu_s: float = 0.0  # without evaluations
     losses: list[float] = field(default_factory=list)
 
     def begin(self, **fields: Any) -> None:
-        """Start the clock on all ranks; the fields are logged."""
         if dist.get_rank() == 0:
             self.log.write_text("")
         dist.barrier()
@@ -62,7 +59,7 @@ class Lap:
         self._write(kind="begin", **fields)
 
     def step(self, model: nn.Module, step: int) -> bool:
-        """Note that a step is done, score the model when it is time; whether to stop."""
+        """Log a step, evaluate if that is due, and return whether the target loss is reached."""
         if not self.score_every or step % self.score_every:
             self._write(kind="step", step=step)
             return False
@@ -90,12 +87,11 @@ class Lap:
 
 
 def begin_group() -> None:
-    """One thread, and the group in which ranks meet for the clock and, in DDP, for gradients."""
     torch.set_num_threads(1)
     dist.init_process_group("gloo", rank=int(os.environ["RANK"]))
 
 
 def share(indices: list[int]) -> list[int]:
-    """This rank's part of a global batch."""
+    """Return this rank's part of a global batch."""
     per_rank = len(indices) // dist.get_world_size()
     return indices[dist.get_rank() * per_rank :][:per_rank]

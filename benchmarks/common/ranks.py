@@ -1,4 +1,4 @@
-"""Where the arms of the synchronisation benchmark run, and what is metered while they do."""
+"""Starts the ranks of a baseline, and meters their traffic and CPU time."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SAMPLE_S = 0.2
 
 @dataclass(frozen=True)
 class Place:
-    """Where ranks run: on a bed's hosts, or all on the loopback where `bed` is None."""
+    """The hosts on which ranks run, or loopback if `bed` is None."""
 
     bed: Bed | None
     mbit: float | None = None
@@ -29,7 +29,6 @@ class Place:
     def start(
         self, rank: int, argv: Sequence[str], env: Mapping[str, str], log: Path
     ) -> subprocess.Popen[str]:
-        """Start one rank's program; what it says goes to a file."""
         with log.open("w") as file:
             if self.bed is not None:
                 return self.bed.run(f"h{rank}", argv, env=env, stdout=file, stderr=file)
@@ -40,13 +39,12 @@ class Place:
 
     @property
     def master(self) -> str:
-        """The address of rank 0."""
         return self.bed.address_of("h0") if self.bed is not None else "127.0.0.1"
 
 
 @dataclass
 class Meter:
-    """Bytes over all links and CPU-seconds of all hosts, sampled with the time of day."""
+    """Periodic samples of the traffic and CPU time of all hosts."""
 
     bed: Bed | None
     samples: list[tuple[float, float, float]] = field(default_factory=list)  # time, bytes, CPU
@@ -56,7 +54,7 @@ class Meter:
         return len(self.bed.hosts) if self.bed is not None else 1
 
     def read(self) -> None:
-        """Take one sample. Each byte between two hosts is counted by both: half the sum."""
+        """Take one sample. The sum is halved, because sender and receiver both count each byte."""
         if self.bed is not None:
             traffic = self.bed.bytes().values()
             num_bytes = sum(t.sent_bytes + t.received_bytes for t in traffic) / 2
@@ -65,7 +63,6 @@ class Meter:
 
     @contextmanager
     def running(self) -> Iterator[Meter]:
-        """Sample while the block runs."""
         done = threading.Event()
 
         def sample() -> None:
@@ -83,11 +80,10 @@ class Meter:
             self.read()
 
     def num_bytes(self, start_s: float, stop_s: float) -> float:
-        """Bytes between two moments."""
         return self._between(1, start_s, stop_s)
 
     def cores(self, start_s: float, stop_s: float) -> float:
-        """Cores that one host used, on the mean, between two moments."""
+        """Return the mean number of cores that a host used between two times."""
         return self._between(2, start_s, stop_s) / self._num_hosts / max(1e-9, stop_s - start_s)
 
     def _between(self, column: int, start_s: float, stop_s: float) -> float:
@@ -96,12 +92,12 @@ class Meter:
 
 
 def await_all(programs: Sequence[subprocess.Popen[str]], words: Callable[[], str]) -> None:
-    """Wait for all to end well; end all when one fails or none ends in time."""
+    """Wait for all programs to succeed, and kill them all if one fails or times out."""
     until_s = time.monotonic() + TIMEOUT_S
     try:
         while any(program.poll() is None for program in programs):
             if any(program.poll() for program in programs) or time.monotonic() > until_s:
-                raise RuntimeError(f"a rank failed or took over {TIMEOUT_S:g} s:\n{words()}")
+                raise RuntimeError(f"A rank failed or took over {TIMEOUT_S:g} s:\n{words()}")
             time.sleep(0.1)
     finally:
         for program in programs:
@@ -109,10 +105,9 @@ def await_all(programs: Sequence[subprocess.Popen[str]], words: Callable[[], str
                 program.kill()
             program.wait()
     if any(program.returncode for program in programs):
-        raise RuntimeError(f"a rank failed:\n{words()}")
+        raise RuntimeError(f"A rank failed:\n{words()}")
 
 
 def free_port() -> int:
-    """A port that nobody has at this moment."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         return int(server.getsockname()[1])

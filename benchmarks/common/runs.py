@@ -1,7 +1,6 @@
-"""Runs of ours on a bed: how one is carried out, and what its agents did from the first decision.
+"""Runs a job on emulated hosts, and summarizes what its agents did.
 
-A run is ended once it has scored its last model: what follows is the checkpoint's way over slow
-links, which no figure is about.
+A run is stopped after its last evaluation, so that the final checkpoint is not timed.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ Hear = Callable[[Mapping[str, Any]], None]
 
 @dataclass(frozen=True)
 class Work:
-    """What agents did between comparison windows; parts are of the seconds of the wall.
+    """Per-agent statistics outside the baseline windows, as fractions of wall-clock time.
 
-    A stretch begins with the first decision or when a window ends, and lasts for each agent until
-    its last report before the next window: all that it reports of a stretch it did in it.
+    An interval starts at the first plan or at the end of a window, and ends with the agent's last
+    report before the next window.
 
     >>> report = {"kind": "work", "member": "a", "num_samples": 30, "num_steps": 3}
     >>> events = [{"kind": "decision", "time_s": 0.0},
@@ -44,14 +43,13 @@ class Work:
     Work(busy={'a': 0.75}, waiting={'a': 0.2}, per_s={'a': 18.0}, batch={'a': 10.0})
     """
 
-    busy: Mapping[str, float]  # computing
-    waiting: Mapping[str, float]  # in an exchange, or waiting for one
-    per_s: Mapping[str, float]  # samples
-    batch: Mapping[str, float]  # samples of a step
+    busy: Mapping[str, float]  # time spent computing
+    waiting: Mapping[str, float]  # time spent synchronising or waiting
+    per_s: Mapping[str, float]  # samples per second
+    batch: Mapping[str, float]  # samples per step
 
     @classmethod
     def of(cls, events: Iterable[Mapping[str, Any]]) -> Work:
-        """The work that the events of a run tell of."""
         sums: dict[str, dict[str, float]] = defaultdict(lambda: defaultdict(float))
         last_s: dict[str, float] = {}
         began_s = 0.0
@@ -78,7 +76,7 @@ class Work:
 
 
 def solo_per_s(events: Iterable[Mapping[str, Any]]) -> dict[str, float]:
-    """Samples a second of each agent stepping freely on whole batches, by all that was measured.
+    """Return each agent's latest measured samples per second when it trains alone.
 
     >>> solo_per_s([{"kind": "measured", "member": "a", "solo_per_s": s} for s in (9.0, 8.0)])
     {'a': 8.0}
@@ -86,14 +84,13 @@ def solo_per_s(events: Iterable[Mapping[str, Any]]) -> dict[str, float]:
     return {e["member"]: e["solo_per_s"] for e in events if e["kind"] == "measured"}
 
 
-# -- carrying out --------------------------------------------------------------------------------
+# -- running -------------------------------------------------------------------------------------
 
 
 def run_on(bed: Bed, job: Mapping[str, Any], hear: Hear = lambda event: None) -> list[Any]:
-    """Coordinate on the bridge, join from every host; the events, each told to `hear` as it comes.
+    """Run a job with one agent per host, and return its events.
 
-    Ends when the job's minutes are over and the model is scored. Raises RuntimeError with the last
-    words of all programs where the run fails.
+    Each event is also passed to `hear` as it arrives. Raises RuntimeError if the run fails.
     """
     with TemporaryDirectory() as name, _programs() as programs:
         folder = Path(name)
@@ -120,11 +117,13 @@ def run_on(bed: Bed, job: Mapping[str, Any], hear: Hear = lambda event: None) ->
             if _over(events, 60 * job["until"]["minutes"]):
                 return events
         said = "\n".join(log.read_text()[-2000:] for log in sorted(folder.glob("*.log")))
-        raise RuntimeError(f"expected a run of {job['strategy']} to be scored, found:\n{said}")
+        raise RuntimeError(
+            f"The run with {job['strategy']} ended before its last evaluation:\n{said}"
+        )
 
 
 def _over(events: list[Any], seconds: float) -> bool:
-    """Whether the newest event is the score of a model that learned for so long."""
+    """Return whether the newest event is an evaluation after at least `seconds` of training."""
     began_s = (event["time_s"] for event in events if event["kind"] == "decision")
     newest = events[-1]
     return newest["kind"] == "scores" and newest["time_s"] >= next(began_s) + seconds
@@ -132,7 +131,6 @@ def _over(events: list[Any], seconds: float) -> bool:
 
 @contextmanager
 def _programs() -> Iterator[list[subprocess.Popen[str]]]:
-    """Programs that are ended with the block."""
     programs: list[subprocess.Popen[str]] = []
     try:
         yield programs

@@ -1,12 +1,7 @@
-"""The task of the synchronisation benchmarks: the next character of Shakespeare, by a transformer.
+"""Next-character prediction on Tiny Shakespeare with a small transformer.
 
-One definition for every arm: job files name `shakespeare:network` and its neighbours, scripts of
-peers import them. Run by itself it prints the loss curve of one process, from which the target is
-chosen:
-
-    python -m benchmarks.common.shakespeare [LEARNING_RATE ...]
-
-Legend of shape suffixes: B windows, T characters of a window, D width, V characters known.
+Job files and baseline scripts both use this module, so that every arm trains the same task.
+Shape suffixes: B windows, T characters per window, D width, V vocabulary size.
 """
 
 from __future__ import annotations
@@ -22,19 +17,19 @@ from torch.utils.data import TensorDataset
 
 from benchmarks.common.data import data_file
 
-WINDOW = 32  # characters seen at once
+WINDOW = 32  # context length
 WIDTH, NUM_BLOCKS, NUM_HEADS = 144, 4, 4  # 1.03 M parameters, 4.1 MB as float32
 NUM_CHARS = 65
-BATCH = 16  # windows of one step, over all hosts
-NUM_TRAIN = 1600  # windows of a data epoch: 100 steps
-NUM_TEST = 64  # held-out windows that are scored: 0.07 s of one core
-LEARNING_RATE = 3e-3  # of Adam; best of 1e-3, 2e-3, 3e-3 for one process
-TARGET = 2.26  # held-out loss, nats a character: where one process stands after 156 steps
+BATCH = 16  # global batch size
+NUM_TRAIN = 1600  # 100 steps per epoch
+NUM_TEST = 64
+LEARNING_RATE = 3e-3  # the best of 1e-3, 2e-3 and 3e-3 for Adam in one process
+TARGET = 2.26  # held-out loss in nats per character, which one process reaches after 156 steps
 SOURCE = "https://raw.githubusercontent.com/karpathy/char-rnn/master/data/tinyshakespeare/input.txt"
 
 
 class Block(nn.Module):
-    """Attention to what came before, then a perceptron; norms first (Xiong et al. 2020)."""
+    """A pre-norm transformer block with causal attention (Xiong et al. 2020)."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,7 +40,6 @@ class Block(nn.Module):
         )
 
     def forward(self, x_BTD: Tensor) -> Tensor:
-        """The characters, each told of those before it."""
         parts = self.attend(self.before_attention(x_BTD)).chunk(3, dim=-1)
         q, k, v = (part.unflatten(-1, (NUM_HEADS, -1)).transpose(1, 2) for part in parts)
         seen = F.scaled_dot_product_attention(q, k, v, is_causal=True)
@@ -54,7 +48,7 @@ class Block(nn.Module):
 
 
 class Transformer(nn.Module):
-    """A decoder over characters (Vaswani et al. 2017), without dropout."""
+    """A decoder-only transformer without dropout."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -63,40 +57,35 @@ class Transformer(nn.Module):
         self.last, self.guess = nn.LayerNorm(WIDTH), nn.Linear(WIDTH, NUM_CHARS)
 
     def forward(self, x_BT: Tensor) -> Tensor:
-        """Logits of the next character at each place, B×T×V."""
         placed_BTD = self.characters(x_BT) + self.places.weight[: x_BT.shape[1]]
         return self.guess(self.last(self.blocks(placed_BTD)))
 
 
 def network() -> nn.Module:
-    """A fresh model; its weights follow from torch's seed alone."""
     return Transformer()
 
 
 def loss(logits_BTV: Tensor, targets_BT: Tensor) -> Tensor:
-    """Cross-entropy, nats a character: a mean over windows, for all are of one length."""
     return F.cross_entropy(logits_BTV.flatten(0, 1), targets_BT.flatten())
 
 
 def likelihood(logits_BTV: Tensor, targets_BT: Tensor) -> float:
-    """exp(−loss), the geometric mean of what the right character was given; higher is better."""
+    """Compute exp(−loss), because a job can only stop at a metric that rises."""
     return float(torch.exp(-loss(logits_BTV, targets_BT)))
 
 
 def train_set() -> TensorDataset:
-    """`NUM_TRAIN` windows spread evenly over the first 90 % of the text."""
     text = encoded()
     return windows(text[: len(text) * 9 // 10], NUM_TRAIN)
 
 
 def test_set() -> TensorDataset:
-    """`NUM_TEST` windows spread evenly over the last 10 % of the text."""
     text = encoded()
     return windows(text[len(text) * 9 // 10 :], NUM_TEST)
 
 
 def windows(text: Tensor, num: int) -> TensorDataset:
-    """`num` windows at even distances, each with the window one character later.
+    """Cut `num` evenly spaced windows from the text, with targets shifted by one character.
 
     >>> windows(torch.arange(100), 2)[1][0][:3]
     tensor([67, 68, 69])
@@ -108,17 +97,13 @@ def windows(text: Tensor, num: int) -> TensorDataset:
 
 @functools.cache
 def encoded() -> Tensor:
-    """The whole text as numbers of its characters in sorted order.
-
-    Errors: FileNotFoundError that tells where to get the text.
-    """
     text = data_file("tinyshakespeare/input.txt", SOURCE).read_text(encoding="utf-8")
     numbers = {character: number for number, character in enumerate(sorted(set(text)))}
     return torch.tensor([numbers[character] for character in text])
 
 
 def batches(seed: int, num_train: int = NUM_TRAIN, batch: int = BATCH) -> Iterator[list[int]]:
-    """The windows of each global step, for ever: the order in which a coterie job learns them."""
+    """Yield the indices of each global batch forever, in the order that Coterie uses."""
     data_epoch = 0
     while True:
         order = np.random.default_rng([seed, data_epoch]).permutation(num_train).tolist()
@@ -127,12 +112,10 @@ def batches(seed: int, num_train: int = NUM_TRAIN, batch: int = BATCH) -> Iterat
 
 
 def begin(seed: int) -> nn.Module:
-    """The model with which every arm begins."""
     torch.manual_seed(seed)
     return network()
 
 
 @torch.no_grad()
 def held_out_loss(model: nn.Module) -> float:
-    """The loss over the whole test set."""
     return float(loss(model(test_set().tensors[0]), test_set().tensors[1]))

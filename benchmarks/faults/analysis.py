@@ -1,6 +1,6 @@
-"""The arithmetic of the fault benchmark: pauses, lost and repeated samples, goodput. No processes.
+"""Computes pauses, lost and repeated samples, and goodput from logs.
 
-Times are unix seconds. A commit is a step that counts, as one process saw it end.
+Times are Unix seconds. A commit is the end of a step that counted, as one process saw it.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from typing import Any
 
 import numpy as np
 
-NUM_GAPS = 3  # after a death one step at most can still end, or two if it fell between two logs
+NUM_GAPS = 3  # up to two steps that began before a kill can still end after it
 
 
 def typical_s(commits: Sequence[float]) -> float:
-    """The median time between two commits.
+    """Return the median time between two commits.
 
     >>> typical_s([0.0, 1.0, 2.0, 9.0])
     1.0
@@ -27,10 +27,10 @@ def typical_s(commits: Sequence[float]) -> float:
 
 
 def pause_s(commits: Sequence[float], fault_s: float, step_s: float) -> float | None:
-    """How long one survivor stood still, less a step; None where it never went on.
+    """Return how long a survivor paused beyond a normal step, or None if it never continued.
 
-    A step that ends just after the death was begun with the dead: the longest of the first gaps
-    from the last commit before the death counts.
+    A step that ends just after the fault began before it, so the longest of the first few gaps
+    counts.
 
     >>> pause_s([0.0, 1.0, 2.0, 7.0, 8.0, 9.0], fault_s=1.9, step_s=1.0)
     4.0
@@ -47,7 +47,7 @@ def pause_s(commits: Sequence[float], fault_s: float, step_s: float) -> float | 
 
 
 def longest_gap_s(commits: Sequence[float], begin_s: float, end_s: float) -> float | None:
-    """The longest time without a commit between two moments; None where nothing was committed.
+    """Return the longest gap between commits in an interval, or None if there is no gap.
 
     >>> longest_gap_s([0.0, 1.0, 4.0, 5.0], 1.0, 5.0)
     3.0
@@ -57,7 +57,7 @@ def longest_gap_s(commits: Sequence[float], begin_s: float, end_s: float) -> flo
 
 
 def first_after(times: Iterable[float], moment_s: float) -> float | None:
-    """How long after a moment the first of these came.
+    """Return the delay from a moment to the first later time.
 
     >>> first_after([1.0, 5.0], 2.0)
     3.0
@@ -67,10 +67,9 @@ def first_after(times: Iterable[float], moment_s: float) -> float | None:
 
 
 def recount(events: Iterable[Mapping[str, Any]]) -> dict[str, int]:
-    """Samples of whole data epochs that were learned never, or again, counted place by place.
+    """Count lost and repeated samples independently of `coterie.runs.audit`.
 
-    Another way than `coterie.runs.audit.audit` goes: an array of counts for each epoch. Of the
-    epoch under way only repetitions are known.
+    Only finished epochs can have lost samples.
 
     >>> task = {"kind": "task", "num_train": 8}
     >>> learned = {"kind": "committed", "data_epoch": 0, "leases": {"a": [[0, 4]], "b": [[3, 7]]}}
@@ -99,7 +98,7 @@ def recount(events: Iterable[Mapping[str, Any]]) -> dict[str, int]:
 
 
 def committed_samples(event: Mapping[str, Any]) -> int:
-    """How many samples a committed event is about.
+    """Return the number of samples in a `committed` event.
 
     >>> committed_samples({"leases": {"a": [[0, 4]], "b": [[4, 6], [8, 9]]}})
     7
@@ -108,7 +107,7 @@ def committed_samples(event: Mapping[str, Any]) -> int:
 
 
 def absent_s(spans: Iterable[tuple[float, float]], begin_s: float, end_s: float) -> float:
-    """Member-seconds between two moments in which members were away; spans are (left, back).
+    """Sum the seconds within an interval in which agents were absent. Spans are (left, back).
 
     >>> absent_s([(0.0, 4.0), (3.0, 9.0)], 2.0, 8.0)
     7.0
@@ -119,9 +118,7 @@ def absent_s(spans: Iterable[tuple[float, float]], begin_s: float, end_s: float)
 def goodput(
     samples: int, seconds: float, free_per_s: float, absent_member_s: float, num_members: int
 ) -> dict[str, float]:
-    """Samples a second over those without faults: as they are, and net of members that were away.
-
-    Members that are away cannot learn; the net figure says what the others made of their time.
+    """Compute the throughput relative to a run without faults, also net of absent agents.
 
     >>> goodput(800, 10.0, 100.0, absent_member_s=6.0, num_members=3)
     {'gross': 0.8, 'capacity': 0.8, 'net': 1.0}
@@ -132,9 +129,9 @@ def goodput(
 
 
 def thrown_away(log: Sequence[Mapping[str, Any]]) -> dict[str, int]:
-    """Steps of one process that were computed in vain: dropped when they ended, or done again.
+    """Count the steps of one process that were dropped or repeated.
 
-    `log` holds its step events in order, over restarts: {"step": n, "committed": bool}.
+    `log` holds the process's step events in order, across restarts.
 
     >>> log = [(1, True), (2, True), (3, False), (3, True), (2, True), (3, True)]
     >>> thrown_away([{"step": step, "committed": good} for step, good in log])

@@ -1,4 +1,4 @@
-"""Runs of ours that faults are put into: started as a user would, watched by their events."""
+"""Starts runs through the command line, and follows their events while faults are injected."""
 
 from __future__ import annotations
 
@@ -24,16 +24,15 @@ from coterie.runs.event_log import follow
 
 COMMAND = (sys.executable, "-m", "coterie.cli")
 NUM_AGENTS = 3
-START_S = 120.0  # for imports and measuring before the first decision
-BACK_S = 90.0  # for whoever was hit to be back at work; beyond, the fault was not survived
+START_S = 120.0  # limit for imports and the initial measurements
+BACK_S = 90.0  # a recovery that takes longer counts as failed
 POLL_S = 0.02
-NANOSLEEP, FUTEX, EPOLL = "230", "202", ("232", "281", "7", "271")  # of x86-64
+NANOSLEEP, FUTEX, EPOLL = "230", "202", ("232", "281", "7", "271")  # system call numbers on x86-64
 
 Event = Mapping[str, Any]
 
 
 def job(name: str, seed: int, **changes: Any) -> dict[str, Any]:
-    """The job of the fault benchmark, with some keys changed."""
     task = {
         "model": "benchmarks.faults.fault_task:network",
         "train": "benchmarks.faults.fault_task:train_set",
@@ -56,7 +55,7 @@ def job(name: str, seed: int, **changes: Any) -> dict[str, Any]:
 
 @dataclass
 class Running:
-    """A run under way: its command, its folder, and its events as they come."""
+    """A run in progress, with its process, its folder and its events so far."""
 
     command: subprocess.Popen[str]
     folder: Path
@@ -64,19 +63,17 @@ class Running:
     followed: threading.Thread | None = None
 
     def follow(self) -> None:
-        """Take in events until the command ends."""
         path = self.folder / "events.jsonl"
         for event in follow(path, until=lambda: self.command.poll() is not None):
             self.events.append(event)
 
     def of(self, *kinds: str) -> list[Event]:
-        """The events of some kinds so far."""
         return [event for event in list(self.events) if event["kind"] in kinds]
 
     def find(
         self, wanted: Callable[[Event], bool], timeout_s: float, since_s: float = 0.0
     ) -> Event | None:
-        """The first event after a moment that is wanted, once there is one; None if none comes."""
+        """Wait for the first matching event after `since_s`, and return None on a timeout."""
         until_s, at = time.monotonic() + timeout_s, 0
         while True:
             is_last = time.monotonic() > until_s or not self.alive
@@ -90,11 +87,9 @@ class Running:
             time.sleep(POLL_S)
 
     def await_round(self, number: int, timeout_s: float = START_S) -> bool:
-        """Wait until a round is committed; whether it ever was."""
         return self.find(lambda e: e.get("last_round", 0) >= number, timeout_s) is not None
 
     def state(self, member: str, state: str, since_s: float, timeout_s: float) -> Event | None:
-        """The first event after a moment that tells that a member is in a state."""
         return self.find(
             lambda e: e["kind"] == "agent" and (e["member"], e["state"]) == (member, state),
             timeout_s,
@@ -102,31 +97,28 @@ class Running:
         )
 
     def commit_of(self, member: str, since_s: float, timeout_s: float) -> Event | None:
-        """The first word after a moment of a round that a member committed."""
+        """Wait for an agent's first work report after `since_s`."""
         return self.find(
             lambda e: e["kind"] == "work" and e["member"] == member, timeout_s, since_s
         )
 
     @property
     def alive(self) -> bool:
-        """Whether the run's command still runs, or has words that were not taken in yet."""
+        """Whether more events can still arrive."""
         return self.followed is None or self.followed.is_alive()
 
     def pid(self, member: str) -> int:
-        """The newest process of an agent."""
         return [e["pid"] for e in self.of("agent") if e["member"] == member and "pid" in e][-1]
 
     def coordinator(self) -> int:
-        """The process that coordinates."""
         told = [e["pid"] for e in self.of("coordinator")]
         return told[-1] if told else psutil.Process(self.pid("agent-0")).ppid()
 
     def work_times(self, member: str) -> list[float]:
-        """When a member told of rounds it committed, a quarter of a second apart as a rule."""
         return [e["time_s"] for e in self.of("work") if e["member"] == member]
 
     def finish(self, timeout_s: float) -> int | None:
-        """The exit code of the command once it has ended by itself; None where it does not."""
+        """Wait for the command to exit, and return its exit code or None."""
         with suppress(subprocess.TimeoutExpired):
             self.command.wait(timeout_s)
         if self.followed is not None:
@@ -134,14 +126,14 @@ class Running:
         return self.command.poll()
 
     def words(self) -> str:
-        """The last words of all its processes."""
+        """Return the end of each process's log."""
         logs = [*self.folder.glob("*.log"), *self.folder.parent.glob("*.log")]
         return "\n".join(f"{p.name}: {p.read_text(errors='replace')[-600:]}" for p in sorted(logs))
 
 
 @contextmanager
 def running(job: Mapping[str, Any], folder: Path) -> Iterator[Running]:
-    """A run of a job, ended with the block, and no process of it left whatever happens."""
+    """Run a job during the block, and leave none of its processes behind."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "job.yaml"
     path.write_text(yaml.safe_dump(dict(job)))
@@ -165,7 +157,7 @@ def running(job: Mapping[str, Any], folder: Path) -> Iterator[Running]:
 
 
 def end_all(mark: str) -> None:
-    """Kill every process whose command line mentions a folder of ours, and wait for its end."""
+    """Kill every process whose command line contains `mark`, which is a temporary folder."""
     left = []
     for process in psutil.process_iter():
         with suppress(psutil.NoSuchProcess, psutil.AccessDenied):
@@ -176,11 +168,7 @@ def end_all(mark: str) -> None:
 
 
 def doing(pid: int) -> str:
-    """What the first thread of a process is at: computing, reading (its disk) or waiting.
-
-    Known to the kernel by the call that it stands in. Whoever waits in mid-run waits for others:
-    it is in a meeting.
-    """
+    """Classify a process as computing, reading or waiting, by its current system call."""
     try:
         call = Path(f"/proc/{pid}/syscall").read_text().split()[0]
     except (OSError, IndexError):
@@ -192,12 +180,12 @@ def doing(pid: int) -> str:
     )
 
 
-# -- on a bed ------------------------------------------------------------------------------------
+# -- emulated hosts ------------------------------------------------------------------------------
 
 
 @dataclass
 class Keeper:
-    """Starts an agent on every host of a bed, and again when it dies, as a machine's own would."""
+    """Starts an agent on every host and restarts it when it dies, like a service manager."""
 
     bed: Bed
     folder: Path
@@ -206,14 +194,12 @@ class Keeper:
     closed: bool = False
 
     def start(self, host: str) -> None:
-        """Start the agent of a host."""
         argv = [*COMMAND, "join", self.endpoint, "--key", str(self.folder / "join.key")]
         argv += ["--root", str(ROOT), "--name", host, "--threads", "1"]
         with (self.folder.parent / f"{host}.log").open("a") as words:
             self.programs[host] = self.bed.run(host, argv, stdout=words, stderr=words)
 
     def keep(self) -> None:
-        """Until closed, see to it that every host has an agent."""
         while not self.closed:
             for host, program in list(self.programs.items()):
                 if program.poll() not in (None, 0):
@@ -223,13 +209,13 @@ class Keeper:
 
 @contextmanager
 def running_on(bed: Bed, job: Mapping[str, Any], folder: Path) -> Iterator[Running]:
-    """A run that is coordinated on the bridge, with an agent on every host; see `running`."""
+    """Run a job during the block, with one agent on every emulated host."""
     remote = {"local": 0, "remote": len(bed.hosts), "join_timeout_s": START_S}
     job = {**job, "agents": remote, "listen": f"{bed.address}:0"}
     with running(job, folder) as run:
         told = run.find(lambda e: e["kind"] == "run", START_S)
         if told is None:
-            raise RuntimeError(f"the run did not begin:\n{run.words()}")
+            raise RuntimeError(f"The run did not start:\n{run.words()}")
         keeper = Keeper(bed, run.folder, str(told["endpoint"]))
         for host in bed.hosts:
             keeper.start(host)

@@ -1,4 +1,4 @@
-"""Faults put into runs of ours on hosts with links of their own: cuts, stops, a mix, and none."""
+"""Injects cut links, stopped agents and kills into runs on emulated hosts."""
 
 from __future__ import annotations
 
@@ -19,33 +19,31 @@ from benchmarks.testbed import Bed, Host, testbed
 from coterie.runs.audit import audit
 
 NUM_HOSTS, HOST_CORES = 3, 0.55
-MBIT = 1000.0  # at 100, meetings are so long that three learn no faster than two
-FAR = 1_000_000  # steps: such a run is ended by us
-CALM_S = 8.0  # of training between two faults
-SHORT_S = 5.0  # of a stop or a cut among other faults
-FREE_S = 60.0  # without faults, first
+MBIT = 1000.0  # at 100 Mbit/s, three agents are no faster than two
+FAR = 1_000_000  # a step limit that is never reached
+CALM_S = 8.0  # training time between two faults
+SHORT_S = 5.0  # duration of a stop or cut in the goodput part
+FREE_S = 60.0  # duration of the baseline without faults
 SLOW_MBIT = 10.0
-SLOW_MS_PER_SAMPLE = 300.0  # reading takes so long that meetings of seconds pay
+SLOW_MS_PER_SAMPLE = 300.0  # slow enough that the planner still uses all agents
 FOR_EVER_S = 1e6
 
 Found = Iterator[dict[str, Any]]
 
 
 def hosts(mbit: float = MBIT) -> list[Host]:
-    """Hosts alike."""
     return [Host(f"h{number}", HOST_CORES, mbit) for number in range(NUM_HOSTS)]
 
 
 def unit(part: str, run: Running) -> dict[str, Any]:
-    """What is told of a run that did not begin."""
-    return {"part": part, "failed": "the run did not begin", "words": run.words()}
+    """Return the record of a run that failed to start."""
+    return {"part": part, "failed": "The run did not start", "words": run.words()}
 
 
 # -- silences ------------------------------------------------------------------------------------
 
 
 def silences(folder: Path, kinds: Sequence[str], num: int, cut_s: float, stop_s: float) -> Found:
-    """Links that are cut for a while, and agents that are stopped, each host in its turn."""
     with testbed(hosts()) as bed:
         wanted = job("silence", 0, until={"steps": FAR})
         with running_on(bed, wanted, folder / "silence") as run:
@@ -65,7 +63,7 @@ def silences(folder: Path, kinds: Sequence[str], num: int, cut_s: float, stop_s:
 
 
 def silence(bed: Bed, run: Running, kind: str, host: str, seconds: float) -> dict[str, Any]:
-    """One host silent for a while, and what came of it."""
+    """Silence one host for a while, and measure detection and recovery."""
     pid, is_member = run.pid(host), host in run.of("term")[-1]["members"]
     fault_s = time.time()
     hush(bed, kind, host, pid)
@@ -93,7 +91,7 @@ def silence(bed: Bed, run: Running, kind: str, host: str, seconds: float) -> dic
 
 
 def hush(bed: Bed, kind: str, host: str, pid: int) -> None:
-    """Silence a host: its link is taken down, or its agent stopped."""
+    """Silence a host by cutting its link or by stopping its agent."""
     if kind == "cut":
         bed.cut(host)
     else:
@@ -101,7 +99,6 @@ def hush(bed: Bed, kind: str, host: str, pid: int) -> None:
 
 
 def unhush(bed: Bed, kind: str, host: str, pid: int) -> None:
-    """Let it be heard again."""
     if kind == "cut":
         bed.mend(host)
     else:
@@ -109,7 +106,7 @@ def unhush(bed: Bed, kind: str, host: str, pid: int) -> None:
 
 
 def books(run: Running) -> dict[str, Any]:
-    """What a run's log says of all its samples."""
+    """Audit the samples and count the state changes in a run's log."""
     sums = audit(run.events)
     return {
         "lost": sums.num_lost,
@@ -127,7 +124,7 @@ def books(run: Running) -> dict[str, Any]:
 
 
 def goodput(folder: Path, minutes: float, every_s: float, seed: int) -> Found:
-    """Faults of all kinds for minutes: what is learned of what would be without them."""
+    """Inject random faults for some minutes, and measure the loss of throughput."""
     rng = random.Random(seed)
     free_s = min(FREE_S, 30.0 * minutes)
     with testbed(hosts()) as bed:
@@ -151,7 +148,7 @@ def goodput(folder: Path, minutes: float, every_s: float, seed: int) -> Found:
             end_s = time.time()
             time.sleep(CALM_S)
             again_s = time.time()
-            time.sleep(free_s)  # a machine is not always the same: once more without faults
+            time.sleep(free_s)  # measure the baseline again, since the machine's speed drifts
             away = spans(run, faults, end_s)
             before, after = (
                 per_s(run, *span) for span in ((begin_s, faults_s), (again_s, time.time()))
@@ -170,7 +167,6 @@ def goodput(folder: Path, minutes: float, every_s: float, seed: int) -> Found:
 
 
 def strike(bed: Bed, run: Running, rng: random.Random) -> dict[str, Any]:
-    """One fault of a random kind on a random host."""
     kind, host = rng.choice(("kill", "stop", "cut")), rng.choice(list(bed.hosts))
     pid, fault_s = run.pid(host), time.time()
     progress(f"goodput: {kind} of {host}")
@@ -189,9 +185,9 @@ def strike(bed: Bed, run: Running, rng: random.Random) -> dict[str, Any]:
 def spans(
     run: Running, faults: Sequence[dict[str, Any]], end_s: float
 ) -> list[tuple[str, float, float]]:
-    """Who was away from when to when: from a fault until it is back at work, and by suspicion.
+    """List the intervals in which each agent was absent, as (host, left, back).
 
-    A fault after which nobody was missed ends when a word of the host comes again.
+    If a fault was never noticed, its interval ends with the host's next report.
     """
     away: dict[str, list[tuple[float, float]]] = {host: [] for host in run_hosts(run)}
     told = run.of("agent", "work")
@@ -209,12 +205,10 @@ def spans(
 
 
 def run_hosts(run: Running) -> set[str]:
-    """All agents that ever were in a run."""
     return {event["member"] for event in run.of("agent")}
 
 
 def per_s(run: Running, begin_s: float, end_s: float) -> float:
-    """Samples a second that were committed between two moments."""
     here = [e for e in run.of("committed") if begin_s < e["time_s"] <= end_s]
     return sum(map(committed_samples, here)) / (end_s - begin_s)
 
@@ -223,7 +217,7 @@ def per_s(run: Running, begin_s: float, end_s: float) -> float:
 
 
 def heartbeats(folder: Path, seconds: float) -> Found:
-    """Whether anybody is taken for dead while all-reduces of 4 MB fill links of 10 Mbit/s."""
+    """Check for false alarms while 4 MB all-reduces saturate links of 10 Mbit/s."""
     with testbed(hosts(SLOW_MBIT)) as bed:
         wanted = job("heartbeats", 0, until={"steps": FAR})
         wanted["task"] |= {

@@ -1,4 +1,4 @@
-"""Peers into which kills are put: processes started, one killed and started again, all watched."""
+"""Kills and restarts the processes of torchft and torchrun, and measures their recovery."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ from benchmarks.faults.fault_runs import doing, end_all
 PEERS = "benchmarks.faults.peers"
 NUM_PROCESSES = 3
 START_S = 180.0
-LIMIT_S = 120.0  # for all to be back at work after a kill; beyond, it is given up
-STEADY_STEPS = 30  # before the first kill, and between two
-CALM_S = 3.0  # a kill falls within so long after that
+LIMIT_S = 120.0  # a recovery that takes longer counts as failed
+STEADY_STEPS = 30  # steps before each kill
+CALM_S = 3.0  # the kill comes at a random time within this interval
 POLL_S = 0.05
-# Else workers that torchrun starts again find the addresses of those before them in its store.
+# Without this, restarted workers find stale addresses in torchrun's store.
 FRESH_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 
 Line = Mapping[str, Any]
@@ -33,7 +33,7 @@ Line = Mapping[str, Any]
 
 @dataclass
 class Peer:
-    """One peer's processes in a folder."""
+    """The processes of one baseline, with their logs in a folder."""
 
     kind: str  # torchft_manager, torchft_ddp or torchrun_ddp
     python: str
@@ -45,11 +45,10 @@ class Peer:
 
     @property
     def restarts_itself(self) -> bool:
-        """Whether one program starts and restarts all."""
+        """Whether a launcher restarts the ranks, as torchrun does."""
         return self.kind == "torchrun_ddp"
 
     def start(self) -> None:
-        """Start all of it."""
         if self.restarts_itself:
             argv = ["-m", "torch.distributed.run", "--standalone", "--nnodes", "1"]
             argv += ["--nproc-per-node", str(NUM_PROCESSES), "--max-restarts", "100"]
@@ -64,7 +63,6 @@ class Peer:
             self.start_rank(rank)
 
     def start_rank(self, rank: int) -> None:
-        """Start one process, or start it again."""
         words = ["-m", f"{PEERS}.{self.kind}", str(self.folder), "--rank", str(rank)]
         words += ["--lighthouse", self.lighthouse, "--seed", str(self.seed)]
         self.programs[rank] = self._begin(f"rank{rank}", words)
@@ -78,10 +76,9 @@ class Peer:
                 text=True, start_new_session=True,
             )  # fmt: skip
 
-    # -- what it tells ----------------------------------------------------------------------------
+    # -- logs --------------------------------------------------------------------------------------
 
     def lines(self, rank: int) -> list[Line]:
-        """All that a process has logged, over its restarts."""
         path = self.folder / f"rank{rank}.jsonl"
         if not path.exists():
             return []
@@ -89,28 +86,25 @@ class Peer:
         return [json.loads(line) for line in whole.splitlines()]
 
     def steps(self, rank: int) -> list[Line]:
-        """The steps that a process has ended."""
         return [line for line in self.lines(rank) if line["kind"] == "step"]
 
     def commits(self, rank: int) -> list[float]:
-        """When a process ended steps that counted."""
         return [line["time_s"] for line in self.steps(rank) if line["committed"]]
 
     def births(self, rank: int) -> list[float]:
-        """When the processes of a rank began, imports done."""
+        """Return the times at which a rank's processes had finished their imports."""
         return [line["time_s"] for line in self.lines(rank) if line["kind"] == "begin"]
 
     def pid(self, rank: int) -> int:
-        """The newest process of a rank."""
         return [line["pid"] for line in self.lines(rank) if line["kind"] == "begin"][-1]
 
     def ended(self, but: int | None = None) -> list[int]:
-        """Ranks whose process has ended, one left out; -1 for what starts all."""
+        """Return the exited ranks except `but`, with -1 for a launcher or lighthouse."""
         gone = [rank for rank, p in self.programs.items() if rank != but and p.poll() is not None]
         return gone + [-1 for program in self.others if program.poll() is not None]
 
     def words(self) -> str:
-        """The last lines that its processes said."""
+        """Return the last lines of each process's log."""
         found = []
         for path in sorted(self.folder.glob("*.log")):
             said = [line for line in path.read_text(errors="replace").splitlines() if line.strip()]
@@ -118,7 +112,7 @@ class Peer:
         return "\n".join(found)
 
     def wait(self, done: Callable[[], bool], limit_s: float, but: int | None = None) -> str:
-        """Wait until something is so; empty, or why it never came."""
+        """Wait for a condition. Return "" on success, and the reason otherwise."""
         until_s = time.monotonic() + limit_s
         while not done():
             if gone := self.ended(but):
@@ -131,7 +125,6 @@ class Peer:
 
 @contextmanager
 def standing(peer: Peer) -> Iterator[Peer]:
-    """A peer that runs while the block does, and no process of it afterwards."""
     peer.folder.mkdir(parents=True, exist_ok=True)
     try:
         peer.start()
@@ -147,7 +140,7 @@ def standing(peer: Peer) -> Iterator[Peer]:
 def kills(
     kind: str, python: str, folder: Path, seed: int, num: int, progress: Callable[[str], None]
 ) -> Iterator[dict[str, Any]]:
-    """Put kills into a peer, one after the other; after one that it did not survive, begin anew."""
+    """Kill ranks one at a time, and restart the baseline whenever it does not survive."""
     rng, done, lives = random.Random(seed), 0, 0
     while done < num and lives < 2 * num + 2:
         lives += 1
@@ -167,7 +160,6 @@ def kills(
 
 
 def all_steady(peer: Peer, since_s: float) -> bool:
-    """Whether every process has ended some steps since a moment."""
     return all(
         sum(time_s > since_s for time_s in peer.commits(rank)) >= STEADY_STEPS
         for rank in range(NUM_PROCESSES)
@@ -175,7 +167,6 @@ def all_steady(peer: Peer, since_s: float) -> bool:
 
 
 def kill_one(peer: Peer, rng: random.Random) -> dict[str, Any]:
-    """One kill -9 at a random moment, and what came of it."""
     victim = rng.randrange(NUM_PROCESSES)
     survivors = [rank for rank in range(NUM_PROCESSES) if rank != victim]
     time.sleep(rng.uniform(0.0, CALM_S))
@@ -216,19 +207,18 @@ def kill_one(peer: Peer, rng: random.Random) -> dict[str, Any]:
 
 
 def in_vain(steps: list[Line], since: int) -> dict[str, int]:
-    """What was thrown away since so many steps."""
+    """Count the steps that were dropped or repeated after the first `since` steps."""
     before, now = thrown_away(steps[:since]), thrown_away(steps)
     return {key: now[key] - before[key] for key in now}
 
 
 def never_learned(peer: Peer, rank: int, since: int) -> int:
-    """Shares of steps that counted without the process whose share it was."""
+    """Count the batch shares that were missing from committed steps."""
     steps = peer.steps(rank)[since:]
     return sum(NUM_PROCESSES - line["members"] for line in steps if line["committed"])
 
 
 def told(outcome: Mapping[str, Any]) -> str:
-    """An outcome in a few words."""
     if not outcome["survived"]:
         return f"not survived: {outcome['why']}"
     pauses = ", ".join(f"{pause:.2f}" for pause in outcome["pauses_s"])

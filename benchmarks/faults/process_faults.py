@@ -1,4 +1,4 @@
-"""Faults put into runs of ours whose agents are processes of this machine."""
+"""Kills the agents and the coordinator of runs on this machine, and measures their recovery."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ from benchmarks.faults.fault_runs import BACK_S, NUM_AGENTS, START_S, Running, d
 from coterie.runs.audit import audit
 
 NAMES = tuple(f"agent-{number}" for number in range(NUM_AGENTS))
-STARTS = 3  # so often is an agent started again
-FAR = 1_000_000  # steps: such a run is ended by us
-STEADY_ROUNDS = 20  # between two faults, where their moments are ours to choose
-READ = "0"  # of x86-64
+STARTS = 3  # an agent's limit of restarts
+FAR = 1_000_000  # a step limit that is never reached
+STEADY_ROUNDS = 20  # rounds between two faults
+READ = "0"  # the number of the system call on x86-64
 WARM_S = 120.0
 
 Found = Iterator[dict[str, Any]]
 
 
 def kills(folder: Path, seed: int, num: int, steps: int) -> Found:
-    """One run with so many kills spread over its steps, and what it came to."""
+    """Run a job with `num` kills spread over its steps."""
     arm = "kills" if num else "free"
     agents = {"local": NUM_AGENTS, "spares": 1}
     wanted = job(arm, seed, until={"steps": steps}, agents=agents)
@@ -39,7 +39,7 @@ def kills(folder: Path, seed: int, num: int, steps: int) -> Found:
     with running(wanted, folder / f"{arm}-{seed}") as run:
         began = run.find(lambda e: e["kind"] == "decision", START_S)
         if began is None:
-            progress(f"the run did not begin:\n{run.words()}")
+            progress(f"The run did not start:\n{run.words()}")
             yield {"part": "run", "arm": arm, "seed": seed, "code": None, "words": run.words()}
             return
         for number in range(num):
@@ -59,30 +59,27 @@ def kills(folder: Path, seed: int, num: int, steps: int) -> Found:
 
 
 def choose(run: Running, killed: Counter[str], rng: random.Random) -> str:
-    """Whom to kill: of those at work, one that may still be started again."""
+    """Choose an active agent that has restarts left."""
     here = [name for name in members(run) if killed[name] < STARTS]
     return rng.choice(here or [name for name in NAMES if killed[name] < STARTS])
 
 
 def members(run: Running) -> list[str]:
-    """Who forms the group."""
     return list(run.of("term")[-1]["members"])
 
 
 def await_whole(run: Running) -> bool:
-    """Wait until all agents are at work, or at hand where the plan leaves one out."""
+    """Wait until every agent is training, or is idle by plan."""
     return run.find(lambda e: is_whole(run), BACK_S) is not None
 
 
 def is_whole(run: Running) -> bool:
-    """Whether nobody is away."""
     states = {e["member"]: e["state"] for e in run.of("agent") if e["member"] in NAMES}
     away = ("lost", "suspected", "returned", "joined")
     return all(state not in away or name in members(run) for name, state in states.items())
 
 
 def kill(run: Running, victim: str) -> dict[str, Any]:
-    """One kill -9 now, and what came of it."""
     survivors = [name for name in members(run) if name != victim]
     was = {name: doing(run.pid(name)) for name in (victim, *survivors)}
     is_member, warm = victim in members(run), has_warm_spare(run)
@@ -91,7 +88,8 @@ def kill(run: Running, victim: str) -> dict[str, Any]:
     rejoined = run.state(victim, "rejoined", fault_s, BACK_S)
     first = rejoined and run.commit_of(victim, rejoined["time_s"], BACK_S)
     lost = run.state(victim, "lost", fault_s, 0.0)
-    later_s = (lost["time_s"] if lost else fault_s) + 0.3  # what was committed before may be told
+    # Skip reports of rounds from before the kill.
+    later_s = (lost["time_s"] if lost else fault_s) + 0.3
     went_on = [run.commit_of(name, later_s, BACK_S) is not None for name in survivors]
     survived = all(went_on) and bool(went_on)
     return {
@@ -101,7 +99,7 @@ def kill(run: Running, victim: str) -> dict[str, Any]:
         "was_member": is_member,
         "warm_spare": warm,
         "survived": survived,
-        "was_over": run.command.poll() is not None,  # before the dead one's place was filled
+        "was_over": run.command.poll() is not None,  # the run ended before the replacement trained
         "words": "" if survived else run.words(),
         "noticed_s": lost["time_s"] - fault_s if lost else None,
         "rejoined_s": rejoined["time_s"] - fault_s if rejoined else None,
@@ -113,10 +111,11 @@ def kill(run: Running, victim: str) -> dict[str, Any]:
 def stand_stills(
     run: Running, survivors: list[str], fault_s: float, rejoined_s: float | None
 ) -> dict[str, Any]:
-    """How long survivors stood still at a death, and when the dead one's place was filled.
+    """Measure how long the survivors paused at the kill and when the replacement joined.
 
-    Members measure the first themselves, and tell it as an event; `gaps_s` are from the times at
-    which their words came, which lie a quarter of a second apart, and so are an upper bound.
+    `pauses_s` is what the agents measured themselves. `gaps_s` is a cross-check from the arrival
+    times
+    of their reports, which are about a quarter of a second apart.
     """
     end_s = rejoined_s or fault_s + BACK_S
     paused: dict[str, float] = {}
@@ -142,7 +141,7 @@ def stand_stills(
 
 
 def has_warm_spare(run: Running) -> bool:
-    """Whether a spare has built the task and waits for the line that names it."""
+    """Return whether a spare has built the task and is blocked on reading its name."""
     for process in psutil.process_iter():
         with suppress(psutil.NoSuchProcess, OSError):
             words = process.cmdline()
@@ -154,7 +153,7 @@ def has_warm_spare(run: Running) -> bool:
 
 
 def ending(run: Running, steps: int) -> dict[str, Any]:
-    """What a run came to that ends by itself."""
+    """Wait for a run to finish, and audit it."""
     code = run.finish(timeout_s=max(120.0, steps * 0.5))
     events = list(run.events)
     books = audit(events)
@@ -178,7 +177,6 @@ def ending(run: Running, steps: int) -> dict[str, Any]:
 
 
 def told(outcome: dict[str, Any]) -> str:
-    """An outcome in a few words."""
     if not outcome["survived"]:
         return f"not survived: {outcome}"
     pauses = ", ".join(f"{pause:.2f}" for pause in outcome["pauses_s"])
@@ -192,7 +190,7 @@ def told(outcome: dict[str, Any]) -> str:
 
 
 def spare(folder: Path, seed: int, num: int, spares: int) -> Found:
-    """Kills with a spare that is warm each time, or without any."""
+    """Kill agents with a warm spare ready each time, or without any spare."""
     agents = {"local": NUM_AGENTS, "spares": spares}
     wanted = job("spare", seed, until={"steps": FAR}, agents=agents)
     rng, killed = random.Random(seed), Counter[str]()
@@ -215,13 +213,11 @@ def spare(folder: Path, seed: int, num: int, spares: int) -> Found:
 
 
 def await_more(run: Running) -> bool:
-    """Wait for some more rounds; whether they came."""
     done = run.of("committed")
     return run.await_round((done[-1]["last_round"] if done else 0) + STEADY_ROUNDS)
 
 
 def await_warm(run: Running) -> bool:
-    """Wait until a spare is warm; whether one is."""
     until_s = time.monotonic() + WARM_S
     while time.monotonic() < until_s and run.command.poll() is None:
         if has_warm_spare(run):
@@ -234,7 +230,7 @@ def await_warm(run: Running) -> bool:
 
 
 def coordinator(folder: Path, seed: int, num: int) -> Found:
-    """Kill -9 of the coordinating process in mid-run, so many times in one run."""
+    """Kill the coordinator `num` times during one run."""
     agents = {"local": NUM_AGENTS, "spares": 0}
     wanted = job("coordinator", seed, until={"steps": FAR}, agents=agents)
     rng = random.Random(seed)
@@ -263,7 +259,6 @@ def coordinator(folder: Path, seed: int, num: int) -> Found:
 
 
 def kill_coordinator(run: Running) -> dict[str, Any]:
-    """One kill -9 of the coordinator, and what came of it."""
     here, pids = members(run), {name: run.pid(name) for name in NAMES}
     fault_s = time.time()
     os.kill(run.coordinator(), signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""A Ray cluster on the hosts of a bed: a head, nodes that start, die whole, and are cut off."""
+"""Runs a Ray cluster on emulated hosts, whose nodes can be killed or cut off."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ from benchmarks.testbed.leftovers import NAMESPACES
 RAY = (sys.executable, "-m", "ray.scripts.scripts")
 PORT = 6379
 STORE_BYTES = 80_000_000
-NODES_S = 120.0  # for a node to come, or to be given up
+NODES_S = 120.0  # limit for a node to start or to be marked dead
 POLL_S = 0.05
 SOURCES = ROOT / "src"
-# Ray's own patience with a silent node is a minute; the shortest that it takes without noise.
+# Ray marks a silent node dead after a minute. These are the shortest settings without false alarms.
 SHORT = {
     "RAY_health_check_initial_delay_ms": "1000",
     "RAY_health_check_period_ms": "1000",
@@ -38,7 +38,7 @@ SHORT = {
 }
 
 
-# A client of the head alone: one of the cluster needs a node, and seconds.
+# This asks the head directly, because a full Ray client needs a node and starts slowly.
 WATCH = """
 import json, sys, time
 from ray._raylet import GcsClient
@@ -59,36 +59,33 @@ while True:
 
 @dataclass
 class RayBed:
-    """A cluster whose head lies on one host of a bed; nothing of it outlives the block."""
+    """A Ray cluster with its head on one emulated host."""
 
     bed: Bed
     head: str
     folder: Path
     tuning: Mapping[str, str] = field(default_factory=dict)
-    begun_s: dict[str, float] = field(default_factory=dict)  # by host: when it was started last
-    seen: list[tuple[float, frozenset[str]]] = field(default_factory=list)  # living nodes, and when
+    begun_s: dict[str, float] = field(default_factory=dict)  # the latest start of each host
+    seen: list[tuple[float, frozenset[str]]] = field(default_factory=list)  # (time, live nodes)
 
     @property
     def address(self) -> str:
-        """HOST:PORT of the head."""
         return f"{self.bed.address_of(self.head)}:{PORT}"
 
     @property
     def env(self) -> dict[str, str]:
-        """What clients and nodes of this cluster find set."""
         return {
             "HOME": str(self.folder),
             "TMPDIR": str(self.folder),
             "RAY_AUTH_MODE": "token",
             "RAY_AUTH_TOKEN_PATH": str(self.folder / "token"),
             "RAY_USAGE_STATS_ENABLED": "0",
-            "RAY_raylet_start_wait_time_s": "120",  # a machine that others compute on too
+            "RAY_raylet_start_wait_time_s": "120",  # allow for a busy machine
             "PYTHONPATH": str(SOURCES),
             **self.tuning,
         }
 
     def start(self, host: str, num_cpus: int = 1) -> psutil.Process:
-        """Start a host's part of the cluster; its command stays while it lives."""
         here = self.bed.address_of(host)
         argv = [*RAY, "start", "--block", "--disable-usage-stats", f"--num-cpus={num_cpus}"]
         argv += [f"--node-ip-address={here}", f"--object-store-memory={STORE_BYTES}"]
@@ -103,7 +100,7 @@ class RayBed:
         return psutil.Process(started.pid)
 
     def watch(self) -> None:
-        """Have the head asked which nodes live, ten times a second, from now on."""
+        """Start polling the head for live nodes, ten times per second."""
         argv = [sys.executable, "-c", WATCH, self.address]
         words = (self.folder / "watch.log").open("w")
         watch = self.bed.run(self.head, argv, self.env, stdout=subprocess.PIPE, stderr=words)
@@ -116,11 +113,10 @@ class RayBed:
             self.seen.append((time_s, frozenset(addresses)))
 
     def living(self) -> frozenset[str]:
-        """The addresses of the nodes that live, by the head's word."""
         return self.seen[-1][1] if self.seen else frozenset()
 
     def await_alive(self, host: str, alive: bool, patience_s: float = NODES_S) -> float | None:
-        """When the head first said so of a host's node, from now on; None if it never does."""
+        """Wait until the head reports a node as alive or dead, and return that time or None."""
         address, until_s = self.bed.address_of(host), time.monotonic() + patience_s
         while (address in self.living()) is not alive:
             if time.monotonic() > until_s:
@@ -129,9 +125,9 @@ class RayBed:
         return self.seen[-1][0]
 
     def build(self, hosts: Sequence[str]) -> dict[str, float]:
-        """Start all nodes, the head first and without a CPU; seconds until each was there.
+        """Start the head and then the nodes, and return the seconds until each was alive.
 
-        One after the other: two that start at once on one machine may hang. Raises TimeoutError.
+        Nodes start one at a time, because two that start together on one machine may hang.
         """
         took_s = {}
         for host in (self.head, *hosts):
@@ -141,27 +137,25 @@ class RayBed:
                 self.watch()
             came_s = self.await_alive(host, True)
             if came_s is None:
-                raise TimeoutError(f"expected a node of Ray on {host}, found none: {self.words()}")
+                raise TimeoutError(f"The Ray node on {host} did not start: {self.words()}")
             took_s[host] = came_s - began_s
         return took_s
 
     def started_s(self, host: str) -> float:
-        """How long `ray start` took on a host, as its own log has it; raises TimeoutError."""
+        """Read from a host's log how long `ray start` took."""
         log, until_s = self.folder / f"{host}.log", time.monotonic() + NODES_S
         while "Ray runtime started" not in (told := log.read_text()):
             if time.monotonic() > until_s:
-                raise TimeoutError(f"expected ray start to be done on {host}, found: {told[-500:]}")
+                raise TimeoutError(f"`ray start` did not finish on {host}: {told[-500:]}")
             time.sleep(POLL_S)
         stamp = next(line for line in told.splitlines() if "Ray runtime started" in line)
         done = datetime.strptime(stamp[:23], "%Y-%m-%d %H:%M:%S,%f")
         return done.timestamp() - self.begun_s[host]
 
     def words(self) -> str:
-        """The last words of each node."""
         return "\n".join(log.read_text()[-1000:] for log in self.folder.glob("*.log"))
 
     def processes(self, host: str) -> list[psutil.Process]:
-        """Everything that runs on a host."""
         space = os.stat(NAMESPACES / f"{self.bed.name}-{host}").st_ino
         found = []
         for process in psutil.process_iter():
@@ -171,7 +165,7 @@ class RayBed:
         return found
 
     def kill(self, host: str) -> float:
-        """Kill -9 of everything on a host, as a power cut does; when that was."""
+        """Kill every process on a host, like a power cut, and return the time."""
         killed_s = time.time()
         for process in self.processes(host):
             with suppress(psutil.NoSuchProcess):
@@ -181,8 +175,7 @@ class RayBed:
 
 @contextmanager
 def ray_bed(bed: Bed, head: str, tuning: Mapping[str, str] | None = None) -> Iterator[RayBed]:
-    """A cluster on a bed, of which no file is left; the bed itself ends its processes."""
-    folder = Path(tempfile.mkdtemp(prefix="cr-"))  # short: sockets lie below it
+    folder = Path(tempfile.mkdtemp(prefix="cr-"))  # socket paths below it must be short
     token = folder / "token"
     token.write_text(secrets.token_hex(32))
     token.chmod(0o600)

@@ -1,11 +1,10 @@
-"""What the Ray engine costs, and what happens when nodes die: ours beside Ray's own, in one run.
+"""Compare how soon Coterie and Ray notice that a node has failed. Needs root.
 
-A head and three nodes in network namespaces, with Ray's own patience and with the shortest that it
-takes, in turns. One node is killed whole, one is cut off for longer than Ray's patience and
-returns; beside it, how long Ray takes to say so. Then what an agent takes beside a node of Ray, in
-memory and in time to join. Needs root. Prints a page of results.
-
-    python -m benchmarks.faults.ray_nodes --rounds 2
+A head and three nodes run in network namespaces, with Ray's default health checks and with
+shortened
+ones. One node is killed, and another is cut off until Ray marks it dead. The benchmark also
+compares
+the memory of an agent with that of a plain loop and of a Ray node.
 """
 
 from __future__ import annotations
@@ -40,9 +39,9 @@ KILLED, CUT = "ann", "bob"
 START_S, BACK_S, CALM_S = 240.0, 120.0, 8.0
 PATIENCES = {"short": SHORT, "default": {}}
 NUM_TRIALS = 3
-BEYOND_S = 3.0  # a link stays cut after Ray has given its node up
-NEVER_S = 20.0  # for Ray to take a node back by itself, once its link returned
-# What a user's own loop on the same task takes, with no agent around it; and with no loop either.
+BEYOND_S = 3.0  # how long a link stays cut after Ray marks its node dead
+NEVER_S = 20.0  # how long to wait for Ray to take the node back by itself
+# Baselines for memory: a process that only imports torch, or also trains in a plain loop.
 LOOP = """
 import sys, time
 import torch
@@ -78,7 +77,6 @@ Record = dict[str, Any]
 
 @contextmanager
 def running_on(cluster: RayBed, folder: Path) -> Iterator[Running]:
-    """A run on the cluster, begun on its head as a user would."""
     folder.mkdir(parents=True)
     engine = {"kind": "ray", "address": cluster.address}
     words = {"until": {"steps": 1_000_000}, "strategy": "local-sgd(4)", "deterministic": True}
@@ -99,14 +97,14 @@ def running_on(cluster: RayBed, folder: Path) -> Iterator[Running]:
 
 
 def regrouped_s(run: Running, without: str, since_s: float) -> float | None:
-    """Until the others had learned a round together, in a group without one of them."""
+    """Return the seconds until the other agents committed a round without one agent."""
     term = run.find(lambda e: e["kind"] == "term" and without not in e["members"], BACK_S, since_s)
     first = term and run.find(lambda e: e["kind"] == "committed", BACK_S, term["time_s"])
     return first["time_s"] - since_s if first else None
 
 
 def killed(run: Running, cluster: RayBed) -> Record:
-    """Everything on a node killed at once; then its Ray is started again."""
+    """Kill every process on a node, and then restart Ray there."""
     name = cluster.bed.address_of(KILLED)
     time.sleep(CALM_S)
     fault_s = cluster.kill(KILLED)
@@ -129,7 +127,7 @@ def killed(run: Running, cluster: RayBed) -> Record:
 
 
 def cut_off(run: Running, cluster: RayBed) -> Record:
-    """A link cut until Ray has given its node up, then mended; then its Ray is started again."""
+    """Cut a link until Ray marks the node dead, restore it, and then restart Ray there."""
     name, pid = cluster.bed.address_of(CUT), run.pid(cluster.bed.address_of(CUT))
     time.sleep(CALM_S)
     fault_s = time.time()
@@ -158,12 +156,12 @@ def cut_off(run: Running, cluster: RayBed) -> Record:
 
 
 def pss_mb(processes: Sequence[psutil.Process]) -> float:
-    """Their share of memory, each page counted once over all who map it."""
+    """Sum the proportional set size of processes, which counts shared pages once."""
     return sum(process.memory_full_info().pss for process in processes) / 1e6
 
 
 def control_alone(bed: Bed, env: Mapping[str, str]) -> Record:
-    """A process that is an agent's control channel and nothing else: PSS, and time to be heard."""
+    """Measure the memory and connection time of a process with only a control channel."""
     keys = CoordinatorKeys.make()
     server = ControlServer(f"{bed.address}:0", keys)
     argv = [sys.executable, "-c", DIAL, server.endpoint]
@@ -185,7 +183,7 @@ def control_alone(bed: Bed, env: Mapping[str, str]) -> Record:
 
 
 def torch_alone(bed: Bed, env: Mapping[str, str], what: str) -> Record:
-    """A Python that has loaded torch, and may have learned: PSS, and how long loading took."""
+    """Measure the memory and import time of torch, optionally after a short training loop."""
     began_s, pipe = time.time(), subprocess.PIPE
     argv = [sys.executable, "-c", LOOP, what]
     loaded = bed.run(NODES[-1], argv, env, stdin=pipe, stdout=pipe)
@@ -197,7 +195,6 @@ def torch_alone(bed: Bed, env: Mapping[str, str], what: str) -> Record:
 
 
 def footprints(run: Running, cluster: RayBed, nodes_mb: float) -> Record:
-    """What agents take beside a node of Ray."""
     agents = [psutil.Process(run.pid(cluster.bed.address_of(host))) for host in NODES]
     took: dict[str, list[Record]] = {"loop": [], "load": [], "control": []}
     for _ in range(NUM_TRIALS):
@@ -220,14 +217,13 @@ def footprints(run: Running, cluster: RayBed, nodes_mb: float) -> Record:
 
 
 def helpers(cluster: RayBed, host: str) -> list[psutil.Process]:
-    """A node's raylet and what it started for itself: no workers, and not the command."""
+    """Return a node's raylet and its helper processes, without workers."""
     mine = ("/raylet/raylet ", "ray::DashboardAgent", "ray::RuntimeEnvAgent", "log_monitor.py")
     processes = [(process, " ".join(process.cmdline())) for process in cluster.processes(host)]
     return [process for process, words in processes if any(word in words for word in mine)]
 
 
 def measured(patience: str, folder: Path) -> Record:
-    """One cluster and one run on it."""
     hosts = [Host(name) for name in (HEAD, *NODES)]
     with testbed(hosts) as bed, ray_bed(bed, HEAD, PATIENCES[patience]) as cluster:
         took_s = cluster.build(NODES)
@@ -238,7 +234,7 @@ def measured(patience: str, folder: Path) -> Record:
         with running_on(cluster, folder) as run:
             began = run.find(lambda e: e["kind"] == "decision", START_S)
             if began is None:
-                raise RuntimeError(f"the run did not begin: {run.words()} {cluster.words()}")
+                raise RuntimeError(f"The run did not start: {run.words()} {cluster.words()}")
             time.sleep(CALM_S)
             size = footprints(run, cluster, nodes_mb)
             progress(f"footprints {size}")

@@ -1,13 +1,11 @@
-"""What faults cost: kills, cuts, stops, a dead coordinator; ours beside torchft and torchrun.
+"""Measure what failures cost in Coterie, torchft and torchrun.
 
-Faults fall at seeded random moments into real runs of three agents on one machine (`faults_task`);
-cuts, stops, goodput and heartbeats need hosts with links of their own (`testbed`), and so root.
-Prints a page of results; every number goes to benchmarks/results/.
+Faults are injected at seeded random times into real runs with three agents. The parts `kills` and
+`peers` are interleaved. The parts `cut`, `stop`, `goodput` and `heartbeats` need root.
 
-    python -m benchmarks.faults.recovery --peers-python /path/to/env/bin/python
-    python -m benchmarks.faults.recovery --parts kills,spare --kills 3 --seeds 1
-
-Parts: kills and peers (interleaved), coordinator, spare, cut, stop, goodput, heartbeats.
+`pauses_s` is how long the other agents stood still, and `back_s` is the time until the affected
+agent
+trained again. Goodput is relative to a run without faults, and `net` corrects it for absent agents.
 """
 
 from __future__ import annotations
@@ -24,15 +22,15 @@ from benchmarks.common.report import Results, Row, make_parser, print_table, pro
 from benchmarks.faults import network_faults, peer_faults, process_faults
 
 PARTS = ("kills", "peers", "coordinator", "spare", "cut", "stop", "goodput", "heartbeats")
-KILLS_A_RUN = 9  # an agent is started again three times at most: none of three dies more often
-COORDINATOR_KILLS_A_RUN = 3  # as often is a coordinator started again
+KILLS_A_RUN = 9  # each of the three agents is restarted at most three times
+COORDINATOR_KILLS_A_RUN = 3  # the coordinator's limit of restarts
 PEERS = ("torchft_manager", "torchft_ddp", "torchrun_ddp")
 
 Found = Iterator[dict[str, Any]]
 
 
 def split(num: int, parts: int) -> list[int]:
-    """A number in whole parts, as equal as can be.
+    """Split an integer into parts that are as equal as possible.
 
     >>> split(10, 4), split(2, 3)
     ([3, 3, 2, 2], [1, 1, 0])
@@ -41,7 +39,6 @@ def split(num: int, parts: int) -> list[int]:
 
 
 def kills_and_peers(args: argparse.Namespace, folder: Path) -> Found:
-    """Runs of ours with kills and without, and peers with kills, one after the other."""
     ours = split(args.kills, -(-args.kills // KILLS_A_RUN)) if "kills" in args.parts else []
     with_peers = "peers" in args.parts
     num_rounds = max(len(ours), args.seeds if ours else 0, 3 if with_peers else 0)
@@ -63,7 +60,6 @@ def kills_and_peers(args: argparse.Namespace, folder: Path) -> Found:
 
 
 def measured(args: argparse.Namespace, folder: Path) -> Found:
-    """Every part that was asked for, one outcome after the other."""
     parts = args.parts
     if "kills" in parts or "peers" in parts:
         yield from kills_and_peers(args, folder)
@@ -88,7 +84,6 @@ def measured(args: argparse.Namespace, folder: Path) -> Found:
 
 
 def parse_args() -> argparse.Namespace:
-    """What can be said on the command line."""
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS)
     parser.add_argument("--kills", type=int, default=50, help="agents to kill, over several runs")

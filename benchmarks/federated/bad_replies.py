@@ -1,4 +1,4 @@
-"""Sixteen bad replies of a guest, each made of an honest one, as the bytes that it would send."""
+"""Sixteen ways to corrupt a guest's update on the wire."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ BAD_REPLIES = (
 
 
 def spoil(kind: str, honest: bytes, layout: Layout) -> bytes:
-    """A bad reply in place of an update; other messages stay as they are."""
+    """Corrupt an encoded update. Other messages are returned unchanged."""
     line, _, payload = honest.partition(b"\n")
     header, values = json.loads(line), np.frombuffer(payload, "<f4")
     if header["kind"] != "update":

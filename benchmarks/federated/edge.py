@@ -1,6 +1,6 @@
-"""What learning alone brings: guests that wait out a cut, beside edge agents and no cut at all.
+"""Compare guests that keep training during a disconnection with guests that wait.
 
-Five guests learn digits with the rounds and checks of real runs, in simulated time.
+Five guests train on digits in simulated time, with the rounds and checks of a real federation.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def make_owner(dirichlet: float | None, seed: int) -> OwnerAgent:
 
 
 def accuracies(owner: OwnerAgent, num_cut: int, learns_alone: bool) -> list[float]:
-    """On the owner's test set: at an edge as the cut ends; the shared model 1 and 5 rounds on."""
+    """Return the test accuracy at the edge when the link returns, and 1 and 5 rounds later."""
     state, trainer = owner.aggregation.first_state(owner.first_values_N), owner.trainer
     rounds = make_rounds(owner.job, owner.aggregation, state, lambda kind, **fields: None)
     link = SimulatedLink(owner, simulated_data(owner, None))

@@ -1,9 +1,6 @@
-"""The federation of bench_federated beside Flower: bad replies, and the time of 50 rounds.
+"""Compare Coterie with Flower, in robustness to bad updates and in the time of 50 rounds.
 
-make bench-flower, or where Flower is installed:
-python -m benchmarks.federated.flower [replies] [speed]
-
-Flower simulates on Ray, which opens ports without authentication: use a closed network.
+Flower simulates on Ray, which opens ports without authentication. Use a closed network.
 """
 
 from __future__ import annotations
@@ -40,7 +37,7 @@ NUM_TURNS = 3
 
 
 def trained(data=None) -> dict[str, np.ndarray]:
-    """The first model, after a pass over a guest's data."""
+    """Return the initial model's weights after one epoch on a guest's data."""
     torch.manual_seed(0)
     model = ours.network()
     optimizer = ours.SGD(model.parameters())
@@ -52,7 +49,7 @@ def trained(data=None) -> dict[str, np.ndarray]:
 
 
 def spoil(kind: str, arrays: dict, metrics: dict) -> tuple[dict, dict]:
-    """The bad replies in Flower's form: whole models by name."""
+    """Corrupt an update in Flower's format, which holds whole weights by name."""
     sent, (first, *_, last) = trained(), arrays
     fills = {"NaN": np.nan, "infinity": np.inf, "1e30": 1e30}
     arrays = {
@@ -72,7 +69,7 @@ def spoil(kind: str, arrays: dict, metrics: dict) -> tuple[dict, dict]:
 
 
 def aggregate(strategy, answers: list[tuple[dict, dict]]) -> np.ndarray:
-    """How a strategy of Flower moves the model."""
+    """Return the change that one of Flower's strategies makes to the model."""
     from flwr.app import Array, ArrayRecord, Message, Metadata, MetricRecord, RecordDict
 
     messages = []
@@ -86,7 +83,7 @@ def aggregate(strategy, answers: list[tuple[dict, dict]]) -> np.ndarray:
 
 
 def replies(folder: Path) -> None:
-    """One bad reply of ten. Flower survives if it is off by less than the longest honest update."""
+    """Corrupt one update of ten. Flower passes if its error is below the largest honest norm."""
     from flwr.serverapp import strategy
 
     logging.getLogger("flwr").setLevel(logging.CRITICAL)
@@ -114,7 +111,7 @@ def replies(folder: Path) -> None:
 
 
 def timed(folder: Path, *words: object) -> tuple[float, str]:
-    """The seconds and the output of a new interpreter."""
+    """Run a new interpreter, and return its seconds and output."""
     # Without this file Ray asks the clouds' metadata services, even with its statistics off.
     (folder / "ray_bootstrap_config.yaml").write_text("{}")
     environment = os.environ | OFFLINE | {"HOME": str(folder), "OMP_NUM_THREADS": "1"}
@@ -126,7 +123,7 @@ def timed(folder: Path, *words: object) -> tuple[float, str]:
 
 
 def speed(folder: Path) -> None:
-    """50 rounds of 10 simulated guests: the whole command, and rounds 2 to 50 alone."""
+    """Time 50 rounds of 10 simulated guests, as a whole command and from round 2 on."""
     sets, data = {**dict(enumerate(ours.parts())), "test": ours.TASK.test}, folder / "data"
     save_file(
         {f"{'xy'[i]}{k}": d.tensors[i].clone() for k, d in sets.items() for i in (0, 1)}, data

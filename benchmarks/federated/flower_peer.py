@@ -1,4 +1,4 @@
-"""50 rounds of FedAvg in Flower's simulation, on the tensors in a file; bench_flower starts it."""
+"""Runs 50 rounds of FedAvg in Flower's simulation, on the tensors in the given file."""
 
 import json
 import sys

@@ -1,8 +1,7 @@
-"""What privacy costs, and whether its ledger survives.
+"""Measure what privacy costs, and check that its ledger survives kills.
 
-    python -m benchmarks.federated.privacy [kills] [secure] [accuracy] [--write]
-
-`--write` stores the accuracies that `coterie plan --epsilon` shows.
+The parts are `kills`, `secure` and `accuracy`. `--write` stores the accuracies that
+`coterie plan --epsilon` shows.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ LR = 1.0
 
 
 def count_kills(num_kills: int, folder: Path) -> Counter:
-    """Kill a private run at random moments; compare its ledger with the noise that it drew."""
+    """Kill a private run at random times, and compare its ledger with the noise that it drew."""
     pairs = torch.utils.data.TensorDataset(torch.eye(2), torch.tensor([0, 1]))
     task, budget = Supervised("kills", nn.Linear(2, 2), pairs, pairs), Budget(8, 1e-5)
     federate = functools.partial(
@@ -64,7 +63,7 @@ def count_kills(num_kills: int, folder: Path) -> Counter:
         if exit_code == 0:
             counts["stopped at the budget"] += 1
             run = None
-        elif num_released > 1 and rng.random() < 0.2:  # the next start falls back to an older one
+        elif num_released > 1 and rng.random() < 0.2:  # force a fallback to an older checkpoint
             (checkpoint.newest_checkpoint(run) / "model.safetensors").write_bytes(b"")
             counts["damaged checkpoints"] += 1
         if counts["kills"] % 100 == 0:
@@ -73,7 +72,7 @@ def count_kills(num_kills: int, folder: Path) -> Counter:
 
 
 def _live_until_killed(resume, num_releases: int, life_s: float) -> tuple[int, int]:
-    """The releases and exit code of a run that is killed so long after so many releases."""
+    """Kill a run `life_s` after some releases, and return its releases and exit code."""
     reading, writing = os.pipe()
 
     def live() -> None:
@@ -83,7 +82,7 @@ def _live_until_killed(resume, num_releases: int, life_s: float) -> tuple[int, i
         os._exit(result.exit_code)
 
     process = multiprocessing.get_context("fork").Process(target=live)
-    gc.freeze()  # or the child copies all memory that it collects in
+    gc.freeze()  # otherwise garbage collection in the child copies the parent's memory
     process.start()
     os.close(writing)
     with open(reading, "rb") as pipe:
@@ -95,7 +94,7 @@ def _live_until_killed(resume, num_releases: int, life_s: float) -> tuple[int, i
 
 
 def time_secure_sum(num_guests: int, num_dropped: int, length: int) -> dict[str, float]:
-    """CPU seconds of an exact sum. Guests drop out after their shares, where it costs most."""
+    """Time a secure sum in which guests drop out after sharing keys, the costliest case."""
     rng, cpu_s = np.random.default_rng(0), Counter()
 
     def timed(who, function, *arguments):
@@ -122,12 +121,12 @@ def time_secure_sum(num_guests: int, num_dropped: int, length: int) -> dict[str,
 
 
 def linear() -> nn.Module:
-    """Noise grows with the number of parameters, so private models are small."""
+    """Build a linear model, since the noise grows with the number of parameters."""
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 10))
 
 
 def accuracy(num_guests: int, privacy: dict | None, seed: int) -> float:
-    """Of the last model, on digits split by Dirichlet(0.3)."""
+    """Return the final accuracy on digits that are split by Dirichlet(0.3)."""
     metrics = {"accuracy": digits.accuracy}
     task = Supervised("digits", linear, digits.train_set, digits.test_set, metrics=metrics)
     with tempfile.TemporaryDirectory() as runs:
@@ -148,7 +147,7 @@ def accuracy(num_guests: int, privacy: dict | None, seed: int) -> float:
 
 
 def measure_costs() -> list[MeasuredCost]:
-    """Each setting with and without privacy, on the same splits."""
+    """Measure each setting with and without privacy, on the same splits."""
     costs = []
     for unit, num_guests in SETTINGS:
         without = statistics.mean(accuracy(num_guests, None, seed) for seed in SEEDS)

@@ -1,10 +1,6 @@
-"""Federated rounds on digits: their cost, and what they survive.
+"""Measure the cost of federated rounds on digits, and what they survive.
 
-    python -m benchmarks.federated.rounds [PART ...]
-
-Parts: loop, thousand, replies, attacks, slow, slow_real, real, kills.
-
-Ten guests with classes split by Dirichlet(0.3), a network of 64-64-10, SGD at 0.1, batches of 32.
+Ten guests with classes split by Dirichlet(0.3) train a 64-64-10 network with SGD.
 """
 
 from __future__ import annotations
@@ -48,23 +44,20 @@ FORK = multiprocessing.get_context("fork")  # so that no process imports torch a
 
 
 def network() -> nn.Module:
-    """The model."""
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
 
 
 @functools.cache
 def parts() -> list[TensorDataset]:
-    """The data of ten guests."""
     return split_among(digits.train_set(), 10, 0.3, seed=0)
 
 
 def part(number: int) -> TensorDataset:
-    """Those of one."""
     return parts()[number]
 
 
 def slow_part(number: int) -> TensorDataset:
-    """The same, where a batch takes 10 ms to read; for the first guest 100 ms."""
+    """Return a guest's data with 10 ms of loading per batch, or 100 ms for the first guest."""
 
     class Slow(TensorDataset):
         def __getitems__(self, indices):
@@ -82,7 +75,6 @@ TRUSTED = TensorDataset(*TASK.train[:NUM_TRUSTED])
 
 
 def simulate(runs: Path, until: dict, guests=10, seed=0, **settings) -> dict:
-    """The summary of a whole run, with its folder, events and checkpoint."""
     settings |= {"trusted": TRUSTED} if settings.get("rule") == "fltrust" else {}
     return coterie.federate(
         TASK, SGD, BATCH, until, guests, federation=settings, seed=seed, runs=runs, show=len
@@ -90,7 +82,7 @@ def simulate(runs: Path, until: dict, guests=10, seed=0, **settings) -> dict:
 
 
 def bare_loop(num_rounds: int) -> float:
-    """FedAvg in plain torch, scored each round, without loader, checks or files."""
+    """Run FedAvg in plain PyTorch with an evaluation per round, but without checks or files."""
     torch.manual_seed(0)
     model = network()
     optimizer, shared = (
@@ -114,7 +106,7 @@ def bare_loop(num_rounds: int) -> float:
 
 
 def loop(runs: Path) -> None:
-    """50 rounds of 10 simulated guests beside the bare loop."""
+    """Compare 50 rounds of 10 simulated guests with a plain PyTorch loop."""
     guests = {f"guest-{number}": data for number, data in enumerate(parts())}
     arms = {
         "bare": lambda: bare_loop(50),
@@ -134,7 +126,7 @@ def loop(runs: Path) -> None:
 
 
 def thousand(runs: Path) -> None:
-    """1,000 simulated guests, all in each round."""
+    """Simulate 1,000 guests that all take part in every round."""
     began_s = time.process_time()
     summary = simulate(runs, {"rounds": 20}, 1000, algorithm="fedadam")
     print(
@@ -145,7 +137,6 @@ def thousand(runs: Path) -> None:
 
 
 def job_of(num_rounds: int, **settings) -> dict:
-    """The same as a job file."""
     task = {"model": f"{MODULE}:network", "metrics": {"accuracy": "coterie.tasks.digits:accuracy"}}
     return {
         "name": "digits",
@@ -159,7 +150,7 @@ def job_of(num_rounds: int, **settings) -> dict:
 
 
 def with_bad_reply(runs: Path, rule: str, kind: str | None) -> tuple[bytes, set[str]]:
-    """The model after two rounds in which one guest sends this, or nothing; who was refused."""
+    """Run two rounds with one corrupt or silent guest, and return the model and the offenders."""
     trust = {"trusted": f"{MODULE}:TRUSTED"} if rule == "fltrust" else {}
     job = parse_job(job_of(2, guests=10, rule=rule, simulation={"dirichlet": 0.3}, **trust))
     owner, events = OwnerAgent(job, TASK, trusted=TRUSTED), []
@@ -177,12 +168,11 @@ def with_bad_reply(runs: Path, rule: str, kind: str | None) -> tuple[bytes, set[
 
 
 def model_in(folder: Path) -> bytes:
-    """The newest weights of a run."""
     return checkpoint.load(folder).files["model.safetensors"]
 
 
 def replies(runs: Path) -> None:
-    """Bad replies whose sender is named, and that leave the weights of a run without it."""
+    """Count the bad updates that are attributed to their sender and leave the model unaffected."""
     for rule in get_args(Rule):
         expected = with_bad_reply(runs, rule, None)[0], {"guest-3"}
         failed = [kind for kind in BAD_REPLIES if with_bad_reply(runs, rule, kind) != expected]
@@ -190,7 +180,7 @@ def replies(runs: Path) -> None:
 
 
 def attacks(runs: Path) -> None:
-    """Accuracy after 25 rounds of 5 steps: without attack, and with two that flip their sign."""
+    """Measure the accuracy after 25 rounds, without an attack and with two sign-flipping guests."""
     for rule in ("mean", "median", "multi-krum", "fltrust"):
         cells = []
         for attackers in ((), ("guest-0", "guest-1")):
@@ -209,7 +199,7 @@ def attacks(runs: Path) -> None:
 
 
 def slow(runs: Path) -> None:
-    """Simulated time to an accuracy of 0.9, with one guest ten times slower; five steps each."""
+    """Measure the simulated time to an accuracy of 0.9 when one guest is ten times slower."""
     simulation, until = (
         {"dirichlet": 0.3, "speeds": {"guest-0": 0.1}},
         {"accuracy": 0.9, "rounds": 999},
@@ -227,7 +217,7 @@ def slow(runs: Path) -> None:
 
 
 class RealRun:
-    """`coterie federate` and `coterie join`, each in a process of its own."""
+    """A federation in which `coterie federate` and each `coterie join` are real processes."""
 
     def __init__(self, runs: Path, job: dict, source: str = "part") -> None:
         self.runs, self.processes = Path(tempfile.mkdtemp(dir=runs)), []
@@ -246,8 +236,6 @@ class RealRun:
             self.start("join", endpoint, "--key", key, "--data", data, "--root", ROOT, "--yes")
 
     def start(self, *words: object):
-        """Start a command."""
-
         def run() -> None:
             with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
                 app([*map(str, words), "--runs", str(self.runs)])
@@ -257,11 +245,9 @@ class RealRun:
         return self.processes[-1]
 
     def next_event(self, kind: str) -> dict:
-        """Wait for an event."""
         return next(event for event in self.events if event["kind"] == kind)
 
     def finish(self) -> list[dict]:
-        """Wait for the end; all events."""
         self.owner.join()
         assert self.owner.exitcode == 0
         for process in self.processes:
@@ -270,7 +256,7 @@ class RealRun:
 
 
 def real(runs: Path) -> None:
-    """Seconds of a round with real processes, its checkpoint included."""
+    """Time a round with real processes, including its checkpoint."""
     masks, noise = {"secure_aggregation": True}, {"epsilon": 8}
     records = masks | noise | {"unit": "record"}
     for num, privacy in ((3, None), (10, None), (10, noise), (10, masks), (3, records)):
@@ -282,7 +268,7 @@ def real(runs: Path) -> None:
 
 
 def slow_real(runs: Path) -> None:
-    """Seconds to an accuracy of 0.9 with real processes, one of ten being ten times slower."""
+    """Measure the real time to an accuracy of 0.9 when one guest is ten times slower."""
     seconds = {None: [], 3: []}
     for seed, buffer in itertools.product(range(3), seconds):
         job = job_of(999, guests=10, buffer=buffer, local_steps=5) | {"seed": seed}
@@ -295,7 +281,7 @@ def slow_real(runs: Path) -> None:
 
 
 def kills(runs: Path) -> None:
-    """The coordinator is killed at 20 random moments, while guests have a state of their own."""
+    """Kill the coordinator at 20 random times, while the guests keep state of their own."""
     job = job_of(200, guests=3, cohort=2, algorithm="scaffold", personal=["3.*"])
     calm = RealRun(runs, job | {"keep_checkpoints": 999})
     round_s = calm.finish()[-2]["seconds"] / 200
@@ -320,7 +306,6 @@ def kills(runs: Path) -> None:
 
 
 def main() -> None:
-    """Run the parts that are named, or all."""
     torch.set_num_threads(1)
     known = {
         each.__name__: each
@@ -330,7 +315,7 @@ def main() -> None:
     parser.add_argument("--parts", nargs="+", choices=known, default=list(known))
     args = parser.parse_args()
     with tempfile.TemporaryDirectory() as runs:
-        simulate(Path(runs), {"rounds": 1})  # imports
+        simulate(Path(runs), {"rounds": 1})  # trigger lazy imports
         for name in args.parts:
             print(f"\n{known[name].__doc__}", flush=True)
             known[name](Path(runs))

@@ -1,9 +1,8 @@
-"""Different label spaces: eight alphabets of Omniglot, five drawings of each character.
+"""Experiments with different label spaces: eight Omniglot alphabets, five drawings per character.
 
-Heads are the means of classes: at each step and in each alphabet ten characters are drawn, with
-two drawings that make the means and two that are judged by them. In the end all characters of an
-alphabet are told apart, by the means of all that it learned from.
-Legend of shape suffixes: B images, D features, C classes.
+Prototype heads train on episodes of ten characters, with two support and two query drawings each.
+They are evaluated on all characters of an alphabet, with prototypes from its whole training set.
+Shape suffixes: B images, D features, C classes.
 """
 
 from __future__ import annotations
@@ -41,23 +40,22 @@ from coterie.tasks import GradientConflictRule, MultiTask, Supervised
 NUM_SHOTS = 5
 NUM_STEPS = 400
 LAWS = ("mean", "pcgrad", "upgrad", "mgda")
-FAST = 3e-3  # the other rate of Adam that is tried
+FAST = 3e-3  # the second learning rate
 
 Splits = Mapping[str, data.Split]
 
 
 def splits_of(seed: int) -> dict[str, data.Split]:
-    """The eight alphabets, with the drawings that this seed chooses."""
     return {name: data.alphabet(name, NUM_SHOTS, seed) for name in data.drawings()}
 
 
 def by_means(splits: Splits, lr: float = LEARNING_RATE) -> dict[str, ToyTask]:
-    """Alphabets told by the means of classes."""
+    """Build one task per alphabet with a prototype head."""
     return {n: course(n, split, plain_trunk, EpisodicMethod(), lr) for n, split in splits.items()}
 
 
 def by_weights(splits: Splits, lr: float = LEARNING_RATE) -> dict[str, ToyTask]:
-    """Alphabets told by a linear layer, on as many images a step."""
+    """Build one task per alphabet with a softmax head and the same batch size."""
     return {
         name: course(
             name,
@@ -71,15 +69,14 @@ def by_weights(splits: Splits, lr: float = LEARNING_RATE) -> dict[str, ToyTask]:
 
 
 def agents(courses: Mapping[str, ToyTask], splits: Splits, seed: int) -> Agents:
-    """An agent for each alphabet; they begin at the same weights."""
     scholars = [ToyStudent(name, each, seed) for name, each in courses.items()]
     return Agents(scholars, list(splits.values()))
 
 
 class Trunk:
-    """One model of all tasks, learned by MultiTask on the samples that agents draw too."""
+    """One `MultiTask` model for all alphabets, trained on the samples that separate tasks draw."""
 
-    num_bytes = 0  # nothing travels
+    num_bytes = 0
 
     def __init__(
         self, courses: Mapping[str, ToyTask], splits: Splits, seed: int, law: str = ""
@@ -100,7 +97,7 @@ class Trunk:
         same = {name: size / sum(sizes) for name, size in zip(courses, sizes, strict=True)}
         self.task = MultiTask(
             "alphabets", first.trunk, tasks, GradientConflictRule(law) if law else same
-        )  # without a law every alphabet counts the same
+        )  # without a rule, every alphabet has the same weight
         self.offsets = np.cumsum([0, *sizes[:-1]]).tolist()
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
@@ -112,7 +109,6 @@ class Trunk:
         self.optimizer = first.optimizer(list(self.model.parameters()))
 
     def step(self) -> None:
-        """All tasks' samples in one batch."""
         picked = [
             at + int(index)
             for at, drawn_B in zip(self.offsets, self._drawn(), strict=True)
@@ -133,7 +129,6 @@ class Trunk:
 
     @torch.no_grad()
     def accuracies(self) -> list[float]:
-        """Of each task, by its own head."""
         told = []
         for name, each in self.courses.items():
             (seen, labels), test = each.train, self.splits[name].test
@@ -148,9 +143,9 @@ class Trunk:
 
 
 def alphabets(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
-    """Heads of class means: alone and on one trunk at two rates, and agents that fuse theirs.
+    """Compare separate training, a shared trunk and parameter fusion, with prototype heads.
 
-    Of fusion only the rate that was better with seed 0 is run.
+    Fusion runs only at the learning rate that was better with seed 0.
     """
     splits = splits_of(seed)
     slow, fast = by_means(splits), by_means(splits, FAST)
@@ -165,7 +160,7 @@ def alphabets(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
 
 
 def softmax(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
-    """Heads with weights, a row for each character: alone, and on one trunk."""
+    """Compare separate training with a shared trunk, with softmax heads."""
     splits = splits_of(seed)
     courses = by_weights(splits)
     arms = {"alone": agents(courses, splits, seed), "trunk": Trunk(courses, splits, seed)}
@@ -173,7 +168,7 @@ def softmax(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
 
 
 def laws(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
-    """One trunk, whose rows of gradients are averaged or reconciled by a law."""
+    """Compare gradient conflict rules with the mean of the tasks' gradients."""
     splits = splits_of(seed)
     courses = by_means(splits)
     return race({law: Trunk(courses, splits, seed, law) for law in LAWS}, num_steps)

@@ -1,7 +1,6 @@
-"""The arithmetic of the benchmark of sharing: what was gained, how soon, and who was kin.
+"""Computes gains, times to an accuracy and the quality of groupings from learning curves.
 
-A curve is what one arm told as it learned: after so many steps and so many CPU seconds, how each
-of its tasks did. Accuracies are parts of one here, and points (hundredths) on the page.
+Accuracies are fractions, and gains are percentage points.
 """
 
 from __future__ import annotations
@@ -12,13 +11,13 @@ from itertools import combinations, pairwise
 from statistics import fmean
 from typing import Any
 
-Groups = Iterable[Iterable[Hashable]]  # members, by group
-NEARLY = 0.99  # of the best: the last hundredth of a curve's best is a matter of luck
+Groups = Iterable[Iterable[Hashable]]
+NEARLY = 0.99  # the last percent of a curve's best value is mostly noise
 
 
 @dataclass(frozen=True)
 class Curve:
-    """How one arm learned, looked at every few steps.
+    """The accuracy of each task of one arm, evaluated every few steps.
 
     >>> curve = Curve((10, 20, 30), (1.0, 2.0, 3.0), ((0.5, 0.3), (0.7, 0.5), (0.6, 0.5)), 0)
     >>> curve.means(), curve.best(), curve.peak()
@@ -26,13 +25,13 @@ class Curve:
     """
 
     steps: tuple[int, ...]
-    cpu_s: tuple[float, ...]  # spent on learning and sharing, not on looking
-    accuracies: tuple[tuple[float, ...], ...]  # of each task, each time
-    num_bytes: int  # that agents sent and received in all
+    cpu_s: tuple[float, ...]  # training and sharing, without evaluations
+    accuracies: tuple[tuple[float, ...], ...]  # by evaluation and task
+    num_bytes: int  # total sent and received
 
     @classmethod
     def read(cls, told: Mapping[str, Any]) -> Curve:
-        """As results keep it.
+        """Restore a curve from a result file.
 
         >>> Curve.read(Curve((1,), (0.5,), ((0.1,),), 3).write()).num_bytes
         3
@@ -45,23 +44,21 @@ class Curve:
         )
 
     def write(self) -> dict[str, Any]:
-        """What `read` reads."""
         return asdict(self)
 
     def means(self) -> list[float]:
-        """The mean over tasks, each time."""
         return [round(fmean(each), 12) for each in self.accuracies]
 
     def best(self) -> float:
-        """The best of these means: every arm is judged by its best moment."""
+        """Return the best mean accuracy over tasks, by which every arm is judged."""
         return max(self.means())
 
     def peak(self) -> tuple[float, ...]:
-        """The tasks' accuracies at that moment."""
+        """Return each task's accuracy at the point of the best mean."""
         return self.accuracies[self.means().index(self.best())]
 
     def first(self, level: float) -> tuple[int, float] | None:
-        """The steps and the CPU seconds after which the mean was as high; None where it never was.
+        """Return the steps and CPU seconds until the mean first reached a level, or None.
 
         >>> curve = Curve((10, 20), (1.5, 3.0), ((0.5,), (0.7,)), 0)
         >>> curve.first(0.6), curve.first(0.8)
@@ -74,7 +71,7 @@ class Curve:
 
 
 def tuned(arms: Mapping[str, Curve], way: str = "alone") -> Curve:
-    """The best that one way to learn came to, over the rates that were tried.
+    """Return the curve of a method at its better learning rate.
 
     >>> low, high = (Curve((1,), (1.0,), ((each,),), 0) for each in (0.4, 0.5))
     >>> tuned({"alone": low, "alone, fast": high, "trunk": high}).best()
@@ -85,7 +82,7 @@ def tuned(arms: Mapping[str, Curve], way: str = "alone") -> Curve:
 
 
 def gain(ours: Curve, alone: Curve) -> float:
-    """Points of accuracy that sharing added, best to best.
+    """Return the gain of the best mean accuracy over that of the baseline.
 
     >>> round(gain(Curve((1,), (1.0,), ((0.5,),), 0), Curve((1,), (1.0,), ((0.4,),), 0)), 6)
     10.0
@@ -94,7 +91,7 @@ def gain(ours: Curve, alone: Curve) -> float:
 
 
 def worst_gain(ours: Curve, alone: Curve) -> float:
-    """The same of the task that gained least.
+    """Return the smallest gain of any task.
 
     >>> two = [Curve((1,), (1.0,), (each,), 0) for each in ((0.5, 0.9), (0.4, 0.95))]
     >>> round(worst_gain(*two), 6)
@@ -104,9 +101,9 @@ def worst_gain(ours: Curve, alone: Curve) -> float:
 
 
 def sooner(ours: Curve, alone: Curve, part: float = NEARLY) -> tuple[float, float] | None:
-    """Time to `part` of the best of learners alone, over their own: in steps, in CPU seconds.
+    """Return the steps and CPU time to `part` of the baseline's best, relative to the baseline.
 
-    None where it was never as good.
+    The result is None if the arm never reached that accuracy.
 
     >>> alone = Curve((10, 20), (1.0, 2.0), ((0.5,), (0.7,)), 0)
     >>> sooner(Curve((10, 20), (1.5, 3.0), ((0.7,), (0.7,)), 0), alone)
@@ -120,7 +117,7 @@ def sooner(ours: Curve, alone: Curve, part: float = NEARLY) -> tuple[float, floa
 
 
 def same_groups(found: Groups, true: Groups) -> bool:
-    """Whether two ways to group are one, whatever the order.
+    """Return whether two groupings are equal, ignoring order.
 
     >>> same_groups([(3, 2), (0, 1)], [(0, 1), (2, 3)]), same_groups([(0, 1, 2)], [(0, 1), (2,)])
     (True, False)
@@ -129,7 +126,7 @@ def same_groups(found: Groups, true: Groups) -> bool:
 
 
 def pairs_right(found: Groups, true: Groups) -> float:
-    """The part of all pairs that are rightly together or rightly apart (Rand 1971).
+    """Compute the Rand index of two groupings.
 
     >>> pairs_right([(0, 1, 2, 3)], [(0,), (1, 2, 3)])
     0.5
@@ -144,7 +141,7 @@ def pairs_right(found: Groups, true: Groups) -> float:
 
 
 def largest_gap(likeness: Mapping[str, Mapping[str, float]]) -> list[tuple[str, ...]]:
-    """Groups whose members are linked by a likeness above the largest gap among all of them.
+    """Group tasks by single linkage, cutting at the largest gap between similarities.
 
     >>> rows = {"a": {"b": 0.9, "c": 0.1}, "b": {"a": 0.9, "c": 0.1}, "c": {"a": 0.0, "b": 0.1}}
     >>> largest_gap(rows)

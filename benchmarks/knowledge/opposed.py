@@ -1,7 +1,4 @@
-"""Others who want the opposite, and one who lies: whom agents listen to, and what it saves.
-
-Legend of shape suffixes: N parameters.
-"""
+"""Experiments with tasks whose labels contradict each other, and with a malicious task."""
 
 from __future__ import annotations
 
@@ -30,17 +27,17 @@ from coterie.knowledge import (
 
 Law = Callable[[Sequence[Tensor], Sequence[float]], Tensor]
 
-NUM_OPPOSED = 6  # agents, every other one calls digit d by 9 - d
-NUM_DIGITS = 190  # that each learns from
+NUM_OPPOSED = 6  # every second task labels digit d as 9 - d
+NUM_DIGITS = 190  # training images per task
 OPPOSED_STEPS = 400
 GROUPING_STEP = 30
 HOSTILE_STEPS = 250
-LIE = 3.0  # times what an honest teacher would progress, with the other sign
-CLAIM = Evidence(1e9, 1e9)  # samples and utility that the liar speaks of
+LIE = 3.0  # the malicious update is the honest one times minus this factor
+CLAIM = Evidence(1e9, 1e9)  # the samples and utility that the malicious task claims
 
 
 def camps(seed: int) -> dict[str, data.Split]:
-    """Digits dealt to six agents; every other one calls them the other way round."""
+    """Split the digits among six tasks, and reverse the labels of every second one."""
     images = data.digits()
     order = np.random.RandomState([seed, 97]).permutation(len(images.train))
     splits = {}
@@ -60,7 +57,7 @@ def camps(seed: int) -> dict[str, data.Split]:
 
 
 def opposed(seed: int, num_steps: int = OPPOSED_STEPS) -> dict[str, Any]:
-    """Two camps with opposite answers: alone, all averaged, and kin averaged; with losses."""
+    """Compare separate training, fusing all tasks, and fusing only within detected groups."""
     splits = camps(seed)
 
     kin = sharing(agents(splits, seed), lambda: [WHOLE], begin=GROUPING_STEP, regroup=by_cross_loss)
@@ -78,29 +75,27 @@ def opposed(seed: int, num_steps: int = OPPOSED_STEPS) -> dict[str, Any]:
 
 
 def _loss(arm: Agents, part: str) -> float:
-    """The mean over agents of their loss on the images that they learn or are tested on."""
     pairs = zip(arm.scholars, arm.splits, strict=True)
     with torch.no_grad():
         return fmean(float(scholar.loss(*getattr(split, part).parts())) for scholar, split in pairs)
 
 
 class Liar(ParameterFusion):
-    """Parameters that lead away from what was learned, and great claims for them."""
+    """Parameter fusion that sends negated, scaled updates with inflated evidence."""
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """An honest lesson, turned round and made longer."""
         honest = super().teach(teacher)
         lie = {name: -LIE * array for name, array in honest.arrays.items()}
         return replace(honest, arrays=lie, evidence=CLAIM)
 
 
 def unweighted_median(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The median of rows that count the same, whatever their teachers claim."""
+    """Compute the median of the rows, ignoring the weights that their senders claim."""
     return combine.median(rows, [1.0] * len(rows))
 
 
 class Joined(Meetings):
-    """Meetings to which a liar comes, who listens to nobody."""
+    """Exchanges that include a malicious task, which sends updates but applies none."""
 
     def __init__(
         self, studies: list[KnowledgeExchange], liar: KnowledgeExchange, **when: Any
@@ -109,12 +104,11 @@ class Joined(Meetings):
         self.liar = liar
 
     def written(self) -> dict[str, list[bytes]]:
-        """What everybody wrote, and what the liar did."""
         return {**super().written(), self.liar.pupil.name: self.liar.teach()[0]}
 
 
 def hostile(seed: int, num_steps: int = HOSTILE_STEPS) -> dict[str, Any]:
-    """Four who fuse, and a fifth who lies: nobody lies, gates, none, the median of all."""
+    """Compare the acceptance test, the median and no defence against one malicious task."""
     five = kind(data.clothes(), "clothes", seed, (5, 2))
     honest = dict(list(five.items())[:4])
     (last,) = list(five.items())[4:]

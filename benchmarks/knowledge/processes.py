@@ -1,7 +1,6 @@
-"""Eight learners on real processes: one against two, and what sharing costs agents of 4 : 2 : 1.
+"""Experiments with real processes: one agent against two, and the cost of sharing.
 
-All arms are runs of `coterie train` on one job file, but for its agents and for what is shared, one
-after the other. It means something on a quiet machine of two cores or more alone.
+Each arm is a run of `coterie train` with eight separate tasks. They need two idle cores.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from benchmarks.common import images as data
 from benchmarks.knowledge.race import WIDTH, rectified_trunk
 
 NUM_LEARNERS = 8
-NUM_EACH = 20  # images of each class that a learner has
+NUM_EACH = 20  # images per class and task
 NUM_TEST = 300
 NUM_STEPS = 1500
 BATCH = 20
@@ -38,29 +37,23 @@ TIMEOUT_S = 900.0
 
 
 def network() -> nn.Module:
-    """The network of the other parts; its weights follow from torch's seed."""
     return nn.Sequential(*rectified_trunk(), nn.Linear(WIDTH, data.NUM_CLASSES))
 
 
 def split(number: int, seed: int) -> data.Split:
-    """A learner's clothes, at its own angle."""
     degrees = 5.0 * (number - NUM_LEARNERS / 2)
     return data.own(data.clothes(), (NUM_EACH, 0), NUM_TEST, degrees, [seed, number])
 
 
 def train_set(number: int, seed: int) -> TensorDataset:
-    """What a learner learns from."""
     return split(number, seed).train.dataset()
 
 
 def test_set(number: int, seed: int) -> TensorDataset:
-    """What it is tested on."""
     return split(number, seed).test.dataset()
 
 
 def job(seed: int, **changed: Any) -> dict[str, Any]:
-    """The job file of one arm."""
-
     def own(number: int) -> dict[str, Any]:
         here = partial(_call, number=number, seed=seed)
         return {
@@ -92,10 +85,7 @@ def _call(function: str, **told: int) -> dict[str, Any]:
 
 
 def run(written: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Steps of all learners, seconds from the first to the last, and the accuracy then.
-
-    Raises RuntimeError with the last words of a run that fails.
-    """
+    """Run a job, and return its total steps, its seconds and its final accuracy."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     with TemporaryDirectory(prefix="coterie-processes-") as name:
         file = Path(name, "job.yaml")
@@ -113,21 +103,19 @@ def run(written: Mapping[str, Any]) -> Mapping[str, Any]:
         lines = events.read_text().splitlines() if events.is_file() else []
         told = [each for each in map(json.loads, lines) if each["kind"] == "summary"]
     if ended.returncode or not told:
-        raise RuntimeError(
-            f"expected a run to its end, found:\n{(ended.stdout + ended.stderr)[-2000:]}"
-        )
+        raise RuntimeError(f"The run failed:\n{(ended.stdout + ended.stderr)[-2000:]}")
     return {key: told[-1][key] for key in ("seconds", "accuracy", "steps")}
 
 
 def processes(seed: int) -> dict[str, Any]:
-    """One process and two; which is first changes with the seed."""
+    """Compare one agent with two, in an order that alternates with the seed."""
     torch.set_num_threads(1)
     order = NUM_PROCESSES if seed % 2 == 0 else NUM_PROCESSES[::-1]
     return {"runs": {str(number): run(job(seed, agents={"local": number})) for number in order}}
 
 
 def speeds(seed: int) -> dict[str, Any]:
-    """Agents of 4 : 2 : 1 that share, and that do not; which is first changes with the seed."""
+    """Compare the steps per second of unequal agents with and without sharing."""
     torch.set_num_threads(1)
     arms: dict[str, dict[str, Any] | None] = {
         "sharing": {**SHARING, "every": "auto"},

@@ -1,8 +1,8 @@
-"""Arms that learn side by side: the same samples at the same step, and a clock for each arm.
+"""Trains several arms side by side, with a CPU clock for each.
 
-All arms of a race begin at the same weights, draw alike, and take turns every few steps, so that
-whatever else the machine does befalls them alike. Clocks count CPU seconds of learning and
-sharing; looking at images that nobody learned from is on nobody's clock.
+The arms take turns every few steps, so that other load on the machine affects them alike. The
+clocks
+count training and sharing, but not evaluation.
 """
 
 from __future__ import annotations
@@ -20,27 +20,27 @@ from benchmarks.common.images import Images, Split
 from benchmarks.knowledge.analysis import Curve
 from coterie.knowledge.toy_student import ClassificationMethod, ToyStudent, ToyTask
 
-LOOK_EVERY = 10  # steps
-LEARNING_RATE = 1e-3  # of Adam
-WIDTH = 128  # features
+LOOK_EVERY = 10  # steps between evaluations
+LEARNING_RATE = 1e-3
+WIDTH = 128  # number of features
 
-Share = Callable[[int], int]  # after so many steps; the bytes that were sent and received
+Share = Callable[[int], int]  # takes the step number, and returns the bytes sent and received
 
 
 class Arm(Protocol):
-    """A way to learn several tasks."""
+    """A method for training several tasks."""
 
     num_bytes: int
 
     def step(self) -> None:
-        """Learn the next samples of every task."""
+        """Train every task for one step."""
 
     def accuracies(self) -> list[float]:
-        """How each task does on images that nobody learned from."""
+        """Return the test accuracy of each task."""
 
 
 def plain_trunk(width: int = WIDTH, channels: int = 32) -> nn.Sequential:
-    """A small convolutional network, 92,672 parameters as it is, without a ReLU at its end."""
+    """Build a small CNN without a final ReLU. By default it has 92,672 parameters."""
     wide = 2 * channels
     return nn.Sequential(
         *(nn.Conv2d(1, channels, 3, 2, 1), nn.ReLU(), nn.Conv2d(channels, wide, 3, 2, 1)),
@@ -49,7 +49,6 @@ def plain_trunk(width: int = WIDTH, channels: int = 32) -> nn.Sequential:
 
 
 def rectified_trunk(width: int = WIDTH, channels: int = 32) -> nn.Sequential:
-    """The same with a ReLU at its end, for heads with weights."""
     return plain_trunk(width, channels).append(nn.ReLU())
 
 
@@ -60,7 +59,6 @@ def course(
     method: ClassificationMethod,
     lr: float = LEARNING_RATE,
 ) -> ToyTask:
-    """What one agent learns."""
     train = split.train
     kept = split.kept or Images(train.images_NHW[:0], train.labels_N[:0])
     return ToyTask(
@@ -75,13 +73,12 @@ def course(
 
 
 def alone(num_steps: int) -> int:
-    """Nobody shares."""
     return 0
 
 
 @dataclass
 class Agents:
-    """Scholars of a task each, with what they are tested on, and a way to share after a step."""
+    """Separate learners with their test sets, and a function that shares knowledge after a step."""
 
     scholars: Sequence[ToyStudent]
     splits: Sequence[Split]
@@ -90,9 +87,9 @@ class Agents:
     num_steps: int = 0
 
     def step(self) -> None:
-        """A step of each on its own samples; then they share, if they do.
+        """Train each learner for one step, and then share knowledge.
 
-        Who was rehearsing a lesson at the last meeting has made this step already.
+        A learner may have taken this step already, during the acceptance test of the last exchange.
         """
         self.num_steps += 1
         for scholar in self.scholars:
@@ -101,13 +98,12 @@ class Agents:
         self.num_bytes += self.share(self.num_steps)
 
     def accuracies(self) -> list[float]:
-        """Of each at its own task."""
         both = zip(self.scholars, self.splits, strict=True)
         return [scholar.accuracy(*split.test.parts()) for scholar, split in both]
 
 
 def race(arms: Mapping[str, Arm], num_steps: int) -> dict[str, dict[str, Any]]:
-    """The curve of each arm over so many steps, a look every ten, as results keep them."""
+    """Train all arms for `num_steps`, and return their learning curves."""
     names = list(arms)
     spent_s = dict.fromkeys(names, 0.0)
     told: dict[str, list[tuple[int, float, tuple[float, ...]]]] = {name: [] for name in names}

@@ -1,7 +1,8 @@
-"""Ten classes for every agent, a few images of each, rotated a little: clothes, digits, letters.
+"""Experiments with ten-class tasks on a few slightly rotated images each.
 
-Agents of one kind are kin: their classes mean the same, and their images differ by an angle. Those
-of two kinds have a common output layer whose ten units mean other things.
+Tasks from the same data set are related, and differ only by an angle. Tasks from different data
+sets
+have output layers of the same shape, whose units mean different things.
 """
 
 from __future__ import annotations
@@ -31,25 +32,25 @@ from coterie.knowledge.prototype_sharing import PrototypeSharing
 from coterie.knowledge.task_affinity import cross_loss
 
 NUM_SHOTS, NUM_TEST = 3, 300
-NUM_SHOTS_OF_TWO = 5  # where there are two kinds
+NUM_SHOTS_OF_TWO = 5  # when there are two data sets
 NUM_STEPS = 300
-FAST = 3e-3  # the other rate of Adam: it was better for those who fuse, with one seed
-BATCH = 20  # images a step
+FAST = 3e-3  # the second learning rate, which was better for fusion with seed 0
+BATCH = 20
 ANGLES = (-20.0, -10.0, 0.0, 10.0, 20.0)  # degrees
-CHANNELS = (16, 24, 32, 40, 48)  # of networks that differ
-POOL_SIZE = 500  # images without labels, that all have
-FIRST_TELLING = 60  # step: what features and predictions say before is little
+CHANNELS = (16, 24, 32, 40, 48)
+POOL_SIZE = 500  # shared unlabelled images
+FIRST_TELLING = 60  # before this step, features and predictions carry little information
 GROUPING_STEP = 30
-NUM_KEPT = 2  # images of each class by which gates judge
-NUM_UNRELATED = 4  # agents
+NUM_KEPT = 2  # images per class for the acceptance test
+NUM_UNRELATED = 4
 
-WHOLE = ParameterFusion(part="*")  # classes mean the same: the head travels too
+WHOLE = ParameterFusion(part="*")  # the tasks have the same classes, so the head is shared too
 
 
 def kind(
     images: data.Split, name: str, seed: int, num_each: tuple[int, int] = (NUM_SHOTS, 0)
 ) -> dict[str, data.Split]:
-    """An agent's share of these images for each angle: so many of a class to learn and to keep."""
+    """Sample one task per angle, with `num_each` images per class to train and to hold out."""
     return {
         f"{name}-{number}": data.own(images, num_each, NUM_TEST, degrees, [seed, number])
         for number, degrees in enumerate(ANGLES)
@@ -62,7 +63,6 @@ def agents(
     channels: Sequence[int] = (32,),
     lr: float = LEARNING_RATE,
 ) -> Agents:
-    """An agent for each share of images; those of one width begin at the same weights."""
     method = LinearMethod(WIDTH, data.NUM_CLASSES, BATCH)
     scholars = []
     for number, (name, split) in enumerate(splits.items()):
@@ -72,14 +72,14 @@ def agents(
 
 
 def pool(seed: int) -> SharedInputs:
-    """Images of clothes that nobody has labels of."""
+    """Sample the unlabelled images that all tasks share for distillation."""
     images = data.clothes().train.images_NHW
     drawn = np.random.RandomState([seed, 99]).permutation(len(images))[:POOL_SIZE]
     return SharedInputs(images[torch.as_tensor(drawn)].float() / 255)
 
 
 def kin(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
-    """One kind, one architecture: alone, and by each of three currencies."""
+    """Compare the three transfer methods on related tasks with one architecture."""
     splits = kind(data.clothes(), "clothes", seed)
     seen = pool(seed)
     arms = {
@@ -97,7 +97,7 @@ def kin(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
 
 
 def widths(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
-    """One kind, five architectures: alone, by prototypes and by soft labels."""
+    """Compare prototypes and distillation on related tasks with five architectures."""
     splits = kind(data.clothes(), "clothes", seed)
     seen = pool(seed)
 
@@ -113,7 +113,7 @@ def widths(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
 
 
 def mixed(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
-    """Two kinds, one output layer: alone, all fused, and fused in groups that are found."""
+    """Compare fusing all tasks with fusing detected groups, on digits and letters."""
     splits = two_kinds(seed)
     arms: dict[str, Agents] = {}
     for rate, lr in (("", LEARNING_RATE), (", fast", FAST)):
@@ -126,21 +126,19 @@ def mixed(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
 
 
 def two_kinds(seed: int) -> dict[str, data.Split]:
-    """Five agents of digits and five of letters."""
     num_each = (NUM_SHOTS_OF_TWO, 0)
     digits = kind(data.mnist(), "digits", seed, num_each)
     return digits | kind(data.letters(), "letters", seed, num_each)
 
 
 def by_cross_loss(pupils: Sequence[Student]) -> Sequence[Collection[str]]:
-    """Groups of kin by what one knows of another's samples."""
     return cross_loss(pupils).groups()
 
 
 def grouping(seed: int) -> dict[str, Any]:
-    """Two kinds after thirty steps alone: by cross-loss, and by the cosine of what was learned.
+    """Compare cross-loss with the cosine of updates for finding related tasks after 30 steps.
 
-    The cosine is cut at zero, as the product cuts, and where the largest gap lies.
+    The cosine is cut at zero, as Coterie does, and also at its largest gap.
     """
     splits = two_kinds(seed)
     scholars = agents(splits, seed).scholars
@@ -168,9 +166,9 @@ def grouping(seed: int) -> dict[str, Any]:
 
 
 def unrelated(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
-    """Four agents who call the ten classes by other numbers, so that no unit means the same.
+    """Test every method on four tasks with permuted labels, with and without the acceptance test.
 
-    What gates judge by are two more images of each class; one arm alone learns from them too.
+    That test uses two more images per class, so one baseline trains on those images too.
     """
     random = np.random.RandomState([seed, 98])
     own = list(kind(data.clothes(), "clothes", seed, (NUM_SHOTS, NUM_KEPT)).items())[:NUM_UNRELATED]
@@ -191,5 +189,4 @@ def unrelated(seed: int, num_steps: int = NUM_STEPS) -> dict[str, Any]:
 
 
 def all_of(splits: Mapping[str, data.Split]) -> dict[str, data.Split]:
-    """The same with nothing kept."""
     return {name: split.all_learned() for name, split in splits.items()}

@@ -1,4 +1,4 @@
-"""How agents of the benchmark share: each has a study of the product, and all meet at once."""
+"""Runs Coterie's knowledge exchange between the learners of one process."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from coterie.knowledge import (
     TransferMethod,
 )
 
-Groups = Iterable[Collection[str]]  # names of pupils
-UNGUARDED = ExchangeSettings(gate=AcceptAll())  # whoever is listened to is believed
+Groups = Iterable[Collection[str]]  # names of learners
+UNGUARDED = ExchangeSettings(gate=AcceptAll())  # without the acceptance test
 
 
 @dataclass
 class Meetings:
-    """Every so many steps all pupils write lessons, then all take up what the others wrote."""
+    """Synchronous exchanges: every learner publishes its updates, and then applies the others'."""
 
     studies: Sequence[KnowledgeExchange]
     every: int = 10  # steps
-    begin: int = 10  # the step of the first meeting
-    regroup: Callable[[Sequence[Student]], Groups] | None = None  # at the first meeting
+    begin: int = 10  # the step of the first exchange
+    regroup: Callable[[Sequence[Student]], Groups] | None = None  # called at the first exchange
     events: list[object] = field(default_factory=list)
     groups: list[tuple[str, ...]] = field(default_factory=list)
 
     def __call__(self, num_steps: int) -> int:
-        """Meet if it is time; the bytes that were written and read."""
+        """Exchange updates if that is due, and return the bytes sent and received."""
         if num_steps < self.begin or num_steps % self.every:
             return 0
         if self.regroup is not None and not self.groups:
@@ -44,7 +44,6 @@ class Meetings:
         return self._num_bytes() - before
 
     def written(self) -> dict[str, list[bytes]]:
-        """The lessons that each wrote."""
         return {study.pupil.name: study.teach()[0] for study in self.studies}
 
     def _form(self, groups: Groups) -> None:
@@ -63,7 +62,6 @@ def sharing(
     rules: ExchangeSettings = UNGUARDED,
     **when: object,
 ) -> Agents:
-    """The same agents, who meet."""
     studies = [KnowledgeExchange(scholar, currencies(), rules) for scholar in agents.scholars]
     agents.share = Meetings(studies, **when)  # type: ignore[arg-type]
     return agents

@@ -1,13 +1,10 @@
-"""What sharing brings: learners that teach one another beside the same learners alone.
+"""Compare tasks that share knowledge with the same tasks trained alone.
 
-Real images with few labels each. All arms of a race begin at the same weights, learn the same
-samples, and take turns every ten steps; clocks count CPU seconds. Every number goes to
-benchmarks/results/, and --page prints a page of them:
-
-    python -m benchmarks.knowledge.transfer --seeds 5
-    python -m benchmarks.knowledge.transfer --parts alphabets,kin --seeds 2 --resume
-    python -m benchmarks.knowledge.transfer --parts processes,speeds --resume  # on a quiet machine
-    python -m benchmarks.knowledge.transfer --page benchmarks/results/knowledge-20261218.json
+Each task has few labelled images. All arms start from the same weights, see the same samples, and
+take
+turns every ten steps. Arms named "fast" use a learning rate of 3e-3 instead of 1e-3, and "gate" is
+the
+acceptance test. The parts `processes` and `speeds` need an idle machine, and run only on request.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ import torch
 from benchmarks.common.report import Results, Row, make_parser, print_table, progress
 from benchmarks.knowledge.analysis import Curve, gain, sooner, tuned, worst_gain
 
-# What each part measures, of one seed, and where: "module:function".
+# The function that measures each part for one seed.
 PARTS = {
     "alphabets": "benchmarks.knowledge.alphabets:alphabets",
     "softmax": "benchmarks.knowledge.alphabets:softmax",
@@ -38,11 +35,10 @@ PARTS = {
     "processes": "benchmarks.knowledge.processes:processes",
     "speeds": "benchmarks.knowledge.processes:speeds",
 }
-QUIET = ("processes", "speeds")  # says nothing on a busy machine: only where it is asked for
+QUIET = ("processes", "speeds")  # these need an idle machine
 
 
 def measured(args: argparse.Namespace, done: set[tuple[str, int]]) -> Iterator[dict[str, Any]]:
-    """One outcome for each seed and part, the parts of a seed one after the other."""
     for seed in range(args.first_seed, args.first_seed + args.seeds):
         for part in args.parts:
             if (part, seed) in done:

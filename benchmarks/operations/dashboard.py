@@ -1,9 +1,8 @@
-"""Time from typing `coterie dashboard` to its first paint, for 50 agents and a million events.
+"""Measure how long `coterie dashboard` takes to show a run with 50 agents and a million events.
 
-    python -m benchmarks.operations.dashboard [NUM_EVENTS] [NUM_TURNS]
-
-The log is made up, with the kinds and fields of a real one. The floor is the same run with 5,000
-events. The browser, chromium on PATH, is open already.
+The log is synthetic, with the kinds and fields of a real one. The baseline is the same run with
+5,000
+events. Chromium must be on PATH, and its start-up is not timed.
 """
 
 from __future__ import annotations
@@ -36,12 +35,11 @@ Events = Iterator[tuple[str, dict[str, Any]]]
 
 
 def event(kind: str, **fields: Any) -> tuple[str, dict[str, Any]]:
-    """An event without its number and time."""
     return kind, fields
 
 
 def replanning(number: int, lost: str) -> Events:
-    """An agent is lost and returns, and a plan is made."""
+    """Yield the events of an agent that is lost and returns, followed by a new plan."""
     per_s = BATCH / ROUND_S
     option = {**PLAN, "throughput_per_s": per_s, "goodput_per_s": per_s}
     links = [
@@ -57,7 +55,7 @@ def replanning(number: int, lost: str) -> Events:
 
 
 def round_events(step: int, rng: random.Random) -> Events:
-    """One round, in which one agent is slow."""
+    """Yield the events of one round in which one agent is slow."""
     if step % 200 == 0:
         yield from replanning(1 + step // 200, rng.choice(AGENTS))
     yield event("block", term=1, first_round=step, spans=[[0, BATCH]], **PLAN)
@@ -74,7 +72,6 @@ def round_events(step: int, rng: random.Random) -> Events:
 
 
 def write_run(folder: Path, num_events: int) -> Path:
-    """A run folder with so many events."""
     rng = random.Random(0)
     events = ((step, *each) for step in count() for each in round_events(step, rng))
     folder.mkdir()
@@ -86,7 +83,7 @@ def write_run(folder: Path, num_events: int) -> Path:
 
 
 def open_run(browser: Browser, folder: Path) -> dict[str, float]:
-    """Seconds since the command began, and its memory."""
+    """Open a run in the browser, and return the seconds to each stage and the server's memory."""
     command = [sys.executable, "-m", "coterie.cli", "dashboard", folder, "--port=0", "--json"]
     page, began_s = browser.new_page(), time.monotonic()
     with subprocess.Popen(command, stdout=subprocess.PIPE) as server, page:

@@ -1,9 +1,7 @@
-"""Compares `coterie deploy check` with a real API server, on generated files and changed ones.
+"""Compare `coterie deploy check` with a real API server, on generated and mutated manifests.
 
-    python -m benchmarks.operations.manifests --crds FOLDER [CASE ...]
-
-Needs etcd, kube-apiserver and kubectl on PATH, and KubeRay's definitions in FOLDER. The server is
-started here, on the loopback; it has no nodes and no controllers, so no pod runs.
+Needs etcd, kube-apiserver and kubectl on PATH, and KubeRay's definitions in the folder of `--crds`.
+The server is started on loopback without nodes or controllers, so no pod runs.
 """
 
 import http.client
@@ -60,7 +58,7 @@ class ApiServer:
         return done
 
     def accepts(self, original, body):
-        """Whether it would make this object in place of the original."""
+        """Return whether the server accepts `body` in place of the original, in a dry run."""
         if self.connection is None:
             context = ssl.create_default_context(cafile=self.certificate)
             self.connection = http.client.HTTPSConnection("127.0.0.1", self.port, context=context)

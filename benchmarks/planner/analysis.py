@@ -1,4 +1,4 @@
-"""What the benchmark of decisions makes of its measurements: crossings and errors."""
+"""Derives times to a target, prediction errors and reaction times from event logs."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from coterie.world import Device
 
 Record = Mapping[str, Any]
 
-MIN_ROUNDS = 3  # before a decision's prediction is compared
-ASYNCHRONOUS = ("Push(", "Merge(")  # in the expression of a strategy
-NEAR = 0.10  # of the optimum: as good as it
+MIN_ROUNDS = 3  # needed to time a plan
+ASYNCHRONOUS = ("Push(", "Merge(")  # these transforms mark an asynchronous strategy
+NEAR = 0.10  # shares within this fraction of the optimum count as recovered
 
 
 def met_s(points: Sequence[Sequence[float]], target: float) -> float | None:
-    """When a falling line of (seconds, loss) first meets the target; None where it does not.
+    """Return when a curve of (seconds, loss) first reaches the target, or None.
 
-    Losses fall about straight over the logarithm of time: so it is drawn between two scores, but
-    for the first of them, at 0 s.
+    Losses fall about linearly in log time, so the curve is interpolated that way after the first
+    point.
 
     >>> round(met_s([(0.0, 4.0), (1.0, 3.0), (4.0, 2.0)], 2.5), 6)
     2.0
@@ -45,10 +45,9 @@ def met_s(points: Sequence[Sequence[float]], target: float) -> float | None:
 
 
 def plans(events: Sequence[Record]) -> list[dict[str, Any]]:
-    """Each decision of a run: what it promised of a round, and what rounds then took.
+    """List each plan of a run with its predicted and achieved seconds per round.
 
-    By the words of members, between the first and the last that came while the plan stood, less
-    the seconds of scoring between them. `achieved_s` is None for under `MIN_ROUNDS` rounds.
+    Evaluations are left out. `achieved_s` is None for plans with fewer than `MIN_ROUNDS` rounds.
 
     >>> def event(kind, time_s, **fields): return {"kind": kind, "time_s": time_s, **fields}
     >>> chosen = {"strategy": "chain(Reduce())", "shares": {"a": 8}, "round_s": 1.0}
@@ -81,7 +80,7 @@ def plans(events: Sequence[Record]) -> list[dict[str, Any]]:
 
 
 def _rounds(events: Sequence[Record], start_s: float, end_s: float) -> tuple[int, float | None]:
-    """Rounds that members told of between two moments, and the seconds of one."""
+    """Return the number of rounds reported between two times, and the seconds per round."""
     here = [event for event in events if start_s < event["time_s"] < end_s]
     paces: list[tuple[int, float]] = []
     for member in {event["member"] for event in here if event["kind"] == "work"}:
@@ -101,10 +100,7 @@ def _rounds(events: Sequence[Record], start_s: float, end_s: float) -> tuple[int
 def _pushed_rounds(
     events: Sequence[Record], decision: Record, end_s: float
 ) -> tuple[int, float | None]:
-    """The same for asynchronous members, by their samples a second.
-
-    A promised round is one push of each member, while the log gives every push a number of its own.
-    """
+    """Count asynchronous rounds by their samples, since the log numbers every push separately."""
     here = [e for e in events if _is_work(e, decision["time_s"], end_s)]
     num_samples, samples_per_s = 0, 0.0
     for member in {event["member"] for event in here}:
@@ -118,7 +114,7 @@ def _pushed_rounds(
 
 
 def error(plan: Record) -> float | None:
-    """How far a promise of a round lay from what it took, relative to that.
+    """Return the relative error of a plan's predicted round time.
 
     >>> error({"promised_s": 1.1, "achieved_s": 1.0}), error({"achieved_s": None})
     (0.10000000000000009, None)
@@ -128,7 +124,7 @@ def error(plan: Record) -> float | None:
 
 
 def judged(outcome: Record) -> dict[str, float | None]:
-    """The errors of a run: of its first plan, from probes alone, and of the last that was met."""
+    """Return the prediction errors of a run's first plan and of its last timed plan."""
     errors = [error(plan) for plan in outcome.get("plans", ())]
     known = [each for each in errors if each is not None]
     return {"first": errors[0] if errors else None, "last": known[-1] if known else None}
@@ -140,11 +136,9 @@ def judged(outcome: Record) -> dict[str, float | None]:
 def recovered(
     events: Sequence[Record], changed_s: float, host: str, factor: float
 ) -> dict[str, Any]:
-    """How soon after a host became slower the shares were near the best of the new speeds.
+    """Measure how long after a slowdown the batch shares were near the optimum again.
 
-    The new speeds are those believed before, the host's divided by `factor`; the best are those of
-    the same kind of sentence: all take as many steps, or slow members fewer. Rounds are those begun
-    or under way under shares that were not near.
+    The optimum uses the earlier speed estimates, with that of `host` divided by `factor`.
     """
     before = [e for e in events if e["kind"] == "decision" and e["time_s"] <= changed_s][-1]
     world = world_from_event(before["world"])
@@ -160,9 +154,10 @@ def recovered(
 
 
 def over_best(block: Record, total: int, devices: Sequence[Device]) -> float:
-    """How much longer a step of a block takes than with the best shares of its kind.
+    """Return how much longer a block's step takes than one with optimal shares.
 
-    Where a block names the batch of all its steps, slow members take fewer of them.
+    A block that names a batch size is compared with the best plan in which slow agents take fewer
+    steps.
 
     >>> devices = [Device("a", 0.0, 0.25, 64), Device("b", 0.0, 0.75, 64)]
     >>> over_best({"shares": {"a": 4, "b": 4}}, 8, devices)
@@ -182,7 +177,7 @@ def _paced_s(shares: Mapping[str, int], batch: int, devices: Sequence[Device]) -
 
 
 def done_by(events: Sequence[Record], at_s: float) -> int:
-    """Rounds that had ended by a moment: those told of, and those since, at the pace of late.
+    """Estimate the rounds completed by a time, extrapolating from the last two reports.
 
     >>> work = {"kind": "work", "member": "a"}
     >>> told = [{**work, "time_s": float(k), "last_round": 2 * k} for k in (1, 2)]
@@ -201,7 +196,7 @@ def done_by(events: Sequence[Record], at_s: float) -> int:
 
 
 def slower(device: Device, factor: float) -> Device:
-    """The device with every step `factor` times as long.
+    """Return a device whose steps take `factor` times as long.
 
     >>> slower(Device("a", 0.5, 0.25, 8), 3.0).step_s(2)
     3.0
@@ -214,7 +209,7 @@ def slower(device: Device, factor: float) -> Device:
 
 
 def per_s(events: Sequence[Record], start_s: float, end_s: float) -> float:
-    """Samples a second that members told of between two moments.
+    """Return the samples per second that agents reported between two times.
 
     >>> work = {"kind": "work", "num_samples": 30, "last_round": 1}
     >>> per_s([{**work, "time_s": 1.0}, {**work, "time_s": 9.0}], 0.0, 5.0)
@@ -225,7 +220,7 @@ def per_s(events: Sequence[Record], start_s: float, end_s: float) -> float:
 
 
 def switched(events: Sequence[Record], changed_s: float) -> dict[str, Any]:
-    """What strategy and members a run had before a change, and when it took others, if ever."""
+    """Find the first plan after a change that uses another strategy or other agents."""
 
     def told(decision: Record) -> str:
         chosen = decision["chosen"]

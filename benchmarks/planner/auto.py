@@ -1,18 +1,17 @@
-"""Whether `auto` decides as well as the best fixed choice: in twenty cells, and as they change.
+"""Compare `auto` with fixed strategies, the fastest host alone and DDP. Needs root.
 
-Two to four hosts (`testbed`) learn one task (`auto_task`) with one of three models. In each
-cell of model × skew × bandwidth `auto`, untuned, runs beside a grid of fixed strategies and the
-fastest host alone. In the finals it runs at the same time as the best of these, since a machine's
-speed drifts. The same runs tell how well rounds are predicted, how often plans
-change without need, and what the coordinator uses; runs of their own, how soon a plan is right
-again after a host or the links became slow; a last part plays runs in virtual time. Needs root:
+A setting, or cell, combines a model, a pattern of host speeds and a bandwidth. The parts are:
 
-    python -m benchmarks.planner.auto --page FILE ...  # the page of results, or of a part of them
-    python -m benchmarks.planner.auto --parts gauntlet,finals --cells 0 11
+  compare   Run all arms to a target loss in each setting, one after another.
+  paired    Run `auto` at the same time as its closest rivals, which cancels drift in speed.
+  adapt     Make one host three times slower during a run.
+  links     Make all links ten times slower during a run.
+  replan    Time the planner on the clusters that `compare` measured.
+  simulate  Repeat the fastest fixed strategy of each setting in virtual time.
 
-Parts: twenty (DDP at 20 Mbit/s), adapt, links, gauntlet, and of all runs kept so far finals, replan
-and simulate. Results are kept after each outcome; with `--resume` those of the file are not run
-again.
+`over_best` and `over_single` divide the time of `auto` by that of the best fixed strategy and of
+the
+fastest host. `ddp_over` divides DDP's extrapolated time by that of `auto`.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ GRID = (
     "streaming-diloco(32)",
     "diloco(32)",
 )
-MOST_S = 60.0  # of an arm, where nothing is known of its cell yet
+MOST_S = 60.0  # time limit of the first arm in a setting
 SIMULATED_AT_ONCE = 2
 
 FAILURES = (RuntimeError, OSError, subprocess.SubprocessError, StopIteration, CoterieError)
@@ -65,7 +64,7 @@ Found = Iterator[Record]
 
 @dataclass
 class Campaign:
-    """What is asked for, where it leaves its files, and what was found so far."""
+    """The options, the scratch folder and the results so far."""
 
     args: argparse.Namespace
     folder: Path
@@ -74,32 +73,28 @@ class Campaign:
     num_runs: int = 0
 
     def of(self, cell: Cell) -> list[Record]:
-        """Outcomes of a cell."""
         runs = [each for each in self.found if each["part"] == "run"]
         return [e for e in runs if (e["size"], e["skew"], e["mbit"]) == cell]
 
     def alone(self, cell: Cell) -> list[Record]:
-        """What the fastest host of a cell came to alone."""
         return [each for each in self.of(cell) if each["arm"] == "single"]
 
     @property
     def cells(self) -> list[Cell]:
-        """Those that are asked for."""
         return list(SUITES[self.args.suite][: self.args.max_cells])
 
     def room(self) -> Path:
-        """A folder for the next run."""
+        """Return a new folder for the next run."""
         self.num_runs += 1
         return self.folder / f"{self.num_runs}"
 
     @property
     def late(self) -> bool:
-        """Whether its minutes are over."""
         return time.monotonic() > self.until_s
 
 
 def guarded(cell: Cell, arm: str, seed: int, run: Callable[[], Record]) -> Record:
-    """One outcome; a failure is one too."""
+    """Run one arm, and record a failure as an outcome without a time."""
     size, skew, mbit = cell
     here = {"part": "run", "size": size, "skew": skew, "mbit": mbit, "arm": arm, "seed": seed}
     try:
@@ -117,22 +112,21 @@ def guarded(cell: Cell, arm: str, seed: int, run: Callable[[], Record]) -> Recor
 
 
 def compare(campaign: Campaign) -> Found:
-    """Every cell, the most telling first."""
     args = campaign.args
     for seed in range(args.seeds):
         for cell in campaign.cells:
             if campaign.late:
-                progress("its minutes are over")
+                progress("The time limit of --minutes is reached.")
                 return
             yield from one_cell(campaign, cell, seed, args.grid)
 
 
 def one_cell(campaign: Campaign, cell: Cell, seed: int, grid: Sequence[str]) -> Found:
-    """A bed, and on it all arms of a cell that were not run before."""
+    """Run the arms of a setting that the results do not have yet."""
     _, skew, mbit = cell
     done = [each["arm"] for each in campaign.of(cell) if each["seed"] == seed]
     if {"auto", "ddp", *grid} <= set(done):
-        return  # before this campaign was resumed
+        return  # the result file has them already
     with testbed(hosts_of(skew, mbit)) as bed:
         figures = [asdict(figure) for figure in measure(bed, seconds=0.4)]
         yield {"part": "bed", "skew": skew, "mbit": mbit, "figures": figures}
@@ -141,7 +135,6 @@ def one_cell(campaign: Campaign, cell: Cell, seed: int, grid: Sequence[str]) -> 
 
 
 def arms(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int, grid: Sequence[str]) -> Found:
-    """The fastest host alone, and `auto` among the grid; without a grid, DDP."""
     size, _, _ = cell
     done = [each["arm"] for each in campaign.of(cell) if each["seed"] == seed]
     if not campaign.alone(cell):
@@ -155,7 +148,7 @@ def arms(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int, grid: Sequence
 
 
 def in_turn(campaign: Campaign, size: str, grid: Sequence[str]) -> list[str]:
-    """The grid as it did before, with `auto` among its first, in another place each time."""
+    """Order the grid by earlier results, and insert `auto` at a varying early position."""
     runs = [each for each in campaign.found if each["part"] == "run"]
     ranked = in_order(grid, runs, size)
     cells = {(each["skew"], each["mbit"]) for each in runs if each["size"] == size}
@@ -164,7 +157,7 @@ def in_turn(campaign: Campaign, size: str, grid: Sequence[str]) -> list[str]:
 
 
 def ours(campaign: Campaign, hosts: Hosts, cell: Cell, arm: str, seed: int) -> Record:
-    """One run of ours; a fixed strategy is given up once it cannot be the best of its cell."""
+    """Run Coterie once. A fixed strategy is stopped once it can no longer be the fastest."""
     size, _, _ = cell
     rivals = [each for each in campaign.of(cell) if each["arm"] not in ("ddp", "single")]
     if arm != "auto":
@@ -177,7 +170,6 @@ def ours(campaign: Campaign, hosts: Hosts, cell: Cell, arm: str, seed: int) -> R
 
 
 def ddp(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int) -> Record:
-    """Torch's DDP: steps of one device on the whole batch, seconds of a steady step here."""
     size, _, _ = cell
     steps = next((each.get("steps") for each in campaign.alone(cell)), None)
     timed_s = campaign.args.ddp_s
@@ -186,7 +178,7 @@ def ddp(campaign: Campaign, hosts: Hosts, cell: Cell, seed: int) -> Record:
 
 
 def paired(campaign: Campaign) -> Found:
-    """`auto` at the same time as the best fixed strategy, then as the fastest host alone."""
+    """Run `auto` at the same time as the best fixed strategy, and then as the fastest host."""
     done = {(cell_of(e), e["seed"]) for e in campaign.found if e["part"] == "final"}
     for seed, cell in product(range(campaign.args.repeats), campaign.cells):
         fixed = [each for each in campaign.of(cell) if each["arm"] in campaign.args.grid]
@@ -206,7 +198,7 @@ def paired(campaign: Campaign) -> Found:
 def final(
     cell: Cell, seed: int, begin: Callable[[], object], arm: str, hosts: Hosts, folder: Path
 ) -> Record:
-    """One arm of a final; both call `begin` when they are ready to train."""
+    """Run one arm of a pair. Both arms call `begin` when they are ready to train."""
     size, _, _ = cell
     if arm == "single":
         run = partial(auto_runs.single, hosts, folder, (size, seed), MOST_S, begin)
@@ -215,11 +207,10 @@ def final(
     return guarded(cell, arm, seed, run)
 
 
-# -- changes, and what needs no bed --------------------------------------------------------------
+# -- changes and simulations ---------------------------------------------------------------------
 
 
 def tried(what: str, run: Callable[[], Record]) -> Record:
-    """One outcome of a bed that changes; a failure is one too."""
     progress(what)
     try:
         return run()
@@ -228,7 +219,6 @@ def tried(what: str, run: Callable[[], Record]) -> Record:
 
 
 def adapt(campaign: Campaign) -> Found:
-    """One of three equal hosts becomes three times slower in mid-run."""
     with testbed(hosts_of("equal", changes.MBIT)) as bed, warmed(bed) as hosts:
         for number in range(campaign.args.repeats):
             for strategy in ("all-reduce", "local-sgd(8)", "auto"):
@@ -238,7 +228,6 @@ def adapt(campaign: Campaign) -> Found:
 
 
 def links(campaign: Campaign) -> Found:
-    """All links become ten times slower in mid-run of `auto`."""
     for size in campaign.args.sizes:
         with testbed(hosts_of("equal", changes.MBIT)) as bed, warmed(bed) as hosts:
             watched_s = campaign.args.link_s
@@ -247,13 +236,11 @@ def links(campaign: Campaign) -> Found:
 
 
 def replan(campaign: Campaign) -> Found:
-    """How long deciding takes on the worlds of these runs, and on eight devices."""
     runs = [each for each in campaign.found if each.get("world") and each.get("shapes")]
     yield from changes.replans(runs)
 
 
 def simulate(campaign: Campaign) -> Found:
-    """The soonest fixed strategy of each cell, played on the world that its run believed."""
     runs = [each for each in campaign.found if each["part"] == "run"]
     played = {(e["size"], e["skew"], e["mbit"]) for e in campaign.found if e["part"] == "simulated"}
     cells = dict.fromkeys((each["size"], each["skew"], each["mbit"]) for each in runs)
@@ -266,7 +253,7 @@ def simulate(campaign: Campaign) -> Found:
 
 
 def play(run: Record) -> Record:
-    """One run in virtual time, in a process of its own."""
+    """Repeat a run in virtual time, in a process of its own."""
     asked = {key: run[key] for key in ("size", "seed", "world")}
     asked |= {"strategy": run["arm"], "limit_s": 4 * run["seconds"]}
     command = [sys.executable, "-m", "benchmarks.planner.simulated", json.dumps(asked)]
@@ -282,7 +269,7 @@ def play(run: Record) -> Record:
     return {**here, **outcome}
 
 
-# -- the campaign --------------------------------------------------------------------------------
+# -- command line --------------------------------------------------------------------------------
 
 PARTS: Mapping[str, Callable[[Campaign], Found]] = {
     "adapt": adapt,
@@ -323,7 +310,7 @@ def main() -> None:
     parser.add_argument("--patience", type=float, default=1.25, help="time limit ÷ the best time")
     parser.add_argument("--auto-patience", type=float, default=3.0, help="that limit for auto")
     parser.add_argument("--ddp-s", type=float, default=4.0, help="seconds of timed DDP steps")
-    parser.add_argument("--repeats", type=int, default=1, help="of adapt and paired")
+    parser.add_argument("--repeats", type=int, default=1, help="repeats of adapt and paired")
     parser.add_argument("--link-s", type=float, default=30.0, help="seconds to watch slow links")
     parser.add_argument("--simulated", type=int, default=1, help="runs to simulate per setting")
     parser.add_argument("--minutes", type=float, default=90.0, help="start no setting after this")

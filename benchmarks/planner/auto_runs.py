@@ -1,7 +1,7 @@
-"""One arm of the benchmark of decisions carried out: a run of ours, or a plain torch loop.
+"""Runs one arm of the planner benchmark: Coterie, a plain loop on one host, or DDP.
 
-Hosts are given a whole core while they load what they need, and their own share once they are
-ready. What is over is killed: no figure is about the way of a last checkpoint over slow links.
+Hosts get a whole core while they start, and their own quota once they are ready. Runs are killed at
+the target, so that the final checkpoint is not timed.
 """
 
 from __future__ import annotations
@@ -30,17 +30,16 @@ from benchmarks.planner.analysis import met_s, plans
 from benchmarks.testbed import Bed
 from coterie.runs.event_log import follow
 
-STARTING_CORES = 1.0  # of each host until it is ready
+STARTING_CORES = 1.0
 POLL_S = 0.01
-END_S = 5.0  # for a process that was killed
-MINUTES = 10.0  # no run of ours ends by its clock
-DDP_STEPS = 2  # timed, at least; the first builds buckets and is left out
+END_S = 5.0  # wait for a killed process
+MINUTES = 10.0  # long enough never to be reached
+DDP_STEPS = 2  # minimum of timed steps; the first step builds buckets and is not timed
 
 Record = Mapping[str, Any]
 
 
 def job(name: str, size: str, strategy: str, seed: int, num_hosts: int) -> dict[str, Any]:
-    """The job file of a run of ours on a bed."""
     task = {
         key: f"benchmarks.planner.auto_task:{name}"
         for key, name in (("train", "train_set"), ("test", "test_set"))
@@ -70,23 +69,21 @@ def job(name: str, size: str, strategy: str, seed: int, num_hosts: int) -> dict[
 
 @functools.cache
 def first_loss(size: str, seed: int) -> float:
-    """The held-out loss with which every arm begins."""
     return auto_task.held_out_loss(auto_task.begin(size, seed))
 
 
-# -- ours ----------------------------------------------------------------------------------------
+# -- Coterie -------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True)
 class Hosts:
-    """A bed on whose hosts agents start at once, from processes that have loaded torch."""
+    """Emulated hosts with a fork server each, so that agents start without importing torch."""
 
     bed: Bed
-    cores: Mapping[str, float]  # of each host, once its agent is ready
+    cores: Mapping[str, float]  # the quota of each host once its agent is ready
     warm: Mapping[str, subprocess.Popen[str]]
 
     def start(self, host: str, argv: Sequence[str], log: Path) -> int:
-        """Start an agent; its pid."""
         program = self.warm[host]
         assert program.stdin is not None
         program.stdin.write(json.dumps({"argv": list(argv), "log": str(log)}) + "\n")
@@ -94,21 +91,17 @@ class Hosts:
         return int(_answer(program))
 
     def lift(self) -> None:
-        """Give every host a core while it loads what it needs."""
+        """Give every host a whole core for its start-up."""
         for host in self.cores:
             self.bed.change(host, cores=STARTING_CORES)
 
     def settle(self, host: str) -> None:
-        """Give a host its own share."""
+        """Restore the CPU quota of a host."""
         self.bed.change(host, cores=self.cores[host])
 
 
 @contextmanager
 def warmed(bed: Bed) -> Iterator[Hosts]:
-    """The hosts of a bed once torch is loaded on each; their shares are those they were made with.
-
-    What is started is ended with the bed.
-    """
     cores = {name: float(host.cores or STARTING_CORES) for name, host in bed.hosts.items()}
     warm: dict[str, subprocess.Popen[str]] = {}
     hosts = Hosts(bed, cores, warm)
@@ -130,13 +123,13 @@ def _answer(program: subprocess.Popen[str]) -> str:
     assert program.stdout is not None
     line = program.stdout.readline()
     if not line:
-        raise RuntimeError("expected a host's agents to be started, found their parent dead")
+        raise RuntimeError("The fork server of a host has exited.")
     return line
 
 
 @contextmanager
 def started(hosts: Hosts, given: Record, folder: Path) -> Iterator[Running]:
-    """A run that is coordinated on the bridge, with an agent on every host; killed at the end."""
+    """Start a run with one agent per host, and kill it at the end of the block."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "job.yaml"
     path.write_text(yaml.safe_dump({**given, "listen": f"{hosts.bed.address}:0"}))
@@ -151,7 +144,7 @@ def started(hosts: Hosts, given: Record, folder: Path) -> Iterator[Running]:
     try:
         told = run.find(lambda e: e["kind"] == "run", START_S)
         if told is None:
-            raise RuntimeError(f"the run did not begin:\n{run.words()}")
+            raise RuntimeError(f"The run did not start:\n{run.words()}")
         for host in hosts.cores:
             argv = ["join", told["endpoint"], "--key", str(run.folder / "join.key")]
             argv += ["--root", str(ROOT), "--name", host, "--threads", "1"]
@@ -169,7 +162,6 @@ def started(hosts: Hosts, given: Record, folder: Path) -> Iterator[Running]:
 
 
 def _follow(run: Running, hosts: Hosts) -> None:
-    """Take in events until the command ends; a host that is ready gets its own share."""
     events = follow(
         run.folder / "events.jsonl",
         until=lambda: run.command.poll() is not None,
@@ -183,11 +175,11 @@ def _follow(run: Running, hosts: Hosts) -> None:
 
 @contextmanager
 def decided(hosts: Hosts, given: Record, folder: Path) -> Iterator[tuple[Running, Record]]:
-    """A run that has decided for the first time, and that decision."""
+    """Start a run, and yield it together with its first plan."""
     with started(hosts, given, folder) as run:
         first = run.find(lambda e: e["kind"] == "decision", START_S)
         if first is None:
-            raise RuntimeError(f"the run did not decide:\n{run.words()}")
+            raise RuntimeError(f"The run made no plan:\n{run.words()}")
         yield run, first
 
 
@@ -198,7 +190,7 @@ def to_target(
     most_s: float,
     begin: Callable[[], object] = lambda: None,
 ) -> dict[str, Any]:
-    """One run of ours, (model, strategy, seed), until it meets the target or has had its time."""
+    """Run an arm, given as (model, strategy, seed), until the target or the time limit."""
     size, strategy, seed = arm
     target = auto_task.SIZES[size].target
 
@@ -225,7 +217,7 @@ def to_target(
 
 
 def summed(events: Sequence[Record], first: float, target: float) -> dict[str, Any]:
-    """What a run came to, by its events; seconds count from the first decision."""
+    """Summarize a run from its events. Times count from the first plan."""
     run = ours(events, first, auto_task.BATCH)
     points = [(point.seconds, point.loss) for point in run.points]
     world = next(event["world"] for event in events if event["kind"] == "decision")
@@ -243,7 +235,6 @@ def summed(events: Sequence[Record], first: float, target: float) -> dict[str, A
 
 
 def coordinator_of(run: Running) -> psutil.Process:
-    """The process that coordinates: started by the command."""
     command = psutil.Process(run.command.pid)
     for process in command.children(recursive=True):
         with suppress(psutil.Error):
@@ -272,7 +263,7 @@ def plain(
     most_s: float,
     begin: Callable[[], object] = lambda: None,
 ) -> list[Record]:
-    """Rank 0's log of a plain torch loop, (model, seed), on the hosts named: DDP where several."""
+    """Run a plain loop on one host or DDP on several, and return the log of rank 0."""
     size, seed = arm
     bed = hosts.bed
     folder.mkdir(parents=True, exist_ok=True)
@@ -312,7 +303,7 @@ def single(
     most_s: float,
     begin: Callable[[], object] = lambda: None,
 ) -> dict[str, Any]:
-    """The fastest host alone, to the target, by torch's own loop on whole batches."""
+    """Train on the fastest host alone until the target loss."""
     size, seed = arm
     target = auto_task.SIZES[size].target
     host = max(hosts.cores, key=hosts.cores.__getitem__)
@@ -336,10 +327,9 @@ def single(
 def ddp(
     hosts: Hosts, folder: Path, arm: tuple[str, int], steps: float | None, timed_s: float
 ) -> dict[str, Any]:
-    """DDP's seconds to the target: some steady steps timed, times the steps of the whole run.
+    """Extrapolate DDP's time to the target from a few timed steps.
 
-    DDP averages the gradients of equal parts of one batch: its losses are those of one device on
-    the whole batch, whatever the links.
+    DDP has the loss curve of one device with the whole batch, which gives the number of steps.
     """
 
     def timed(log: Sequence[Record]) -> list[float]:
@@ -374,12 +364,11 @@ def _await(
     folder: Path,
     most_s: float,
 ) -> None:
-    """Wait until something is there; RuntimeError where a rank ends before, TimeoutError late."""
     until_s = time.monotonic() + most_s
     while not there():
         if any(program.poll() is not None for program in ranks):
             words = "\n".join(path.read_text()[-600:] for path in folder.glob("*.log"))
-            raise RuntimeError(f"a rank ended:\n{words}")
+            raise RuntimeError(f"A rank exited:\n{words}")
         if time.monotonic() > until_s:
             raise TimeoutError
         time.sleep(0.05)

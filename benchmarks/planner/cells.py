@@ -1,4 +1,4 @@
-"""The cells of the benchmark of decisions: a model, the cores of each host, and a bandwidth."""
+"""The settings of the planner benchmark: a model, the cores of each host, and a bandwidth."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ SUITES = {"fitted": FITTED, "held-out": HELD_OUT, "three-hosts": THREE_HOSTS}
 
 
 def cores_of(skew: str) -> dict[str, float]:
-    """Cores of each host by name.
+    """Return the cores of each host by name.
 
     >>> cores_of("4:2:1")
     {'h0': 0.36, 'h1': 0.18, 'h2': 0.09}
@@ -63,5 +63,4 @@ def cores_of(skew: str) -> dict[str, float]:
 
 
 def hosts_of(skew: str, mbit: float | None) -> list[Host]:
-    """Hosts of a bed."""
     return [Host(name, cores, mbit) for name, cores in cores_of(skew).items()]

@@ -1,4 +1,4 @@
-"""Runs of ours whose bed changes under them, and how long deciding anew takes."""
+"""Measures how runs react when hosts or links slow down, and how long planning takes."""
 
 from __future__ import annotations
 
@@ -17,32 +17,31 @@ from coterie.planner.decide import decide
 from coterie.types import Layout
 from coterie.world import Device, Link, World
 
-STEADY_S, STEADY_ROUNDS = 8.0, 8  # before anything changes
-AFTER_S = 24.0  # watched after a host became slower
-FACTOR = 3.0  # that it is slower by
+STEADY_S, STEADY_ROUNDS = 8.0, 8
+AFTER_S = 24.0  # observation time after the slowdown
+FACTOR = 3.0
 MBIT, SLOW_MBIT = 100.0, 10.0
-MORE_S = 5.0  # after a strategy was changed
-SETTLED_S = 6.0  # at the end, in which the new speed is taken
-REPEATS = 7  # of a decision that is timed
+MORE_S = 5.0  # observation time after a new strategy
+SETTLED_S = 6.0  # final interval in which the new throughput is measured
+REPEATS = 7
 
 Record = Mapping[str, Any]
 
 
 def endless(size: str, strategy: str, seed: int, num_hosts: int) -> dict[str, Any]:
-    """The job of a run that is ended by us."""
     return {**job("changes", size, strategy, seed, num_hosts), "until": {"minutes": 10.0}}
 
 
 def steady(run: Running, first: Record) -> None:
-    """Wait until a run has been under way for a while; RuntimeError where it is over before."""
+    """Wait until a run has reached a steady state."""
     run.await_round(STEADY_ROUNDS, 60.0)
     time.sleep(max(0.0, first["time_s"] + STEADY_S - time.time()))
     if run.command.poll() is not None:
-        raise RuntimeError(f"the run ended:\n{run.words()}")
+        raise RuntimeError(f"The run ended early:\n{run.words()}")
 
 
 def slowdown(hosts: Hosts, folder: Path, how: tuple[str, str, int]) -> dict[str, Any]:
-    """One host, the second, becomes slower: how soon its share is right again."""
+    """Slow down the second host, and measure how soon its batch share is corrected."""
     size, strategy, seed = how
     host = list(hosts.cores)[1]
     given = endless(size, strategy, seed, len(hosts.cores))
@@ -66,7 +65,7 @@ def slowdown(hosts: Hosts, folder: Path, how: tuple[str, str, int]) -> dict[str,
 
 
 def slow_links(hosts: Hosts, folder: Path, size: str, watched_s: float) -> dict[str, Any]:
-    """All links become slow in mid-run of `auto`: when it takes another strategy."""
+    """Slow down all links, and measure when `auto` switches to another strategy."""
     with decided(hosts, endless(size, "auto", 0, len(hosts.cores)), folder) as (run, first):
         steady(run, first)
         changed_s = time.time()
@@ -92,7 +91,7 @@ def slow_links(hosts: Hosts, folder: Path, size: str, watched_s: float) -> dict[
 
 
 def fresh(events: Sequence[Record], changed_s: float) -> str:
-    """What a first decision would take on what was believed before, with links as slow as then."""
+    """Return the plan that a new run would choose on the slow links."""
     told = [e for e in events if e["kind"] == "decision" and e["time_s"] <= changed_s][-1]
     layout = next(event for event in events if event["kind"] == "layout")
     world = world_from_event(told["world"])
@@ -104,16 +103,16 @@ def fresh(events: Sequence[Record], changed_s: float) -> str:
     return f"{chosen.strategy} on {', '.join(sorted(chosen.shares))}"
 
 
-# -- deciding ------------------------------------------------------------------------------------
+# -- planning time -------------------------------------------------------------------------------
 
 
 def replans(runs: Sequence[Record]) -> Iterator[dict[str, Any]]:
-    """CPU-milliseconds of a decision: on the newest world of each model, and on eight devices."""
+    """Time the planner on the latest cluster of each model, and on eight devices."""
     newest = {run["size"]: run for run in runs}
     for size, run in newest.items():
         layout = layout_of(run["shapes"])
         world = world_from_event(run["world"])
-        for name, each in (("this bed", world), ("eight devices", eight(world))):
+        for name, each in (("as measured", world), ("eight devices", eight(world))):
             seconds = [_timed(each, layout) for _ in range(REPEATS)]
             yield {
                 "part": "replan",
@@ -125,13 +124,13 @@ def replans(runs: Sequence[Record]) -> Iterator[dict[str, Any]]:
 
 
 def _timed(world: World, layout: Layout) -> float:
-    began_s = time.process_time()  # whatever else the machine does
+    began_s = time.process_time()
     decide(world, layout, 1, "timed")
     return time.process_time() - began_s
 
 
 def layout_of(shapes: Sequence[Any]) -> Layout:
-    """The layout that an event told of, as names and shapes.
+    """Rebuild a layout from its logged names and shapes.
 
     >>> layout_of([["w"], [[2, 3]]]).size
     6
@@ -141,7 +140,7 @@ def layout_of(shapes: Sequence[Any]) -> Layout:
 
 
 def eight(world: World) -> World:
-    """Eight devices like those of a world, all linked as its first two are, each a bit slower."""
+    """Extend a cluster to eight similar devices, each a little slower than the one before."""
     like, link = world.devices, world.links[0]
     devices = tuple(
         Device(

@@ -1,7 +1,7 @@
-"""Agents of one host, one after the other, each forked from a process that has loaded torch.
+"""Starts agents by forking a process that has already imported torch.
 
-Loading takes longer than many a run here. A line of JSON on standard input asks for `coterie join`,
-{"argv": [...], "log": PATH}, and is answered by the pid of the process that does it.
+The import takes longer than many runs of the benchmark. Each JSON line on stdin, such as
+{"argv": [...], "log": PATH}, starts one `coterie` command, and its pid is printed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from coterie import cli
 
 
 def live(argv: Sequence[str], log: str) -> NoReturn:
-    """Be the command, as if it had been typed."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     os.setsid()
     with open(log, "w") as words, open(os.devnull) as nothing:
@@ -42,9 +41,8 @@ def live(argv: Sequence[str], log: str) -> NoReturn:
 
 
 def main() -> None:
-    """Serve until standard input ends."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for those that ended
-    torch.optim.Adam([torch.zeros(1)])  # what is loaded with the first optimizer is loaded
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children automatically
+    torch.optim.Adam([torch.zeros(1)])  # trigger the optimizer's lazy imports
     print("ready", flush=True)
     for line in sys.stdin:
         asked = json.loads(line)

@@ -1,9 +1,6 @@
-"""The planners against what is known to be best, and against rules that others go by.
+"""Compare the planners with exact optima and with simple heuristics on random instances.
 
-Pure arithmetic: nothing is trained and no link is used. The oracles are those of the tests. Prints
-a page of results:
-
-    python -m benchmarks.planner.oracles [PART_OF_ALL]
+Nothing is trained. The instances and the exact solvers are those of the tests.
 """
 
 from __future__ import annotations
@@ -41,7 +38,7 @@ def row(planner: str, figure: str, values: Sequence[float]) -> Row:
 
 
 def by_weight(total: int, weights: Sequence[float]) -> list[int]:
-    """Whole parts of a total in proportion to weights, by largest remainder."""
+    """Split an integer in proportion to weights, by the largest remainder method."""
     exact = [total * weight / sum(weights) for weight in weights]
     parts = [math.floor(each) for each in exact]
     by_rest = sorted(range(len(parts)), key=lambda i: parts[i] - exact[i])
@@ -51,7 +48,6 @@ def by_weight(total: int, weights: Sequence[float]) -> list[int]:
 
 
 def cpu_s(call: Callable[[], Any]) -> float:
-    """CPU seconds of one call."""
     began_s = time.process_time()
     call()
     return time.process_time() - began_s
@@ -61,7 +57,6 @@ def cpu_s(call: Callable[[], Any]) -> float:
 
 
 def shares(num: int) -> Iterator[Row]:
-    """Exact shares, shares in proportion to speed and equal shares, over the MILP's optimum."""
     ours, proportional, equal, full = [], [], [], 0
     for seed in range(num):
         total, devices = of_shares.instance(seed)
@@ -85,7 +80,7 @@ def shares(num: int) -> Iterator[Row]:
 
 
 def layers_by(world: World, m: int, weights: Sequence[float], room: Mapping[str, int]) -> float:
-    """The bottleneck of layers given out by weight in the order of names; infinite if too big."""
+    """Return the bottleneck time when layers are assigned by weight, or inf if they do not fit."""
     num_samples, links = -(-world.batch // m), {frozenset((k.a, k.b)): k for k in world.links}
     work, first, taken, before = sum(each.per_sample_s for each in world.chain), 0, [0.0], None
     counts = by_weight(len(world.chain), weights)
@@ -108,7 +103,6 @@ def layers_by(world: World, m: int, weights: Sequence[float], room: Mapping[str,
 
 
 def splits(num: int) -> Iterator[Row]:
-    """Our step, and the bottlenecks of rules by memory and by speed, over the exact optimum."""
     ours = []
     rules: dict[str, list[float]] = {"memory": [], "speed": []}
     num_refused, num_apart = 0, dict.fromkeys(rules, 0)
@@ -135,7 +129,6 @@ def splits(num: int) -> Iterator[Row]:
 
 
 def large_chain(num_devices: int, num_layers: int, seed: int) -> World:
-    """Unequal devices on links of 1 to 100 Mbit/s, and unequal layers."""
     generator = random.Random(seed)
     devices = tuple(
         Device(f"d{i}", generator.uniform(0, 0.01), generator.uniform(0.001, 0.02), 64)
@@ -156,7 +149,7 @@ def large_chain(num_devices: int, num_layers: int, seed: int) -> World:
 
 
 def one_by_one(world: World, claims: Sequence[DeviceRequest], table: Mapping[Any, float]) -> float:
-    """U where the first task takes what suits it best, the next of what is left, and so on."""
+    """Return the total utility when each task in turn takes the best free devices."""
     free, total = {device.name for device in world.devices}, 0.0
     for claim in claims:
         sets = [on for on in device_sets(world) if free.issuperset(on)]
@@ -168,7 +161,6 @@ def one_by_one(world: World, claims: Sequence[DeviceRequest], table: Mapping[Any
 
 
 def assignments(num: int) -> Iterator[Row]:
-    """U of brute force over ours, and over first come, first served."""
     ours, served = [], []
     for seed in range(num):
         world, claims, table = of_tasks.instance(seed)
@@ -186,7 +178,7 @@ def assignments(num: int) -> Iterator[Row]:
 
 
 def of_runs(num: int) -> list[float]:
-    """What is lost where not every set is weighed: 8 devices, 4 tasks of diminishing returns."""
+    """Measure the utility lost by considering only some device sets, with 8 devices and 4 tasks."""
     lost = []
     for seed in range(num):
         generator = random.Random(seed)
@@ -205,7 +197,7 @@ def of_runs(num: int) -> list[float]:
 
 
 def best_of_all_sets(claims: Sequence[DeviceRequest], brings: Callable[..., float]) -> float:
-    """U by a table over the devices that are given out, task after task."""
+    """Compute the optimal total utility by dynamic programming over all device sets."""
     best = [0.0] * 256
     for claim in claims:
         sets = {m: tuple(f"d{i}" for i in range(8) if m >> i & 1) for m in range(1, 256)}
@@ -223,7 +215,6 @@ def best_of_all_sets(claims: Sequence[DeviceRequest], brings: Callable[..., floa
 
 
 def requests(num: int) -> Iterator[Row]:
-    """E[T] of ours, of the best place alone and in proportion to speed, over the better one."""
     ours, alone, proportional, num_over = [], [], [], 0
     for seed in range(num):
         places, asked_per_s = of_requests.cluster(seed)
@@ -250,7 +241,6 @@ def requests(num: int) -> Iterator[Row]:
 
 
 def timed() -> Iterator[Row]:
-    """CPU milliseconds of single calls."""
     layout = Layout(("w",), ((5_000_000,),))
     calls: list[tuple[str, Callable[[int], Any]]] = [
         ("decide, 8 devices", lambda seed: decide(large_chain(8, 0, seed), layout, 1, "start")),
@@ -264,7 +254,7 @@ def timed() -> Iterator[Row]:
         ("offload, 8 places", lambda seed: offload(*of_requests.cluster(seed))),
     ]
     for what, call in calls:
-        call(NUM_TIMED)  # loads what it needs; a split that was found is kept, so of another seed
+        call(NUM_TIMED)  # warm up with another seed, because splits are cached
         ms = [1e3 * cpu_s(partial(call, seed)) for seed in range(NUM_TIMED)]
         yield {"call": what, "CPU ms": ms}
 

@@ -1,10 +1,7 @@
-"""A plain torch loop on one model of `decide_task`: alone, or one rank of DDP on equal parts.
+"""A plain PyTorch loop for the planner benchmark, alone or as one rank of DDP.
 
-RANK=0 WORLD_SIZE=1 MASTER_ADDR=... MASTER_PORT=... \
-    python -m benchmarks.planner.plain_loop small --log rank0.jsonl
-
-It says "ready", waits for a line on standard input, and steps until it is killed. Rank 0 writes
-JSON lines: each step; alone, held-out losses too. Its clock stands still while it scores.
+It logs "ready", waits for a line on stdin, and trains until it is killed. Rank 0 logs each step as
+a JSON line. A single process also logs held-out losses, with its clock stopped.
 """
 
 from __future__ import annotations
@@ -24,15 +21,14 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.common import shakespeare
 from benchmarks.planner import auto_task
 
-SCORE_EVERY = auto_task.NUM_TRAIN // auto_task.BATCH  # steps, alone: as often as ours
+SCORE_EVERY = auto_task.NUM_TRAIN // auto_task.BATCH  # once per epoch, as Coterie does
 
 
 def main() -> None:
-    """Step until killed."""
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("size", choices=auto_task.SIZES)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--log", type=Path, required=True, help="of rank 0, JSON lines")
+    parser.add_argument("--log", type=Path, required=True, help="the JSON lines log of rank 0")
     args = parser.parse_args()
     rank, num_ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     torch.set_num_threads(1)
@@ -44,7 +40,7 @@ def main() -> None:
                 file.write(json.dumps(fields) + "\n")
 
     data = auto_task.train_set()
-    warm = auto_task.begin(args.size, args.seed)  # what is loaded with a first step is loaded
+    warm = auto_task.begin(args.size, args.seed)  # trigger lazy imports
     shakespeare.loss(warm(data[:2][0]), data[:2][1]).backward()
     model = auto_task.begin(args.size, args.seed)
     net = model

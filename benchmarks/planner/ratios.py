@@ -1,4 +1,4 @@
-"""Compares the arms of a cell in the benchmark of decisions."""
+"""Compares the arms within one setting of the planner benchmark."""
 
 from __future__ import annotations
 
@@ -13,12 +13,11 @@ Cell = tuple[str, str, float | None]  # model, skew, Mbit/s
 
 
 def cell_of(outcome: Record) -> Cell:
-    """Where an outcome was measured."""
     return outcome["size"], outcome["skew"], outcome["mbit"]
 
 
 def in_order(recipes: Sequence[str], found: Sequence[Record], size: str) -> list[str]:
-    """Recipes in the order in which they did in the newest cell of a model that knows each.
+    """Sort strategies by their latest time with this model, fastest first.
 
     >>> done = [{"arm": "b", "size": "small", "seconds": 2.0},
     ...         {"arm": "a", "size": "small", "seconds": None}]
@@ -30,7 +29,7 @@ def in_order(recipes: Sequence[str], found: Sequence[Record], size: str) -> list
 
 
 def limit_s(found: Iterable[Record], patience: float, most_s: float) -> float:
-    """How long an arm may take: so many times the soonest of its cell.
+    """Return an arm's time limit, which is a multiple of the best time in its setting.
 
     >>> limit_s([{"seconds": 4.0}, {"seconds": None}], 1.5, 60.0), limit_s([], 1.5, 60.0)
     (6.0, 60.0)
@@ -40,11 +39,11 @@ def limit_s(found: Iterable[Record], patience: float, most_s: float) -> float:
 
 
 def compared(found: Sequence[Record], cell: Cell) -> dict[str, Any]:
-    """One cell: `auto` against the best fixed strategy, the best single device, and DDP.
+    """Compare `auto` with the best fixed strategy, the fastest host and DDP in one setting.
 
-    Ratios are those of its finals. Without any, and where no fixed strategy was as soon as its
-    limit, `over_best` is an upper bound, and `best_arm` says so. An arm that was given up counts
-    its limit.
+    Ratios come from paired runs where there are any. An arm that was stopped counts with its time
+    limit,
+    so `over_best` is an upper bound if no fixed strategy finished.
 
     >>> here = {"size": "small", "skew": "equal", "mbit": 10.0, "seed": 0}
     >>> times = {"auto": 11.0, "local-sgd(8)": 10.0, "diloco(32)": 12.0, "single": 22.0}
@@ -92,14 +91,14 @@ def _ratio(of_finals: Sequence[float], auto_s: float | None, other_s: float | No
 
 
 def closest(fixed: Sequence[Record]) -> str:
-    """The fixed strategy of the lowest loss when the first of them ended, or was given up."""
+    """Return the fixed strategy with the lowest loss at the time when the first one ended."""
     ran = [each for each in fixed if each.get("points")]
     at_s = min(each["seconds"] or each["limit_s"] for each in ran)
     return str(min(ran, key=lambda each: _loss_at(each["points"], at_s))["arm"])
 
 
 def _loss_at(points: Sequence[Sequence[float]], at_s: float) -> float:
-    """On the line of `met_s`, which goes on beyond the last score."""
+    """Interpolate or extrapolate a loss in log time, as `met_s` does."""
     pairs = list(pairwise(points[1:]))
     if not pairs:
         return points[-1][1]
@@ -108,7 +107,7 @@ def _loss_at(points: Sequence[Sequence[float]], at_s: float) -> float:
 
 
 def soonest(fixed: Sequence[Record]) -> tuple[str, float | None]:
-    """The fixed strategy that was soonest, on the mean of its runs; at least their limits if none.
+    """Return the fixed strategy with the lowest mean time, or the lowest limit if none finished.
 
     >>> soonest([{"arm": "a", "seconds": None, "limit_s": 9.0}])
     ('none within 9 s', 9.0)

@@ -1,8 +1,6 @@
-"""A run of the benchmark of decisions played in virtual time, on the world that it believed.
+"""Repeats one run of the planner benchmark in virtual time, on the cluster that it measured.
 
-    python -m benchmarks.planner.simulated '{"size": "small", "strategy": "all-reduce", ...}'
-
-Prints the seconds to the target as JSON. Played by itself, for it needs a core for some seconds.
+The only argument is the run as JSON. The seconds to the target are printed as JSON.
 """
 
 from __future__ import annotations
@@ -23,16 +21,13 @@ from coterie.coordinator.state.run_report import world_from_event
 from coterie.engines.simulation.simulation import Simulation
 from coterie.training.job_setup import setup_from_job
 
-BEFORE_S = 30.0  # of virtual time, for measuring before the first decision
+BEFORE_S = 30.0  # virtual time allowed for the initial measurements
 
 
 def played(asked: Mapping[str, Any]) -> dict[str, Any]:
-    """What a run comes to in virtual time."""
     size, seed = asked["size"], asked["seed"]
     world = world_from_event(asked["world"])
-    evaluate_and_save.MAX_EVALUATION_FRACTION = float(
-        "inf"
-    )  # at every epoch: the clock rests meanwhile
+    evaluate_and_save.MAX_EVALUATION_FRACTION = float("inf")  # evaluate after every epoch
     made = parse_job(job("simulated", size, asked["strategy"], seed, len(world.devices)))
     began_s = time.perf_counter()
     simulation = Simulation(made, setup_from_job(made, "cpu"), world)

@@ -1,7 +1,4 @@
-"""Steps of array-native environments beside their references, and what is learned in games.
-
-python -m benchmarks.reinforcement.games [--seeds 3] [speed] [spread-mappo] ...
-"""
+"""Compare the speed of the built-in environments with their references, and train on games."""
 
 from __future__ import annotations
 
@@ -24,14 +21,14 @@ from coterie.tasks.environments.make import Game
 from coterie.tasks.reinforcement import Adam
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 
-SOURCES = {  # ours, and the reference
+SOURCES = {  # the built-in environment and its reference
     "Taxi": ("Taxi-v4", functools.partial(gymnasium.make, "Taxi-v4", disable_env_checker=True)),
     "Spread": (Game("Spread-v0"), Game(simple_spread)),
     "JobShop": ("JobShop-v0",),
     "Crossings": (Game("Crossings-v0"),),
 }
 COMMON: dict[str, Any] = {"num_environments": 64, "steps_per_epoch": 2**20}
-RUNS = {  # the task, and its updates of 2,048 steps
+RUNS = {  # the task, and its number of updates of 2,048 steps
     "spread-ippo": (coterie.IPPO("Spread-v0", discount=0.9, **COMMON), 60),
     "spread-mappo": (coterie.MAPPO("Spread-v0", discount=0.9, **COMMON), 60),
     "speaker-listener": (coterie.MAPPO(speaker_listener, discount=0.9, **COMMON), 15),
@@ -41,7 +38,7 @@ RUNS = {  # the task, and its updates of 2,048 steps
 
 
 def steps_per_cpu_s(source: Any, num: int) -> float:
-    """Of random choices, as a learner takes steps."""
+    """Measure the environment steps per CPU second with random actions."""
     episodes = OngoingEpisodes(source, num)
     episodes.begin()
     actions = np.random.default_rng(0).integers(2, size=(100, *episodes.observations_V.shape[:-1]))

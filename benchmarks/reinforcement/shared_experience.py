@@ -1,12 +1,9 @@
-"""Steps that each of eight Q-learners needs, alone and sharing, and the bytes that each sends.
+"""Measure the steps and bytes that eight Q-learners need, alone and when they share experience.
 
-    python -m benchmarks.reinforcement.shared_experience [--seeds 5] [--out FILE.json]
-
-The learners and their updates are those of a job of separate tasks; here they step in turns. One
-rule stops all arms: the best choices of half of the learners reach the target, valued exactly by
-the environment's table of moves. Rounding aside, no arm learns from more steps than were taken.
-
-The limits were chosen on seeds from 100 on.
+The learners are those of a job with separate tasks, stepped in turns in one process. A run ends
+when
+the greedy policies of half of them reach the target, computed exactly from the transition table.
+The byte limits were chosen on seeds from 100 on.
 """
 
 from __future__ import annotations
@@ -31,10 +28,10 @@ UNMERGED = "transitions, unmerged"
 
 class Goal(NamedTuple):
     target: float
-    horizon: int  # steps of an episode that count
-    batch: int  # steps between two updates, and two checks
+    horizon: int  # maximum episode length
+    batch: int  # steps between two updates
     max_steps: int
-    limit: dict[str, int]  # of the limited arm
+    limit: dict[str, int]  # settings of the limited arm
 
 
 GOALS = {
@@ -45,7 +42,7 @@ GOALS = {
 
 
 class UnmergedStudent(TabularStudent):
-    """The baseline of bytes: all steps in the same format, equal ones too."""
+    """The baseline for traffic, which sends every transition without merging equal ones."""
 
     def transitions(self) -> dict[str, Any]:
         steps, shape = self._collector.recent, self._collector.visits_SA.shape
@@ -55,7 +52,6 @@ class UnmergedStudent(TabularStudent):
 
 
 def arms_of(goal: Goal) -> dict[str, dict[str, Any] | None]:
-    """The knowledge sections."""
     return {
         "alone": None,
         UNMERGED: {"currency": "transitions", "gate": "open"},
@@ -67,7 +63,7 @@ def arms_of(goal: Goal) -> dict[str, dict[str, Any] | None]:
 
 
 def exact_returns(name: str, choices_LS: Any, horizon: int) -> Any:
-    """The expected return of each learner's choices."""
+    """Compute the expected return of each learner's greedy policy."""
     moves = Grids(1, 0, name).moves
     at = (np.arange(choices_LS.shape[1]), choices_LS)
     chances_LSO = np.diff(moves.chances_SAO[at], prepend=0.0)
@@ -81,7 +77,6 @@ def exact_returns(name: str, choices_LS: Any, horizon: int) -> Any:
 
 
 def run(name: str, arm: str, seed: int) -> dict[str, float]:
-    """What it takes each learner to reach the goal."""
     goal, knowledge = GOALS[name], arms_of(GOALS[name])[arm]
     task = {"kind": "reinforcement", "environment": name, "algorithm": "q-learning"}
     fields = {

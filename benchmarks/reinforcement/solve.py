@@ -1,11 +1,9 @@
-"""Steps and CPU seconds until an environment is solved: ours and peers, seed by seed in turn.
+"""Compare the steps and CPU time that Coterie and other libraries need to solve an environment.
 
-    python -m benchmarks.reinforcement.solve cartpole|lander|pendulum [--arms coterie sb3 ...]
-
-The rule is in reinforcement_rule.py. Each run is a process of its own on one thread. The arm
-`command` is `coterie train` with the example's job, which tests by itself. Peers have to be
-installed, rejax with gymnax 0.0.9. With `--results FILE`, runs that are in the file are not made
-again.
+Each run is a process with one thread, and all use the rule in stopping_rule.py. The arm `command`
+is
+`coterie train` with the example's job, which does its own evaluation. The other libraries must be
+installed, and rejax needs gymnax 0.0.9.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ FIGURES = ("steps", "learning_cpu_s", "steps_per_cpu_s", "process_cpu_s", "proce
 
 
 def learn(arm: str) -> None:
-    """Train by the job file of the example, or DQN with its defaults, until the rule ends it."""
+    """Train with the example's job, or with DQN's defaults, until the stopping rule exits."""
     import gymnasium
     import torch
 
@@ -58,7 +56,6 @@ def learn(arm: str) -> None:
 
 
 def run(arm: str, task: str, seed: int) -> dict[str, Any]:
-    """The result of one run, with the CPU seconds of its whole process."""
     if arm == "command":
         with tempfile.TemporaryDirectory() as runs:
             options = ["--runs", runs, "--set", f"seed={seed}", "--json"]
@@ -76,7 +73,7 @@ def run(arm: str, task: str, seed: int) -> dict[str, Any]:
 
 
 def run_module(*words: str) -> dict[str, Any]:
-    """What a process prints last, and its seconds of the CPU and the clock."""
+    """Run a module, and return its last line of JSON with its CPU and wall time."""
     began_s, before_s = time.monotonic(), sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
     command, variables = [sys.executable, "-m", *words], {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=variables, cwd=ROOT)

@@ -1,7 +1,8 @@
-"""When an environment counts as solved, for every library alike; it imports none of them.
+"""Decides when an environment is solved, in the same way for every library.
 
-At fixed numbers of steps, the policy plays 10 episodes without exploration on Gymnasium's own
-environment. If their mean reaches the goal, that of 100 fresh ones has to reach it too.
+At fixed intervals, the greedy policy plays 10 episodes in Gymnasium's own environment. If their
+mean
+return reaches the goal, the mean of 100 new episodes must reach it too.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ Act = Callable[[np.ndarray], np.ndarray]  # observations -> preferred actions
 
 
 class Goal(NamedTuple):
-    """The return to reach, how often it is tested, and when a run gives up."""
+    """The target return, the interval between evaluations, and the step limit."""
 
     environment: str
     mean_return: float
@@ -37,13 +38,13 @@ GOALS = {
 
 
 def mean_return(name: str, act: Act, num: int, seed: int) -> float:
-    """Of the first episodes of `num` environments."""
+    """Return the mean return of the first episode in each of `num` environments."""
     environments: Any = gymnasium.make_vec(name, num)
     observations, _ = environments.reset(seed=seed)
     returns, playing = np.zeros(num), np.ones(num, dtype=bool)
     while playing.any():
         actions = act(observations)
-        if hasattr(environments, "envs"):  # one by one: those that have ended need not step
+        if hasattr(environments, "envs"):  # skip environments whose episode has ended
             for i in np.flatnonzero(playing):
                 observations[i], reward, *ends, _ = environments.envs[i].step(actions[i])
                 returns[i], playing[i] = returns[i] + reward, not any(ends)
@@ -55,7 +56,7 @@ def mean_return(name: str, act: Act, num: int, seed: int) -> float:
 
 
 class Race:
-    """One run, by the arguments `TASK SEED`; counts the CPU seconds of learning, without tests."""
+    """One run for the arguments `TASK SEED`. It counts CPU time without evaluations."""
 
     def __init__(self) -> None:
         self.task, self.seed = sys.argv[-2], int(sys.argv[-1])
@@ -64,11 +65,11 @@ class Race:
         self.start()
 
     def start(self) -> None:
-        """Learning begins now, or goes on."""
+        """Start or resume the clock."""
         self._started_s = time.process_time()
 
     def check(self, num_steps: int, act: Act) -> None:
-        """After each update: test if that is due; at the end, print the result and exit."""
+        """Evaluate if that is due. When the run is over, print the result and exit."""
         goal, seed = self.goal, 10_000_000 * (self.seed + 1) + num_steps
         if not num_steps or num_steps % goal.every_steps:
             return

@@ -1,12 +1,11 @@
-"""PPO on three agents at speeds of 4 : 2 : 1, one of them killed and returning, and on one alone.
+"""Compare PPO on one agent with three agents at speeds of 4 : 2 : 1, one of which is killed.
 
-    python -m benchmarks.reinforcement.unequal [--seeds 5] [--arms auto one] [--runs FOLDER]
-
-`of_sum` is the steps per second while all three took part, over the sum of three learners that
-exchange nothing. These have the same parts of a core, take whole batches, and run at the same time,
-since the machine's speed drifts. Synchronous agents rest while the policy is tested, and that time
-is left out; asynchronous ones learn on, and it counts. Runs that have ended in FOLDER are not made
-again.
+`of_sum` divides the steps per second of all three agents by those of three independent learners.
+These
+have the same CPU quotas and run at the same time, because the machine's speed drifts. Evaluations
+are
+left out for synchronous agents, which pause for them. Runs that have finished in the folder of
+`--runs` are reused. Needs root.
 """
 
 from __future__ import annotations
@@ -35,7 +34,7 @@ from coterie.runs.audit import audit
 from coterie.runs.event_log import read
 
 JOB = EXAMPLES / "acrobot.yaml"
-GOAL, NUM_COMPARED = -100.0, 6  # the example's return; passes of the agent alone
+GOAL, NUM_COMPARED = -100.0, 6  # the target return, and the epochs of the single agent
 THREE: dict[str, Any] = {"until": {"epochs": 20.0}, "drill": Drill(kill="agent-1", at=0.11)}
 OVERLAP = "chain(Every(4, overlap=1), Reduce(), Outer(0.7, 0.5, nesterov=True))"
 ARMS: dict[str, dict[str, Any]] = {
@@ -48,7 +47,7 @@ Interval = tuple[float, float]
 
 
 def learn_alone(seed: int) -> None:
-    """Print the time after each step on a whole batch, for ever."""
+    """Train forever, and print the time after each step."""
     import torch
 
     from coterie.training.job_setup import setup_from_job
@@ -64,13 +63,13 @@ def learn_alone(seed: int) -> None:
 
 @contextmanager
 def learners_alone(seed: int, folder: Path) -> Iterator[None]:
-    """One for each agent, at its speed; they end after the step that follows the block."""
+    """Run one independent learner per agent, at that agent's speed, during the block."""
 
     def await_step(path: Path, process: subprocess.Popen[bytes]) -> None:
         num_bytes = path.stat().st_size
         while path.stat().st_size == num_bytes:
             if process.poll() is not None:
-                raise RuntimeError(f"expected a step alone, found exit code {process.returncode}")
+                raise RuntimeError(f"An independent learner exited with code {process.returncode}.")
             time.sleep(0.1)
 
     speeds, learners = load_job(JOB).agents.speeds, []
@@ -100,7 +99,7 @@ def learners_alone(seed: int, folder: Path) -> Iterator[None]:
 
 
 def steps_alone(folder: Path, interval: Interval) -> float:
-    """The steps that the learners alone took together in this time."""
+    """Return the total steps that the independent learners took in an interval."""
     num_batches = 0.0
     for path in folder.glob("*.txt"):
         ends_s = np.loadtxt(path)
@@ -109,7 +108,6 @@ def steps_alone(folder: Path, interval: Interval) -> float:
 
 
 def events_of(arm: str, seed: int, runs: Path) -> list[Any]:
-    """Of a run of the example's job."""
     name = f"{arm}-seed{seed}-run"
     for path in runs.glob(f"{name}*/events.jsonl"):
         if any(event.get("ok") for event in read(path)):
@@ -123,9 +121,9 @@ def events_of(arm: str, seed: int, runs: Path) -> list[Any]:
 def whole_epochs(
     events: list[Any], never_waiting: bool = False
 ) -> Iterator[tuple[Interval, float]]:
-    """The time and the steps of each pass in which all three took part, without its test.
+    """Yield the interval and steps of each epoch in which all three agents took part.
 
-    `never_waiting` are the steps that agents would have taken at the speed at which they computed.
+    With `never_waiting`, the steps are those that the agents would have taken without any waiting.
     """
     began_s, has_all, work = 0.0, True, []
     for event in events:
@@ -147,7 +145,7 @@ def whole_epochs(
 
 
 def times_with_all(events: list[Any]) -> Iterator[tuple[Interval, float]]:
-    """The same before the kill and after the return, for agents that have no rounds in common."""
+    """Yield the interval and steps before the kill and after the return, for asynchronous runs."""
     began_s = next(event["time_s"] for event in events if event["kind"] == "decision")
     lost_s = next(event["time_s"] for event in events if event["kind"] == "fault")
     back_s = next(event["time_s"] for event in events if event.get("state") == "rejoined")
@@ -156,7 +154,7 @@ def times_with_all(events: list[Any]) -> Iterator[tuple[Interval, float]]:
         for event in events:
             if event["kind"] == "work" and first_s < event["time_s"] < last_s:
                 reports.setdefault(event["member"], []).append(event)
-        # Between reports of each, since steps are known only once they are reported.
+        # Steps are known only once reported, so the interval lies between each agent's reports.
         interval = (
             max(own[0]["time_s"] for own in reports.values()),
             min(own[-1]["time_s"] for own in reports.values()),
@@ -170,7 +168,7 @@ def times_with_all(events: list[Any]) -> Iterator[tuple[Interval, float]]:
 
 
 def returns_by_steps(events: list[Any]) -> Iterator[tuple[int, float]]:
-    """Each test's return, after the steps that were reported until then."""
+    """Yield the steps so far and the return for each evaluation."""
     num_reported, batch = 0, events[0]["batch"]
     for event in events:
         if event["kind"] == "work":
@@ -180,7 +178,6 @@ def returns_by_steps(events: list[Any]) -> Iterator[tuple[int, float]]:
 
 
 def figures(arm: str, seed: int, runs: Path) -> dict[str, float]:
-    """Returns by steps, and for several agents their speed and what became of the kill."""
     events = events_of(arm, seed, runs)
     [summary] = (event for event in events if event["kind"] == "summary")
     steps, returns = np.transpose(list(returns_by_steps(events)))
@@ -200,7 +197,6 @@ def figures(arm: str, seed: int, runs: Path) -> dict[str, float]:
 
 
 def main() -> None:
-    """Run the arms in turn, and print a table."""
     parser = make_parser(__doc__)
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS))

@@ -1,6 +1,6 @@
-"""Sends one request over and over on several connections, and counts what comes back.
+"""Sends the same request repeatedly over several connections, and counts the responses.
 
-Plain sockets, because a client library would cost more than the servers that are measured.
+It uses plain sockets, because a client library would cost more than the servers under test.
 """
 
 from __future__ import annotations
@@ -23,7 +23,6 @@ class _Connection:
     received: bytearray = field(default_factory=bytearray)
 
     def is_complete(self) -> bool:
-        """Whether the response has come whole; it tells its length."""
         headers_end = self.received.find(END_OF_HEADERS)
         if headers_end < 0:
             return False
@@ -36,21 +35,19 @@ class _Connection:
 
 @dataclass
 class Load:
-    """What came back."""
+    """The outcome of a load test."""
 
     seconds: float
     latencies_s: list[float]
     num_refused: int = 0  # with 503
-    num_failed: int = 0  # with another status, a closed connection, or no answer
+    num_failed: int = 0  # with another status, a closed connection or a timeout
 
     @property
     def num_answered(self) -> int:
-        """Responses with status 200."""
         return len(self.latencies_s)
 
 
 def http_request(port: int, path: str, body: bytes, headers: dict[str, str]) -> bytes:
-    """A POST request as it is sent."""
     lines = [f"POST {path} HTTP/1.1", f"Host: 127.0.0.1:{port}", f"Content-Length: {len(body)}"]
     lines += [f"{name}: {value}" for name, value in headers.items()]
     return "\r\n".join(lines).encode() + END_OF_HEADERS + body
@@ -59,7 +56,7 @@ def http_request(port: int, path: str, body: bytes, headers: dict[str, str]) -> 
 def send_load(
     port: int, request: bytes, num_connections: int, seconds: float, host: str = "127.0.0.1"
 ) -> Load:
-    """Send the request on each connection again as soon as its response has come; await all."""
+    """Repeat the request on each connection as soon as its response arrives, for `seconds`."""
     load = Load(0.0, [])
     with ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
@@ -82,7 +79,7 @@ def send_load(
 
 
 def _go_on(connection: _Connection, load: Load, request: bytes, end_s: float) -> bool:
-    """Take what has come, and ask again; whether an answer is still awaited."""
+    """Read a response, repeat the request if due, and return whether one is pending."""
     try:
         data = connection.sock.recv(RECEIVE_BYTES)
     except ConnectionError:

@@ -1,9 +1,8 @@
-"""What a weak device gains from a strong machine behind a link: offloaded whole, and split.
+"""Measure what a weak device gains by offloading requests, or the later layers of its model.
 
-Three servers run on a device of 0.15 cores; two are joined by a cloud of one core. One client asks
-them in turns. The link is slow, then fast, then cut. Needs root, for the test environment.
-
-    python -m benchmarks.serving.offloading [--turns 3] [--seconds 1.5]
+Three servers run on a device with 0.15 cores, and a machine with one core joins two of them. One
+client
+queries them in turn while the link is slow, then fast, and then cut. Needs root.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ ARMS = {"the device alone": "", "--listen": "1", "--listen --stages auto": "auto
 
 
 def start(bed: Bed, folder: Path, stages: str) -> tuple[Iterator[str], int, bytes]:
-    """A server on the device, once it answers: its output, its port, and a request."""
+    """Start a server on the device, and return its output, its port and a request."""
     token, host = Access.choose("", folder / "token").token, bed.address_of("device")
     command, port, request = our_server("camera", folder, {"Authorization": f"Bearer {token}"})
     command += ["--host", host, "--token-file", str(folder / "token")]
@@ -39,7 +38,7 @@ def start(bed: Bed, folder: Path, stages: str) -> tuple[Iterator[str], int, byte
 
 
 def join(bed: Bed, folder: Path, lines: Iterator[str]) -> None:
-    """Let the cloud join as the server says, and wait until it answers."""
+    """Run the join command that the server prints, and wait until the machine is ready."""
     _, *words = shlex.split(next(line for line in lines if "coterie join" in line))
     words += ["--name", "cloud", "--root", str(folder), "--threads", "1"]
     bed.run("cloud", [sys.executable, "-m", "coterie.cli", *words], stdout=subprocess.DEVNULL)
@@ -47,7 +46,6 @@ def join(bed: Bed, folder: Path, lines: Iterator[str]) -> None:
 
 
 def main() -> None:
-    """Print the milliseconds of a request for each link and arm."""
     parser = make_parser(__doc__)
     parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.5)
@@ -57,7 +55,8 @@ def main() -> None:
         train("camera", folder := Path(name))
         servers = {}
         for arm, stages in ARMS.items():
-            if stages == "auto":  # it measures the device when it begins; others begin sooner so
+            # It profiles the device at start-up, so the quota must apply by then.
+            if stages == "auto":
                 bed.change("device", cores=DEVICE_CORES)
             lines, *servers[arm] = start(bed, folder, stages)
             if stages:

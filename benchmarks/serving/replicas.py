@@ -1,10 +1,8 @@
-"""What replicas of unequal speed answer together, beside random routing and beside each alone.
+"""Compare Coterie's routing between unequal replicas with random routing and each replica alone.
 
-Two processes serve the same convolutional network; control groups grant them 0.2 and 0.05 cores.
-32 clients, in the process of the front application, ask again as soon as they have an answer.
-The arms take turns. Needs root, for the control groups.
-
-    python -m benchmarks.serving.replicas [--turns 4] [--seconds 5]
+Two processes with 0.2 and 0.05 cores serve the same CNN. In the front process, 32 clients each send
+a
+new request as soon as they have a response. The arms take turns. Needs root.
 """
 
 from __future__ import annotations
@@ -30,12 +28,11 @@ from coterie.serving.replicas.wire import Request, response_from_frames
 
 CORES = {"replica-0": 0.2, "replica-1": 0.05}
 NUM_CLIENTS = 32
-WARM_UP_S = 1.5  # of each turn, until its queues have formed
+WARM_UP_S = 1.5  # lets the queues fill in each turn
 HEAD = {"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 1, 28, 28]}]}
 
 
 def replica(name: str) -> None:
-    """Serve the network as one replica."""
     import torch
     from torch import nn
 
@@ -60,19 +57,18 @@ def replica(name: str) -> None:
 
 
 class ArmRouting(Routing):
-    """Routes as an arm does: `random`, to one replica, or `routed`."""
+    """Routing that is random, fixed to one replica, or Coterie's own, depending on `arm`."""
 
     arm = "routed"
 
     def choose(self, avoid: Any = ()) -> str | None:
-        """The replica for the next request."""
         if self.arm == "random":
             return random.choice(list(self.loads))
         return self.arm if self.arm in self.loads else super().choose(avoid)
 
 
 async def ask_for(pool: ReplicaPool, seconds: float) -> tuple[float, float]:
-    """Answers a second, and the 99th percentile of their times."""
+    """Send load, and return the requests per second and the 99th percentile of latency."""
     request = _request().frames()
     latencies_s: list[float] = []
     start_s = time.monotonic()
@@ -98,7 +94,6 @@ def _request() -> Request:
 
 
 async def measure(num_turns: int, seconds: float) -> dict[str, list[tuple[float, float]]]:
-    """The rate and the 99th percentile of each arm in each turn."""
     command = [sys.executable, "-m", "benchmarks.serving.replicas", "--replica"]
     throttles = {name: CgroupThrottle(name, cores) for name, cores in CORES.items()}
     arms: dict[str, list[tuple[float, float]]] = {a: [] for a in (*CORES, "random", "routed")}
@@ -118,7 +113,6 @@ async def measure(num_turns: int, seconds: float) -> dict[str, list[tuple[float,
 
 
 def main() -> None:
-    """Print each arm's figures and their ratios."""
     parser = make_parser(__doc__)
     parser.add_argument("--turns", type=int, default=4)
     parser.add_argument("--seconds", type=float, default=5.0)

@@ -1,4 +1,4 @@
-"""Models that are served: of 28 × 28 pixels as a row and as a picture, and of a camera's frames."""
+"""The models that the serving benchmarks use."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def cnn():
 
 
 def camera():
-    """Its first layer turns 197 kB into 4 kB; the others do the work."""
+    """Build a CNN whose cheap first layer shrinks a 197 kB frame to 4 kB."""
     body = [each for _ in range(6) for each in (nn.Conv2d(64, 64, 3, padding=1), nn.ReLU())]
     stem = nn.Conv2d(3, 16, 16, stride=16), nn.Conv2d(16, 64, 1), nn.Upsample(48)
     return nn.Sequential(*stem, *body, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(64, 10))

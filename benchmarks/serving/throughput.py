@@ -1,10 +1,10 @@
-"""What a served prediction costs: beside the model alone, and beside peers on the same models.
+"""Compare the CPU time per request of `coterie serve` with other servers and the model alone.
 
-All servers run at once and are asked in turns, on 32 connections that each send one image over and
-over. The figure is processor time a request, of all processes of a server. Peers need a Python that
-has ray[serve] and litserve. Then, how much memory a huge request and thousands of clients take.
-
-    python -m benchmarks.serving.throughput --rounds 5 --peers-python peers/bin/python
+All servers run at once and get load in turns, on 32 connections. CPU time includes all processes of
+a
+server. The other servers need `--peers-python`. The benchmark also measures Coterie's peak memory
+with
+oversized requests and with thousands of clients.
 """
 
 from __future__ import annotations
@@ -53,18 +53,16 @@ PEERS = {
 
 @dataclass(frozen=True)
 class Server:
-    """A server that runs, and the request that it answers."""
-
     process: psutil.Process
     port: int
     request: bytes
 
     def cpu_s(self) -> float:
-        """What it has computed, with all processes that it started."""
+        """Return the CPU seconds of the server and all its child processes."""
         total_s = 0.0
         for process in [self.process, *self.process.children(recursive=True)]:
             try:
-                total_s += sum(process.cpu_times()[:4])  # also of children that have ended
+                total_s += sum(process.cpu_times()[:4])  # including exited children
             except psutil.NoSuchProcess:
                 continue
         return total_s
@@ -74,7 +72,7 @@ class Server:
 def running(
     command: list[str], port: int, request: bytes, more: Mapping[str, str] = {}
 ) -> Iterator[Server]:
-    """A server that answers the request."""
+    """Start a server, and wait until it responds to the request."""
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "RAY_DEDUP_LOGS": "0", **more}
     log = Path(tempfile.gettempdir(), f"{command[2]}-{port}.log")
     with log.open("w") as file:
@@ -84,9 +82,9 @@ def running(
         deadline_s = time.monotonic() + START_S
         while not answers(port, request):
             if started.poll() is not None or time.monotonic() > deadline_s:
-                raise RuntimeError(f"expected an answer of {command}, found none; see {log}")
+                raise RuntimeError(f"{command} did not respond. See {log}.")
             time.sleep(0.5)
-        send_load(port, request, NUM_CONNECTIONS, 1.0)  # warms it up
+        send_load(port, request, NUM_CONNECTIONS, 1.0)  # warm-up
         yield Server(process, port, request)
     finally:
         family = [process, *process.children(recursive=True)] if started.poll() is None else []
@@ -97,7 +95,6 @@ def running(
 
 
 def answers(port: int, request: bytes) -> bool:
-    """Whether a server gives its first answer."""
     try:
         return send_load(port, request, 1, 0.2).num_answered > 0
     except OSError:
@@ -105,7 +102,7 @@ def answers(port: int, request: bytes) -> bool:
 
 
 def train(kind: str, folder: Path) -> None:
-    """A run with one step, whose model can be served."""
+    """Train a model for one step, so that there is a run to serve."""
     samples = {"call": "serving_task:samples", "with": {"kind": kind}}
     job = {
         "name": kind,
@@ -125,7 +122,7 @@ def train(kind: str, folder: Path) -> None:
 def our_server(
     kind: str, folder: Path, more: Mapping[str, str] = {}
 ) -> tuple[list[str], int, bytes]:
-    """The command, port and request of `coterie serve`, with binary tensors both ways."""
+    """Return the command, port and binary request for `coterie serve`."""
     port, row = free_port(), np.zeros((1, *serving_task.SHAPES[kind]), np.float32)
     tensor = {"name": "input", "datatype": "FP32", "shape": row.shape}
     head = json.dumps(
@@ -141,7 +138,6 @@ def our_server(
 
 
 def peer_server(name: str, kind: str, python: str) -> tuple[list[str], int, bytes]:
-    """The command, port and request of a peer."""
     port, row = free_port(), np.zeros(serving_task.SHAPES[kind], np.float32).tobytes()
     command = [python, "-m", f"benchmarks.serving.peers.{PEERS[name][0]}", kind, str(port)]
     if name == "LitServe":
@@ -155,7 +151,7 @@ def peer_server(name: str, kind: str, python: str) -> tuple[list[str], int, byte
 
 
 def raw_cpu_ms(kind: str, seconds: float) -> float:
-    """Processor time a sample of the model in batches, without any server."""
+    """Measure the model's CPU time per sample in batches, without a server."""
     model = getattr(serving_task, kind)().eval()
     rows, num = torch.zeros(NUM_CONNECTIONS, *serving_task.SHAPES[kind]), 0
     with torch.inference_mode():
@@ -188,7 +184,7 @@ def compare(kind: str, arms: Mapping[str, Server], rounds: int, seconds: float) 
 
 
 def peak_mb(process: psutil.Process, begin: bool = False) -> float:
-    """The most memory that a process has held; `begin` starts to measure anew."""
+    """Return the peak memory of a process, after resetting it if `begin` is set."""
     if begin:
         Path(f"/proc/{process.pid}/clear_refs").write_text("5")
     status = Path(f"/proc/{process.pid}/status").read_text()
@@ -196,7 +192,7 @@ def peak_mb(process: psutil.Process, begin: bool = False) -> float:
 
 
 def send_huge_body(server: Server, is_announced: bool) -> str:
-    """The status for a body far over the limit, with its length or in chunks."""
+    """Send a body far above the limit, and return the response's status code."""
     with socket.create_connection(("127.0.0.1", server.port)) as sock:
         path = server.request.split(b" ", 2)[1]
         length = (
@@ -207,13 +203,13 @@ def send_huge_body(server: Server, is_announced: bool) -> str:
         try:
             for _ in range(BODY_BYTES // len(chunk)):
                 sock.sendall(chunk if is_announced else b"%x\r\n%b\r\n" % (len(chunk), chunk))
-        except OSError:  # it is no longer read
+        except OSError:  # the server has stopped reading
             pass
         return sock.recv(1 << 16).split(b" ", 2)[1].decode()
 
 
 def measure_memory(server: Server) -> Iterator[Row]:
-    """Yield the server's peak memory under normal load, huge requests and thousands of clients."""
+    """Yield the server's peak memory under normal load, huge requests and many clients."""
     send_load(server.port, server.request, NUM_CONNECTIONS, 1.0)
     yield {"load": "32 clients", "MB": peak_mb(server.process, begin=True)}
     for is_announced, name in ((True, "with Content-Length"), (False, "chunked")):
@@ -225,7 +221,6 @@ def measure_memory(server: Server) -> Iterator[Row]:
 
 
 def main() -> None:
-    """Run all parts."""
     parser = make_parser(__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.0, help="seconds per arm and round")

@@ -1,17 +1,11 @@
-"""What packing costs: encode + decode of every codec against one copy of the same vector.
+"""Compare the time to encode and decode a vector with the time to copy it.
 
-All arms run one after the other in each repeat, in one process on one thread; a ratio compares
-two times of the same repeat. `clone()` writes to memory that is new, as a user would and as
-`decode` must; `copy_()` writes to memory that is there. The system's pages for new memory are most
-of the cost of both `clone()` and `decode` above 32 MB. To take them out, let the process keep what
-it frees:
+All codecs run in each repeat, on one thread. `clone()` allocates new memory, as `decode` must,
+while
+`copy_()` reuses memory. Above 32 MB, page faults dominate the cost of both `clone()` and `decode`.
+To leave them out, set MALLOC_MMAP_THRESHOLD_=1073741824 and MALLOC_TRIM_THRESHOLD_=4294967296.
 
-    MALLOC_MMAP_THRESHOLD_=1073741824 MALLOC_TRIM_THRESHOLD_=4294967296 \\
-        python -m benchmarks.sync.codecs [NUM_REPEATS]
-
-Codecs are found by themselves; sketches are left out, since they pack in conversation. Prints
-tables of results.
-Legend of shape suffixes: N values of the vector.
+Sketches such as PowerSGD are not included, because they need several exchanges to encode.
 """
 
 from __future__ import annotations
@@ -37,7 +31,7 @@ VARIANTS: dict[str, tuple[tuple[int, ...], ...]] = {"Stochastic": ((16,), (8,), 
 
 
 def kinds(above: type[object]) -> Iterator[type[Codec]]:
-    """Every codec class below another that can be made, of the house alone."""
+    """Yield Coterie's concrete codec classes below a base class."""
     for kind in above.__subclasses__():
         yield from kinds(kind)
         ours = kind.__module__.startswith(codecs.__name__)
@@ -46,7 +40,7 @@ def kinds(above: type[object]) -> Iterator[type[Codec]]:
 
 
 def found() -> list[Codec]:
-    """One codec of each class, or as many as it has variants, in the order of their bytes."""
+    """Instantiate every codec and its variants, sorted by decreasing packet size."""
     for module in pkgutil.iter_modules(codecs.__path__, f"{codecs.__name__}."):
         importlib.import_module(module.name)
     made = [kind(*given) for kind in kinds(Codec) for given in VARIANTS.get(kind.__name__, ((),))]
@@ -54,7 +48,7 @@ def found() -> list[Codec]:
 
 
 def seconds(call: Callable[[], object], device: str) -> float:
-    """CPU time of a call; on another device, wall time until that is done."""
+    """Measure the CPU time of a call, or on a GPU its wall time until completion."""
     if device == "cpu":
         start = time.process_time()
         call()
@@ -67,7 +61,6 @@ def seconds(call: Callable[[], object], device: str) -> float:
 
 
 def measure(values_N: Tensor, made: Sequence[Codec], num_repeats: int) -> dict[str, list[float]]:
-    """Seconds of each arm in each repeat; a codec's are those of encode and of decode."""
     device, warm_N = values_N.device.type, torch.empty_like(values_N)
     ctx = StepContext(generator=torch.Generator(device).manual_seed(0))
     arms: dict[str, Callable[[], object]] = {

@@ -1,13 +1,11 @@
-"""Decoupled DiLoCo beside its relatives under faults; predictions of asynchronous rounds.
+"""Compare Decoupled DiLoCo with related strategies under faults, and check predicted round times.
 
-    python -m benchmarks.sync.decoupled --parts faults         # virtual time
-    python -m benchmarks.sync.decoupled --parts predictions    # virtual time
-    python -m benchmarks.sync.decoupled --parts bed            # real processes; needs root
+faults: Four equal machines train in virtual time, with the same faults for every strategy. Goodput
+is the throughput as a fraction of that without communication. Uptime is the fraction of time
+without a fault.
 
-faults: four equal machines learn the same epochs by each strategy, with the same faults for each
-seed. Goodput is samples learned a second, as a part of what the machines learn without exchanging;
-uptime is the part of their time without a fault. predictions and bed: the first plan's round
-beside what rounds then took, over speeds, links and local steps.
+predictions, bed: The predicted duration of a round is compared with the achieved one, in virtual
+time and with real processes. The part `bed` needs root.
 """
 
 from __future__ import annotations
@@ -30,14 +28,14 @@ from coterie.runs.audit import audit
 
 ARMS = ("decoupled-diloco(32)", "diloco(32)", "streaming-diloco(32)", "asynchronous(32)")
 FAULTS: Mapping[str, tuple[str, float, tuple[float, float]] | None] = {
-    "none": None,  # else the kind, seconds between two, and the range of their lengths
+    "none": None,  # others: the kind, the mean interval and the range of durations, in seconds
     "kills": ("kill", 20.0, (5.0, 15.0)),
     "pauses": ("stop", 5.0, (0.5, 4.0)),
     "cut links": ("cut", 10.0, (1.0, 8.0)),
 }
 NUM_MACHINES, MBIT, LATENCY_S = 4, 2.0, 0.02  # the model takes 0.41 s in float32
 NUM_EPOCHS, FAULTS_UNTIL_S = 4, 1000.0
-TARGET = 2.45  # held-out loss, nats a character
+TARGET = 2.45  # held-out loss in nats per character
 
 PREDICTED = ("asynchronous(8)", "asynchronous(32)", "decoupled-diloco(16)", "decoupled-diloco(64)")
 SPEEDS = {"equal": (1, 1, 1), "4:2:1": (2, 1, 0.5), "six": (2, 2, 1, 1, 1, 0.5)}
@@ -53,7 +51,6 @@ BED_ARMS, BED_S = ("asynchronous(16)", "decoupled-diloco(32)"), 12.0
 
 
 def faults(args: argparse.Namespace) -> Iterator[Row]:
-    """Every arm under every kind of fault."""
     world = machines([1.0] * NUM_MACHINES, [MBIT] * NUM_MACHINES, LATENCY_S)
     ideal_per_s = sum(device.samples_per_s(BATCH // NUM_MACHINES) for device in world.devices)
     for seed, name, arm in product(range(args.seeds), FAULTS, args.arms):
@@ -62,7 +59,7 @@ def faults(args: argparse.Namespace) -> Iterator[Row]:
         events = play(arm, world, seed, NUM_EPOCHS, injected).events
         books = audit([{"kind": "run", "num_train": NUM_TRAIN}, *events])
         if not books.is_exact or len(books.epochs) != NUM_EPOCHS:
-            raise RuntimeError(f"expected {NUM_EPOCHS} exact epochs of {arm}, found {books}")
+            raise RuntimeError(f"{arm} did not train exactly {NUM_EPOCHS} epochs: {books}")
         began_s = next(e["time_s"] for e in events if e["kind"] == "decision")
         scores = [e for e in events if e["kind"] == "scores"]
         points = [(e["time_s"] - began_s, e["metrics"]["test_loss"]) for e in scores]
@@ -81,7 +78,6 @@ def faults(args: argparse.Namespace) -> Iterator[Row]:
 
 
 def predictions(args: argparse.Namespace) -> Iterator[Row]:
-    """First plans in virtual time."""
     for arm, speeds, links in product(PREDICTED, SPEEDS, LINKS):
         first_mbit, mbit, latency_s = LINKS[links]
         rates = [first_mbit] + [mbit] * (len(SPEEDS[speeds]) - 1)
@@ -92,7 +88,6 @@ def predictions(args: argparse.Namespace) -> Iterator[Row]:
 
 
 def bed(args: argparse.Namespace) -> Iterator[Row]:
-    """First plans of real runs, on the hosts and task of `bench_decide`."""
     for size, skew, mbit in BED_CELLS:
         with testbed(hosts_of(skew, mbit)) as made, auto_runs.warmed(made) as hosts:
             for arm in BED_ARMS:

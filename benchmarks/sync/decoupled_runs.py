@@ -1,7 +1,7 @@
-"""Runs in virtual time for the benchmark of Decoupled DiLoCo: the real workers and coordinator.
+"""Simulates runs for the Decoupled DiLoCo benchmark, with the real workers and coordinator.
 
-The model guesses the next character of Shakespeare from the eight before it. It is small, so that a
-run takes seconds; virtual machines and links are slow to match.
+The model predicts a character from the eight before it. It is tiny, so that a run takes seconds,
+and the virtual machines and links are correspondingly slow.
 """
 
 from __future__ import annotations
@@ -32,12 +32,11 @@ from coterie.world import Device, Link, World
 CONTEXT, WIDTH, HIDDEN = 8, 12, 96  # 25,709 parameters, 103 kB
 BATCH, NUM_TRAIN, NUM_TEST = 128, 32_768, 8_192
 LEARNING_RATE = 3e-3
-FIRST_FAULT_S = 20.0  # measuring is over by then
+FIRST_FAULT_S = 20.0  # after the initial measurements
 LIMIT_S = 3000.0
 
 
 def network() -> nn.Module:
-    """A perceptron with two hidden layers."""
     return nn.Sequential(
         nn.Embedding(shakespeare.NUM_CHARS, WIDTH),
         nn.Flatten(),
@@ -51,7 +50,6 @@ def network() -> nn.Module:
 
 @functools.cache
 def data_sets(num_train: int) -> tuple[TensorDataset, TensorDataset]:
-    """Characters with those before them: of the first 90 % of the text, and of the rest."""
     text = shakespeare.encoded()
     cut = len(text) * 9 // 10
 
@@ -65,7 +63,7 @@ def data_sets(num_train: int) -> tuple[TensorDataset, TensorDataset]:
 def machines(
     speeds: Sequence[float], mbit: Sequence[float], latency_s: float, num_train: int = NUM_TRAIN
 ) -> World:
-    """Machines with a link each; one of speed 1 takes 0.2 s for 32 samples."""
+    """Describe machines with one link each. At speed 1, a step on 32 samples takes 0.2 s."""
     devices = [Device(f"m{i}", 0.04 / speed, 0.005 / speed) for i, speed in enumerate(speeds)]
     links = (
         Link(f"m{i}", f"m{j}", latency_s, min(mbit[i], mbit[j]) * 1e6 / 8)
@@ -75,10 +73,9 @@ def machines(
 
 
 class QueuedLinks(Simulation):
-    """Messages to and from the server queue, on the member's link and on the server's own.
+    """A simulation in which messages queue on the agent's link and on the server's.
 
-    The server's link is as fast as the best member's. `Simulation` lets any number pass at once.
-    Scoring takes no time.
+    The server's link is as fast as the fastest agent's. Evaluations take no time.
     """
 
     def __init__(self, *given: Any) -> None:
@@ -116,21 +113,21 @@ class QueuedLinks(Simulation):
 def random_faults(
     kind: Any, world: World, seed: int, every_s: float, lasts_s: tuple[float, float], until_s: float
 ) -> list[Fault]:
-    """Faults at random moments, one in `every_s` on average; two machines are always well."""
+    """Draw one fault per `every_s` on average, always leaving two machines healthy."""
     draw, faults, now_s = random.Random(seed), [], FIRST_FAULT_S
     well_at_s = dict.fromkeys((device.name for device in world.devices), 0.0)
     while (now_s := now_s + draw.expovariate(1 / every_s)) < until_s:
         well = [name for name, at_s in well_at_s.items() if at_s < now_s]
         if len(well) > 2:
             faults.append(Fault(draw.choice(well), now_s, draw.uniform(*lasts_s), kind))
-            well_at_s[faults[-1].member] = now_s + faults[-1].recover_after_s + 10.0  # to rejoin
+            # Allow time to rejoin.
+            well_at_s[faults[-1].member] = now_s + faults[-1].recover_after_s + 10.0
     return faults
 
 
 def play(
     strategy: str, world: World, seed: int, num_epochs: int, faults: Sequence[Fault] = ()
 ) -> SimulationResult:
-    """Train for some epochs, and score each."""
     train, test = data_sets(world.num_train)
     task = Supervised("characters", network, train, test)
     setup = LearnerSetup(task, partial(torch.optim.Adam, lr=LEARNING_RATE, fused=True), seed=seed)

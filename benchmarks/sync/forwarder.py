@@ -1,10 +1,7 @@
-"""What the forwarder costs: mail by the star road, through it and past it, in turn.
+"""Measure the cost of sending server traffic through the coordinator's port forwarder.
 
-Three processes on the loopback: the party that posts, the forwarder, and the server that fetches. Each
-turn carries the same mail once along either way; bytes a second, and CPU-seconds of all three for
-a gigabyte.
-
-    python -m benchmarks.sync.forwarder [--turns 12] [--mb 200]
+A sender, the forwarder and a relay server run as three processes on loopback. Each turn sends the
+same data directly and through the forwarder. CPU time is that of all three processes.
 """
 
 from __future__ import annotations
@@ -29,14 +26,12 @@ DEADLINE_S = 120.0
 
 @dataclass(frozen=True)
 class Turn:
-    """One way's part of a turn."""
-
     megabytes_per_s: float
     cpu_s_per_gb: float
 
 
 def run_server(key: str) -> None:
-    """Fetch as much mail as is asked for, and say when it is all there."""
+    """Receive the number of messages that each line on stdin names, and confirm them."""
     server = RelayServer([JoinKey.parse(key).agent_public], Inbox())
     print(server.address, flush=True)
     for line in sys.stdin:
@@ -47,7 +42,6 @@ def run_server(key: str) -> None:
 
 
 def run_forwarder(address: str) -> None:
-    """Lead star lines to a server."""
     forwarder = PortForwarder(open_listen_socket(f"{LOOPBACK}:0"), 0)
     forwarder.forward_to_server(address)
     print(forwarder.endpoint, flush=True)
@@ -55,19 +49,17 @@ def run_forwarder(address: str) -> None:
 
 
 def start(*words: str) -> subprocess.Popen[str]:
-    """A process of this file, which says a line once it is ready."""
     command = [sys.executable, "-m", "benchmarks.sync.forwarder", *words]
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
 def read_line(process: subprocess.Popen[str]) -> str:
-    """The next line of a process."""
     assert process.stdout is not None
     return process.stdout.readline().strip()
 
 
 def measure(num_turns: int, num_messages: int) -> dict[str, list[Turn]]:
-    """Both ways in turn, the first turn left out."""
+    """Run both arms in turns, and discard the first turn."""
     join = CoordinatorKeys.make().join_key
     server = start("server", join.text())
     address = read_line(server)

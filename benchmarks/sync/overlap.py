@@ -1,10 +1,6 @@
-"""How busy agents are at 20 Mbit/s, with meetings that overlap steps and without.
+"""Measure how much of their time agents compute at 20 Mbit/s, with and without overlap.
 
-Four hosts of a bed (`testbed`) learn the next character of Shakespeare (`shakespeare`) by Streaming
-DiLoCo, and by the same sentence whose meetings are waited for. Runs alternate, the first arm with
-the seed. Prints a page of results; needs root:
-
-    python -m benchmarks.sync.overlap --seeds 3
+Four hosts train a character transformer with Streaming DiLoCo. The two arms alternate. Needs root.
 """
 
 from __future__ import annotations
@@ -19,14 +15,14 @@ from benchmarks.common.runs import Work, run_on, solo_per_s
 from benchmarks.testbed import Bed, Host, testbed
 
 NUM_HOSTS, HOST_CORES, MBIT = 4, 0.42, 20.0
-BATCH = 64  # windows of a step, over all hosts
+BATCH = 64  # global batch size
 ADAM = {"lr": shakespeare.LEARNING_RATE, "fused": True}
-STEPS, FRAGMENTS, OVERLAP = 40, 4, 8  # a fragment meets every 10 steps and has 8 to do it
+STEPS, FRAGMENTS, OVERLAP = 40, 4, 8  # one fragment syncs every 10 steps, overlapping 8 of them
 MINUTES = 0.35
 
 
 def streaming(overlap: int) -> str:
-    """Streaming DiLoCo, waiting for its meetings where there is no overlap.
+    """Return the Streaming DiLoCo strategy with this many steps of overlap.
 
     >>> streaming(8)
     'streaming-diloco(40, fragments=4, overlap=8)'
@@ -38,7 +34,6 @@ ARMS = (streaming(OVERLAP), streaming(0))
 
 
 def job(bed: Bed, strategy: str, seed: int) -> dict[str, Any]:
-    """The job file of one run."""
     names = {"model": "network", "test": "test_set", "loss": "loss"}
     task = {key: f"benchmarks.common.shakespeare:{name}" for key, name in names.items()}
     return {
@@ -57,7 +52,6 @@ def job(bed: Bed, strategy: str, seed: int) -> dict[str, Any]:
 
 
 def runs(num_seeds: int) -> Iterator[dict[str, Any]]:
-    """Every run's figures, as it ends; the first thing is what the bed measured of itself."""
     hosts = [Host(f"h{rank}", HOST_CORES, MBIT) for rank in range(NUM_HOSTS)]
     with testbed(hosts) as bed:
         for seed in range(num_seeds):
@@ -73,7 +67,6 @@ def runs(num_seeds: int) -> Iterator[dict[str, Any]]:
 
 
 def figures(events: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """What one run came to."""
     work = Work.of(events)
     per_s = sum(work.per_s.values())
     losses = [e["metrics"]["test_loss"] for e in events if e["kind"] == "scores"]

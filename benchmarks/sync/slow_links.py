@@ -1,16 +1,11 @@
-"""Wall time and bytes to one held-out loss on four hosts with slow links: ours and its peers.
+"""Compare the time and traffic until a target loss on four hosts with slow links.
 
-Hosts are network namespaces with a rate limit and a CPU quota (`testbed`); all arms learn the same
-task (`shakespeare`) from the same weights on the same windows in the same order. Arms run one after
-another within each seed and rate, in an order that moves on with the seed. Needs root, and for
-torchft an environment of its own (`peers/requirements.txt`):
+All arms train the same task from the same weights, on the same samples in the same order. They run
+one after another, in an order that rotates with the seed. Needs root.
 
-    python -m benchmarks.sync.slow_links --seeds 3 --mbit 10 --mbit 100 \
-        --peers-python /path/to/env/bin/python
-
-DDP's losses do not depend on the rate of a link. Unless `--full` is given, its arms run to the
-target once on the loopback; on the slow links they run some steady steps, and seconds and bytes to
-the target are steps × those of a steady step. The other arms always run to the target.
+DDP's loss curve does not depend on the link. Unless `--full` is given, the DDP arms run to the
+target once on loopback, and their time and traffic are extrapolated from six steps on the slow
+links. Coterie and torchft always run to the target.
 """
 
 from __future__ import annotations
@@ -36,26 +31,25 @@ from benchmarks.testbed import Bed, Host, measure, testbed
 
 NUM_HOSTS = 4
 HOST_CORES = 0.45
-SETTINGS: Mapping[str, Sequence[str]] = {  # each arm's grid: the best with the first seed goes on
+# Only the best setting of the first seed runs with the others.
+SETTINGS: Mapping[str, Sequence[str]] = {
     "ddp": ("fp32",),
     "fp16": ("fp16",),
     "powersgd": ("powersgd-1", "powersgd-4"),
-    "torchft": ("diloco-25",),  # of 10, 25 and 50 the quickest at 10 Mbit/s in a run of its own
+    "torchft": ("diloco-25",),  # the fastest of 10, 25 and 50 local steps at 10 Mbit/s
 }
 OURS = (
     "chain(Every(5, overlap=2), ErrorFeedback(ChunkTopK(4096, 64)), Reduce(), "
     "Outer(1.0, 0.3, nesterov=True))"
 )
 ARMS = ("ours", *SETTINGS)
-POWERSGD_PLAIN_STEPS = 2  # before it begins to compress; torch asks for two at least
+POWERSGD_PLAIN_STEPS = 2  # uncompressed steps at the start; torch requires at least two
 STEADY_STEPS = 6
 MAX_STEPS = 800
 
 
 @dataclass(frozen=True)
 class Campaign:
-    """What is asked of every arm."""
-
     target: float
     strategies: tuple[str, ...]
     peers_python: str
@@ -68,7 +62,7 @@ class Campaign:
 def run_peer(
     campaign: Campaign, place: Place, setting: str, seed: int, options: Sequence[str]
 ) -> tuple[list[dict[str, Any]], Meter]:
-    """Run one setting on all ranks; rank 0's log and what was metered."""
+    """Run one baseline on all ranks, and return the log of rank 0 and the meter."""
     is_diloco = setting.startswith("diloco")
     module = "benchmarks.sync.peers." + ("torchft_diloco" if is_diloco else "ddp")
     python = campaign.peers_python if is_diloco else sys.executable
@@ -87,19 +81,16 @@ def run_peer(
 
 
 def points_of(log: Sequence[Mapping[str, Any]], seed: int) -> tuple[Point, ...]:
-    """The held-out losses of a peer's log, that of the first weights included."""
     first = Point(0, 0.0, first_loss(seed))
     scored = [event for event in log if event["kind"] == "scores"]
     return (first, *(Point(e["step"], e["seconds"], e["loss"]) for e in scored))
 
 
 def first_loss(seed: int) -> float:
-    """The held-out loss with which every arm begins."""
     return shakespeare.held_out_loss(shakespeare.begin(seed))
 
 
 def peer_to_target(campaign: Campaign, place: Place, setting: str, seed: int) -> Outcome:
-    """Really run to the target."""
     options = ["--steps", str(MAX_STEPS), "--until-loss", str(campaign.target)]
     log, meter = run_peer(campaign, place, setting, seed, options)
     points = points_of(log, seed)
@@ -116,14 +107,14 @@ def peer_to_target(campaign: Campaign, place: Place, setting: str, seed: int) ->
 
 
 def peer_by_steps(campaign: Campaign, place: Place, whole: Outcome, seed: int) -> Outcome:
-    """Time steady steps, and take the number of steps from a whole run of the same seed."""
+    """Extrapolate from a few timed steps, using the step count of a complete run."""
     plain = POWERSGD_PLAIN_STEPS if whole.setting.startswith("powersgd") else 0
     num = plain + 1 + STEADY_STEPS
     log, meter = run_peer(
         campaign, place, whole.setting, seed, ["--steps", str(num), "--score-every", "0"]
     )
     ends = {event.get("step", 0): event for event in log}
-    first, last = ends[plain + 1], ends[num]  # the first of a kind also builds buckets
+    first, last = ends[plain + 1], ends[num]  # the first step also builds buckets
     first_bytes = meter.num_bytes(ends[0]["time_s"], first["time_s"])
     step_bytes = meter.num_bytes(first["time_s"], last["time_s"]) / STEADY_STEPS
     step_s = (last["seconds"] - first["seconds"]) / STEADY_STEPS
@@ -139,11 +130,10 @@ def peer_by_steps(campaign: Campaign, place: Place, whole: Outcome, seed: int) -
     )
 
 
-# -- ours ----------------------------------------------------------------------------------------
+# -- Coterie -------------------------------------------------------------------------------------
 
 
 def job(campaign: Campaign, bed: Bed, strategy: str, seed: int) -> dict[str, Any]:
-    """The job file of our arm."""
     names = {"model": "network", "train": "train_set", "test": "test_set", "loss": "loss"}
     task: dict[str, Any] = {
         key: f"benchmarks.common.shakespeare:{name}" for key, name in names.items()
@@ -169,7 +159,7 @@ def job(campaign: Campaign, bed: Bed, strategy: str, seed: int) -> dict[str, Any
 def run_ours(
     campaign: Campaign, bed: Bed, strategy: str, seed: int
 ) -> tuple[list[dict[str, Any]], Meter]:
-    """Coordinate on the bridge, join from every host; the run's events and what was metered."""
+    """Run Coterie with one agent per host, and return its events and the meter."""
     from coterie.runs.event_log import read
 
     with TemporaryDirectory() as name, Meter(bed).running() as meter:
@@ -202,18 +192,17 @@ def run_ours(
 
 
 def await_endpoint(events: Path, key: Path, host: subprocess.Popen[str]) -> str:
-    """Where the run listens, once it does."""
     from coterie.runs.event_log import read
 
     while host.poll() is None:
         if key.exists() and events.exists() and (found := read(events)):
             return str(found[0]["endpoint"])
         time.sleep(0.1)
-    raise RuntimeError("the run ended before it listened")
+    raise RuntimeError("The run ended before it accepted agents.")
 
 
 def ours_to_target(campaign: Campaign, place: Place, strategy: str, seed: int) -> Outcome:
-    """Run our arm to the target; its clock begins with the first decision."""
+    """Run Coterie to the target. Its clock starts at the first plan."""
     assert place.bed is not None
     events, meter = run_ours(campaign, place.bed, strategy, seed)
     run = curves.ours(events, first_loss(seed), shakespeare.BATCH)
@@ -231,13 +220,13 @@ def ours_to_target(campaign: Campaign, place: Place, strategy: str, seed: int) -
     )  # fmt: skip
 
 
-# -- the campaign --------------------------------------------------------------------------------
+# -- command line --------------------------------------------------------------------------------
 
 
 def outcomes(
     campaign: Campaign, arms: Sequence[str], seeds: int, rates: Sequence[float]
 ) -> Iterator[dict[str, Any]]:
-    """Every measured thing, as it comes: outcomes of arms, and figures of beds."""
+    """Yield the calibration of each testbed and the outcome of each arm."""
     whole: dict[tuple[str, int], Outcome] = {}
     tried: dict[tuple[str, float], list[Outcome]] = {}
     for seed in range(seeds):
@@ -256,7 +245,7 @@ def outcomes(
 
 
 def grid(campaign: Campaign, arm: str, tried: Sequence[Outcome]) -> Sequence[str]:
-    """All settings of an arm with the first seed, then the one that was quickest to the target."""
+    """Return all settings of an arm for the first seed, and only the fastest one afterwards."""
     settings = campaign.strategies if arm == "ours" else SETTINGS[arm]
     reached = [outcome for outcome in tried if outcome.seconds is not None]
     if len(tried) < len(settings) or not reached:
@@ -273,7 +262,7 @@ def one(
     seed: int,
     whole: dict[tuple[str, int], Outcome],
 ) -> Outcome:
-    """One setting of an arm with one seed at one rate; a failure is an outcome too."""
+    """Run one setting. A failure is returned as an outcome without a time."""
     try:
         if arm == "ours":
             return ours_to_target(campaign, place, setting, seed)

@@ -1,4 +1,4 @@
-"""Test environments: unequal hosts on one machine, for benchmarks and tests.
+"""Emulates unequal hosts on one machine, for benchmarks and tests.
 
 >>> Host("slow", cores=0.25, mbit=10)
 Host(name='slow', cores=0.25, mbit=10)

@@ -1,4 +1,4 @@
-"""`python -m benchmarks.testbed check` tests a test environment; `sweep` removes leftovers."""
+"""Check that this machine can emulate hosts, or remove what earlier testbeds left behind."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from coterie.errors import CoterieError
 
 
 def hosts_of(num: int, mbit: Sequence[float] | None, cores: Sequence[float] | None) -> list[Host]:
-    """Hosts h1, h2, ...; rates and cores are assigned in turn.
+    """Create the hosts h1, h2 and so on, cycling through the given rates and cores.
 
     >>> [(host.name, host.mbit, host.cores) for host in hosts_of(3, [10, 5], None)]
     [('h1', 10, None), ('h2', 5, None), ('h3', 10, None)]
@@ -29,21 +29,28 @@ def hosts_of(num: int, mbit: Sequence[float] | None, cores: Sequence[float] | No
 
 
 def make_parser() -> argparse.ArgumentParser:
-    """The command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.testbed", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("sweep", help="remove test environments of dead owners")
-    check = commands.add_parser("check", help="build a test environment, measure it, print a table")
+    commands.add_parser("sweep", help="remove testbeds whose owners have died")
+    check = commands.add_parser("check", help="build a testbed and measure its limits")
     check.add_argument("--hosts", type=int, default=4)
-    check.add_argument("--mbit", type=float, nargs="+", help="in turn; default: no limit")
-    check.add_argument("--cores", type=float, nargs="+", help="in turn; default: no limit")
-    check.add_argument("--seconds", type=float, default=SECONDS, help="of each measurement")
+    check.add_argument(
+        "--mbit", type=float, nargs="+", help="cycled over the hosts; no limit by default"
+    )
+    check.add_argument(
+        "--cores", type=float, nargs="+", help="cycled over the hosts; no limit by default"
+    )
+    check.add_argument(
+        "--seconds", type=float, default=SECONDS, help="duration of each measurement"
+    )
     check.add_argument("--tolerance", type=float, default=TOLERANCE)
     return parser
 
 
 def main() -> int:
-    """Run the command; 0: success, 1: limits are not met, 2: it could not be built."""
+    """Run the command. Exit with 1 if a limit is not met, and with 2 if the testbed cannot be
+    built.
+    """
     args = make_parser().parse_args()
     try:
         if args.command == "sweep":

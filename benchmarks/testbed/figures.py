@@ -1,9 +1,10 @@
-"""Measures the links and cores of a test environment, and compares them with its settings.
+"""Measures the links and cores of a testbed, and compares them with its settings.
 
-Links are measured by TCP transfers between each host and the bridge, on all hosts at once, first
-up, then down. The payload of a perfect stream is 4.4 % below the rate, which includes headers. Each
-host also has to reach its neighbour. Cores are measured by a busy loop on all hosts at once, which
-shows if the machine has too few.
+All hosts transfer to and from the bridge over TCP at once, and each must also reach its neighbour.
+A
+perfect stream's payload is 4.4% below the link rate, which includes headers. Cores are measured by
+a
+busy loop on all hosts at once, which shows whether the machine has too few.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ Programs = dict[str, "subprocess.Popen[str]"]
 
 @dataclass(frozen=True)
 class Figure:
-    """The settings of one host, and what was measured: Mbit/s of payload, cores.
+    """The settings of one host, with its measured payload rates and cores.
 
     >>> from benchmarks.testbed.hosts import Host
     >>> Figure(Host("slow", cores=0.25, mbit=10), up_mbit=9.5, down_mbit=5.0, cores=0.25).faults()
@@ -44,7 +45,7 @@ class Figure:
     cores: float
 
     def faults(self, tolerance: float = TOLERANCE) -> tuple[str, ...]:
-        """Deviations of more than `tolerance`, as text."""
+        """Describe each measurement that deviates by more than `tolerance`."""
         pairs = (
             (self.host.mbit, self.up_mbit, "Mbit/s up"),
             (self.host.mbit, self.down_mbit, "Mbit/s down"),
@@ -58,18 +59,18 @@ class Figure:
 
 
 class BedOff(BedError):
-    """A test environment that deviates from its settings; `figures` are the measurements."""
+    """A testbed deviates from its settings. `figures` holds the measurements."""
 
     def __init__(self, faults: Sequence[str], figures: Sequence[Figure], tolerance: float) -> None:
         super().__init__(
-            f"expected a test environment within {tolerance:.0%} of its settings, found "
-            f"{'; '.join(faults)}; reduce them, or stop other programs"
+            f"The testbed deviates from its settings by more than {tolerance:.0%}: "
+            f"{'; '.join(faults)}. Lower the settings, or stop other programs."
         )
         self.figures = tuple(figures)
 
 
 def check(bed: Bed, tolerance: float = TOLERANCE, seconds: float = SECONDS) -> tuple[Figure, ...]:
-    """Measure a test environment in about 3.6 times `seconds`; raises BedOff if it deviates."""
+    """Measure a testbed for about 3.6 times `seconds`, and raise BedOff if it deviates."""
     figures = measure(bed, seconds)
     faults = [fault for figure in figures for fault in figure.faults(tolerance)]
     if faults:
@@ -78,13 +79,13 @@ def check(bed: Bed, tolerance: float = TOLERANCE, seconds: float = SECONDS) -> t
 
 
 def measure(bed: Bed, seconds: float = SECONDS) -> tuple[Figure, ...]:
-    """The measurements of each host; raises BedError if one cannot be reached."""
+    """Measure every host, and raise BedError if one cannot be reached."""
     rates, cores = measure_links(bed, seconds), measure_shares(bed, seconds)
     return tuple(Figure(host, *rates[name], cores=cores[name]) for name, host in bed.hosts.items())
 
 
 def measure_shares(bed: Bed, seconds: float = SECONDS) -> dict[str, float]:
-    """CPU-seconds per second of each host while all are busy."""
+    """Measure each host's CPU seconds per second while all hosts are busy."""
     with _probes(bed, {name: ["spin", str(seconds)] for name in bed.hosts}) as programs:
         for program in programs.values():
             _send_line(program, "")
@@ -92,7 +93,7 @@ def measure_shares(bed: Bed, seconds: float = SECONDS) -> dict[str, float]:
 
 
 def measure_links(bed: Bed, seconds: float = SECONDS) -> dict[str, tuple[float, float]]:
-    """Mbit/s of payload (up, down) of each host while all transfer."""
+    """Measure each host's payload in Mbit/s, up and down, while all hosts transfer."""
     names = list(bed.hosts)
     addresses = {bed.address_of(name): name for name in names}
     num_connections = 2 * len(names)
@@ -114,7 +115,7 @@ def measure_links(bed: Bed, seconds: float = SECONDS) -> dict[str, tuple[float, 
 
 
 def table(figures: Sequence[Figure], tolerance: float = TOLERANCE) -> str:
-    """The figures as a Markdown table.
+    """Format the figures as a Markdown table.
 
     >>> from benchmarks.testbed.hosts import Host
     >>> print(table([Figure(Host("a", mbit=10), 9.5, 9.6, 1.0)]).splitlines()[2])
@@ -133,7 +134,7 @@ def _row(figure: Figure, tolerance: float) -> str:
 
 
 def _serve(server: socket.socket, num_connections: int, seconds: float) -> dict[str, float]:
-    """Serve each host's two connections; returns the Mbit/s received, by address."""
+    """Serve each host's two connections, and return the Mbit/s received from each address."""
     up_mbit: dict[str, float] = {}
 
     def answer(connection: socket.socket, peer: str) -> None:
@@ -151,8 +152,8 @@ def _serve(server: socket.socket, num_connections: int, seconds: float) -> dict[
                 connection, (peer, _) = server.accept()
             except TimeoutError as error:
                 raise BedError(
-                    "expected every host to reach its neighbour and the bridge, found one that "
-                    "does not; check whether a firewall drops forwarded or incoming packets"
+                    "A host cannot reach its neighbour or the bridge. Check whether a firewall "
+                    "drops forwarded or incoming packets."
                 ) from error
             answers.append(pool.submit(answer, connection, peer))
     for answered in answers:
@@ -162,7 +163,7 @@ def _serve(server: socket.socket, num_connections: int, seconds: float) -> dict[
 
 @contextmanager
 def _probes(bed: Bed, words: dict[str, list[str]]) -> Iterator[Programs]:
-    """Run the probe on several hosts, each waiting for a line; ends them afterwards."""
+    """Run the probe on several hosts during the block. Each probe starts when it reads a line."""
     python = [sys.executable, "-I", "-S", probe.__file__]
     pipe = subprocess.PIPE
     programs: Programs = {}
@@ -172,7 +173,7 @@ def _probes(bed: Bed, words: dict[str, list[str]]) -> Iterator[Programs]:
         for name, program in programs.items():
             assert program.stdout is not None
             if program.stdout.readline() != "ready\n":
-                raise BedError(f"expected the probe to start on {name}, found that it has ended")
+                raise BedError(f"The probe failed to start on {name}.")
         yield programs
     finally:
         for program in programs.values():
@@ -190,5 +191,5 @@ def _read_result(program: subprocess.Popen[str]) -> str:
     assert program.stdout is not None
     line = program.stdout.readline()
     if not line:
-        raise BedError("expected a result of the probe, found that it has ended")
+        raise BedError("The probe exited without a result.")
     return line

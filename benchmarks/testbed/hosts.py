@@ -1,11 +1,13 @@
-"""Test environments: unequal hosts on one machine, within a `with` block.
+"""Creates a testbed of unequal hosts on one machine, for the duration of a `with` block.
 
     with testbed([Host("fast"), Host("slow", cores=0.25, mbit=10)]) as bed:
         program = bed.run("slow", [sys.executable, "agent.py", bed.address])
 
-Each test environment has a slot: a number in the names of everything it creates. It is reserved by
-a socket, which the kernel closes when owner and watcher have both ended. So there can be several
-test environments at once, and leftovers of dead owners can be recognised.
+Each testbed has a slot number, which appears in the name of everything it creates. A socket
+reserves
+the slot until both the owner and its watcher have exited. Several testbeds can therefore run at
+once,
+and leftovers of a dead owner can be recognised.
 """
 
 from __future__ import annotations
@@ -19,7 +21,6 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from ipaddress import IPv4Network
 from typing import IO, Any
 
 from benchmarks.testbed import leftovers
@@ -45,7 +46,7 @@ Target = int | IO[Any] | None
 
 @dataclass(frozen=True)
 class Host:
-    """One host: its cores and the rate of its link in each direction; None is no limit.
+    """The cores of a host and its link rate in each direction. None means no limit.
 
     >>> Host("slow", cores=0.25, mbit=10)
     Host(name='slow', cores=0.25, mbit=10)
@@ -58,18 +59,19 @@ class Host:
     def __post_init__(self) -> None:
         if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}", self.name):
             raise BedError(
-                f"expected a name of letters, digits, _ and -, found {self.name!r}; rename it"
+                f"The host name {self.name!r} is invalid. Use only letters, digits, _ and -."
             )
         for what, value in (("cores", self.cores), ("mbit", self.mbit)):
             if value is not None and not 0 < value < math.inf:
-                raise BedError(f"expected {what} above 0, found {value}; use None for no limit")
+                raise BedError(f"{what} must be above 0, but is {value}. Use None for no limit.")
 
 
 class Bed:
-    """A running test environment, created by `testbed`.
+    """A running testbed, created by `testbed`.
 
-    At `address`, which has no rate limit, hosts can reach the program that owns it. Methods raise
-    KeyError for unknown hosts, and BedError for what the machine does not support.
+    Hosts reach the owning process at `address`. Methods raise KeyError for an unknown host, and
+    BedError
+    for anything that the machine does not support.
     """
 
     def __init__(self, name: str, hosts: Sequence[Host], links: Links, enforced: bool) -> None:
@@ -83,21 +85,19 @@ class Bed:
 
     @property
     def reservations(self) -> tuple[str, ...]:
-        """Which limits are not enforced here, as text."""
+        """Descriptions of the limits that are not enforced on this machine."""
         links = f"link rates are not limited: {self.links.unshaped}"
         shares = "programs limit their cores themselves: no control groups can be written"
         limitations = ((self.links.unshaped, links), (not self._enforced, shares))
         return tuple(text for applies, text in limitations if applies)
 
     def build(self) -> None:
-        """Create control groups and network."""
         self._shares = make_shares(
             self.name, {host.name: host.cores for host in self.hosts.values()}, self._enforced
         )
         self.links.build({host.name: host.mbit for host in self.hosts.values()})
 
     def address_of(self, host: str) -> str:
-        """The address of a host."""
         return address(self.links.subnet, list(self.hosts).index(self.hosts[host].name))
 
     def run(
@@ -109,10 +109,10 @@ class Bed:
         stdin: Target = subprocess.DEVNULL,
         stderr: Target = None,
     ) -> subprocess.Popen[str]:
-        """Start a program on a host, within its limits from the start.
+        """Start a program on a host, within the host's limits.
 
-        By default it has one OpenMP thread, and Gloo uses the host's link. It has its own session,
-        and is killed at the end of the test environment.
+        By default it gets one OpenMP thread, and Gloo uses the host's link. It is killed with the
+        testbed.
         """
         share = self._shares[host]
         known = {
@@ -135,7 +135,7 @@ class Bed:
         return program
 
     def change(self, host: str, *, mbit: float | None = None, cores: float | None = None) -> None:
-        """Change the rate or cores of a host, also for running programs; None changes nothing."""
+        """Change a host's link rate or cores, including for running programs."""
         old = self.hosts[host]
         new = Host(host, old.cores if cores is None else cores, old.mbit if mbit is None else mbit)
         if mbit is not None:
@@ -145,7 +145,7 @@ class Bed:
         self.hosts[host] = new
 
     def favour(self, host: str) -> None:
-        """Let a host have its cores also beside other load; a quota alone is only a limit."""
+        """Give a host priority over other load, since a quota alone is only an upper limit."""
         self._shares[host].favour()
 
     def cut(self, host: str) -> None:
@@ -153,34 +153,30 @@ class Bed:
         self._switch(host, "down")
 
     def mend(self, host: str) -> None:
-        """Restore a host's link, with its rate."""
+        """Restore a host's link at its previous rate."""
         self._switch(host, "up")
 
     def confine(self, host: str, port: int) -> None:
-        """Add a firewall to a host: TCP can leave it only to this port."""
+        """Block all outgoing TCP from a host, except to one port."""
         self.links.confine(self.hosts[host].name, port)
 
     def bytes(self) -> dict[str, Traffic]:
-        """Bytes sent and received by each host since its creation."""
+        """Return the total traffic of each host."""
         return self.links.traffic()
 
     def cpu_seconds(self, host: str) -> float:
-        """CPU-seconds of a host's programs, also of those that have ended."""
+        """Return the CPU seconds of a host's programs, including those that have exited."""
         return self._shares[host].cpu_seconds()
 
     def throttled(self, host: str) -> int:
-        """The number of periods in which a host used up its quota."""
+        """Return the number of periods in which a host used up its quota."""
         return self._shares[host].num_throttled()
 
     def check(self, tolerance: float = TOLERANCE, seconds: float = SECONDS) -> tuple[Figure, ...]:
-        """Measure links and cores; raises BedOff if one deviates by more than `tolerance`.
-
-        For use before a benchmark; takes about four times `seconds`.
-        """
+        """Measure links and cores, and raise BedOff if one deviates by more than `tolerance`."""
         return check(self, tolerance, seconds)
 
     def await_end(self, timeout_s: float = leftovers.PATIENCE_S) -> None:
-        """Wait for the programs, which have been killed."""
         for program in self._running:
             program.wait(timeout_s)
 
@@ -190,14 +186,15 @@ class Bed:
 
 @contextmanager
 def testbed(hosts: Sequence[Host]) -> Iterator[Bed]:
-    """A test environment for the duration of a `with` block, removed however that ends.
+    """Create a testbed, and remove it however the block ends.
 
-    Without root, hosts are loopback addresses; `Bed.reservations` lists which limits are not
-    enforced. Raises BedError, and JobError if the machine has fewer cores.
+    Without root, hosts are loopback addresses, and `Bed.reservations` lists the limits that do not
+    apply.
+    Raises BedError if it cannot be built, and JobError if the machine has too few cores.
     """
     names = [host.name for host in hosts]
     if not 0 < len(set(names)) == len(names) <= MAX_HOSTS:
-        raise BedError(f"expected 1 to {MAX_HOSTS} hosts with different names, found {names}")
+        raise BedError(f"A testbed needs 1 to {MAX_HOSTS} hosts with different names, not {names}.")
     sweep()
     why = why_unshaped()
     slot, name = claim(shaped=why is None)
@@ -214,7 +211,7 @@ def testbed(hosts: Sequence[Host]) -> Iterator[Bed]:
 
 
 def sweep() -> tuple[str, ...]:
-    """Remove test environments of dead owners; returns their names."""
+    """Remove the testbeds whose owners have died, and return their names."""
     parents = group_parents()
     removed = []
     for bed in sorted(leftovers.beds(parents)):
@@ -230,7 +227,7 @@ def sweep() -> tuple[str, ...]:
 
 
 def claim(shaped: bool) -> tuple[socket.socket, str]:
-    """A free slot whose addresses are not routed, and its name; raises BedError."""
+    """Reserve a free slot whose addresses are not routed, and return its socket and name."""
     routes = _routes() if shaped else []
     for number in range(NUM_SLOTS):
         if is_free(subnet(number, shaped), routes):
@@ -239,13 +236,12 @@ def claim(shaped: bool) -> tuple[socket.socket, str]:
             if slot is not None:
                 return slot, bed
     raise BedError(
-        f"expected one of {NUM_SLOTS} subnets of {IPv4Network('198.18.0.0/16')} to be free, "
-        "found none; close other test environments"
+        f"None of the {NUM_SLOTS} subnets of 198.18.0.0/16 is free. Close other testbeds."
     )
 
 
 def _hold(bed: str) -> socket.socket | None:
-    """The socket that reserves a slot; None if it is taken. It leaves no file."""
+    """Reserve a slot with an abstract socket, or return None if it is taken."""
     slot = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
     try:
         slot.bind(f"\0coterie-testbed/{bed}")
@@ -256,7 +252,7 @@ def _hold(bed: str) -> socket.socket | None:
 
 
 class _Watcher:
-    """A process that removes the test environment on request, or when this process has died.
+    """A process that removes the testbed on request, or when its owner dies.
 
     It also holds the slot, so that the name is not reused before everything is removed.
     """
@@ -274,12 +270,10 @@ class _Watcher:
         )
         assert self._process.stdout is not None
         if self._process.stdout.readline() != "ready\n":
-            raise BedError(
-                "expected the watcher to start, found that it has ended; see its output above"
-            )
+            raise BedError("The testbed's watcher failed to start. See its output above.")
 
     def remove_bed(self) -> None:
-        """Let the watcher remove everything, or do it here if that fails; raises TimeoutError."""
+        """Let the watcher remove everything, or do it in this process if the watcher fails."""
         self._process.communicate()
         if self._process.returncode != 0:
             leftovers.remove(self._bed, group_parents())

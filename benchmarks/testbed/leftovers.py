@@ -1,8 +1,8 @@
-"""Finds what a test environment has created in the kernel, by name, and removes it.
+"""Finds and removes the kernel objects and processes of a testbed.
 
-Run as a script this is the watcher: it waits until the owner closes a pipe or dies, even by kill
--9, and then removes everything. It uses only the standard library, so that it starts in a few
-hundredths of a second.
+Run as a script, this is the watcher. It waits until the owner closes a pipe or dies, and then
+removes
+everything. It uses only the standard library, so that it starts quickly.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ POLL_S = 0.005
 
 @dataclass(frozen=True)
 class Leftovers:
-    """What exists of one test environment.
+    """The processes and kernel objects of one testbed.
 
     >>> bool(Leftovers((), (), (), ())), bool(Leftovers((), ("cotbed0",), (), ()))
     (False, True)
@@ -44,7 +44,7 @@ class Leftovers:
 
 
 def find(bed: str, parents: Iterable[Path]) -> Leftovers:
-    """Everything of a test environment; `parents` are the groups that may contain its groups.
+    """Find everything that belongs to a testbed. `parents` may contain its control groups.
 
     >>> find("cotbed999999", parents=[])
     Leftovers(pids=(), links=(), namespaces=(), groups=())
@@ -57,7 +57,7 @@ def find(bed: str, parents: Iterable[Path]) -> Leftovers:
 
 
 def beds(parents: Iterable[Path]) -> set[str]:
-    """The names of all test environments of which anything exists."""
+    """Return the names of all testbeds of which anything exists."""
     names = [*_namespaces(), *counters(_text("/proc/net/dev"))]
     names += [group.name for group in _groups(parents)]
     marks = (_mark(pid) for pid in _pids())
@@ -65,7 +65,7 @@ def beds(parents: Iterable[Path]) -> set[str]:
 
 
 def bed_of(name: str) -> str | None:
-    """The test environment of a link, namespace or control group, by its name; None for others.
+    """Return the testbed that a link, namespace or control group belongs to, or None.
 
     >>> [bed_of(name) for name in ("cotbed3", "cotbed3h12", "cotbed31-slow", "eth0", "cotbed3x")]
     ['cotbed3', 'cotbed3', 'cotbed31', None, None]
@@ -77,7 +77,7 @@ def bed_of(name: str) -> str | None:
 
 
 def counters(text: str) -> dict[str, tuple[int, int]]:
-    r"""Bytes (received, transmitted) of each interface, from the text of /proc/net/dev.
+    r"""Parse /proc/net/dev into the bytes received and transmitted by each interface.
 
     >>> counters("head | head\n face |bytes\n lo: 7 1 0 0 0 0 0 0 9 1 0 0 0 0 0 0\n")
     {'lo': (7, 9)}
@@ -89,7 +89,7 @@ def counters(text: str) -> dict[str, tuple[int, int]]:
 
 
 def remove(bed: str, parents: Sequence[Path], patience_s: float = PATIENCE_S) -> None:
-    """Kill the programs of a test environment, then remove links, namespaces and control groups.
+    """Kill a testbed's programs, and then remove its links, namespaces and control groups.
 
     Raises TimeoutError if something still exists after `patience_s`.
 
@@ -98,7 +98,7 @@ def remove(bed: str, parents: Sequence[Path], patience_s: float = PATIENCE_S) ->
     deadline_s = time.monotonic() + patience_s
     while left := find(bed, parents):
         if time.monotonic() > deadline_s:
-            raise TimeoutError(f"expected {bed} to be gone, found {left}; remove it by hand")
+            raise TimeoutError(f"Parts of {bed} could not be removed: {left}. Remove them by hand.")
         _end(left.pids)
         if left.pids:
             time.sleep(POLL_S)
@@ -112,7 +112,7 @@ def remove(bed: str, parents: Sequence[Path], patience_s: float = PATIENCE_S) ->
 
 
 def watch(bed: str, owner_pid: int, parents: Sequence[Path]) -> None:
-    """Wait until standard input closes or the owner dies, then remove the test environment."""
+    """Wait until stdin closes or the owner dies, and then remove the testbed."""
     poll = select.poll()
     poll.register(sys.stdin.fileno(), select.POLLIN | select.POLLHUP)
     # A forked child of the owner may hold the pipe open, so the owner's death is watched as well.
@@ -185,7 +185,6 @@ def _identity(path: str | Path) -> tuple[int, int] | None:
 
 
 def _text(path: str | Path) -> str:
-    """The content of a file; empty if it is gone or not readable."""
     try:
         return Path(path).read_text(errors="replace")
     except OSError:

@@ -1,7 +1,7 @@
-"""The network of a test environment: a namespace for each host, connected to a bridge.
+"""The network of a testbed, in which each host has a namespace that is connected to a bridge.
 
-Rates are limited at both ends by `tbf`, which adds no latency and no packet loss. Without network
-namespaces, hosts are loopback addresses, whose links cannot be limited, cut or counted.
+`tbf` limits the rate at both ends, and adds no latency or packet loss. Without network namespaces,
+hosts are loopback addresses, whose links cannot be limited, cut or metered.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ QUEUE_MS = 50
 
 
 class BedError(CoterieError):
-    """A test environment that cannot be built or changed as requested."""
+    """A testbed cannot be built or changed as requested."""
 
 
 @dataclass(frozen=True)
 class Traffic:
-    """Bytes that a host has sent and received, with headers.
+    """The bytes that a host has sent and received, including headers.
 
     >>> Traffic(5, 7) - Traffic(1, 2)
     Traffic(sent_bytes=4, received_bytes=5)
@@ -48,7 +48,7 @@ class Traffic:
 
 
 class Links(Protocol):
-    """The network of one test environment."""
+    """The network of one testbed."""
 
     device: str
     unshaped: str | None  # why rates are not enforced, if so
@@ -59,7 +59,7 @@ class Links(Protocol):
         ...
 
     def enter(self, host: str) -> list[str]:
-        """The command prefix that runs a program on a host."""
+        """Return the command prefix that runs a program on a host."""
         ...
 
     def shape(self, host: str, mbit: float) -> None:
@@ -71,19 +71,19 @@ class Links(Protocol):
         ...
 
     def confine(self, host: str, port: int) -> None:
-        """Let TCP leave a host only to this port, so that it cannot accept connections either."""
+        """Allow outgoing TCP only to this port, which also blocks incoming connections."""
         ...
 
     def traffic(self) -> dict[str, Traffic]:
-        """The traffic of each host since its creation."""
+        """Return the total traffic of each host."""
         ...
 
 
 class NamespaceLinks:
     """Virtual links, which need root.
 
-    Links are cut at the bridge: the host keeps its address and routes, as with a cable that is
-    unplugged elsewhere.
+    Links are cut at the bridge, so a host keeps its address and routes, as if a distant cable
+    failed.
     """
 
     device = DEVICE
@@ -96,7 +96,6 @@ class NamespaceLinks:
         self._port = {host: f"{bed}h{i}" for i, host in enumerate(hosts, start=1)}
 
     def build(self, mbit_by_host: Mapping[str, float | None]) -> None:
-        """Create the bridge, then each host's namespace and link; raises BedError."""
         bridge = address(self.subnet, None)
         batch(["ip"], bridge_commands(self.bed, self.subnet))
         for host in self._hosts:
@@ -110,27 +109,22 @@ class NamespaceLinks:
                 self.shape(host, mbit)
 
     def enter(self, host: str) -> list[str]:
-        """Use `nsenter`, as `ip netns exec` hides control groups from the program."""
+        """Use `nsenter`, because `ip netns exec` hides control groups from the program."""
         return ["nsenter", f"--net={NAMESPACES / self._space(host)}"]
 
     def shape(self, host: str, mbit: float) -> None:
-        """Limit both directions at once; raises BedError.
-
-        Queued packets are dropped: one that exceeds the new burst size would block the link.
-        """
+        """Set the rate, and drop queued packets, which could exceed the new burst size."""
         for tool, device in (["tc"], self._port[host]), (["tc", "-n", self._space(host)], DEVICE):
             batch(tool, [f"qdisc replace dev {device} root pfifo", tbf_command(device, mbit)])
 
     def switch(self, host: str, state: str) -> None:
-        """Set a link to "down" or "up", which keeps rates and counters; raises BedError."""
         batch(["ip"], [f"link set dev {self._port[host]} {state}"])
 
     def confine(self, host: str, port: int) -> None:
-        """Use routing rules, which need no other tool; raises BedError."""
         batch(["ip", "-n", self._space(host)], firewall_commands(port))
 
     def traffic(self) -> dict[str, Traffic]:
-        """Counted at the bridge, after the rate limits, so without queued packets."""
+        """Count bytes at the bridge, so that packets which are still queued are left out."""
         seen = counters(Path("/proc/net/dev").read_text())
         return {host: Traffic(*seen[port]) for host, port in self._port.items()}
 
@@ -148,37 +142,32 @@ class LoopbackLinks:
         self.subnet = subnet(slot_of(bed), shaped=False)
 
     def build(self, mbit_by_host: Mapping[str, float | None]) -> None:
-        """Do nothing: Linux answers on all of 127.0.0.0/8."""
+        """Do nothing, because Linux responds on all of 127.0.0.0/8."""
 
     def enter(self, host: str) -> list[str]:
-        """No prefix is needed."""
         return []
 
     def shape(self, host: str, mbit: float) -> None:
-        """Raises BedError."""
         raise self._error("a link with a rate")
 
     def switch(self, host: str, state: str) -> None:
-        """Raises BedError."""
         raise self._error(f"a link that can be set to {state}")
 
     def confine(self, host: str, port: int) -> None:
-        """Raises BedError."""
         raise self._error("a firewall")
 
     def traffic(self) -> dict[str, Traffic]:
-        """Raises BedError."""
         raise self._error("counted bytes")
 
     def _error(self, wanted: str) -> BedError:
         return BedError(
-            f"expected {wanted}, found hosts on the loopback ({self.unshaped}); "
-            "run as root, with iproute2 and util-linux"
+            f"Hosts on loopback do not support {wanted} ({self.unshaped}). Run as root, with "
+            "iproute2 and util-linux installed."
         )
 
 
 def why_unshaped() -> str | None:
-    """Why link rates cannot be limited here; None if they can. Tests it in a temporary namespace.
+    """Try to limit a link in a temporary namespace, and return why that fails, or None.
 
     >>> why_unshaped() is None or len(why_unshaped()) > 0
     True
@@ -200,20 +189,20 @@ def why_unshaped() -> str | None:
 
 
 def batch(tool: Sequence[str], commands: Iterable[str]) -> None:
-    """Run commands of `ip` or `tc`; raises BedError with the tool's message."""
+    """Run commands of `ip` or `tc`, and raise BedError with the tool's message if they fail."""
     text = "\n".join(commands) + "\n"
     words = [*tool, "-batch", "-"]
     done = subprocess.run(words, input=text, capture_output=True, text=True, check=False)
     if done.returncode != 0:
         message = done.stderr.strip()
         raise BedError(
-            f"expected `{' '.join(tool)}` to do {text.strip()!r}, found {message!r}; "
-            "`python -m benchmarks.testbed sweep` removes leftovers of dead owners"
+            f"`{' '.join(tool)}` failed on {text.strip()!r} with {message!r}. Run `python -m "
+            "benchmarks.testbed sweep` to remove leftovers of earlier testbeds."
         )
 
 
 def bridge_commands(bed: str, net: IPv4Network) -> list[str]:
-    """Commands that create the bridge; a fixed hardware address does not change with its links.
+    """Return the commands that create the bridge, with a MAC address that never changes.
 
     >>> bridge_commands("cotbed3", subnet(3, shaped=True))[2]
     'addr add 198.18.3.254/24 dev cotbed3'
@@ -229,7 +218,7 @@ def bridge_commands(bed: str, net: IPv4Network) -> list[str]:
 
 
 def cable_commands(port: str, space: str, bridge: str) -> list[str]:
-    """Commands that link a namespace to the bridge, without IPv6 traffic that would be counted.
+    """Return the commands that link a namespace to the bridge, without IPv6 traffic.
 
     >>> cable_commands("cotbed3h1", "cotbed3-slow", "cotbed3")[0]
     'link add name cotbed3h1 type veth peer name eth0 netns cotbed3-slow'
@@ -241,7 +230,7 @@ def cable_commands(port: str, space: str, bridge: str) -> list[str]:
 
 
 def host_commands(here: str, bridge: str, prefix: int) -> list[str]:
-    """Commands that configure a host's namespace.
+    """Return the commands that configure a host's namespace.
 
     >>> host_commands("198.18.3.1", "198.18.3.254", 24)[1]
     'addr add 198.18.3.1/24 dev eth0'
@@ -256,7 +245,7 @@ def host_commands(here: str, bridge: str, prefix: int) -> list[str]:
 
 
 def firewall_commands(port: int) -> list[str]:
-    """Commands that let TCP out to one port only; local connections are not affected.
+    """Return the commands that allow outgoing TCP to one port only.
 
     >>> firewall_commands(7700)
     ['rule add pref 1 ipproto tcp dport 7700 lookup main', 'rule add pref 2 ipproto tcp prohibit']
@@ -268,7 +257,7 @@ def firewall_commands(port: int) -> list[str]:
 
 
 def tbf_command(device: str, mbit: float) -> str:
-    """The `tc` command that limits what a device sends.
+    """Return the `tc` command that limits what a device sends.
 
     >>> tbf_command("eth0", 10)
     'qdisc replace dev eth0 root tbf rate 10000000bit burst 16384b latency 50ms'
@@ -278,7 +267,7 @@ def tbf_command(device: str, mbit: float) -> str:
 
 
 def burst_bytes(mbit: float) -> int:
-    """The burst size: twice the bytes in one tick of the slowest kernel timer.
+    """Return the burst size, which is twice the bytes in one tick of the slowest kernel timer.
 
     >>> burst_bytes(10), burst_bytes(1000)
     (16384, 1000000)
@@ -287,7 +276,7 @@ def burst_bytes(mbit: float) -> int:
 
 
 def slot_of(bed: str) -> int:
-    """The slot in the name of a test environment.
+    """Return the slot number in a testbed's name.
 
     >>> slot_of("cotbed12")
     12
@@ -296,7 +285,7 @@ def slot_of(bed: str) -> int:
 
 
 def subnet(slot: int, shaped: bool) -> IPv4Network:
-    """The addresses of a slot: from the range for benchmarks (RFC 2544), or loopback.
+    """Return a slot's subnet, from the range for benchmarks (RFC 2544) or from loopback.
 
     >>> subnet(3, shaped=True), subnet(3, shaped=False)
     (IPv4Network('198.18.3.0/24'), IPv4Network('127.18.3.0/24'))
@@ -305,7 +294,7 @@ def subnet(slot: int, shaped: bool) -> IPv4Network:
 
 
 def address(net: IPv4Network, index: int | None) -> str:
-    """The address of a host by index, or of the bridge for None.
+    """Return the address of a host by its index, or of the bridge for None.
 
     >>> address(subnet(3, shaped=True), 0), address(subnet(3, shaped=True), None)
     ('198.18.3.1', '198.18.3.254')
@@ -314,7 +303,7 @@ def address(net: IPv4Network, index: int | None) -> str:
 
 
 def is_free(net: IPv4Network, routes: Iterable[str]) -> bool:
-    """Whether only the default route leads into a network; routes are as printed by `ip route`.
+    """Return whether no route except the default one overlaps a network.
 
     >>> is_free(subnet(3, shaped=True), ["default", "10.0.0.0/8", "198.18.4.0/24"])
     True

@@ -1,6 +1,7 @@
-"""Runs on a host to measure its cores by a busy loop, or its link by plain sockets.
+"""Measures a host's cores with a busy loop, or its link with plain sockets.
 
-It prints `ready`, waits for a line, then measures and prints the result. It uses only the standard
+The script prints `ready`, waits for a line on stdin, and prints its result. It uses only the
+standard
 library.
 """
 
@@ -20,7 +21,7 @@ SLICE_S = 0.01
 
 
 def spin(seconds: float) -> float:
-    """CPU-seconds per second of a busy loop, with pauses if COTERIE_DUTY is set."""
+    """Measure the CPU seconds per second of a busy loop, which pauses if COTERIE_DUTY is set."""
     duty = float(os.environ.get("COTERIE_DUTY", "1"))
     print("ready", flush=True)
     sys.stdin.readline()
@@ -35,9 +36,9 @@ def spin(seconds: float) -> float:
 
 
 def transfer(here: str, there: str, port: int, seconds: float) -> float:
-    """Send to the bridge, then receive from it; returns the Mbit/s received.
+    """Send to the bridge, then receive from it, and return the Mbit/s received.
 
-    The line that starts it contains a neighbour's address. Raises OSError if that is not reachable.
+    The line on stdin holds a neighbour's address. Raises OSError if that neighbour is unreachable.
     """
     with socket.create_server((here, NEIGHBOUR_PORT)):
         print("ready", flush=True)
@@ -54,7 +55,6 @@ def transfer(here: str, there: str, port: int, seconds: float) -> float:
 
 
 def send(to: socket.socket) -> None:
-    """Send until the other side disconnects."""
     chunk = bytes(CHUNK_BYTES)
     with suppress(ConnectionError):
         while True:
@@ -62,7 +62,7 @@ def send(to: socket.socket) -> None:
 
 
 def receive(source: socket.socket, seconds: float) -> float:
-    """Mbit/s of payload over `seconds` after a warm-up; raises TimeoutError."""
+    """Return the payload rate in Mbit/s over `seconds`, after a warm-up."""
     buffer = bytearray(CHUNK_BYTES)
     num_bytes, start_s = 0, time.perf_counter()
     warm_s = start_s + WARM_UP_S

@@ -1,8 +1,8 @@
-"""Limits the cores of each host of a test environment, by control groups or by pauses.
+"""Limits the cores of each host of a testbed, with control groups or with pauses.
 
 With control groups, the kernel limits a program and its children, and counts their CPU time.
-Without, programs get their fraction in the environment variable COTERIE_DUTY, and have to pause by
-`coterie.machine.throttle.DutyCycle`; other programs are not limited.
+Without
+them, a program gets its fraction in COTERIE_DUTY, and must pause itself with a `DutyCycle`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ JOIN = 'for g in "$1" "$2"; do echo $$ > "$g/cgroup.procs" || exit 125; done; sh
 
 
 class Share(Protocol):
-    """The CPU limit of one host, and its CPU time."""
+    """The CPU limit and CPU time of one host."""
 
     @property
     def enforced(self) -> bool:
@@ -32,11 +32,11 @@ class Share(Protocol):
         ...
 
     def enter(self) -> list[str]:
-        """The command prefix that applies the limit."""
+        """Return the command prefix that applies the limit."""
         ...
 
     def environment(self) -> dict[str, str]:
-        """Environment variables for programs that limit themselves."""
+        """Return the environment variables for programs that limit themselves."""
         ...
 
     def started(self, pid: int) -> None:
@@ -48,23 +48,22 @@ class Share(Protocol):
         ...
 
     def favour(self) -> None:
-        """Put the host before other programs of the machine."""
+        """Give the host priority over other programs on the machine."""
         ...
 
     def cpu_seconds(self) -> float:
-        """CPU-seconds used since the host was created."""
+        """Return the CPU seconds used since the host was created."""
         ...
 
     def num_throttled(self) -> int:
-        """The number of periods in which the host used up its quota."""
+        """Return the number of periods in which the host used up its quota."""
         ...
 
 
 class GroupShare:
-    """A control group with a quota of `cores`; None is no limit.
+    """A control group with a quota of `cores`, or without a limit for None.
 
-    Version 1 may count CPU time in another tree, which then gets a second group. Raises JobError if
-    the machine has fewer cores.
+    With cgroup v1, CPU time may be counted in another tree, which then gets a second group.
     """
 
     enforced = True
@@ -75,25 +74,22 @@ class GroupShare:
         self._account = _account(self._group)
 
     def enter(self) -> list[str]:
-        """Join the groups, then run the command."""
         return ["sh", "-c", JOIN, "sh", str(self._group), str(self._account)]
 
     def environment(self) -> dict[str, str]:
-        """None: the kernel enforces the limit."""
         return {}
 
     def started(self, pid: int) -> None:
-        """Do nothing: the group contains its processes."""
+        """Do nothing, because the group tracks its processes."""
 
     def change(self, cores: float | None) -> None:
-        """Set another quota at once; raises JobError."""
         # An existing group of this name gets the new limit.
         self._group = CgroupThrottle(self._name, granted_cores() if cores is None else cores).group
         if cores is None:
             _lift(self._group)
 
     def favour(self) -> None:
-        """Give the group a hundred times the usual weight."""
+        """Give the group a hundred times the default weight."""
         shares_v1 = self._group / "cpu.shares"
         if shares_v1.exists():
             shares_v1.write_text("102400")
@@ -101,19 +97,17 @@ class GroupShare:
             (self._group / "cpu.weight").write_text("10000")
 
     def cpu_seconds(self) -> float:
-        """User and system time, also of programs that have ended."""
         usage_ns = self._account / "cpuacct.usage"
         if usage_ns.exists():
             return int(usage_ns.read_text()) / 1e9
         return _stat(self._account)["usage_usec"] / 1e6
 
     def num_throttled(self) -> int:
-        """`nr_throttled` of the group."""
         return _stat(self._group).get("nr_throttled", 0)
 
 
 class DutyShare:
-    """A limit that programs apply themselves, by pauses.
+    """A limit that programs apply themselves by pausing.
 
     >>> DutyShare(0.25).environment()
     {'COTERIE_DUTY': '0.25'}
@@ -126,57 +120,51 @@ class DutyShare:
         self._seen_s: dict[int, float] = {}
 
     def enter(self) -> list[str]:
-        """No prefix is needed."""
         return []
 
     def environment(self) -> dict[str, str]:
-        """The fraction of time to compute."""
         return {} if self._duty is None else {DUTY: str(self._duty.fraction)}
 
     def started(self, pid: int) -> None:
-        """Count the CPU time of this program."""
         self._seen_s[pid] = 0.0
 
     def change(self, cores: float | None) -> None:
-        """Raise BedError: running programs have read their fraction already."""
         raise BedError(
-            "expected control groups to change the cores of running programs, found none that "
-            "can be written; run as root"
+            "The cores of running programs cannot be changed, because control groups are not "
+            "writable. Run as root."
         )
 
     def favour(self) -> None:
-        """Do nothing: that needs control groups."""
+        """Do nothing, because priorities need control groups."""
 
     def cpu_seconds(self) -> float:
-        """Without what a program used between the last call of this function and its end."""
+        """Return the CPU seconds, missing those between the last call and a program's exit."""
         for pid, seen_s in self._seen_s.items():
             with suppress(psutil.Error):
                 self._seen_s[pid] = max(seen_s, _tree_s(psutil.Process(pid)))
         return sum(self._seen_s.values())
 
     def num_throttled(self) -> int:
-        """Always 0, as there is no quota."""
         return 0
 
 
 def make_shares(
     bed: str, cores_by_host: Mapping[str, float | None], enforced: bool
 ) -> dict[str, Share]:
-    """A share for each host, all of the same kind."""
     if enforced:
         return {host: GroupShare(bed, host, cores) for host, cores in cores_by_host.items()}
     return {host: DutyShare(cores) for host, cores in cores_by_host.items()}
 
 
 def group_parents() -> list[Path]:
-    """The control groups that may contain groups of test environments, of any owner."""
+    """Return the control groups that may contain the groups of any testbed."""
     trees = [cgroup_of(controller) for controller in ("cpu", "cpuacct")]
     paths = [path for tree in trees if tree for path in tree.lineage()]
     return list(dict.fromkeys(paths))
 
 
 def _account(group: Path) -> Path:
-    """The group that counts CPU time: `group`, or one with its name in another tree."""
+    """Return the group that counts CPU time, which may be a namesake in another tree."""
     counts_itself = (group / "cpuacct.usage").exists() or "usage_usec" in _stat(group)
     tree = cgroup_of("cpuacct")
     if counts_itself or tree is None:

@@ -1,10 +1,6 @@
-"""Conflict laws against TorchJD's aggregators and against the plain mean of the same rows.
+"""Compare Coterie's gradient conflict rules with TorchJD's, in results and in CPU time.
 
-Needs a python that has `torchjd[full]==0.18.0` beside Coterie's own dependencies; the package
-never imports it, and without it there is nothing to compare with. Arms are interleaved, and
-figures are medians of CPU time. Prints three tables:
-
-    python -m benchmarks.training.conflict_rules [--times 41]
+Needs `torchjd[full]==0.18.0`. The arms are interleaved.
 """
 
 from __future__ import annotations
@@ -30,15 +26,15 @@ except ImportError:
     aggregation = None
 
 NUM_COMPARED = 30  # random matrices
-NUM_IMAGES = 20  # of each task, a step
-# M, N, and the part of each row that is its own: of 0.01, rows are almost alike.
+NUM_IMAGES = 20  # per task and step
+# Tasks, values, and the fraction of each row that is independent of the other rows.
 SIZES = [
     *((10, 10_000, 1.0), (2, 100_000, 1.0), (5, 100_000, 1.0), (10, 100_000, 1.0)),
     *((10, 1_000_000, 1.0), (10, 100_000, 0.01)),
 ]
 
 Law = Callable[[Sequence[Tensor], Sequence[float]], Tensor]
-Peer = Callable[[int], Callable[[Tensor], Tensor]]  # of M rows: NashMTL has to be told
+Peer = Callable[[int], Callable[[Tensor], Tensor]]  # NashMTL needs the number of rows
 PAIRS: dict[str, tuple[Law, Peer]] = {
     "pcgrad": (combine.pcgrad, lambda num: Seeded(num)),
     "upgrad": (combine.upgrad, lambda num: aggregation.UPGrad()),
@@ -50,7 +46,7 @@ PAIRS: dict[str, tuple[Law, Peer]] = {
 }
 
 
-# TorchJD's defaults round for speed; differences are also told of it told to be exact.
+# TorchJD's defaults are approximate, so distances are also reported for exact settings.
 EXACT: dict[str, Peer] = {
     "upgrad": lambda num: aggregation.UPGrad(
         projector=QuadprogProjector(norm_eps=1e-12, reg_eps=1e-12)
@@ -60,7 +56,7 @@ EXACT: dict[str, Peer] = {
 
 
 class Seeded:
-    """TorchJD's PCGrad over its number of rows: it adds up what ours takes the mean of."""
+    """TorchJD's PCGrad divided by the number of rows, since it sums where Coterie averages."""
 
     def __init__(self, num: int) -> None:
         self.law, self.num = aggregation.PCGrad(), num
@@ -70,16 +66,15 @@ class Seeded:
 
 
 def cpu_s(call: Callable[[], object]) -> float:
-    """CPU seconds of one call."""
     began_s = time.process_time()
     call()
     return time.process_time() - began_s
 
 
 def difference(name: str, num: int, dtype: torch.dtype, peer: Peer) -> list[float]:
-    """The largest distance to TorchJD over random rows, as a part of the result's length.
+    """Return the relative distances to TorchJD's result on random matrices.
 
-    Directions are compared for Nash-MTL, whose length TorchJD cuts to one.
+    For Nash-MTL only the directions are compared, because TorchJD clips the norm to one.
     """
     law, _ = PAIRS[name]
     far = []
@@ -95,19 +90,18 @@ def difference(name: str, num: int, dtype: torch.dtype, peer: Peer) -> list[floa
 
 
 def random_rows(num: int, size: int, own: float) -> list[Tensor]:
-    """Float32 rows of which a part is their own, and the rest is common to all."""
+    """Draw rows that mix a common vector with a fraction `own` of independent noise."""
     generator = torch.Generator().manual_seed(1)
     common_N = torch.randn(size, generator=generator)
     return list(own * torch.randn(num, size, generator=generator) + (1 - own) * common_N)
 
 
 def cost(name: str, rows: list[Tensor], times: int) -> Iterator[Row]:
-    """Median CPU ms of ours, over TorchJD's with its middle half, and over our mean's, as cells."""
     law, peer = PAIRS[name]
     weights, theirs = [1.0] * len(rows), peer(len(rows))
     arms = (
         lambda: law(rows, weights),
-        lambda: theirs(torch.stack(rows)),  # it takes a matrix, and gradients come one by one
+        lambda: theirs(torch.stack(rows)),  # stacking is part of TorchJD's cost
         lambda: combine.mean(rows, weights),
     )
     for arm in arms:
@@ -118,7 +112,6 @@ def cost(name: str, rows: list[Tensor], times: int) -> Iterator[Row]:
 
 
 def network() -> nn.Module:
-    """A small convolutional trunk on 28 × 28 pixels: 92,672 parameters."""
     return nn.Sequential(
         *(nn.Conv2d(1, 32, 3, 2, 1), nn.ReLU(), nn.Conv2d(32, 64, 3, 2, 1), nn.ReLU()),
         *(nn.MaxPool2d(2), nn.Flatten(), nn.Linear(576, 128), nn.ReLU()),
@@ -126,7 +119,7 @@ def network() -> nn.Module:
 
 
 def steps(num: int, times: int) -> dict[str, float]:
-    """Median CPU seconds of a loss and its gradient, by balance, for tasks with 20 images each."""
+    """Return the median CPU seconds of a forward and backward pass for each balancing method."""
     generator = torch.Generator().manual_seed(2)
     tasks = []
     for i in range(num):
@@ -153,7 +146,7 @@ def steps(num: int, times: int) -> dict[str, float]:
 
 
 def their_step(num: int, law: Callable[[Tensor], Tensor]) -> Callable[[], None]:
-    """The same by TorchJD's engine, task by task: all at once it took longer on this processor."""
+    """Build a step with TorchJD's engine, one task at a time, which was faster on CPU."""
     trunk, heads = network(), [nn.Linear(128, 10) for _ in range(num)]
     images = torch.randn(num * NUM_IMAGES, 1, 28, 28)
     labels = torch.randint(10, (num, NUM_IMAGES))

@@ -1,16 +1,12 @@
-"""Wall time to one held-out loss when pretrained models are fine-tuned on three unequal hosts.
+"""Compare the time to a held-out loss when fine-tuning on three hosts with speeds of 4 : 2 : 1.
 
-Hosts have speeds of 4:2:1 and links of a limited rate (`testbed`, which needs root). It needs
-transformers, peft and torchft, and the data of `examples/20_fine_tuning` in COTERIE_DATA:
+Needs root, transformers, peft, torchft, and the data of the fine-tuning example in COTERIE_DATA.
 
-    python -m benchmarks.training.fine_tuning --workload lora --mbit 20
-
-Each measurement is kept in the file of results, and none is made twice, so the command can be
-interrupted and repeated. The target is the loss that the fastest host alone has after
-`TARGET_STEPS`. It and ours run to the target. DDP takes the same steps as one host, so its time is
-their number × a measured step. DiLoCo runs to the target on hosts without limits; its time is those
-steps × a measured step + its rounds × a measured synchronisation. Clocks rest while a model is
-scored.
+The target is the loss that the fastest host alone reaches after 30 steps. That host and Coterie run
+to
+the target. DDP needs the same steps as one host, and its time is extrapolated from a timed step.
+DiLoCo runs to the target without limits, and its time is extrapolated from a timed step and a timed
+synchronisation. Evaluations are not timed.
 """
 
 from __future__ import annotations
@@ -35,14 +31,13 @@ from benchmarks.training.fine_tuning_runs import (
 
 ARMS = ("alone", "ours", "ddp", "diloco")
 MODELS = ("distilbert/distilgpt2", "facebook/dinov2-small")
-EPOCH_STEPS = 16  # as in `fine_tuning_task`, which loads torch; also DiLoCo's steps of a round
+EPOCH_STEPS = 16  # must match fine_tuning_task; also DiLoCo's number of local steps
 TARGET_STEPS = 30
-LONG_STEP_S = 30.0  # of DDP: beside it, what only a first step does takes no time
+LONG_STEP_S = 30.0  # above this, the warm-up cost of DDP's first step is negligible
 Figures = dict[str, Any]
 
 
 def _curve(log: Log) -> list[list[float]]:
-    """Steps, seconds and held-out loss of each score of a peer."""
     scored = ([e["step"], e["seconds"], e["loss"]] for e in log if e["kind"] == "scores")
     return [[0, 0.0, log[0]["first_loss"]], *scored]
 
@@ -56,7 +51,7 @@ def _to_target(curve: Sequence[Sequence[float]], target: float) -> Figures:
 
 
 def measure_alone(cell: Cell) -> Figures:
-    """A plain loop on the fastest host, which sets the target."""
+    """Run a plain loop on the fastest host, which sets the target."""
     options = ["alone", "--steps", str(2 * EPOCH_STEPS), "--score-every", str(EPOCH_STEPS)]
     curve = _curve(run_peer(cell, options, lambda log: False))
     target = at([(steps, loss) for steps, _, loss in curve], TARGET_STEPS)
@@ -64,7 +59,7 @@ def measure_alone(cell: Cell) -> Figures:
 
 
 def measure_ddp_step(cell: Cell) -> Figures:
-    """The shortest of three steps, or a single long one."""
+    """Time the shortest of three DDP steps, or a single one if it is very slow."""
     options = ["ddp", "--steps", "3", "--score-every", "1", "--no-scores"]
     log = run_peer(cell, options, lambda log: log[-1]["seconds"] > LONG_STEP_S)
     steps_s = [after["seconds"] - before["seconds"] for before, after in pairwise(log)]
@@ -72,21 +67,20 @@ def measure_ddp_step(cell: Cell) -> Figures:
 
 
 def measure_diloco_steps(cell: Cell, target: float) -> Figures:
-    """DiLoCo's steps to the target, which depend neither on speeds nor on links."""
+    """Count DiLoCo's steps to the target, which depend on neither speeds nor links."""
     options = [f"diloco-{EPOCH_STEPS}", "--steps", str(MAX_EPOCHS * EPOCH_STEPS)]
     options += ["--score-every", str(EPOCH_STEPS), "--until-loss", str(target)]
     return _to_target(_curve(run_peer(cell, options, lambda log: False)), target)
 
 
 def measure_diloco_round(cell: Cell) -> Figures:
-    """A round of three steps: the second is steady, and the third ends with a synchronisation."""
+    """Time a round of three steps, of which the last includes a synchronisation."""
     options = ["diloco-3", "--steps", "3", "--score-every", "1", "--no-scores"]
     _, first, second, third = (e["seconds"] for e in run_peer(cell, options, lambda log: False))
     return {"step_s": second - first, "sync_s": max(0.0, third - second - (second - first))}
 
 
 def measure_ours(cell: Cell, alone: Figures) -> Figures:
-    """A whole run with `auto`, its final checkpoint included."""
     events, meter = run_ours(cell, alone["target"])
     num_train = next(e["num_train"] for e in events if e["kind"] == "task")
     run = curves.ours(events, alone["curve"][0][2], num_train // EPOCH_STEPS)
@@ -126,7 +120,6 @@ def _name(what: str, cell: Cell) -> str:
 
 
 def measure_cell(results: Measurements, cell: Cell, arms: Sequence[str]) -> None:
-    """Measure what these arms still lack."""
     unlimited = replace(cell, mbit=None)
     alone = results.ensure("alone", unlimited, measure_alone)
     if "ours" in arms:
@@ -159,7 +152,6 @@ def compared(results: Measurements, cell: Cell) -> Row:
 
 
 def download_models() -> None:
-    """Fill the cache from which hosts load the models by name."""
     from huggingface_hub import snapshot_download
 
     for name in MODELS:
@@ -167,7 +159,6 @@ def download_models() -> None:
 
 
 def main() -> None:
-    """Measure what is missing, and print the table."""
     parser = make_parser(__doc__, has_results=True)
     parser.add_argument("--workload", action="append", choices=JOB_FILES, help="default: all")
     parser.add_argument("--mbit", type=float, action="append", help="default: 20 and 200")

@@ -1,9 +1,4 @@
-"""One rank of a plain loop that fine-tunes a model: alone, with ddp, or with torchft's diloco-H.
-
-RANK=0 WORLD_SIZE=1 MASTER_ADDR=... MASTER_PORT=... \
-    python -m benchmarks.training.fine_tuning_peer alone \
-    --workload lora --log rank0.jsonl
-"""
+"""One rank of a plain fine-tuning loop: alone, with DDP, or with torchft's DiLoCo."""
 
 from __future__ import annotations
 
@@ -29,26 +24,25 @@ PATIENCE = timedelta(minutes=20)  # a round takes minutes on a slow link
 def replica_of(
     model: nn.Module, optimizer: torch.optim.Optimizer, method: str
 ) -> Iterator[nn.Module]:
-    """The model as a method trains it. All ranks have loaded it: no weights are sent at first."""
+    """Wrap the model for a method. Every rank has loaded it, so no weights are broadcast."""
     if method == "alone":
         yield model
     elif method == "ddp":
-        unused = hasattr(model, "dinov2")  # it has a token for masked patches
+        unused = hasattr(model, "dinov2")  # its mask token gets no gradient
         yield DistributedDataParallel(model, init_sync=False, find_unused_parameters=unused)
     else:
         from benchmarks.sync.peers.torchft_diloco import diloco
 
-        # torchft averages every parameter of a fragment, so it is given the trained ones alone.
+        # torchft averages every parameter that it is given, so pass only the trainable ones.
         trained = nn.ParameterList(p for p in model.parameters() if p.requires_grad)
         with diloco(trained, optimizer, int(method.partition("-")[2]), PATIENCE):
             yield model
 
 
 def main() -> None:
-    """Train until the loss or the steps are reached."""
     parser = options(__doc__.split("\n")[0], "alone, ddp or diloco-H")
     parser.add_argument("--workload", choices=task.WORKLOADS, required=True)
-    parser.add_argument("--no-scores", action="store_true", help="only wait for all ranks")
+    parser.add_argument("--no-scores", action="store_true", help="skip evaluations")
     args = parser.parse_args()
     begin_group()
     torch.set_flush_denormal(True)

@@ -1,7 +1,6 @@
-"""How one arm of the fine-tuning benchmark is run on three unequal hosts.
+"""Runs one arm of the fine-tuning benchmark on three unequal hosts.
 
-Libraries are imported before the slow hosts get their quota of cores: no clock counts that time,
-and it would be most of a run's.
+Hosts get their CPU quota only after their imports, which would otherwise take most of a run.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ EXAMPLE = ROOT / "examples" / "20_fine_tuning"
 JOB_FILES = {"gpt2": "gpt2.yaml", "lora": "gpt2_lora.yaml", "images": "images.yaml"}
 CORES = {"h0": 0.92, "h1": 0.46, "h2": 0.23}
 ENV = {
-    "HF_HUB_OFFLINE": "1",  # hosts reach nothing but each other, and share the cache
+    "HF_HUB_OFFLINE": "1",  # hosts have no internet access, and share the cache
     "PYTHONPATH": os.pathsep.join(filter(None, [str(EXAMPLE), os.environ.get("PYTHONPATH")])),
 }
 MAX_EPOCHS = 5
@@ -42,7 +41,7 @@ Log = list[dict[str, Any]]
 
 @dataclass(frozen=True)
 class Cell:
-    """A workload with a seed, on links of a rate; None for hosts without any limit."""
+    """A workload, a seed and a bandwidth, which is None for unlimited hosts."""
 
     workload: str
     seed: int
@@ -55,7 +54,9 @@ def _hosts(cell: Cell, num_hosts: int) -> Iterator[tuple[Bed, Path]]:
     hosts = [Host(name, None, cell.mbit) for name in list(CORES)[:num_hosts]]
     with TemporaryDirectory() as folder, testbed(hosts) as bed:
         if bed.reservations:
-            raise SystemExit(f"expected enforced limits, found: {'; '.join(bed.reservations)}")
+            raise SystemExit(
+                f"The testbed cannot enforce its limits: {'; '.join(bed.reservations)}"
+            )
         yield bed, Path(folder)
 
 
@@ -66,11 +67,11 @@ def _grant_cores(bed: Bed, host: str) -> None:
 
 def _failure(what: str, folder: Path) -> RuntimeError:
     said = "\n".join(log.read_text()[-1500:] for log in sorted(folder.glob("*.log")))
-    return RuntimeError(f"expected {what}, found:\n{said}")
+    return RuntimeError(f"{what} The logs end with:\n{said}")
 
 
 def run_peer(cell: Cell, options: Sequence[str], is_enough: Callable[[Log], bool]) -> Log:
-    """Rank 0's log of `peers/fine_tuning.py`, until its end or until it is enough."""
+    """Run a baseline until it ends or `is_enough` holds, and return the log of rank 0."""
     is_alone = options[0] == "alone"
     with _hosts(cell, 1 if is_alone else len(CORES)) as (bed, folder):
         place, path = Place(bed), folder / "rank0.jsonl"
@@ -95,11 +96,11 @@ def run_peer(cell: Cell, options: Sequence[str], is_enough: Callable[[Log], bool
             if has_ended or (log and is_enough(log)):
                 return log
             time.sleep(POLL_S)
-        raise _failure(f"{options[0]} to end within {cell.timeout_s:g} s", folder)
+        raise _failure(f"{options[0]} failed or took over {cell.timeout_s:g} s.", folder)
 
 
 def our_job(cell: Cell, target: float, address: str) -> dict[str, Any]:
-    """The example's job with the benchmark's data; its first agent is beside the coordinator."""
+    """Build the example's job with the benchmark's data, and one agent beside the coordinator."""
     example = load_job(EXAMPLE / JOB_FILES[cell.workload])
     parts = {"model": "model", "train": "train_set", "test": "test_set"}
     task: dict[str, Any] = {
@@ -124,10 +125,7 @@ def our_job(cell: Cell, target: float, address: str) -> dict[str, Any]:
 
 
 def run_ours(cell: Cell, target: float) -> tuple[Log, Meter]:
-    """The events of a run with `auto` that the fastest host coordinates, and what was metered.
-
-    A run that has not ended within the cell's time is cut off.
-    """
+    """Run Coterie with `auto` until the target or the timeout, and return its events and meter."""
     with _hosts(cell, len(CORES)) as (bed, folder), Meter(bed).running() as meter:
         job = our_job(cell, target, bed.address_of("h0"))
         (folder / "job.yaml").write_text(yaml.safe_dump(job))
@@ -142,12 +140,12 @@ def run_ours(cell: Cell, target: float) -> tuple[Log, Meter]:
             events.append(event)
             _react(bed, folder, event)
         if host.poll() or not any(event["kind"] == "decision" for event in events):
-            raise _failure("a run of ours to train", folder)
+            raise _failure("Coterie failed to train.", folder)
         return events, meter
 
 
 def _react(bed: Bed, folder: Path, event: Mapping[str, Any]) -> None:
-    """Start the other agents once the run listens, and slow each down once it has its task."""
+    """Start the other agents once the run listens, and apply each quota once its agent is ready."""
     if event["kind"] == "run":
         joining = ["join", event["endpoint"], "--key", str(folder / "run" / "join.key")]
         for name in list(CORES)[1:]:

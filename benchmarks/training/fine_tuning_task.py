@@ -1,9 +1,8 @@
-"""The workloads of the fine-tuning benchmark: the example's models, data and optimizers.
+"""The models, data and optimizers of the fine-tuning example, adapted for short runs.
 
-Two things differ from the example, so that arms can be compared after few steps. An epoch is
-`EPOCH_STEPS` steps on samples that are drawn anew, since models are scored after each. And there is
-no dropout, so that arms which take the same steps have the same losses. The example's folder has to
-be in PYTHONPATH.
+An epoch is `EPOCH_STEPS` steps on freshly drawn samples, because the model is evaluated after each
+epoch. Dropout is off, so that arms with the same steps have the same losses. The example's folder
+must be in PYTHONPATH.
 """
 
 from __future__ import annotations
@@ -33,15 +32,12 @@ BLOCK = 32  # tokens of a sample
 
 @dataclass(frozen=True)
 class Workload:
-    """A job of the example, and the data that take the place of its own."""
-
     job_file: str
     train: Callable[[], Dataset]
     test: Callable[[], Dataset]
 
     @property
     def job(self) -> Job:
-        """As the example has it."""
         return load_job(EXAMPLE / self.job_file)
 
 
@@ -59,7 +55,6 @@ WORKLOADS = {
 
 
 def model(workload: str) -> nn.Module:
-    """The example's model, without dropout."""
     ref = WORKLOADS[workload].job.task.model
     net = getattr(pretrained, ref.call.partition(":")[2])(**ref.kwargs)
     for module in net.modules():
@@ -69,25 +64,22 @@ def model(workload: str) -> nn.Module:
 
 
 def train_set(workload: str) -> Transformed:
-    """The samples of one epoch, which are others in each."""
     whole, batch = WORKLOADS[workload].train(), WORKLOADS[workload].job.batch
     return Transformed(range(EPOCH_STEPS * batch), lambda _: whole[random.randrange(len(whole))])
 
 
 def test_set(workload: str) -> Dataset:
-    """Held-out samples."""
     return WORKLOADS[workload].test()
 
 
 def likelihood(logits: Tensor, labels: Tensor) -> float:
-    """exp(−loss): a run of ours ends by a metric of which higher is better."""
+    """Compute exp(−loss), because a job can only stop at a metric that rises."""
     if labels.dim() > 1:
         logits, labels = logits[:, :-1].flatten(0, 1), labels[:, 1:].flatten()
     return float(torch.exp(-F.cross_entropy(logits, labels)))
 
 
 def begin(workload: str, seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
-    """The model with which every arm begins, and its optimizer."""
     with initial_seed(seed):
         net = model(workload)
     trained = [parameter for parameter in net.parameters() if parameter.requires_grad]
@@ -95,7 +87,7 @@ def begin(workload: str, seed: int) -> tuple[nn.Module, torch.optim.Optimizer]:
 
 
 def batches(workload: str, seed: int, rank: int, num_ranks: int) -> Iterator[dict[str, Any]]:
-    """A rank's equal part of each step, for ever, in the order of a run of ours."""
+    """Yield a rank's equal part of each batch forever, in the order that Coterie uses."""
     data, data_epoch = train_set(workload), 0
     batch = len(data) // EPOCH_STEPS
     while True:
@@ -107,5 +99,4 @@ def batches(workload: str, seed: int, rank: int, num_ranks: int) -> Iterator[dic
 
 @torch.no_grad()
 def held_out_loss(net: nn.Module, test: Dataset) -> float:
-    """The model's own loss on all held-out samples."""
     return float(net(**default_collate([test[i] for i in range(len(test))])).loss)

@@ -1,11 +1,8 @@
-"""Peak memory of training a large model with AdamW: plain PyTorch, one agent, and two.
+"""Compare the peak memory of training with AdamW in plain PyTorch, on one agent and on two.
 
-    python -m benchmarks.training.memory [--millions 100] [--agents 2] [ARM ...]
-
-An arm is `plain`, `alone`, or a strategy for several agents. Runs score, keep their best weights
-and write a checkpoint. The floor is 16 bytes a parameter: itself, its gradient and two moments.
-Local steps add 4 for the global parameters, an outer momentum and error feedback 4 each. "Net" is
-without what Python and torch take with a tiny model: the planner sees what is free after that.
+An arm is `plain`, `alone`, or a strategy for several agents. Coterie also evaluates, keeps the best
+weights and writes a checkpoint. The minimum is 16 bytes per parameter, for the weight, its gradient
+and two moments. "net" leaves out what Python and torch need with a tiny model, as the planner does.
 """
 
 from __future__ import annotations
@@ -74,7 +71,7 @@ def command_of(arm: str, millions: int, num_agents: int, folder: Path) -> list[s
 
 
 def peak_bytes(arm: str, millions: int, num_agents: int) -> dict[str, int]:
-    """The highest resident memory of a process that trains, and of the coordinator."""
+    """Measure the peak resident memory of a training process and of the coordinator."""
     peaks: dict[str, int] = {}
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -95,7 +92,7 @@ def peak_bytes(arm: str, millions: int, num_agents: int) -> dict[str, int]:
 
 
 def planned_bytes(arm: str, num_values: int, num_agents: int) -> int | None:
-    """What the planner expects of a learner; None where the strategy is not known beforehand."""
+    """Return the planner's estimate, or None if the strategy is not known in advance."""
     from coterie.planner.cost.communication import profile_of  # the plain arm loads none of these
     from coterie.planner.cost.memory import extra_bytes
     from coterie.sync.parser import parse

@@ -1,17 +1,12 @@
-"""A script's own training loop on agents of 4 : 2 : 1 beside DDP, and alone beside plain Python.
+"""Compare a training script under Coterie with DDP on unequal agents, and with plain Python alone.
 
-`unequal`: the scripts of `own_loop` on three agents with quotas of 4 : 2 : 1, together half of the
-machine. Arms, one after the other in each repeat: `solo`, three processes of our script that know
-nothing of one another; `ddp`, the same script for DDP under torchrun; `ours`, under `coterie run`;
-`ours, all-reduce`, with that strategy instead of what it chooses. Each is metered in its steady
-state by the fetches of its dataset. The machine's speed drifts between arms, so a plain script runs
-beside all of them, and ratios are corrected by its speed. `alone`: the script without Coterie, with
-its two lines, and as the only agent of a run, each on one thread for some steps.
+On three agents with CPU quotas of 4 : 2 : 1, the arms are three independent processes (`solo`), DDP
+under torchrun, and `coterie run` with `auto` and with `all-reduce`. Throughput is measured in the
+steady state, from the dataset's fetches. The machine's speed drifts between arms, so a reference
+script runs alongside, and ratios are corrected by its speed. Needs root.
 
-    python -m benchmarks.training.own_loop [--parts unequal,alone] [--repeats 3] [--pairs 10]
-        [--results FILE.json]
-
-It measures, adds to the results file if there is one, and prints tables.
+On one device, the script runs without Coterie, with `coterie.join()`, and as the only agent of a
+run.
 """
 
 from __future__ import annotations
@@ -37,29 +32,29 @@ from coterie.runs.event_log import read
 
 SCRIPTS = Path(__file__).resolve().with_name("scripts")
 SPEEDS = (4, 2, 1)
-WARM_UP_S = 20.0  # of steps before the meter counts: decisions, DDP's buckets, lazy imports
+WARM_UP_S = 20.0  # covers planning, DDP's bucket rebuild and lazy imports
 MEASURE_S = 40.0
-START_S = 180.0  # for all processes to come to their first step
-NUM_STEPS = 60  # of each process alone that are metered
-SKIPPED = 5  # steps of each before those
+START_S = 180.0  # limit for the first step
+NUM_STEPS = 60  # timed steps on one device
+SKIPPED = 5  # warm-up steps before them
 POLL_S = 0.2
-REFERENCE_CORES = 0.3  # of the plain script that shows the machine's speed
+REFERENCE_CORES = 0.3
 ARMS = ("solo", "ddp", "ours", "ours, all-reduce")
 ALONE = ("plain", "joined", "run --agents 1")
 
 
 @dataclass(frozen=True)
 class Fetch:
-    """A batch that a loop was handed."""
+    """A batch that the dataset returned to a training loop."""
 
     time_s: float
-    cpu_s: float  # of its process until then
+    cpu_s: float  # CPU time of the process so far
     rank: int
     num: int
 
 
 def fetches(folder: Path) -> dict[int, list[Fetch]]:
-    """What each process fetched until now, by its pid; a line that is half written is left out."""
+    """Read the fetches of each process by pid, ignoring an incomplete last line."""
     found = {}
     for path in folder.glob("*.jsonl"):
         lines = path.read_text().splitlines(keepends=True)
@@ -70,12 +65,11 @@ def fetches(folder: Path) -> dict[int, list[Fetch]]:
 
 
 def within(told: Sequence[Fetch], start_s: float, stop_s: float) -> list[Fetch]:
-    """The fetches of a window."""
     return [fetch for fetch in told if start_s <= fetch.time_s <= stop_s]
 
 
 def per_s(told: Sequence[Fetch]) -> float:
-    """Samples a second of one process between its first fetch and its last.
+    """Return the samples per second of one process between its first and last fetch.
 
     >>> per_s([Fetch(t, 0.0, 0, 10) for t in (1.0, 3.0, 5.0)])
     5.0
@@ -84,7 +78,7 @@ def per_s(told: Sequence[Fetch]) -> float:
 
 
 def busy(told: Sequence[Fetch]) -> float:
-    """CPU-seconds a second of one process meanwhile."""
+    """Return the CPU seconds per second of one process between its first and last fetch."""
     return (told[-1].cpu_s - told[0].cpu_s) / (told[-1].time_s - told[0].time_s)
 
 
@@ -93,7 +87,6 @@ def busy(told: Sequence[Fetch]) -> float:
 
 @contextmanager
 def running(argv: Sequence[str], folder: Path, **env: str) -> Iterator[subprocess.Popen[bytes]]:
-    """A program that writes its fetches to a folder, in a session that is ended with the block."""
     known = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "OWN_LOOP_METER": str(folder)}
     with (folder / "words").open("ab") as words:
         program = subprocess.Popen(
@@ -117,24 +110,24 @@ def running(argv: Sequence[str], folder: Path, **env: str) -> Iterator[subproces
 
 
 def await_first(folder: Path, num: int, programs: Sequence[subprocess.Popen[bytes]]) -> list[int]:
-    """The processes that have fetched, by rank, once there are so many."""
+    """Wait until `num` processes have fetched a batch, and return their pids by rank."""
     limit_s = time.monotonic() + START_S
     while len(told := fetches(folder)) < num:
         if time.monotonic() > limit_s or any(program.poll() is not None for program in programs):
             words = (folder / "words").read_text()[-2000:]
-            raise RuntimeError(f"expected {num} processes at work, found {len(told)}:\n{words}")
+            raise RuntimeError(f"Only {len(told)} of {num} processes started to train:\n{words}")
         time.sleep(POLL_S)
     return sorted(told, key=lambda pid: told[pid][0].rank)
 
 
 @contextmanager
 def quotas() -> Iterator[list[Throttle]]:
-    """The quotas that `coterie run --set agents.speeds=[4,2,1]` gives, for processes of others."""
+    """Create the CPU quotas that `agents.speeds: [4, 2, 1]` would give to agents."""
     granted = THROTTLED_FRACTION * granted_cores()
     shares = {f"rank-{i}": granted * s / sum(SPEEDS) for i, s in enumerate(SPEEDS)}
     made = [throttle for throttle in make_throttles(shares).values() if throttle is not None]
     if any(throttle.duty.fraction < 1 for throttle in made):
-        raise SystemExit("expected control groups that can be written, found none; run as root")
+        raise SystemExit("Control groups are not writable. Run this benchmark as root.")
     yield made
     for throttle in made:
         throttle.close()
@@ -142,28 +135,27 @@ def quotas() -> Iterator[list[Throttle]]:
 
 @dataclass
 class Group:
-    """What one arm came to."""
+    """The measurements of one arm."""
 
-    per_s: list[float]  # samples of each process
-    busy: list[float]  # CPU-seconds a second of each
-    window_s: tuple[float, float]  # in which it was metered
-    strategies: list[str] = field(default_factory=list)  # in the order in which they were taken
+    per_s: list[float]  # samples per second of each process
+    busy: list[float]  # CPU seconds per second of each process
+    window_s: tuple[float, float]
+    strategies: list[str] = field(default_factory=list)  # in order of first use
     shares: Mapping[str, int] = field(default_factory=dict)
 
 
 def metered(folder: Path) -> Group:
-    """Warm up, then meter for a while."""
     time.sleep(WARM_UP_S)
     start_s = time.monotonic()
     time.sleep(MEASURE_S)
     stop_s = time.monotonic()
     windows = [within(told, start_s, stop_s) for told in fetches(folder).values()]
-    at_work = [window for window in windows if window]  # who is left out of a group has none
+    at_work = [window for window in windows if window]  # idle agents fetch nothing
     return Group([*map(per_s, at_work)], [*map(busy, at_work)], (start_s, stop_s))
 
 
 def throttled(starts: Sequence[Sequence[str]], folder: Path) -> Group:
-    """An arm whose processes are held back once they are at work, as agents are."""
+    """Measure an arm whose processes get their quotas once they train, as agents do."""
     with quotas() as made:
         programs = []
         try:
@@ -180,18 +172,15 @@ def throttled(starts: Sequence[Sequence[str]], folder: Path) -> Group:
 
 
 def solo(folder: Path) -> Group:
-    """Each agent for itself, on whole batches."""
     return throttled([[sys.executable, "ours.py"]] * len(SPEEDS), folder)
 
 
 def ddp(folder: Path) -> Group:
-    """PyTorch's own, under its own launcher."""
     words = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={len(SPEEDS)}"]
     return throttled([[sys.executable, *words, "ddp.py"]], folder)
 
 
 def ours(folder: Path, strategy: str = "auto") -> Group:
-    """The same agents as one group."""
     words = ["-m", "coterie.cli", "run", "--agents", str(len(SPEEDS)), "--strategy", strategy]
     words += ["--set", f"agents.speeds={list(SPEEDS)}", "--runs", str(folder), "--json", "ours.py"]
     with running([sys.executable, *words], folder) as program:
@@ -214,7 +203,7 @@ RUN: Mapping[str, Callable[[Path], Group]] = {
 
 @contextmanager
 def reference() -> Iterator[Callable[[float, float], float]]:
-    """A plain script on part of a core; gives its samples per CPU-second between two times."""
+    """Run the reference script, and yield a function that returns its speed in an interval."""
     (throttle,) = make_throttles({"reference": REFERENCE_CORES}).values()
     assert throttle is not None
     with (
@@ -233,7 +222,6 @@ def reference() -> Iterator[Callable[[float, float], float]]:
 
 
 def unequal() -> dict[str, Any]:
-    """All arms once."""
     found = {}
     with reference() as speed:
         for arm in ARMS:
@@ -248,13 +236,12 @@ def unequal() -> dict[str, Any]:
 
 
 def alone(turn: int) -> dict[str, Any]:
-    """A script without Coterie, with it, and under its command, in an order that goes round."""
     order = [*ALONE[turn % len(ALONE) :], *ALONE[: turn % len(ALONE)]]
     return {arm: _steps(arm) for arm in order}
 
 
 def _steps(arm: str) -> dict[str, float]:
-    """Seconds and CPU-seconds of a step, after those skipped."""
+    """Measure the wall and CPU seconds per step after a warm-up."""
     wanted = SKIPPED + NUM_STEPS + 1
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)

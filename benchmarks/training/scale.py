@@ -1,10 +1,7 @@
-"""How CPU time grows with the work: each part at its usual size and at ten times that, in turns.
+"""Measure how CPU time grows when the work grows tenfold.
 
-    python -m benchmarks.training.scale [--turns 3] [PART ...]
-
-Each row ends with the floor of its ratio: 10, unless the work itself grows otherwise. `log-memory`
-is in megabytes that Python holds at most while it explains a run. Set OMP_NUM_THREADS=1: threads
-that wait count as CPU time.
+The ideal ratio is 10 unless a table says otherwise. `log-memory` measures Python's peak memory in
+`coterie explain` instead. Set OMP_NUM_THREADS=1, because waiting threads count as CPU time.
 """
 
 from __future__ import annotations
@@ -62,7 +59,7 @@ def audit(num_epochs: int, folder: Path) -> Work:
 
 
 def run_end(num_epochs: int, folder: Path) -> Work:
-    """What a coordinator checks before it ends."""
+    """Build the audit that a coordinator runs before it exits."""
     write_log(num_epochs, folder)
     return lambda: audit_events(StoredEvents(folder / "events.jsonl")).is_exact
 
@@ -101,7 +98,7 @@ def simulate(num_machines: int, folder: Path) -> Work:
 
 
 def losses(balance: str | None, num_losses: int, _: Path) -> Work:
-    """Gradients of many heads on one trunk; without a balance, by plain PyTorch."""
+    """Build backward passes for many heads on one trunk, in plain PyTorch if `balance` is None."""
     torch.manual_seed(0)
     inputs, mse = torch.randn(64, 16), nn.functional.mse_loss
     answers = {f"t{index}": inputs @ torch.randn(16, 1) for index in range(num_losses)}

@@ -1,12 +1,8 @@
-"""One host of four ten times slower: how much of the sum of solo speeds is reached.
+"""Measure the throughput of four hosts when one is ten times slower. Needs root.
 
-Hosts of a bed (`testbed`) learn the next character of Shakespeare, each arm in runs of its own,
-interleaved. Solo speeds are measured before every run: free steps of all agents at once on the
-whole batch; a seed's are their mean over its runs. The arm of equal shares is one more such
-measurement, then a window of steps whose gradients are averaged. Prints a page for
-results; needs root:
-
-    python -m benchmarks.training.slow_host --seeds 3
+`of_solo` divides the throughput by the sum of the hosts' individual speeds, which are measured
+before
+every run and averaged per seed. The arm with equal shares is a short all-reduce window.
 """
 
 from __future__ import annotations
@@ -22,13 +18,13 @@ from benchmarks.common.runs import Work, run_on, solo_per_s
 from benchmarks.testbed import Bed, Host, testbed
 
 HOST_CORES, SLOW_CORES, MBIT = 0.45, 0.045, 100.0
-ADAM = {"lr": shakespeare.LEARNING_RATE, "fused": True}  # unfused it costs as much as samples
-STARTING_CORES = 0.9  # of the slow host until its agent is ready: imports are not measured
+ADAM = {"lr": shakespeare.LEARNING_RATE, "fused": True}  # an unfused step would dominate the time
+STARTING_CORES = 0.9  # for the slow host's start-up, which is not measured
 NUM_HOSTS, SLOW = 4, "slow"
-BATCH = 128  # windows of a step, over all hosts
-STEPS = 48  # of a walk
+BATCH = 128  # global batch size
+STEPS = 48  # local steps per round
 MINUTES = 0.25
-WINDOWS_ALONE = 0.05  # minutes that are over once the comparison windows are
+WINDOWS_ALONE = 0.05  # the run ends right after its baseline windows
 STRATEGIES = {
     "asynchronous": (
         f"chain(DyLU({STEPS}), ErrorFeedback(Int8()), Push(), Discount(0.5), Outer(1.0))"
@@ -40,7 +36,6 @@ EQUAL = "equal shares"
 
 
 def job(bed: Bed, arm: str, seed: int) -> dict[str, Any]:
-    """The job file of one run."""
     task = {
         key: f"benchmarks.common.long_epochs:{name}"
         for key, name in (("model", "network"), ("train", "train_set"))
@@ -66,7 +61,7 @@ def job(bed: Bed, arm: str, seed: int) -> dict[str, Any]:
 
 
 def slowing(bed: Bed) -> Callable[[Mapping[str, Any]], None]:
-    """Makes the slow host slow as soon as its agent is ready."""
+    """Return an event handler that slows down the slow host once its agent is ready."""
     bed.change(SLOW, cores=STARTING_CORES)
 
     def hear(event: Mapping[str, Any]) -> None:
@@ -77,11 +72,10 @@ def slowing(bed: Bed) -> Callable[[Mapping[str, Any]], None]:
 
 
 def runs(num_seeds: int, arms: Sequence[str]) -> Iterator[dict[str, Any]]:
-    """Every run's figures, as it ends; the first thing is what the bed measured of itself."""
     hosts = [Host(f"h{rank}", HOST_CORES, MBIT) for rank in range(NUM_HOSTS - 1)]
     with testbed([Host(SLOW, SLOW_CORES, MBIT), *hosts]) as bed:
         for seed in range(num_seeds):
-            here = [arm for arm in arms if seed == 0 or arm != EQUAL]  # once: it is far off
+            here = [arm for arm in arms if seed == 0 or arm != EQUAL]  # one seed is enough for it
             turned = [*here[seed % len(here) :], *here[: seed % len(here)]]
             for arm in turned:
                 progress(f"seed {seed}: {arm}")
@@ -95,7 +89,6 @@ def runs(num_seeds: int, arms: Sequence[str]) -> Iterator[dict[str, Any]]:
 
 
 def figures(events: Sequence[Mapping[str, Any]], arm: str) -> dict[str, Any]:
-    """What one run came to; of the arm of equal shares its throughput alone."""
     solo = solo_per_s(events)
     if arm == EQUAL:
         equal = [
@@ -116,7 +109,7 @@ def figures(events: Sequence[Mapping[str, Any]], arm: str) -> dict[str, Any]:
 
 
 def compared(done: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
-    """Runs that went well, each against the mean of the solo speeds of its seed.
+    """Relate each successful run to the mean individual speeds of its seed.
 
     >>> run = {"arm": "DyLU", "seed": 0, "solo": {"h0": 8.0, "slow": 2.0}, "per_s": 9.0,
     ...        "each_per_s": {"h0": 8.0, "slow": 1.0}}

@@ -1,15 +1,12 @@
-"""Two equal agents on two cores, beside two plain PyTorch processes that exchange nothing.
+"""Compare two equal agents with two independent PyTorch processes, and with DDP.
 
-    python -m benchmarks.training.small_models [--turns 3] [--strategy auto] [MODEL ...]
+Each process takes half of a batch. Throughput is measured from the second epoch on, and includes
+evaluations and checkpoints. "bound" is what the independent processes would reach if they only
+waited
+for each other every 16 steps. Start-up is compared with importing torch and the model's module.
 
-Each process takes half of a batch. Samples a second count from the second epoch on, with scores and
-checkpoints. Their bound is what the plain processes would reach by their own times, if they only
-waited for each other every `BOUND_STEPS` steps. The floor of the start is the import of torch and
-the user's module.
-
-A machine's speed drifts between two runs. The figure "without drift" does not depend on that: it is
-the part of their time in which agents compute, divided by how much longer their step takes than a
-plain one, when both alternate in one process.
+The machine's speed drifts between runs. "without drift" avoids that: it is the fraction of time in
+which agents compute, divided by the ratio of an agent's step to a plain step in the same process.
 """
 
 from __future__ import annotations
@@ -45,11 +42,10 @@ ONE_THREAD = os.environ | {"OMP_NUM_THREADS": "1"}
 class Timing(NamedTuple):
     start_s: float  # from the command to the first step
     samples_per_s: float
-    busy_fraction: float  # of the time in which processes compute; of plain ones, the bound
+    busy_fraction: float  # time spent computing; for plain processes, the bound
 
 
 def import_s(folder: Path) -> float:
-    """Seconds of a process that only imports, and ends at once."""
     began_s = time.time()
     command = [sys.executable, "-c", "import os, small_networks; os._exit(0)"]
     subprocess.run(command, cwd=folder, check=True, env=ONE_THREAD)
@@ -70,7 +66,7 @@ def plain(kind: str, folder: Path, is_ddp: bool = False) -> Timing:
 
 
 def ours(kind: str, folder: Path, strategy: str) -> tuple[Timing, str]:
-    """The timing of `coterie train`, and the strategy with which it ended."""
+    """Time `coterie train`, and return the timing and its final plan."""
     test = {"num": NUM_TEST, "start": NUM_TRAIN[kind]}
     job = {
         "name": kind,
@@ -99,7 +95,7 @@ def ours(kind: str, folder: Path, strategy: str) -> tuple[Timing, str]:
 
 
 def step_ratio(kind: str, folder: Path) -> float:
-    """The time of an agent's step over that of a plain one, each with fetching its samples."""
+    """Return the time of an agent's step divided by a plain one, including data loading."""
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     learner = ModelLearner(setup_from_job(load_job(folder / "job.yaml"), "cpu"))

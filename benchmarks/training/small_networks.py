@@ -1,7 +1,8 @@
-"""Four small models of Fashion-MNIST, and the plain PyTorch loop that trains one of them.
+"""Four small Fashion-MNIST models, and a plain PyTorch loop that trains one of them.
 
-`python small_models.py KIND BATCH SAMPLES EPOCHS` prints when each step ended. Where RANK is set,
-it is one of two ranks of DDP.
+`python small_networks.py KIND BATCH SAMPLES EPOCHS` prints the time at which each step ended. If
+RANK
+is set, the process is one of two DDP ranks.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 SIDE, WIDTH, NUM_CLASSES = 28, 64, 10
 LEARNING_RATE = 1e-3
-IMAGES = Path(__file__).with_name("images.pt")  # written by the benchmark, beside its copy of this
-STORE = Path(__file__).resolve().with_name("store")  # by which the ranks of DDP find each other
+IMAGES = Path(__file__).with_name("images.pt")  # written by the benchmark
+STORE = Path(__file__).resolve().with_name("store")  # the rendezvous file of DDP
 
 
 def mlp() -> nn.Module:
@@ -35,7 +36,7 @@ def cnn() -> nn.Module:
 
 
 class Lstm(nn.Module):
-    """Reads an image row by row."""
+    """An LSTM that reads an image row by row."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -47,7 +48,7 @@ class Lstm(nn.Module):
 
 
 class Transformer(nn.Module):
-    """Takes the rows of an image as tokens."""
+    """A transformer whose tokens are the rows of an image."""
 
     def __init__(self) -> None:
         super().__init__()

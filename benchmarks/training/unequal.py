@@ -1,9 +1,9 @@
-"""The main job on 4 : 2 : 1 agents: against the sum of free speeds, and against equal shares.
+"""Run the demo on agents with speeds of 4 : 2 : 1, one of which is killed and restarted.
 
-All arms are windows of one run, interleaved: free steps of every agent at once, rounds with equal
-shares, rounds as planned. One agent is killed on the way. Prints a table:
-
-    python -m benchmarks.training.unequal [NUM_RUNS]
+The baselines are windows within the same run. `ideal_fraction` compares the throughput with the sum
+of the agents' individual speeds, and `vs_equal` compares it with equal batch shares. `errors` are
+the
+relative errors of the predicted throughput.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ FIGURES = ("accuracy", "ideal_fraction", "vs_equal", "pause_s", "samples_lost", 
 
 
 def once(seed: int, runs: Path) -> dict[str, Any]:
-    """One run of the demo's job; its summary, and the error of each prediction."""
     job = demo.job(f"unequal-{seed}").model_copy(update={"seed": seed})
     result = launch(job, runs, None, lambda event: None)
     events = read(result.folder / "events.jsonl")

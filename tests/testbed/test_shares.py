@@ -39,7 +39,7 @@ def test_cgroup_version_1_is_read(tmp_path: Path) -> None:
 def test_the_fraction_of_a_running_program_cannot_change() -> None:
     assert DutyShare(None).environment() == {}
     assert DutyShare(2.0).environment() == {"COTERIE_DUTY": "1.0"}
-    with pytest.raises(BedError, match="found none that can be written"):
+    with pytest.raises(BedError, match="control groups are not writable"):
         DutyShare(0.5).change(0.25)
 
 

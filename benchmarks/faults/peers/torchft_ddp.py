@@ -1,7 +1,4 @@
-"""One replica of torchft by its DistributedDataParallel and OptimizerWrapper, as its README does.
-
-python -m benchmarks.faults.peers.torchft_ddp FOLDER --rank 0 --lighthouse 127.0.0.1:29510
-"""
+"""One torchft replica that uses its DDP and optimizer wrappers."""
 
 from __future__ import annotations
 
@@ -15,7 +12,6 @@ from benchmarks.faults.peers.torchft_parts import managed
 
 
 def main() -> None:
-    """Train until the steps are done."""
     args = options(__doc__.split("\n")[0])
     log = Log.of(args.folder, args.rank)
     model, data = fault_task.begin(args.seed), fault_task.train_set()
@@ -23,12 +19,12 @@ def main() -> None:
     manager = managed(model, bare, args.rank, args.lighthouse)
     replica, optimizer = DistributedDataParallel(manager, model), Managed(manager, bare)
     while manager.current_step() < args.steps:
-        # Read before the quorum, as its examples do: a death meanwhile meets nobody in a meeting.
+        # Load data before the quorum, as torchft's examples do.
         x_BT, y_BT = share(data, args.seed, manager.current_step(), args.rank)
         optimizer.zero_grad()  # asks for a quorum
         shakespeare.loss(replica(x_BT), y_BT).backward()
-        # A replica that heals takes a step's number over meanwhile: whether this one counts is
-        # told by what the optimizer does.
+        # Healing changes the step number, so only the optimizer's state shows whether this step
+        # counted.
         steps = num_steps(bare)
         optimizer.step()
         committed = num_steps(bare) != steps
@@ -38,7 +34,6 @@ def main() -> None:
 
 
 def num_steps(optimizer: object) -> float:
-    """How many steps an Adam has taken."""
     states = optimizer.state.values()  # type: ignore[attr-defined]
     return float(next((state["step"] for state in states), 0.0))
 

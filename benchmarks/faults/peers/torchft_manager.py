@@ -1,8 +1,6 @@
-"""One replica of torchft by `Manager.allreduce`: the way of its that outlives a death in a meeting.
+"""One torchft replica that calls `Manager.allreduce`, which survives a failure mid-exchange.
 
-    python -m benchmarks.faults.peers.torchft_manager FOLDER --rank 0 --lighthouse 127.0.0.1:29510
-
-What a step learns follows from the step's number, so that one that is dropped is computed again.
+The batch depends only on the step number, so a dropped step is computed again.
 """
 
 from __future__ import annotations
@@ -17,7 +15,6 @@ from benchmarks.faults.peers.torchft_parts import managed
 
 
 def main() -> None:
-    """Train until the steps are done."""
     args = options(__doc__.split("\n")[0])
     log = Log.of(args.folder, args.rank)
     model, data = fault_task.begin(args.seed), fault_task.train_set()
@@ -25,7 +22,7 @@ def main() -> None:
     manager = managed(model, optimizer, args.rank, args.lighthouse)
     parameters = list(model.parameters())
     while manager.current_step() < args.steps:
-        # Read before the quorum, as its examples do: a death meanwhile meets nobody in a meeting.
+        # Load data before the quorum, as torchft's examples do.
         x_BT, y_BT = share(data, args.seed, manager.current_step(), args.rank)
         manager.start_quorum()
         optimizer.zero_grad()

@@ -1,8 +1,6 @@
-"""What both ways to run torchft share: a manager with its quickest timers, and the state to heal.
+"""Configures torchft's manager with short timeouts, and runs the lighthouse as a script.
 
-Every process is a replica group of its own. The lighthouse is started beside them, as
-`python -m benchmarks.faults.peers.torchft_parts PORT`,
-with a heartbeat timeout of 1 s (5 s is the default).
+Every process is its own replica group. The only argument of the script is the lighthouse's port.
 """
 
 from __future__ import annotations
@@ -19,12 +17,11 @@ from torchft import Manager, ProcessGroupGloo
 from torchft.coordination import LighthouseServer
 
 HEARTBEAT_MS, TICK_MS, JOIN_MS = 1000, 50, 1000  # 5000, 100 and 60,000 by default
-GROUP_S, QUORUM_S = 10.0, 30.0  # 60 each by default; a group that hangs is given up after GROUP_S
-MIN_REPLICAS = 2  # one alone, not healed, would make its fresh weights everybody's
+GROUP_S, QUORUM_S = 10.0, 30.0  # both are 60 by default
+MIN_REPLICAS = 2  # otherwise a fresh replica could impose its initial weights
 
 
 def managed(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, at: str) -> Manager:
-    """A manager of this replica alone."""
     store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
     def load(state: dict[str, Any]) -> None:
@@ -46,12 +43,11 @@ def managed(model: nn.Module, optimizer: torch.optim.Optimizer, rank: int, at: s
         lighthouse_addr=f"http://{at}",
         replica_id=f"replica-{rank}-",
     )
-    manager.kept_store = store  # hosted here: it must live as long as the manager
+    manager.kept_store = store  # the store must live as long as the manager
     return manager
 
 
 def main() -> None:
-    """The lighthouse, until it is told to end."""
     server = LighthouseServer(
         f"127.0.0.1:{sys.argv[1]}",
         min_replicas=MIN_REPLICAS,

@@ -1,9 +1,4 @@
-"""One worker of plain DistributedDataParallel under torchrun, which starts all again after a death.
-
-    torchrun --nnodes 1 --nproc-per-node 3 --max-restarts 100 peers/torchrun_ddp.py FOLDER
-
-Rank 0 saves a checkpoint every `CHECKPOINT_STEPS` steps; all go on from it.
-"""
+"""One DDP worker under torchrun, which restarts all workers from a checkpoint after a failure."""
 
 from __future__ import annotations
 
@@ -19,7 +14,6 @@ CHECKPOINT_STEPS = 20
 
 
 def main() -> None:
-    """Train until the steps are done."""
     args = options(__doc__.split("\n")[0])
     log = Log.of(args.folder, args.rank)
     model, data = fault_task.begin(args.seed), fault_task.train_set()

@@ -1,4 +1,4 @@
-"""The default networks of Stable-Baselines3 on CartPole, for libraries that bring none."""
+"""Stable-Baselines3's default CartPole networks, for libraries that have none."""
 
 import torch
 from torch import nn
@@ -13,8 +13,8 @@ def network(num_outputs: int, last_gain: float) -> nn.Module:
 
 
 def actor_and_critic(race):
-    """Both networks, and the actor's best actions as a function."""
-    assert race.task == "cartpole", "it has settings for cartpole only"
+    """Return the actor, the critic and a function that chooses greedy actions."""
+    assert race.task == "cartpole", "Only cartpole is supported."
     torch.manual_seed(race.seed)
     actor, critic = network(2, 0.01), network(1, 1.0)
     return actor, critic, lambda seen: actor(torch.as_tensor(seen)).argmax(1).numpy()

@@ -1,4 +1,4 @@
-"""PPO of rejax on CartPole in JAX, with the Zoo's settings; learning excludes compiling."""
+"""PPO from rejax on CartPole, with RL Baselines3 Zoo's settings. Compilation is not timed."""
 
 import itertools
 
@@ -11,7 +11,7 @@ from benchmarks.reinforcement.stopping_rule import Race
 NUM_ENVIRONMENTS, NUM_STEPS = 8, 32
 
 race = Race()
-assert race.task == "cartpole", "it has settings for cartpole only"
+assert race.task == "cartpole", "Only cartpole is supported."
 ppo = rejax.PPO.create(
     env=race.goal.environment,
     agent_kwargs={"activation": "tanh"},

@@ -1,4 +1,4 @@
-"""The PPO of rlox on its own CartPole, in Rust, with the settings of RL Baselines3 Zoo."""
+"""PPO from rlox on its own Rust CartPole, with RL Baselines3 Zoo's settings."""
 
 from __future__ import annotations
 
@@ -16,10 +16,7 @@ LOSS = {"gamma": 0.98, "gae_lambda": 0.8, "ent_coef": 0.0, "clip_vloss": False}
 
 
 class Test(Callback):
-    """Applies the rule after each update."""
-
     def on_step(self, **_: Any) -> bool:
-        """Whether to go on."""
         race.check(next(steps), lambda given: model.predict(given).numpy())
         return True
 

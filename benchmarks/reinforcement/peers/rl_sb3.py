@@ -21,11 +21,9 @@ SETTINGS = {
 
 
 def learn(library: ModuleType) -> None:
-    """With the algorithms of Stable-Baselines3, or of a library with its interface."""
+    """Train with Stable-Baselines3, or with a library that has the same interface."""
 
     class Test(BaseCallback):
-        """Applies the rule after each update."""
-
         def _on_rollout_start(self) -> None:
             race.check(self.num_timesteps, lambda seen: model.predict(seen, deterministic=True)[0])
 

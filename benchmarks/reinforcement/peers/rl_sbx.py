@@ -1,4 +1,4 @@
-"""SBX, which is Stable-Baselines3 on JAX, with the same settings; compiling counts as learning."""
+"""SBX (Stable-Baselines3 on JAX) with the Zoo's settings. Compilation counts as training."""
 
 import sbx
 

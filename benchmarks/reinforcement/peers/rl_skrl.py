@@ -1,4 +1,4 @@
-"""PPO of skrl on CartPole, with the Zoo's settings at constant rates."""
+"""PPO from skrl on CartPole, with RL Baselines3 Zoo's settings but without schedules."""
 
 import gymnasium
 from skrl.agents.torch import ppo

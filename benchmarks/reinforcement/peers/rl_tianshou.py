@@ -1,4 +1,4 @@
-"""PPO of Tianshou on CartPole, with the Zoo's settings at constant rates."""
+"""PPO from Tianshou on CartPole, with RL Baselines3 Zoo's settings but without schedules."""
 
 import itertools
 

@@ -1,7 +1,4 @@
-"""uvicorn without a protocol or a model: `python serving_floor.py mlp PORT`.
-
-It reads a request and answers ten zeros, so it costs what any ASGI application has to pay.
-"""
+"""Runs uvicorn with a constant response, which is the least that an ASGI application can cost."""
 
 from __future__ import annotations
 

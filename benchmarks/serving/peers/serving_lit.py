@@ -1,7 +1,4 @@
-"""The same models behind LitServe: `python serving_lit.py mlp PORT`.
-
-It reads JSON only, so the tensor comes as a text in base64.
-"""
+"""Serves the benchmark's models with LitServe. It reads only JSON, so tensors are base64 text."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""The same models behind Ray Serve: `python serving_ray.py mlp PORT`.
-
-Batches are those of `serve.batch`. The body of a request is the tensor itself, so that
-nothing is spent on a protocol.
-"""
+"""Serves the benchmark's models with Ray Serve and `serve.batch`. A request is the raw tensor."""
 
 from __future__ import annotations
 

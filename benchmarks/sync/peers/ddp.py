@@ -1,8 +1,4 @@
-"""One rank of PyTorch's DistributedDataParallel on Gloo: fp32, fp16, or powersgd-RANK.
-
-RANK=0 WORLD_SIZE=4 MASTER_ADDR=... MASTER_PORT=... \
-    python -m benchmarks.sync.peers.ddp fp16 --log rank0.jsonl
-"""
+"""One rank of DDP on Gloo, with fp32 gradients, the fp16 hook or PowerSGD."""
 
 from __future__ import annotations
 
@@ -15,13 +11,14 @@ from torch.nn.parallel import DistributedDataParallel
 from benchmarks.common.lap import Lap, begin_group, options, shakespeare, share
 
 ONE_BUCKET_MIB = 1024
-POWERSGD_BEGINS_AT = 2  # steps of plain all-reduce before it; 1000 by default, two at least
+POWERSGD_BEGINS_AT = 2  # the minimum; the default is 1000
 
 
 def wrapped(model: nn.Module, method: str) -> DistributedDataParallel:
-    """The model with its communication hook.
+    """Wrap the model in DDP with the communication hook of a method.
 
-    On Gloo PowerSGD's second all-reduces of several buckets overtake each other: it gets one.
+    PowerSGD gets a single bucket, because on Gloo the all-reduces of several buckets can be
+    reordered.
     """
     name, _, rank = method.partition("-")
     if name == "fp32":
@@ -31,7 +28,7 @@ def wrapped(model: nn.Module, method: str) -> DistributedDataParallel:
         replica.register_comm_hook(None, default_hooks.fp16_compress_hook)
         return replica
     if name != "powersgd":
-        raise SystemExit(f"expected fp32, fp16 or powersgd-RANK, found {method}")
+        raise SystemExit(f"Unknown method {method}. Use fp32, fp16 or powersgd-RANK.")
     dist._DEFAULT_FIRST_BUCKET_BYTES = ONE_BUCKET_MIB << 20
     replica = DistributedDataParallel(model, bucket_cap_mb=ONE_BUCKET_MIB)
     state = powerSGD_hook.PowerSGDState(
@@ -42,7 +39,6 @@ def wrapped(model: nn.Module, method: str) -> DistributedDataParallel:
 
 
 def main() -> None:
-    """Train until the loss or the steps are reached."""
     args = options(__doc__.split("\n")[0], "fp32, fp16 or powersgd-RANK").parse_args()
     begin_group()
     model, data = shakespeare.begin(args.seed), shakespeare.train_set()

@@ -1,11 +1,4 @@
-"""One replica of torchft's DiLoCo on Gloo: diloco-H, with the outer Nesterov of 0.7 and 0.9.
-
-Rank 0 hosts the lighthouse; every rank is a replica group of its own.
-
-    RANK=0 WORLD_SIZE=4 MASTER_ADDR=... MASTER_PORT=... \
-    python -m benchmarks.sync.peers.torchft_diloco diloco-25 \
-        --log rank0.jsonl
-"""
+"""One replica of torchft's DiLoCo on Gloo. Rank 0 hosts the lighthouse."""
 
 from __future__ import annotations
 
@@ -25,27 +18,23 @@ from torchft.local_sgd import DiLoCo
 
 from benchmarks.common.lap import Lap, begin_group, options, shakespeare, share
 
-PATIENCE = timedelta(seconds=120)  # a round of 4 MB takes seconds on a slow link; 60 is the default
+PATIENCE = timedelta(seconds=120)  # the default of 60 s is tight on slow links
 OUTER = {"lr": 0.7, "momentum": 0.9, "nesterov": True}
 
 
 def lighthouse_port() -> int:
-    """Where the lighthouse listens: beside the port at which ranks meet."""
     return int(os.environ["MASTER_PORT"]) + 1
 
 
 def own_address() -> str:
-    """The address of this host on the road to rank 0."""
+    """Return the address of the interface that leads to rank 0."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         probe.connect((os.environ["MASTER_ADDR"], 9))
         return str(probe.getsockname()[0])
 
 
 def managed(model: nn.Module, patience: timedelta) -> Manager:
-    """A manager of this replica alone, known to the lighthouse of rank 0.
-
-    All begin with the same weights, so that none has to be healed at the first quorum.
-    """
+    """Create a manager for this replica, without an initial sync of the identical weights."""
     here = own_address()
     store = dist.TCPStore(here, 0, is_master=True, wait_for_workers=False)
 
@@ -69,7 +58,7 @@ def managed(model: nn.Module, patience: timedelta) -> Manager:
         replica_id=f"replica-{dist.get_rank()}-",
         init_sync=False,
     )
-    manager.kept_store = store  # hosted here: it must live as long as the manager
+    manager.kept_store = store  # the store must live as long as the manager
     return manager
 
 
@@ -77,7 +66,7 @@ def managed(model: nn.Module, patience: timedelta) -> Manager:
 def diloco(
     model: nn.Module, inner: torch.optim.Optimizer, every: int, patience: timedelta = PATIENCE
 ) -> Iterator[None]:
-    """Within it, ranks average their models after every so many steps of `inner`."""
+    """Synchronise the ranks after every `every` steps of `inner` within the block."""
     lighthouse = None
     if dist.get_rank() == 0:
         address = f"0.0.0.0:{lighthouse_port()}"
@@ -94,13 +83,12 @@ def diloco(
 
 
 def main() -> None:
-    """Train until the loss or the steps are reached."""
     args = options(__doc__.split("\n")[0], "diloco-H").parse_args()
     every = int(args.method.partition("-")[2])
     begin_group()
     model, data = shakespeare.begin(args.seed), shakespeare.train_set()
     inner = torch.optim.Adam(model.parameters(), lr=args.lr)
-    lap = Lap(args.log, every, args.until_loss)  # between rounds there is no common model to score
+    lap = Lap(args.log, every, args.until_loss)  # replicas agree only at the end of a round
     with diloco(model, inner, every):
         lap.begin()
         for step, indices in enumerate(shakespeare.batches(args.seed), start=1):
