@@ -345,7 +345,7 @@ class TestCluster:
         path.write_text("machines: [{name: pc, speeed: 1}]")
         result = coterie(command, self.JOB, "--cluster", path)
         assert result.exit_code == 2
-        assert "found 'speeed'; did you mean 'speed'?" in result.stderr
+        assert "Did you mean 'speed'?" in result.stderr
 
     @pytest.mark.parametrize("code", [0, 1])
     def test_simulate_passes_on_kills_and_failures(
@@ -453,7 +453,7 @@ class TestTrain:
         [
             (["--resume"], "no run named first in"),
             (["--resume", "--resume-from", "x"], "--resume cannot be combined with --resume-from"),
-            (["--set", "bacth=3"], "did you mean 'batch'?"),
+            (["--set", "bacth=3"], "Did you mean 'batch'?"),
         ],
     )
     def test_refuses_before_anything_is_launched(
@@ -467,7 +467,7 @@ class TestTrain:
     def test_refuses_a_file_that_is_not_there(self, launch: FakeLaunch, tmp_path: Path) -> None:
         result = coterie("train", tmp_path / "no.yaml", "--json")
         assert result.exit_code == 2
-        assert "expected a job file at" in last_json(result)["error"]
+        assert "Cannot read the job file" in last_json(result)["error"]
 
 
 class TestRun:
@@ -497,7 +497,7 @@ class TestRun:
             (("--set", "batch=4"), refusal("script/batch")),
             (("--set", "agents.spares=1"), refusal("script/agents.spares")),
             (("--set", "scheduler=m:f"), "do not support `scheduler`"),
-            (("--set", "until.accuracy=1"), "expected in until one or more of epochs"),
+            (("--set", "until.accuracy=1"), "Use one or more of epochs"),
         ],
     )
     def test_settings_that_belong_in_the_script_are_refused(
@@ -546,13 +546,13 @@ class TestRun:
     def test_the_wrong_kind_of_file_is_refused_with_the_right_command(
         self, script: Path, path: Path
     ) -> None:
-        assert coterie("run", path).stderr.endswith(f"start it with: coterie train {path}\n")
-        assert coterie("train", script).stderr.endswith(f"start it with: coterie run {script}\n")
+        assert coterie("run", path).stderr.endswith(f"Start it with: coterie train {path}\n")
+        assert coterie("train", script).stderr.endswith(f"Start it with: coterie run {script}\n")
 
     def test_a_script_that_is_not_there_is_named(self, tmp_path: Path) -> None:
         result = coterie("run", tmp_path / "none.py")
         assert result.exit_code == 2
-        assert "expected a script at" in result.stderr
+        assert "There is no script at" in result.stderr
 
 
 class TestDemo:

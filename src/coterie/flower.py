@@ -35,8 +35,8 @@ def client_app(job: JobPath | Callable[[Any], JobPath] | None = None) -> Any:
             path = job(context) if callable(job) else job or context.node_config.get("job")
             if not path:
                 raise JobError(
-                    "expected a job file, found none; start the node with "
-                    "--node-config 'job=\"/path/to/job.yaml\"'"
+                    "No job file was given. Start the node with --node-config "
+                    "'job=\"/path/to/job.yaml\"'."
                 )
             with _errors_kept_here():
                 return answer(ExternalClient(Path(path)), message)
@@ -97,8 +97,8 @@ def _model_in(message: Any) -> tuple[str, dict[str, Array]]:
     records = message.content.array_records
     if len(records) != 1 or any(key.endswith("ins.parameters") for key in records):
         raise ModelMismatch(
-            f"expected one ArrayRecord of flwr.serverapp.strategy, found {list(records)}; for "
-            "the strategies of flwr.server take coterie.flower.client"
+            "The server must send one ArrayRecord, as flwr.serverapp.strategy does, but sent "
+            f"{list(records)}. For the strategies of flwr.server, use coterie.flower.client."
         )
     ((key, record),) = records.items()
     return key, {name: values.numpy() for name, values in record.items()}
@@ -117,4 +117,4 @@ def _errors_kept_here() -> Iterator[None]:
         raise
     except Exception:
         logging.getLogger(__name__).exception("the job failed")
-        raise TrainingError("the client's job failed; its own log has the cause") from None
+        raise TrainingError("The client's job failed. Its own log has the cause.") from None

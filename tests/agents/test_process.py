@@ -99,7 +99,7 @@ class TestCode:
         (tmp_path / "nets.py").write_text("X = 2\n")
         _, (bye, refusal) = self.root_of(tmp_path, ships=True, accepts=False)
         assert bye == Goodbye(reason=refusal)
-        assert "found different or missing files (nets.py)" in refusal
+        assert "or is missing: nets.py." in refusal
 
     def test_shipped_code_runs_only_if_accepted(self, tmp_path: Path) -> None:
         folder, sent = self.root_of(tmp_path, ships=True, accepts=True)
@@ -128,7 +128,7 @@ class TestCode:
 
     def test_accepting_code_needs_a_run_that_ships_it(self, tmp_path: Path) -> None:
         _, (bye, refusal) = self.root_of(tmp_path, ships=False, accepts=True)
-        assert "start it with coterie up --ship" in refusal
+        assert "Start it with `coterie up --ship" in refusal
         assert bye == Goodbye(reason=refusal)
 
 

@@ -104,13 +104,15 @@ def test_a_job_that_fits_nowhere_has_a_reason_and_the_others_run() -> None:
     allocation = allocate_machines(tiny, [request("huge", 9.0, values=10**9), request("small")])
     huge, small = allocation.jobs
     assert (huge.forecast, huge.utility) == (None, 0.0)
-    assert "to hold a model of 1,000,000,000 parameters" in huge.refusal_reason
+    assert "Its 1,000,000,000 parameters" in huge.refusal_reason
     assert small.forecast is not None
     assert any(
-        "huge, of priority 9, gets no machines: expected" in s
+        "huge, of priority 9, gets no machines: The model does not fit" in s
         for s in describe_allocation(allocation)
     )
-    with pytest.raises(JobError, match="one of the jobs can run, found none: huge: expected"):
+    with pytest.raises(
+        JobError, match="one of the jobs can run, found none: huge: The model does not fit"
+    ):
         allocate_machines(tiny, [request("huge", values=10**9), request("vast", values=10**9)])
 
 

@@ -103,7 +103,7 @@ def test_a_world_can_contain_some_of_the_machines() -> None:
 def test_a_job_is_selected_by_name() -> None:
     described = cluster(LINKED + "tasks: {cats: {samples: 9, priority: 2}, dogs: {}}")
     assert described.for_job("cats").task.samples == 9
-    with pytest.raises(JobError, match=r"expected the job cat under tasks .* found cats, dogs; "):
+    with pytest.raises(JobError, match=r"The job cat is missing .* lists cats, dogs\."):
         described.for_job("cat")
 
 
@@ -122,31 +122,40 @@ def test_each_described_link_is_made_faster_once() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("machines: []", "machines: expected"),
-        ("machine: []", "found 'machine'; did you mean 'machines'?"),
-        (LINKED.replace("count", "cuont"), "a key of machines.0, found 'cuont'; did you mean"),
-        (LINKED.replace("per_sample_ms: 1", "per_sample_ms: 0"), "greater than 0, found 0"),
-        (LINKED.replace("overhead_ms: 10, per_sample_ms: 1", "speed: 0"), "found 0; correct it"),
-        (LINKED.replace("overhead_ms: 10", "speed: 1"), "either overhead_ms and per_sample_ms"),
-        (LINKED.replace(", per_sample_ms: 1", ""), "per_sample_ms beside overhead_ms, found none"),
-        (LINKED.replace("count: 2", "count: 0"), "machines.0.count: expected greater than or"),
-        (LINKED.replace("count: 2", "site: home"), "expected links.inside beside the site home"),
-        (PLAIN, "expected a link between pc and pc, found none; add links.default"),
-        (LINKED.replace("80", "-1"), "links.default.mbit_per_s: expected greater than 0, found -1"),
-        (SITES.replace("name: pi", "name: srv"), "different names, found srv twice"),
-        (SITES.replace("name: srv", "name: pc-1"), "different names, found pc-1 twice"),
-        (SITES.replace("a: pi", "a: phone"), "that are described (pc, srv, pi), found 'phone'"),
-        (LINKED + "task: {parameters: 1.5}", "a whole number of parameters, found 1.5"),
-        (LINKED + "tasks: {cats: {priority: -1}}", "tasks.cats.priority: expected greater than or"),
+        ("machines: []", "`machines` must have at least 1 item, but is []"),
+        ("machine: []", "'machine' in the cluster. Did you mean 'machines'?"),
+        (LINKED.replace("count", "cuont"), "key 'cuont' in `machines.0`. Did you mean"),
+        (LINKED.replace("per_sample_ms: 1", "per_sample_ms: 0"), "greater than 0, but is 0"),
+        (LINKED.replace("overhead_ms: 10, per_sample_ms: 1", "speed: 0"), "but is 0. Correct it"),
+        (LINKED.replace("overhead_ms: 10", "speed: 1"), "has both `speed` and step times"),
+        (LINKED.replace(", per_sample_ms: 1", ""), "has `overhead_ms` but no `per_sample_ms`"),
+        (LINKED.replace("count: 2", "count: 0"), "`machines.0.count` must be greater than or"),
+        (LINKED.replace("count: 2", "site: home"), "the site home, but `links.inside` is missing"),
+        (PLAIN, "no link between pc and pc. Add `links.default`"),
+        (
+            LINKED.replace("80", "-1"),
+            "`links.default.mbit_per_s` must be greater than 0, but is -1",
+        ),
+        (SITES.replace("name: pi", "name: srv"), "srv occurs twice"),
+        (SITES.replace("name: srv", "name: pc-1"), "pc-1 occurs twice"),
+        (SITES.replace("a: pi", "a: phone"), "unknown machine 'phone'. Use one of pc, srv, pi"),
+        (LINKED + "task: {parameters: 1.5}", "must be a whole number, not 1.5"),
+        (LINKED + "tasks: {cats: {priority: -1}}", "`tasks.cats.priority` must be greater than or"),
         (LINKED + "tasks: {cats: {}, cats: {}}", "the key 'cats' twice"),
-        (LINKED + "task: {samples: 9}\ntasks: {cats: {}}", "either task, of one job, or tasks"),
-        (LINKED + "requests: {asked_by: pi, per_s: 1, seconds: 1}", "asked_by to name machines"),
-        (LINKED + "requests: {asked_by: pc, per_s: 1, seconds: {pi: 1}}", "found 'pi'; name one"),
+        (LINKED + "task: {samples: 9}\ntasks: {cats: {}}", "`task` and `tasks` cannot both be set"),
+        (
+            LINKED + "requests: {asked_by: pi, per_s: 1, seconds: 1}",
+            "`requests.asked_by` names the unknown machine",
+        ),
+        (
+            LINKED + "requests: {asked_by: pc, per_s: 1, seconds: {pi: 1}}",
+            "unknown machine 'pi'. Use one",
+        ),
         (
             LINKED + "requests: {asked_by: pc, per_s: 1, seconds: 0}",
-            "0 or a mapping, found 0; correct",
+            "0 or a mapping, but is 0. Correct",
         ),
-        ("- pc", "expected a mapping of the cluster's keys, found ['pc']"),
+        ("- pc", "cluster file must be a mapping of keys to values, not ['pc']"),
     ],
 )
 def test_invalid_files_are_refused(text: str, message: str, tmp_path: Path) -> None:
@@ -159,7 +168,7 @@ def test_invalid_files_are_refused(text: str, message: str, tmp_path: Path) -> N
 
 
 def test_a_missing_file_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(JobError, match=r"expected a cluster file at .*absent"):
+    with pytest.raises(JobError, match=r"Cannot read the cluster file .*absent"):
         load_cluster(tmp_path / "absent.yaml")
 
 
@@ -168,10 +177,10 @@ def test_a_missing_file_is_reported(tmp_path: Path) -> None:
     [
         (
             "machines: [{name: pc, speed: 2}]",
-            "a measured step to which the speed of pc is relative",
+            "`speed` of pc is relative to a measured step",
         ),
-        ("machines: [{name: pc}]", "either overhead_ms and per_sample_ms, or speed, found neither"),
-        (PLAIN.replace("count: 2", "memory_gb: 0.001"), "expected pc to hold a model of 1,000,000"),
+        ("machines: [{name: pc}]", "The speed of pc is unknown"),
+        (PLAIN.replace("count: 2", "memory_gb: 0.001"), "Its 1,000,000 parameters .* machine, pc,"),
     ],
 )
 def test_clusters_that_cannot_run_the_job_are_refused(text: str, message: str) -> None:

@@ -9,14 +9,14 @@ from tests.support.federations import small_job
 @pytest.mark.parametrize(
     ("settings", "job", "text"),
     [
-        ({"guests": ["Ann", "ann"]}, {}, "different names"),
+        ({"guests": ["Ann", "ann"]}, {}, "occurs twice"),
         ({"guests": ["../x"]}, {}, "letters"),
         ({"guests": 10**9}, {}, "1 to 10,000 guests"),
-        ({"cohort": 5}, {}, "cohort within the 4 guests"),
-        ({"cohrt": 2}, {}, "did you mean 'cohort'"),
+        ({"cohort": 5}, {}, "`cohort` is 5, which exceeds the 4 guests"),
+        ({"cohrt": 2}, {}, "Did you mean 'cohort'"),
         ({"rule": "krum"}, {}, "at least 5 updates"),
-        ({"rule": "fltrust"}, {}, "together with trusted"),
-        ({"simulation": {"speeds": {"ann": 2}}}, {}, "found 'ann'"),
+        ({"rule": "fltrust"}, {}, "only work together"),
+        ({"simulation": {"speeds": {"ann": 2}}}, {}, "unknown guest 'ann'"),
         ({}, {"until": {"epochs": 2}}, "rounds, minutes, accuracy"),
     ],
 )

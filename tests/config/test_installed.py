@@ -30,7 +30,7 @@ def test_a_missing_package_is_named_with_the_file_that_needs_it(tmp_path: Path) 
     (tmp_path / "mine.py").write_text(CODE)
     (tmp_path / "neighbour.py").write_text("import no_such_package.part\n")
     with pytest.raises(
-        JobError, match=r"package no_such_package, which mine\.py needs, found none"
+        JobError, match=r"package no_such_package is not installed, but mine\.py needs it"
     ):
         check_installed(job(tmp_path))
     check_installed(job(tmp_path, agents={"local": 0, "remote": 1}))  # others may have it
@@ -38,7 +38,7 @@ def test_a_missing_package_is_named_with_the_file_that_needs_it(tmp_path: Path) 
 
 def test_a_slip_is_not_to_be_installed(tmp_path: Path) -> None:
     (tmp_path / "mine.py").write_text("import nunpy as np\n")
-    with pytest.raises(JobError, match=r"nunpy, which mine\.py needs, found none; did you mean nu"):
+    with pytest.raises(JobError, match=r"nunpy is not .* mine\.py needs it\. Did you mean nu"):
         check_installed(job(tmp_path))
 
 
@@ -50,7 +50,7 @@ def test_guarded_imports_are_not_needed(tmp_path: Path) -> None:
 def test_an_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(installed.sys, "modules", {})
     monkeypatch.setattr(installed.importlib.util, "find_spec", lambda name: None)
-    with pytest.raises(JobError, match=r"scikit-learn, .*pip install 'coterie\[demo\]'"):
+    with pytest.raises(JobError, match=r"scikit-learn is not .*pip install 'coterie\[demo\]'"):
         check_installed(job(tmp_path, "coterie.tasks.digits:model"))
 
 

@@ -154,7 +154,9 @@ class TestYaml12:
         assert load_job(path, ["batch=0100"]).batch == 100
 
     def test_a_time_is_no_number_of_minutes(self, path: Path) -> None:
-        with pytest.raises(JobError, match=r"until.minutes: expected a valid number, found '1:30'"):
+        with pytest.raises(
+            JobError, match=r"`until.minutes` must be a valid number, but is '1:30'"
+        ):
             load_job(path, ["until.minutes=1:30"])
 
     @pytest.mark.parametrize(
@@ -164,7 +166,9 @@ class TestYaml12:
     def test_free_values_that_may_be_a_flag_or_text_are_refused(
         self, text: str, remedy: str, path: Path
     ) -> None:
-        with pytest.raises(JobError, match=f"optimizer.with: expected .*{remedy}, or put it in"):
+        with pytest.raises(
+            JobError, match=f"optimizer.with: YAML .*{remedy.capitalize()}, or .* in quotes"
+        ):
             load_job(path, [f"optimizer.with.norm={text}"])
 
     @pytest.mark.parametrize(
@@ -176,7 +180,7 @@ class TestYaml12:
 
     @pytest.mark.parametrize("text", ["1", "maybe", "''"])
     def test_other_values_are_no_flags(self, text: str, path: Path) -> None:
-        with pytest.raises(JobError, match="ship: expected a valid boolean"):
+        with pytest.raises(JobError, match="ship` must be a valid boolean"):
             load_job(path, [f"agents.ship={text}"])
 
     def test_keys_are_names_as_written(self, path: Path) -> None:
@@ -196,7 +200,7 @@ class TestYaml12:
         path.write_text(text)
         assert load_job(path).batch == 64
         path.write_text(TEXT.replace("  train", "\ttrain"))
-        with pytest.raises(JobError, match=r"line 4, .* indent with spaces"):
+        with pytest.raises(JobError, match=r"line 4, .* Indent with spaces"):
             load_job(path)
 
     def test_keys_with_x_hold_anchors(self, path: Path) -> None:
@@ -216,9 +220,9 @@ class TestYaml12:
     @pytest.mark.parametrize(
         ("data", "remedy"),
         [
-            (TEXT.encode() + b"x-name: \xf6", "save it as UTF-8"),
-            (TEXT.replace("h: 6", "h:\u00a06").encode(), "line 8 has a no-break space after ':'"),
-            (TEXT.replace("lr: ", "lr:\u00a0").encode(), "line 7 has a no-break space after ':'"),
+            (TEXT.encode() + b"x-name: \xf6", "Save the file as UTF-8"),
+            (TEXT.replace("h: 6", "h:\u00a06").encode(), "Line 8 has a no-break space after ':'"),
+            (TEXT.replace("lr: ", "lr:\u00a0").encode(), "Line 7 has a no-break space after ':'"),
         ],
         ids=["code page", "no-break space", "no-break space in braces"],
     )
@@ -243,12 +247,12 @@ class TestOverrides:
     @pytest.mark.parametrize(
         ("override", "words"),
         [
-            ("batch", "expected a.b=value, found 'batch'"),
-            ("=3", "expected a.b=value"),
-            ("until..epochs=3", "expected a.b=value"),
-            ("batch.size=3", "expected a mapping at batch, found 64"),
-            ("batch=[1", "--set batch=[1: expected YAML"),
-            ("bacth=3", "--set bacth=3: expected a key of the job, found 'bacth'"),
+            ("batch", "'batch' does not have the form KEY=VALUE"),
+            ("=3", "does not have the form KEY=VALUE"),
+            ("until..epochs=3", "does not have the form KEY=VALUE"),
+            ("batch.size=3", "`batch` is 64, which has no keys"),
+            ("batch=[1", "--set batch=[1: Invalid YAML"),
+            ("bacth=3", "--set bacth=3: Unknown key 'bacth' in the job"),
         ],
     )
     def test_invalid_overrides_are_refused(self, path: Path, override: str, words: str) -> None:
@@ -274,16 +278,16 @@ class TestAgents:
     @pytest.mark.parametrize(
         ("agents", "words"),
         [
-            ({"local": 2, "speeds": [4, 2, 1]}, "found 3 speeds for 2 agents"),
-            ({"speeds": [4, 0]}, "agents.speeds.1: expected greater than 0, found 0"),
-            ({"speeds": [4, float("inf")]}, "a finite number, found inf"),
-            ({"speeds": []}, "expected at least one agent"),
-            ({"local": 0}, "expected at least one agent"),
-            (-1, "agents: expected greater than or equal to 0 or 'auto', found -1"),
+            ({"local": 2, "speeds": [4, 2, 1]}, "3 speeds for 2 local agents"),
+            ({"speeds": [4, 0]}, "`agents.speeds.1` must be greater than 0, but is 0"),
+            ({"speeds": [4, float("inf")]}, "a finite number, but is inf"),
+            ({"speeds": []}, "The job has no agents"),
+            ({"local": 0}, "The job has no agents"),
+            (-1, "`agents` must be greater than or equal to 0 or 'auto', but is -1"),
             (True, "a valid integer"),
-            ("many", "agents: expected a valid integer or 'auto', found 'many'"),
-            ([1], "agents: expected a mapping, found [1]"),
-            ({"local": 1, "remot": 1}, "did you mean 'remote'?"),
+            ("many", "`agents` must be a valid integer or 'auto', but is 'many'"),
+            ([1], "`agents` must be a mapping, but is [1]"),
+            ({"local": 1, "remot": 1}, "Did you mean 'remote'?"),
         ],
     )
     def test_invalid_agents_are_refused(self, agents: Any, words: str) -> None:
@@ -296,31 +300,31 @@ class TestRefused:
     @pytest.mark.parametrize(
         ("changes", "words"),
         [
-            ({"bacth": 3}, "expected a key of the job, found 'bacth'; did you mean 'batch'?"),
-            ({"zebra": 3}, "possible are name, task, optimizer"),
-            ({"batch": "many"}, "batch: expected a valid integer, found 'many'"),
-            ({"batch": True}, "batch: expected a valid integer, found True"),
-            ({"batch": 0}, "batch: expected greater than 0, found 0"),
-            ({"batch": 2, "agents": 3}, "found 2 for 3 agents"),
-            ({"task": 3}, "task: expected a mapping, found 3"),
-            ({"name": "../x"}, "name: expected letters, digits"),
-            ({"strategy": " "}, "strategy: expected auto, a recipe or a chain"),
+            ({"bacth": 3}, "Unknown key 'bacth' in the job. Did you mean 'batch'?"),
+            ({"zebra": 3}, "The valid keys are name, task, optimizer"),
+            ({"batch": "many"}, "`batch` must be a valid integer, but is 'many'"),
+            ({"batch": True}, "`batch` must be a valid integer, but is True"),
+            ({"batch": 0}, "`batch` must be greater than 0, but is 0"),
+            ({"batch": 2, "agents": 3}, "size 2 is too small for 3 agents"),
+            ({"task": 3}, "The task must be a mapping, not 3"),
+            ({"name": "../x"}, "name: '../x' is not a valid name"),
+            ({"strategy": " "}, "strategy: The strategy is empty"),
             ({"listen": "localhost"}, "listen: expected HOST:PORT"),
             ({"listen": "localhost:70000"}, "found 'localhost:70000'"),
             ({"listen": "[::1]:0"}, "an IPv4 address before the port, found '[::1]:0'"),
-            ({"keep_checkpoints": 0}, "keep_checkpoints: expected greater than or equal to 1"),
-            ({"checkpoint_every_s": 0}, "checkpoint_every_s: expected greater than 0 or 'auto'"),
-            ({"checkpoint_every_s": "daily"}, "or 'auto', found 'daily'"),
-            ({"baselines": ["fast"]}, "baselines.0: expected 'solo' or 'equal', found 'fast'"),
-            ({"drill": {"kill": "b", "at": 1.5}}, "drill.at: expected less than 1, found 1.5"),
-            ({"scheduler": {"call": "m:f", "every": "day"}}, "expected 'epoch' or 'step'"),
-            ({"deterministic": 1}, "deterministic: expected a valid boolean, found 1"),
-            ({"until": {}}, "one or more of epochs, steps, minutes, accuracy, found none"),
-            ({"until": {"acuracy": 1}}, "minutes, accuracy, found acuracy"),
-            ({"until": {"epochs": 0}}, "until: expected epochs greater than 0, found 0"),
+            ({"keep_checkpoints": 0}, "`keep_checkpoints` must be greater than or equal to 1"),
+            ({"checkpoint_every_s": 0}, "`checkpoint_every_s` must be greater than 0 or 'auto'"),
+            ({"checkpoint_every_s": "daily"}, "or 'auto', but is 'daily'"),
+            ({"baselines": ["fast"]}, "`baselines.0` must be 'solo' or 'equal', but is 'fast'"),
+            ({"drill": {"kill": "b", "at": 1.5}}, "`drill.at` must be less than 1, but is 1.5"),
+            ({"scheduler": {"call": "m:f", "every": "day"}}, "must be 'epoch' or 'step'"),
+            ({"deterministic": 1}, "`deterministic` must be a valid boolean, but is 1"),
+            ({"until": {}}, "is empty. Use one or more of epochs, steps, minutes, accuracy"),
+            ({"until": {"acuracy": 1}}, "unknown limit acuracy. Use one or more of epochs"),
+            ({"until": {"epochs": 0}}, "until: The limit `epochs` must be greater than 0, not 0"),
             (
                 {"until": {"accuracy": None}},
-                "until.accuracy: expected a valid number, found",
+                "`until.accuracy` must be a valid number, but is",
             ),
         ],
     )
@@ -335,14 +339,14 @@ class TestRefused:
     @pytest.mark.parametrize(
         ("optimizer", "words"),
         [
-            ("torch.optim.SGD", "found 'torch.optim.SGD'; did you mean 'torch.optim:SGD'?"),
-            ("SGD", "expected 'module:function', found 'SGD'"),
-            ("m:", "expected 'module:function', found 'm:'"),
-            (3, "optimizer: expected 'module:function' or {call, with}, found 3"),
-            ({"with": {}}, "expected the key optimizer.call, found none"),
-            ({"call": "m:f", "lr": 1}, "arguments of the call stand under 'with'"),
-            ({"call": "m:f", "with": [1]}, "optimizer.with: expected a mapping, found [1]"),
-            ({"call": "m:f", "with": {"when": {1}}}, "expected plain values, found {1}"),
+            ("torch.optim.SGD", "form 'module:function'. Did you mean 'torch.optim:SGD'?"),
+            ("SGD", "'SGD' does not have the form 'module:function'"),
+            ("m:", "'m:' does not have the form 'module:function'"),
+            (3, "optimizer: Write 'module:function' or {call: ..., with: ...}, not 3"),
+            ({"with": {}}, "The key `optimizer.call` is missing"),
+            ({"call": "m:f", "lr": 1}, "Arguments of the call go under `with`"),
+            ({"call": "m:f", "with": [1]}, "`optimizer.with` must be a mapping, but is [1]"),
+            ({"call": "m:f", "with": {"when": {1}}}, "must be plain values, but is {1}"),
         ],
     )
     def test_invalid_references_are_refused(self, optimizer: Any, words: str) -> None:
@@ -353,12 +357,12 @@ class TestRefused:
     @pytest.mark.parametrize("name", ["epochs", "minutes", "test_loss"])
     def test_reserved_metric_names_are_refused(self, name: str) -> None:
         task = {**yaml.safe_load(TEXT)["task"], "metrics": {name: "m:f"}}
-        with pytest.raises(JobError, match=f"task.metrics: .*not reserved, found '{name}'"):
+        with pytest.raises(JobError, match=f"task.metrics: The name '{name}' is reserved"):
             job_with(task=task)
 
     def test_unknown_keys_of_a_metric_are_reported(self) -> None:
         task = {**yaml.safe_load(TEXT)["task"], "metrics": {"accuracy": {"cal": "m:f"}}}
-        with pytest.raises(JobError, match=r"key of task.metrics.accuracy, found 'cal'.*'call'"):
+        with pytest.raises(JobError, match=r"key 'cal' in `task.metrics.accuracy`.*'call'"):
             job_with(task=task)
 
 
@@ -366,11 +370,11 @@ class TestFiles:
     @pytest.mark.parametrize(
         ("text", "words"),
         [
-            ("a: [1", "expected YAML, found"),
-            ("- 1", "expected a mapping of the job's keys, found [1]"),
-            ("", "found nothing"),
+            ("a: [1", "Invalid YAML:"),
+            ("- 1", "must be a mapping of keys to values, not [1]"),
+            ("", "job file is empty"),
             ("batch: 1\nbatch: 2", "the key 'batch' twice"),
-            ("x: !!python/object/apply:os.getcwd []", "expected YAML"),
+            ("x: !!python/object/apply:os.getcwd []", "Invalid YAML"),
         ],
     )
     def test_errors_contain_the_file(self, path: Path, text: str, words: str) -> None:
@@ -382,12 +386,12 @@ class TestFiles:
         assert "\n" not in str(refusal.value)
 
     def test_a_missing_file_is_reported(self, tmp_path: Path) -> None:
-        with pytest.raises(JobError, match=r"none\.yaml.*check the path"):
+        with pytest.raises(JobError, match=r"none\.yaml.*Check the path"):
             load_job(tmp_path / "none.yaml")
 
     def test_a_binary_file_is_refused(self, path: Path) -> None:
         path.write_bytes(b"\xff\xfe\x00")
-        with pytest.raises(JobError, match="expected a job file"):
+        with pytest.raises(JobError, match="contains binary data"):
             load_job(path)
 
 

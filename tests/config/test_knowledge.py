@@ -56,10 +56,10 @@ def test_metrics_of_all_tasks_or_one_can_end_a_run() -> None:
         ),
         ({"knowledge": {"store": "amqp://x"}}, "expected kafka://HOST:PORT/TOPIC, found 'amqp"),
         ({"knowledge": {"held_out": 1.0}}, "knowledge.held_out"),
-        ({"tasks": {"../up": TASK}}, "expected letters, digits, '-' and '_'"),
-        ({"tasks": {"a": {**TASK, "agents": 2}, "a-2": TASK}}, "found a-2 twice"),
+        ({"tasks": {"../up": TASK}}, "'../up' is not a valid task name"),
+        ({"tasks": {"a": {**TASK, "agents": 2}, "a-2": TASK}}, "a-2 occurs twice"),
         ({"tasks": {"a": {**TASK, "priority": -1.0}}}, "priority"),
-        ({"until": {"loss": 1.0}}, "expected in until one or more of"),
+        ({"until": {"loss": 1.0}}, "`until` has the unknown limit loss"),
         (
             {"tasks": {"a": {**TASK, "priority": 0.0}, "b": TASK}, "until": {"minutes": 9}},
             "as a of priority 0 waits until the others are done, found minutes alone",

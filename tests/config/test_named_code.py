@@ -27,8 +27,8 @@ def job(root: Path, model: str = "mine:net", **changes: Any) -> Job:
 @pytest.mark.parametrize(
     ("code", "model", "words"),
     [
-        (CODE, "mien:net", "expected a module mien, found none in "),
-        (CODE, "mine:nett", "expected mine:nett, found no 'nett' there; did you mean net?"),
+        (CODE, "mien:net", "The module mien is neither in "),
+        (CODE, "mine:nett", "Cannot load mine:nett: there is no 'nett'. Did you mean net?"),
         (CODE + "def f()\n", "mine:net", "SyntaxError: expected ':' (mine.py, line 4)"),
     ],
 )
@@ -55,5 +55,5 @@ def test_the_syntax_of_a_script_is_checked(tmp_path: Path) -> None:
     (tmp_path / "train.py").write_text("for x in y print(x)")
     script = {"path": "train.py", "digest": "0"}
     fields = {"task": None, "optimizer": None, "until": {}, "batch": 1, "script": script}
-    with pytest.raises(JobError, match=r"expected to import train.py, found SyntaxError"):
+    with pytest.raises(JobError, match=r"Cannot import train.py: SyntaxError"):
         check_named_code(job(tmp_path, **fields))

@@ -19,5 +19,5 @@ def test_short_forms_become_long_ones() -> None:
         "batch": 8,
     }
     assert data["agents"] == 3
-    with pytest.raises(JobError, match="expected a mapping at batch, found 8"):
+    with pytest.raises(JobError, match="`batch` is 8, which has no keys"):
         with_overrides(data, ["batch.size=9"])

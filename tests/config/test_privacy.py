@@ -23,8 +23,8 @@ def job_with(privacy, settings=(), **keys):
         (SECURE, {"guests": 2}, "3 to 50"),
         (SECURE, {"guests": 51}, "3 to 50"),
         (GUEST | {"delta": 0.01}, {"guests": 100}, "below one in 100"),
-        (SECURE | {"noise": 1}, {}, "epsilon beside noise"),
-        ({}, {}, "found neither"),
+        (SECURE | {"noise": 1}, {}, "`noise` has no effect without"),
+        ({}, {}, "protects nothing"),
     ],
 )
 def test_contradictions_are_refused_with_their_reason(privacy, settings, reason):

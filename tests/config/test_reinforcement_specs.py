@@ -42,7 +42,7 @@ def test_a_job_is_written_and_read_again() -> None:
             "expected ppo, dqn, sac, q-learning, sarsa, ippo, mappo, self-play "
             "or module:class, found 'a2c'",
         ),
-        ({"environment": 3}, {"return": 1}, "expected 'module:function' or"),
+        ({"environment": 3}, {"return": 1}, "Write 'module:function' or"),
         ({}, {"accuracy": 1}, "accuracy"),
         ({"train": "m:t"}, {"return": 1}, "train"),
     ],

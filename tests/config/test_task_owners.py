@@ -14,17 +14,17 @@ from coterie.errors import JobError
 @pytest.mark.parametrize(
     ("place", "priority", "words"),
     [
-        ({"one": ["a"]}, {}, "expected agents for each task, found none for two"),
-        ({"one": ["a"], "two": []}, {}, "expected agents for each task, found none for two"),
+        ({"one": ["a"]}, {}, "gives no agent to two"),
+        ({"one": ["a"], "two": []}, {}, "gives no agent to two"),
         (
             {"one": ["a"], "two": ["a"], "six": ["a"]},
             {},
-            r"in place the names of tasks \(one, two\), found six",
+            r"`place` names the unknown task six\. The tasks are one, two",
         ),
-        ("auto", {"six": 1.0}, r"in priority the names of tasks \(one, two\), found six"),
-        ("auto", {"one": -1.0}, "a priority of 0 or more for one, found -1"),
-        ("auto", {"one": float("nan")}, "a priority of 0 or more for one, found nan"),
-        ("nowhere", {}, "expected place to be everywhere, auto or {task"),
+        ("auto", {"six": 1.0}, r"`priority` names the unknown task six\. The tasks are one, two"),
+        ("auto", {"one": -1.0}, "priority of one must be 0 or more, not -1"),
+        ("auto", {"one": float("nan")}, "priority of one must be 0 or more, not nan"),
+        ("nowhere", {}, "`place` must be everywhere, auto or {task"),
     ],
 )
 def test_invalid_values_are_refused(place: Any, priority: Any, words: str) -> None:
@@ -33,7 +33,7 @@ def test_invalid_values_are_refused(place: Any, priority: Any, words: str) -> No
 
 
 def test_unknown_agents_are_refused() -> None:
-    with pytest.raises(JobError, match=r"expected one on agents of this run \(a, b\), found it"):
+    with pytest.raises(JobError, match=r"one is placed on .* this run are a, b\."):
         check_agents({"one": ["a", "c"]}, ["b", "a"])
     check_agents("auto", ["a"])
 
@@ -69,9 +69,9 @@ def test_a_job_file_can_place_tasks() -> None:
     [
         (
             {"one": ["agent-0"], "two": ["agent-2"]},
-            "this run .agent-0, agent-1., found it on agent-2",
+            "on agent-2, but the agents of this run are agent-0, agent-1",
         ),
-        ({"one": ["agent-0"]}, "agents for each task, found none for two"),
+        ({"one": ["agent-0"]}, "gives no agent to two"),
         ("nobody", "place"),
     ],
 )

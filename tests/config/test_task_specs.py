@@ -41,13 +41,13 @@ def test_each_kind_has_its_metrics(task: Any, until: Any, tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("task", "words"),
     [
-        ({"kind": "clustr"}, "task: expected kind to be one of supervised, "),
-        ({**CLUSTERS, "lebelled": "m:f"}, "of task, found 'lebelled'; did you mean 'labelled'?"),
-        ({**CLUSTERS, "loss": "m:f"}, "a key of task, found 'loss'; possible are model, train, "),
-        ({**CLUSTERS, "model": {"cal": "m:f"}}, "a key of task.model, found 'cal'; did you mean"),
-        ({**CLUSTERS, "kind": "contrastive", "group": 1}, "task.group: expected greater than or"),
-        (CLUSTERS, "epochs, steps, minutes, negative_loss, found accuracy"),
-        ({"kind": "clusters"}, "expected the key task.model, found none; add it"),
+        ({"kind": "clustr"}, "task: `kind` must be one of supervised, "),
+        ({**CLUSTERS, "lebelled": "m:f"}, "'lebelled' in `task`. Did you mean 'labelled'?"),
+        ({**CLUSTERS, "loss": "m:f"}, "key 'loss' in `task`. The valid keys are model, train, "),
+        ({**CLUSTERS, "model": {"cal": "m:f"}}, "key 'cal' in `task.model`. Did you mean"),
+        ({**CLUSTERS, "kind": "contrastive", "group": 1}, "`task.group` must be greater than or"),
+        (CLUSTERS, "accuracy. Use one or more of epochs, steps, minutes, negative_loss"),
+        ({"kind": "clusters"}, "The key `task.model` is missing. Add it."),
     ],
 )
 def test_errors_refer_to_the_keys_of_the_kind(task: Any, words: str) -> None:
@@ -84,13 +84,16 @@ class TestSeveral:
     @pytest.mark.parametrize(
         ("changes", "words"),
         [
-            ({"tasks": {}}, "task.tasks: expected"),
-            ({"tasks": {"digit": {"modle": "m:f"}}}, "key of task.tasks.digit, found 'modle'"),
-            ({"tasks": {"clusters": {"modle": "m:f"}}}, "found 'modle'; did you mean 'model'"),
-            ({"tasks": {"digit": {**CLUSTERS}}}, "task.tasks.digit.kind: expected"),
-            ({"trunc": "m:f"}, "key of task, found 'trunc'; did you mean 'trunk'?"),
+            ({"tasks": {}}, "`task.tasks` must have"),
+            ({"tasks": {"digit": {"modle": "m:f"}}}, "key 'modle' in `task.tasks.digit`"),
+            (
+                {"tasks": {"clusters": {"modle": "m:f"}}},
+                "'modle' in `task.tasks.clusters`. Did you mean 'model'",
+            ),
+            ({"tasks": {"digit": {**CLUSTERS}}}, "`task.tasks.digit.kind` must be"),
+            ({"trunc": "m:f"}, "key 'trunc' in `task`. Did you mean 'trunk'?"),
             ({"balance": {"digit": -1}}, "task.balance"),
-            ({"test": None}, "expected the key task.tasks.digit.test, found none"),
+            ({"test": None}, "The key `task.tasks.digit.test` is missing"),
         ],
     )
     def test_errors_contain_the_key(self, changes: dict[str, Any], words: str) -> None:

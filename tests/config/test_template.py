@@ -83,7 +83,7 @@ class TestJob:
             write_job(tmp_path / "no" / "first.yaml", "nets", (), "")
 
     def test_invalid_jobs_are_not_written(self, tmp_path: Path) -> None:
-        with pytest.raises(JobError, match="did you mean 'batch'"):
+        with pytest.raises(JobError, match="Did you mean 'batch'"):
             write_job(tmp_path / "first.yaml", "nets", ["bacth=3"], "")
         assert list(tmp_path.iterdir()) == []
 

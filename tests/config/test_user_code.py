@@ -65,7 +65,7 @@ def test_differing_files_are_reported(root: Path, tmp_path: Path) -> None:
     check_same_code(root, wanted)
     (root / "sets.py").write_text("def train(): return 1\n")
     (root / "layers" / "deep.py").unlink()
-    with pytest.raises(JobError, match=r"missing files \(layers/deep\.py, sets\.py\); copy"):
+    with pytest.raises(JobError, match=r"is missing: layers/deep\.py, sets\.py\. Copy"):
         check_same_code(root, wanted)
 
 
@@ -78,15 +78,15 @@ def test_shipped_code_is_identical(root: Path, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["../up.py", "/etc/x.py", "a/../../b.py", "a\\..\\b.py", "run.sh"])
 def test_paths_outside_the_folder_are_refused(name: str, tmp_path: Path) -> None:
-    with pytest.raises(JobError, match="expected Python files below a folder"):
+    with pytest.raises(JobError, match="not a Python file inside its folder"):
         write_sources({name: "x"}, tmp_path / "in")
     assert list(tmp_path.rglob("*.*")) == []
 
 
 def test_no_code_and_too_much_code_are_refused() -> None:
-    with pytest.raises(JobError, match="start it with coterie up --ship"):
+    with pytest.raises(JobError, match="Start it with `coterie up --ship"):
         write_sources({}, Path("nowhere"))
-    with pytest.raises(JobError, match="at most 4 MB to ship, found 4 MB"):
+    with pytest.raises(JobError, match="it has 4 MB, and the limit is 4 MB"):
         check_shippable({"big.py": "#" * (MAX_SHIPPED_BYTES + 1)})
 
 

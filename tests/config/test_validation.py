@@ -24,18 +24,18 @@ class Tea(BaseModel):
 @pytest.mark.parametrize(
     ("data", "message"),
     [
-        ({}, "expected the key minutes, found none; add it"),
+        ({}, "The key `minutes` is missing. Add it."),
         (
             {"minutes": "long"},
-            "minutes: expected a valid integer, unable to parse string as an integer, "
-            "found 'long'; pour again",
+            "`minutes` must be a valid integer, unable to parse string as an integer, "
+            "but is 'long'. Pour again.",
         ),
         (
             {"minutes": 1, "cups": [{"sise": 2}]},
-            "a key of cups.0, found 'sise'; did you mean 'size'",
+            "Unknown key 'sise' in `cups.0`. Did you mean 'size'",
         ),
-        ({"minutes": 1, "xyz": 2}, "a key of the tea, found 'xyz'; possible are minutes, cups"),
-        ({"minutes": 1, "cups": [3]}, "cups.0: expected"),
+        ({"minutes": 1, "xyz": 2}, "key 'xyz' in the tea. The valid keys are minutes, cups"),
+        ({"minutes": 1, "cups": [3]}, "`cups.0` must be"),
     ],
 )
 def test_the_first_problem_is_reported(data: dict[str, Any], message: str) -> None:

@@ -26,7 +26,7 @@ def test_another_machine_joins_and_runs_code_only_if_allowed(desk: Any) -> None:
     join = ("join", endpoint, "--key", key, "--root", elsewhere)
     refused = desk.finish(desk.start(*join, "--name", "other"))
     assert (refused.code, refused.err.count("\n")) == (2, 1)
-    assert re.search("found different or missing files .shop.py.; copy", refused.err)
+    assert re.search("is missing: shop.py. Copy", refused.err)
     guest = desk.start(*join, "--name", "guest", accept)
     finished = desk.finish(up)
     assert finished.code == 0, finished.err

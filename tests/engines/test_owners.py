@@ -278,7 +278,7 @@ def test_a_member_without_a_task_replaces_an_owner() -> None:
 
 @pytest.mark.parametrize(
     ("place", "words"),
-    [({**OWNED, "kind": ["z"]}, "expected kind on agents of this run (a, b, c), found it on z")],
+    [({**OWNED, "kind": ["z"]}, "kind is placed on z, but the agents of this run are a, b, c")],
 )
 def test_a_task_whose_owners_are_absent_is_refused(place: Any, words: str) -> None:
     outcome = played(place)

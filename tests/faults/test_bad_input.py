@@ -75,11 +75,14 @@ def with_task(**parts: object) -> dict[str, Any]:
 
 # What is wrong, and what the message must say: what was found, and what to do.
 EITHER_WAY: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
-    "no such module": (with_task(model="shap:net"), ("module shap", "check its spelling")),
-    "no such attribute": (with_task(model="shop:nett"), ("no 'nett' there", "did you mean net?")),
+    "no such module": (with_task(model="shap:net"), ("module shap", "Check its spelling")),
+    "no such attribute": (
+        with_task(model="shop:nett"),
+        ("there is no 'nett'", "Did you mean net?"),
+    ),
     "a module that raises": (
         with_task(model="broken_on_import:net"),
-        ("ZeroDivisionError", "correct"),
+        ("ZeroDivisionError", "Fix it"),
     ),
     "a factory that raises": (
         with_task(train="broken:raising"),
@@ -109,10 +112,10 @@ OWN_LINES = {
 }
 # Refused before anybody asks how many agents there are.
 AT_ONCE: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
-    "an unknown key": ({"colour": "blue"}, ("found 'colour'", "possible are name, task")),
-    "a mistyped key": ({"bach": 64, "batch": None}, ("found 'bach'", "did you mean 'batch'?")),
-    "a missing key": ({"optimizer": None}, ("the key optimizer", "add it")),
-    "fewer samples than agents": ({"batch": 1}, ("found 1 for 2 agents", "raise batch")),
+    "an unknown key": ({"colour": "blue"}, ("key 'colour'", "The valid keys are name, task")),
+    "a mistyped key": ({"bach": 64, "batch": None}, ("key 'bach'", "Did you mean 'batch'?")),
+    "a missing key": ({"optimizer": None}, ("The key `optimizer`", "Add it")),
+    "fewer samples than agents": ({"batch": 1}, ("1 is too small for 2 agents", "Raise `batch`")),
     "an unknown strategy": (
         {"strategy": "all_reduce()"},
         ("'all_reduce()'", "did you mean all-reduce?"),
@@ -187,7 +190,7 @@ def test_a_refused_run_leaves_no_process_and_no_folder(
 
 
 def test_a_missing_job_file_is_named(desk: Any) -> None:
-    assert_refused(refused(desk, "jab.yaml"), ("jab.yaml", "check the path"))
+    assert_refused(refused(desk, "jab.yaml"), ("jab.yaml", "Check the path"))
 
 
 def test_a_port_that_is_taken_is_named(desk: Any) -> None:

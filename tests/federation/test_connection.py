@@ -20,4 +20,4 @@ def test_a_guest_at_a_run_for_agents_is_told_so():
         server.wait(60, wakeup)
         identity, bad_message = server.receive()
         server.refuse(identity, str(bad_message))
-        assert "leave out --data" in str(asked.exception(60))
+        assert "Remove --data" in str(asked.exception(60))

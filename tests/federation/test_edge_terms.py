@@ -10,7 +10,7 @@ def test_terms_are_kept_and_folders_of_others_refused(tmp_path):
     agreed.write(tmp_path)
     assert AgreedTerms.read(tmp_path, "a1").terms.digest == agreed.terms.digest
     for change in ({"run_id": "b2"}, {"name": "bob"}):
-        with pytest.raises(JobError, match="found that of"):
+        with pytest.raises(JobError, match="it belongs to"):
             agreed.model_copy(update=change).write(tmp_path)
     (tmp_path / TERMS_FILE).write_bytes(b"\xff{")
     with pytest.raises(JobError, match="damaged"):

@@ -45,9 +45,11 @@ def test_the_servers_proximal_term_shortens_the_update(make):
 
 
 def test_another_model_is_named(make):
-    with pytest.raises(ModelMismatch, match=r"0.weight of shape \(16, 1, 3, 3\), found \(4,"):
+    with pytest.raises(
+        ModelMismatch, match=r"sent the shape \(4, .* 0.weight of shape \(16, 1, 3, 3\)"
+    ):
         make().train(arrays_of(digits.model(4)))
-    with pytest.raises(ModelMismatch, match="found fc"):
+    with pytest.raises(ModelMismatch, match="sent fc"):
         make().evaluate({"fc": np.zeros(1)})
 
 

@@ -29,7 +29,7 @@ def test_a_last_batch_of_one_sample_passes_batch_normalisation():
         ({"algorithm": "scaffold"}, torch.optim.Adam, refusal("gradient-sums/optimizer")),
         ({}, torch.optim.LBFGS, refusal("federation/closure")),
         ({"personal": ["head.*"]}, None, "the names are 0.weight"),
-        ({"personal": ["*"]}, None, "only personal ones"),
+        ({"personal": ["*"]}, None, "only personal parameters"),
     ],
 )
 def test_what_cannot_work_is_refused(settings, optimizer, text):

@@ -77,7 +77,7 @@ def test_a_key_is_one_guest(host):
 
 def test_other_keys_are_refused(host):
     for key in (JoinKey.for_same_server(host.key), CoordinatorKeys.make().join_key):
-        with pytest.raises(JoinError, match="knows this key"):
+        with pytest.raises(JoinError, match="refused this key"):
             host.connect(key).ask_terms()
 
 

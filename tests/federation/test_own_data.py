@@ -79,5 +79,5 @@ def swapped():
 
 
 def test_a_data_set_with_classes_in_another_order_is_refused():
-    with pytest.raises(JobError, match="classes cat, dog, found dog, cat"):
+    with pytest.raises(JobError, match="classes dog, cat, but the federation has cat, dog"):
         load(pictures(classes=["cat", "dog"]), f"{__name__}:swapped")

@@ -119,7 +119,7 @@ def test_a_run_cannot_resume_with_less_privacy(tmp_path, privacy):
 
 @pytest.mark.parametrize("unit", ["guest", "record"])
 def test_noise_that_allows_no_round_is_refused(tmp_path, unit):
-    with pytest.raises(CoterieError, match=r"one costs 4\.38; raise privacy\.noise"):
+    with pytest.raises(CoterieError, match=r"costs epsilon 4\.38, .* Raise `privacy\.noise`"):
         federate(tmp_path, {"epsilon": 1, "noise": 1, "unit": unit}, 2)
 
 

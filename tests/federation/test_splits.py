@@ -14,5 +14,5 @@ def test_each_sample_has_one_guest_and_each_guest_a_sample(dirichlet):
 
 
 def test_more_guests_than_samples_are_refused():
-    with pytest.raises(JobError, match="each of 201 guests, found 200"):
+    with pytest.raises(JobError, match="200 samples are too few for 201 guests"):
         split_among(PAIRS, 201, None, seed=0)

@@ -31,5 +31,5 @@ def test_terms_bring_no_script_and_no_folder():
     terms.job.update(script={"path": "x.py"}, root="/elsewhere")
     assert (terms.job_at("here").script, terms.job_at("here").root) == (None, "here")
     terms.job["task"] = 5
-    with pytest.raises(CoterieError, match="whole terms"):
+    with pytest.raises(CoterieError, match="terms are incomplete"):
         terms.job_at("here")

@@ -82,9 +82,9 @@ def test_a_resumed_run_uses_the_same_folder(
     ("change", "kind", "message"),
     [
         ({"strategy": "all-reduc"}, StrategyError, "expected"),
-        ({"task": {"model": "nowhere:net"}}, JobError, "expected a module nowhere, found none"),
-        ({"task": {"model": "torch.nn:Liner"}}, JobError, "did you mean Linear"),
-        ({"optimizer": "torch.optim:SDG"}, JobError, "did you mean SGD"),
+        ({"task": {"model": "nowhere:net"}}, JobError, "The module nowhere is neither"),
+        ({"task": {"model": "torch.nn:Liner"}}, JobError, "Did you mean Linear"),
+        ({"optimizer": "torch.optim:SDG"}, JobError, "Did you mean SGD"),
     ],
 )
 def test_a_refused_job_leaves_no_folder(

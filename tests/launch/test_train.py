@@ -124,7 +124,7 @@ def test_a_task_can_have_owners(tmp_path: Path) -> None:
         {"one": ["agent-0"], "other": ["agent-0"]},
         {"one": 2.0},
     )
-    with pytest.raises(JobError, match=r"expected one on agents of this run \(agent-0\), found"):
+    with pytest.raises(JobError, match=r"one is placed on .* this run are agent-0\."):
         run(tmp_path, several(nn.Linear(3, 4), place={**place, "one": ["agent-1"]}))
 
 
@@ -200,9 +200,9 @@ def test_a_task_that_cannot_compute_its_loss_leaves_nothing_behind(tmp_path: Pat
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"until": {}}, "expected in until"),
-        ({"until": {"acuracy": 0.9}}, "found acuracy"),
-        ({"strategy": " "}, "found an empty text"),
+        ({"until": {}}, "`until` is empty"),
+        ({"until": {"acuracy": 0.9}}, "unknown limit acuracy"),
+        ({"strategy": " "}, "The strategy is empty"),
     ],
 )
 def test_an_inconsistent_job_is_refused(

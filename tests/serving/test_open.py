@@ -46,7 +46,7 @@ def test_the_use_section_is_kept_and_can_be_changed(train):
     assert (model.columns, model.class_names) == (("a", "b", "c", "d"), ("u", "v", "w"))
     found = model.predict({"input": np.ones((1, 4), np.float32)})["output"]
     assert np.allclose(found, model.module(torch.full((1, 4), 0.5)).detach())
-    with pytest.raises(coterie.JobError, match="did you mean 'classes'"):
+    with pytest.raises(coterie.JobError, match="Did you mean 'classes'"):
         open_model(folder, use={"class": []})
 
 

@@ -144,7 +144,7 @@ class TestFromSpec:
             ({"model": "torch.nn:Identity"}, "could not be computed on the first 2 samples"),
             ({"model": {"call": "coterie.tasks.digits:model", "with": {"w": 1}}}, "'w'"),
             ({"loss": "torch.nn:BCELoss"}, "could not be computed on the first 2 samples"),
-            ({"loss": "torch.argmax:x"}, "expected a module torch.argmax"),
+            ({"loss": "torch.argmax:x"}, "The module torch.argmax is neither"),
             ({"train": "builtins:list"}, "found an empty dataset"),
             (
                 {"loss": {"call": "torch.nn:CrossEntropyLoss", "with": {"reduction": "sum"}}},

@@ -57,7 +57,7 @@ def test_passes_positional_and_named_arguments(write: Write, tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("source", "attribute", "words"),
     [
-        ("def net(): ...", "nett", "found no 'nett' there; did you mean net?"),
+        ("def net(): ...", "nett", "there is no 'nett'. Did you mean net?"),
         ("SIZE = 3", "SIZE", "to be callable, found 3"),
         ("import no_such_thing", "net", "ModuleNotFoundError: No module named 'no_such_thing'"),
         ("1 / 0", "net", "ZeroDivisionError: division by zero"),
@@ -79,7 +79,7 @@ def test_unresolved_names_are_refused(
 def test_the_error_names_the_folder_of_a_missing_module(
     write: Write, tmp_path: Path, module: str
 ) -> None:
-    with pytest.raises(JobError, match=f"expected a module {module}, found none in {tmp_path}"):
+    with pytest.raises(JobError, match=f"The module {module} is neither in {tmp_path}"):
         resolve(CallableRef(call=f"{module}:f"), tmp_path)
 
 

@@ -69,6 +69,6 @@ def check_best_metric(best: BestMetric | None, scores: Collection[str]) -> None:
     """Raise JobError if the task does not report the metric."""
     if best is not None and best.metric not in (*scores, TEST_LOSS):
         raise JobError(
-            f"expected in best one of {', '.join((*scores, TEST_LOSS))}, found {best.metric!r}; "
-            "use one of these, or add a metric"
+            f"`best` names the unknown metric {best.metric!r}. Use one of "
+            f"{', '.join((*scores, TEST_LOSS))}, or add the metric to the task."
         )

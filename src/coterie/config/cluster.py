@@ -67,13 +67,13 @@ class Cluster(ClusterSection):
         for machine in self.machines:
             if machine.site is not None and self.links.inside is None:
                 raise JobError(
-                    f"expected links.inside beside the site {machine.site} of {machine.name}, "
-                    "found none; add the speed of links within a site"
+                    f"The machine {machine.name} has the site {machine.site}, but `links.inside` "
+                    "is missing. Add the speed of the links within a site."
                 )
         if self.tasks and self.task != KnownJob():
             raise JobError(
-                "expected either task, of one job, or tasks, of several by their names, found "
-                "both; move the keys of task to each of tasks"
+                "`task` and `tasks` cannot both be set. Move the keys of `task` into each entry "
+                "of `tasks`."
             )
         if self.requests is not None:
             self._check_requests(self.requests)
@@ -90,8 +90,8 @@ class Cluster(ClusterSection):
         for key, name in ((key, name) for key, names in named_machines.items() for name in names):
             if name not in kinds:
                 raise JobError(
-                    f"expected requests.{key} to name machines that are described "
-                    f"({', '.join(kinds)}), found {name!r}; name one of these"
+                    f"`requests.{key}` names the unknown machine {name!r}. Use one of "
+                    f"{', '.join(kinds)}."
                 )
 
     def _check_names(self) -> None:
@@ -101,18 +101,19 @@ class Cluster(ClusterSection):
             if len(group) > len(set(group)):
                 duplicate = next(name for name in group if group.count(name) > 1)
                 raise JobError(
-                    f"expected machines of different names, found {duplicate} twice; rename one, "
-                    "or use count for several alike"
+                    f"The machine name {duplicate} occurs twice. Rename one, or use `count` for "
+                    "identical machines."
                 )
         if len(names) > MAX_MACHINES:
             raise JobError(
-                f"expected {MAX_MACHINES:,} machines at most, found {len(names):,}; leave some out"
+                f"A cluster can have at most {MAX_MACHINES:,} machines, not {len(names):,}. "
+                "Remove some."
             )
         for end in (end for link in self.links.between for end in (link.a, link.b)):
             if end not in kinds:
                 raise JobError(
-                    f"expected links.between to join machines that are described "
-                    f"({', '.join(kinds)}), found {end!r}; name one of these"
+                    f"`links.between` names the unknown machine {end!r}. Use one of "
+                    f"{', '.join(kinds)}."
                 )
 
     def _pairs_of_kinds(self) -> Iterator[tuple[MachineSpec, MachineSpec]]:
@@ -132,8 +133,8 @@ class Cluster(ClusterSection):
         link = self._described_link(a, b)
         if link is None:
             raise JobError(
-                f"expected a link between {a.name} and {b.name}, found none; add links.default, "
-                "links.between for these two, or an uplink for each"
+                f"There is no link between {a.name} and {b.name}. Add `links.default`, an entry "
+                "in `links.between`, or an `uplink` for both."
             )
         return link
 
@@ -197,8 +198,8 @@ class Cluster(ClusterSection):
             return self
         if job not in self.tasks:
             raise JobError(
-                f"expected the job {job} under tasks of the cluster, found "
-                f"{', '.join(self.tasks)}; add it there"
+                f"The job {job} is missing from the cluster's `tasks`, which lists "
+                f"{', '.join(self.tasks)}. Add it there."
             )
         known_job = self.tasks[job].model_dump(exclude={"priority"})
         return self.model_copy(update={"task": KnownJob(**known_job), "tasks": {}})
@@ -337,7 +338,7 @@ def validate_cluster(data: Mapping[str, Any], source: str) -> Cluster:
 
     >>> validate_cluster({"machines": [], "link": {}}, "x")
     Traceback (most recent call last):
-    coterie.errors.JobError: x: expected a key of the cluster, found 'link'; did you mean 'links'?
+    coterie.errors.JobError: x: Unknown key 'link' in the cluster. Did you mean 'links'?
     """
     return validate(Cluster, data, source, "the cluster", "correct it")
 
@@ -368,10 +369,10 @@ def too_large_text(name: str, device: Device, num_values: int) -> str:
     """The error message for a model that does not fit even on the largest machine, `name`."""
     needed_bytes, found_bytes = _training_bytes(num_values), device.memory_bytes or 0
     return (
-        f"expected {name} to hold a model of {num_values:,} parameters, which takes "
-        f"{needed_bytes / 1e9:,.3g} GB with its gradients and optimizer, and one sample, found "
-        f"{found_bytes / 1e9:,.3g} GB for them ({MEMORY_FRACTION:.0%} of memory_gb) and no more "
-        "on another machine; add memory or choose a smaller model"
+        f"The model does not fit on any machine. Its {num_values:,} parameters need "
+        f"{needed_bytes / 1e9:,.3g} GB with gradients and optimizer state, plus room "
+        f"for one sample. The largest machine, {name}, has {found_bytes / 1e9:,.3g} GB "
+        f"({MEMORY_FRACTION:.0%} of `memory_gb`). Add memory, or choose a smaller model."
     )
 
 
@@ -385,14 +386,14 @@ def _step_times_s(machine: MachineSpec, step_cost: JobStepCost | None) -> tuple[
         return (machine.overhead_ms or 0.0) / 1e3, machine.per_sample_ms / 1e3
     if machine.speed is None:
         raise JobError(
-            f"expected for {machine.name} either overhead_ms and per_sample_ms, or speed, found "
-            "neither; add how fast it trains, or leave it out"
+            f"The speed of {machine.name} is unknown. Add `overhead_ms` and `per_sample_ms`, or "
+            "`speed`."
         )
     if step_cost is None:
         raise JobError(
-            f"expected a measured step to which the speed of {machine.name} is relative, found "
-            "none; add overhead_ms and per_sample_ms to the job, under task or tasks, or let "
-            "coterie plan measure it here with --measure"
+            f"The `speed` of {machine.name} is relative to a measured step, but there is none. "
+            "Add `overhead_ms` and `per_sample_ms` under `task` or `tasks`, or run `coterie "
+            "plan` with --measure."
         )
     return step_cost.overhead_s / machine.speed, step_cost.per_sample_s / machine.speed
 

@@ -89,12 +89,12 @@ class MachineSpec(ClusterSection):
         has_timings = self.overhead_ms is not None or self.per_sample_ms is not None
         if has_timings and self.speed is not None:
             raise JobError(
-                f"expected for {self.name} either overhead_ms and per_sample_ms, or speed, "
-                "found both; remove one"
+                f"The machine {self.name} has both `speed` and step times (`overhead_ms`, "
+                "`per_sample_ms`). Remove one of them."
             )
         if has_timings and self.per_sample_ms is None:
             raise JobError(
-                f"expected for {self.name} per_sample_ms beside overhead_ms, found none; add it"
+                f"The machine {self.name} has `overhead_ms` but no `per_sample_ms`. Add it."
             )
         return self
 
@@ -124,7 +124,7 @@ class KnownJob(ClusterSection):
     def _check_whole_number(cls, parameters: float | None) -> float | None:
         if parameters is None or parameters == int(parameters):
             return parameters
-        raise JobError(f"expected a whole number of parameters, found {parameters}; round it")
+        raise JobError(f"The number of parameters must be a whole number, not {parameters}.")
 
 
 class PrioritizedJob(KnownJob):

@@ -51,13 +51,13 @@ class Engine(JobSection):
         ]
         if self.kind == "local" and ray_options:
             raise JobError(
-                f"expected no engine.{ray_options[0]} for agents of this machine, found one; "
-                "remove it, or set engine.kind to ray"
+                f"`engine.{ray_options[0]}` only applies to Ray. Remove it, or set `engine.kind: "
+                "ray`."
             )
         port = re.fullmatch(r"[^\s:/]+:(\d{1,5})", self.address)
         if self.address in (AUTO, LOCAL) or (port and 0 < int(port[1]) < 1 << 16):
             return self
         raise JobError(
-            f"expected auto, local or HOST:PORT of a Ray cluster, found {self.address!r}; "
-            "ray start --head prints the address"
+            "`address` must be auto, local or the HOST:PORT of a Ray cluster, not "
+            f"{self.address!r}. `ray start --head` prints the address."
         )

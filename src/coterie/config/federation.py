@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import Field, field_validator, model_validator
 
-from coterie.config.fields import SLUG, CallableRef, Flag, JobSection, Positive
+from coterie.config.fields import NAME_RULE, SLUG, CallableRef, Flag, JobSection, Positive
 from coterie.errors import JobError
 
 MAX_GUESTS = 10_000
@@ -142,13 +142,13 @@ class Federation(JobSection):
     def _check_guests(cls, guests: int | list[str]) -> int | list[str]:
         names, num = ([], guests) if isinstance(guests, int) else (guests, len(guests))
         if not 1 <= num <= MAX_GUESTS:
-            raise JobError(f"expected 1 to {MAX_GUESTS:,} guests, found {num:,}")
+            raise JobError(f"A federation must have 1 to {MAX_GUESTS:,} guests, not {num:,}.")
         counts = Counter(name.casefold() for name in names)  # they name files
         for name in names:
             if not SLUG.fullmatch(name) or counts[name.casefold()] > 1:
                 raise JobError(
-                    "expected different names of letters, digits, '-' and '_' (64 at most), "
-                    f"found {name!r:.80}; rename it"
+                    f"The guest name {name!r:.80} is invalid or occurs twice, ignoring case. "
+                    f"{NAME_RULE}"
                 )
         return guests
 
@@ -163,16 +163,17 @@ class Federation(JobSection):
         }
         for key, (limit, what) in limits.items():
             if (found := getattr(self, key) or 0) > limit:
-                raise JobError(f"expected {key} within the {limit} {what}, found {found}; lower it")
+                raise JobError(f"`{key}` is {found}, which exceeds the {limit} {what}. Lower it.")
         if num_updates < self.rule_min_updates:
             raise JobError(
-                f"expected at least {self.rule_min_updates} updates a round for {self.rule} with "
-                f"faulty: {self.faulty}, found {num_updates}; take more guests, or rule: fltrust"
+                f"The rule {self.rule} with `faulty: {self.faulty}` needs at least "
+                f"{self.rule_min_updates} updates in each round, but gets {num_updates}. Use more "
+                "guests, or `rule: fltrust`."
             )
         if unknown := {*self.simulation.speeds, *self.simulation.attacks} - set(self.names):
             raise JobError(
-                f"expected in simulation the names of guests, such as {self.names[0]}, found "
-                f"{min(unknown)!r}; correct it"
+                f"`simulation` names the unknown guest {min(unknown)!r}. Use the names of the "
+                f"guests, such as {self.names[0]}."
             )
         return self
 
@@ -180,8 +181,8 @@ class Federation(JobSection):
     def _check_combination(self) -> Federation:
         if (self.rule == "fltrust") != (self.trusted is not None):
             raise JobError(
-                "expected rule: fltrust together with trusted, a small data set of the owner, "
-                "found one of them; set both or neither"
+                "`rule: fltrust` and `trusted`, a small dataset of the owner, only work "
+                "together. Set both or neither."
             )
         return self
 

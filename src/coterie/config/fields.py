@@ -36,7 +36,8 @@ Flag = Annotated[
 ]
 """true or false, also written yes, no, on and off."""
 
-SLUG = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")  # a name that can be a file's
+SLUG = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,63}")  # a name that is safe as a file name
+NAME_RULE = "Use at most 64 letters, digits, '-' and '_', and begin with a letter or digit."
 _CALL_PATTERN = re.compile(r"\w+(\.\w+)*:[A-Za-z_]\w*(\.\w+)*")  # modules may start with a digit
 
 
@@ -92,7 +93,9 @@ class CallableRef(JobSection):
             return {"call": found}
         if isinstance(found, Mapping | CallableRef):
             return found
-        raise JobError(f"expected 'module:function' or {{call, with}}, found {quoted_value(found)}")
+        raise JobError(
+            f"Write 'module:function' or {{call: ..., with: ...}}, not {quoted_value(found)}."
+        )
 
     @field_validator("kwargs", mode="before")
     @classmethod
@@ -100,8 +103,8 @@ class CallableRef(JobSection):
         if word := _find_yes_no(kwargs):
             meaning = str(_YES_NO[word.lower()]).lower()
             raise JobError(
-                f"expected {meaning} or the text '{word}', found {word} without quotes, which "
-                f"YAML 1.1 and 1.2 read differently; write {meaning}, or put it in quotes"
+                f"YAML 1.1 and 1.2 read the unquoted word {word} differently. Write {meaning}, or "
+                f"'{word}' in quotes."
             )
         return kwargs
 
@@ -113,8 +116,8 @@ class CallableRef(JobSection):
         module, _, name = call.rpartition(".")
         suggestion = f"{module}:{name}"
         is_valid = _CALL_PATTERN.fullmatch(suggestion)
-        hint = f"did you mean {suggestion!r}?" if is_valid else "correct it"
-        raise JobError(f"expected 'module:function', found {call!r}; {hint}")
+        hint = f"Did you mean {suggestion!r}?" if is_valid else "Write, for example, my_task:model."
+        raise JobError(f"{call!r} does not have the form 'module:function'. {hint}")
 
 
 def _find_yes_no(value: object) -> YesNoWord | None:

@@ -45,9 +45,14 @@ class GuestDataFile(JobSection):
             return path
         if _CALL.fullmatch(given):
             return CallableRef(call=given)
-        found = f"{path.name}; save it as CSV" if path.exists() else f"no {path}; check the path"
+        problem = (
+            f"Save {path.name} as CSV."
+            if path.exists()
+            else f"{path} does not exist. Check the path."
+        )
         raise JobError(
-            f"expected a CSV or Parquet file, a folder of images or module:function, found {found}"
+            f"Guest data must be a CSV or Parquet file, a folder of images, or "
+            f"module:function. {problem}"
         )
 
 

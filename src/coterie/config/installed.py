@@ -15,9 +15,8 @@ from coterie.config.trackers import TRACKERS, tracker_names
 from coterie.config.user_code import called_names, changes_imports, read_sources
 from coterie.errors import JobError
 
-EXTRAS: dict[
-    str, tuple[str, str]
-] = {  # by package: what pip calls it, and the extra that brings it
+# For each import name: the name on PyPI, and the extra of Coterie that installs it.
+EXTRAS: dict[str, tuple[str, str]] = {
     "Crypto": ("pycryptodome", "privacy"),
     "PIL": ("pillow", "images"),
     "celpy": ("cel-python", "deploy"),
@@ -69,12 +68,12 @@ def require_package(package: str, user: str) -> None:
         return
     name, extra = EXTRAS.get(package, (package, ""))
     wanted = f"'coterie[{extra}]'" if extra else name
-    remedy = f"install it with: pip install {wanted}"
-    if not extra:  # nobody should install a package whose name is a slip
+    remedy = f"Install it with: pip install {wanted}"
+    if not extra:  # never suggest installing a misspelled name
         for known in (sys.stdlib_module_names, importlib.metadata.packages_distributions()):
             if similar := difflib.get_close_matches(package, known, n=1, cutoff=0.75):
-                remedy = f"did you mean {similar[0]}?"
-    raise JobError(f"expected the package {name}, which {user} needs, found none; {remedy}")
+                remedy = f"Did you mean {similar[0]}?"
+    raise JobError(f"The package {name} is not installed, but {user} needs it. {remedy}")
 
 
 def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:

@@ -19,7 +19,15 @@ from coterie.config.federation import (
     Federation,
     with_owner_data,
 )
-from coterie.config.fields import SLUG, CallableRef, Flag, JobSection, Positive, with_short_form
+from coterie.config.fields import (
+    NAME_RULE,
+    SLUG,
+    CallableRef,
+    Flag,
+    JobSection,
+    Positive,
+    with_short_form,
+)
 from coterie.config.knowledge import KnowledgeSettings, check_separate, check_zero_priority
 from coterie.config.overrides import with_overrides
 from coterie.config.privacy import Privacy, check_privacy
@@ -81,7 +89,7 @@ class Script(JobSection):
         """
         if path.suffix in {".yaml", ".yml"}:
             raise JobError(
-                f"expected a script, found the job file {path}; start it with: coterie train {path}"
+                f"{path} is a job file, not a script. Start it with: coterie train {path}"
             )
         return cls(path=path.name, args=list(args), digest=_digest(path))
 
@@ -90,15 +98,15 @@ class Script(JobSection):
         path = Path(root, self.path)
         if _digest(path) != self.digest:
             raise JobError(
-                f"expected the {self.path} with which the run was started, found another version "
-                f"in {path.parent}; copy it from the machine that started the run"
+                f"{self.path} in {path.parent} differs from the script with which the run was "
+                "started. Copy it from the machine that started the run."
             )
         return path
 
 
 def _digest(path: Path) -> str:
     if not path.is_file():
-        raise JobError(f"expected a script at {path}, found none; check its path, or set --root")
+        raise JobError(f"There is no script at {path}. Check the path, or set --root.")
     data = path.read_bytes().replace(b"\r\n", b"\n")  # line endings may differ between machines
     return hashlib.sha256(data).hexdigest()[:16]
 
@@ -164,11 +172,11 @@ class Agents(JobSection):
     def _check_numbers(self) -> Agents:
         if self.speeds is not None and len(self.speeds) != self.local:
             raise JobError(
-                f"expected one speed per local agent, found {len(self.speeds)} speeds for "
-                f"{self.local} agents; remove local, or list {self.local} speeds"
+                f"There are {len(self.speeds)} speeds for {self.local} local agents. Remove "
+                f"`local`, or list {self.local} speeds."
             )
         if self.num_requested == 0:
-            raise JobError("expected at least one agent, found local: 0 with remote: 0; add one")
+            raise JobError("The job has no agents. Set `local` or `remote` to at least 1.")
         return self
 
     @property
@@ -269,9 +277,7 @@ class Job(JobSection):
     def _check_name(cls, name: str) -> str:
         if SLUG.fullmatch(name):
             return name
-        raise JobError(
-            f"expected letters, digits, '-' and '_' (64 at most), found {name!r}; rename it"
-        )
+        raise JobError(f"{name!r} is not a valid name. {NAME_RULE}")
 
     @field_validator("task", mode="before")
     @classmethod
@@ -283,7 +289,7 @@ class Job(JobSection):
     def _check_limits(cls, until: dict[str, float]) -> dict[str, float]:
         for name in (*BUDGETS, "rounds"):
             if (limit := until.get(name, 1.0)) <= 0:
-                raise JobError(f"expected {name} greater than 0, found {limit:g}")
+                raise JobError(f"The limit `{name}` must be greater than 0, not {limit:g}.")
         return until
 
     @field_validator("strategy")
@@ -291,7 +297,7 @@ class Job(JobSection):
     def _check_strategy(cls, strategy: str) -> str:
         if strategy.strip():
             return strategy
-        raise JobError("expected auto, a recipe or a chain of transforms, found an empty text")
+        raise JobError("The strategy is empty. Use `auto`, a recipe or a chain of transforms.")
 
     @property
     def given_keys(self) -> Path | None:
@@ -308,7 +314,7 @@ class Job(JobSection):
     def _check_task_or_script(self) -> Job:
         for key in ("task", "optimizer") if self.script is None else ():
             if getattr(self, key) is None:
-                raise JobError(f"expected the key {key}, found none; add it")
+                raise JobError(f"The key `{key}` is missing. Add it.")
         check_job(self)
         return self
 
@@ -323,9 +329,10 @@ class Job(JobSection):
         possible = (*budgets, *(self.task.scores if self.task else ()))
         unknown = [name for name in self.until if name not in possible]
         if unknown or not (self.until or self.script):
+            problem = f"has the unknown limit {', '.join(unknown)}" if unknown else "is empty"
             raise JobError(
-                f"expected in until one or more of {', '.join(possible)}, "
-                f"found {', '.join(unknown) or 'none'}; use one of these or add a metric"
+                f"`until` {problem}. Use one or more of {', '.join(possible)}, or add a metric to "
+                "the task."
             )
         if self.task is not None:
             check_best_metric(self.best, self.task.scores)
@@ -336,8 +343,8 @@ class Job(JobSection):
             check_agents(self.task.place, self.agents.names)
         if self.agents.num_requested is not None and self.batch < self.agents.num_requested:
             raise JobError(
-                f"expected a batch of at least one sample per agent, found {self.batch} for "
-                f"{self.agents.num_requested} agents; raise batch or use fewer agents"
+                f"The batch size {self.batch} is too small for {self.agents.num_requested} "
+                "agents, which need at least one sample each. Raise `batch`, or use fewer agents."
             )
         return self
 
@@ -358,9 +365,7 @@ def load_job(path: str | Path, overrides: Sequence[str] = ()) -> Job:
     """
     path = Path(path)
     if path.suffix == ".py":
-        raise JobError(
-            f"expected a job file, found the script {path}; start it with: coterie run {path}"
-        )
+        raise JobError(f"{path} is a script, not a job file. Start it with: coterie run {path}")
     data = read_mapping(path, "job")
     data = with_overrides(data, overrides)
     data["root"] = str((path.parent / str(data.get("root") or ".")).resolve())
@@ -372,9 +377,9 @@ def parse_job(data: Mapping[str, Any], source: str = "job") -> Job:
 
     >>> parse_job({"name": "x", "bach": 3})
     Traceback (most recent call last):
-    coterie.errors.JobError: job: expected a key of the job, found 'bach'; did you mean 'batch'?
+    coterie.errors.JobError: job: Unknown key 'bach' in the job. Did you mean 'batch'?
     """
-    return validate(Job, data, source, "the job", "correct it or use --set")
+    return validate(Job, data, source, "the job", "Correct it, or override it with --set")
 
 
 def dump_job(job: Job) -> str:

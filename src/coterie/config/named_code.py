@@ -40,8 +40,8 @@ def check_named_code(job: Job) -> None:
 def missing_module_text(module: str, root: Path | str) -> str:
     """That a module is nowhere to be found."""
     return (
-        f"expected a module {module}, found none in {root} nor among the installed packages; "
-        "check its spelling, or set root in the job file"
+        f"The module {module} is neither in {root} nor installed. Check its spelling, "
+        "or set `root` in the job file."
     )
 
 
@@ -49,18 +49,16 @@ def missing_name_text(call: str, name: str, known: list[str]) -> str:
     """That a module lacks a function or class, with similar ones.
 
     >>> missing_name_text("m:nett", "nett", ["net", "data"])
-    "expected m:nett, found no 'nett' there; did you mean net?"
+    "Cannot load m:nett: there is no 'nett'. Did you mean net?"
     """
     similar = difflib.get_close_matches(name, known, n=3)
-    hint = f"did you mean {' or '.join(similar)}?" if similar else "check its spelling"
-    return f"expected {call}, found no {name!r} there; {hint}"
+    hint = f"Did you mean {' or '.join(similar)}?" if similar else "Check its spelling."
+    return f"Cannot load {call}: there is no {name!r}. {hint}"
 
 
 def import_failure_text(module: str, error: BaseException) -> str:
     """That a module cannot be imported."""
-    return (
-        f"expected to import {module}, found {quoted(error)}; correct it, or install what it needs"
-    )
+    return f"Cannot import {module}: {quoted(error).rstrip('.')}. Fix it, or install what it needs."
 
 
 def _is_elsewhere(package: str) -> bool:

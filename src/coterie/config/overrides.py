@@ -32,14 +32,17 @@ def _with_override(data: dict[str, Any], override: str, option: str) -> dict[str
     dotted, equals, value = override.partition("=")
     keys = dotted.strip().split(".")
     if not equals or not all(keys):
-        raise JobError(f"{option}: expected a.b=value, found {override!r}; correct it")
+        raise JobError(
+            f"{option}: {override!r} does not have the form KEY=VALUE. Write, for example, "
+            "until.epochs=5."
+        )
     changed = section = dict(data)
     for num, key in enumerate(keys[:-1], start=1):
         inner = _in_long_form(key, keys[num], section.get(key))
         if not isinstance(inner, dict):
             raise JobError(
-                f"{option} {override}: expected a mapping at {'.'.join(keys[:num])}, "
-                f"found {quoted_value(inner)}; set that key as a whole"
+                f"{option} {override}: `{'.'.join(keys[:num])}` is {quoted_value(inner)}, which "
+                "has no keys. Set it as a whole."
             )
         section[key] = section = dict(inner)
     if synonym := other_name(keys):

@@ -86,9 +86,13 @@ class Privacy(JobSection):
             return self
         for key in ("delta", "unit", "clip", "noise"):
             if getattr(self, key) != Privacy.model_fields[key].default:
-                raise JobError(f"expected epsilon beside {key}, found none; add epsilon: 8")
+                raise JobError(
+                    f"`{key}` has no effect without `epsilon`. Add, for example, `epsilon: 8`."
+                )
         if not self.secure_aggregation:
-            raise JobError("expected epsilon or secure_aggregation: true, found neither; add one")
+            raise JobError(
+                "The section protects nothing. Set `epsilon` or `secure_aggregation: true`."
+            )
         return self
 
 
@@ -96,19 +100,19 @@ def check_privacy(privacy: Privacy, federation: Federation, until: Mapping[str, 
     """Raise JobError if the numbers of rounds and guests do not suit the privacy settings."""
     if privacy.epsilon is not None and privacy.noise is None and "rounds" not in until:
         raise JobError(
-            "expected until.rounds, over which privacy.epsilon is spread, found none; add it, or "
-            "set privacy.noise: the run then stops at the budget"
+            "`privacy.epsilon` is spread over `until.rounds`, which is missing. Add it, or set "
+            "`privacy.noise` to stop the run when the budget is spent."
         )
     size, num_guests = federation.cohort_size, federation.num_guests
     if privacy.protects_guests and privacy.delta * num_guests >= 1:
         raise JobError(
-            f"expected privacy.delta below one in {num_guests:,} guests, found {privacy.delta:g}, "
-            "which would allow publishing a guest's data; lower it"
+            f"`privacy.delta` must be below one in {num_guests:,} guests, because "
+            f"{privacy.delta:g} would allow publishing a guest's data. Lower it."
         )
     if not privacy.secure_aggregation:
         return
     if not MIN_SECURE_GUESTS <= size <= MAX_SECURE_GUESTS:
         raise JobError(
-            f"expected {MIN_SECURE_GUESTS} to {MAX_SECURE_GUESTS} guests a round with secure "
-            f"aggregation, found {size:,}; change federation.guests or federation.cohort"
+            f"Secure aggregation needs {MIN_SECURE_GUESTS} to {MAX_SECURE_GUESTS} guests in each "
+            f"round, not {size:,}. Change `federation.guests` or `federation.cohort`."
         )

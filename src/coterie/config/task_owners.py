@@ -17,50 +17,40 @@ def check_task_owners(
 
     >>> check_task_owners({"digit": ["agent-0"]}, {}, ["digit", "ink"])
     Traceback (most recent call last):
-    coterie.errors.JobError: expected agents for each task, found none for ink; name some, or set \
-place to auto
+    coterie.errors.JobError: `place` gives no agent to ink. Name at least one, or set `place: auto`.
     """
     listed_tasks = ", ".join(tasks)
     for what, named in (("place", () if isinstance(place, str) else place), ("priority", priority)):
         if unknown := [name for name in named if name not in tasks]:
             raise JobError(
-                f"expected in {what} the names of tasks ({listed_tasks}), found "
-                f"{', '.join(unknown)}; use one of these"
+                f"`{what}` names the unknown task {', '.join(unknown)}. The tasks are "
+                f"{listed_tasks}."
             )
     for name, value in priority.items():
         if not 0 <= value < float("inf"):
-            raise JobError(
-                f"expected a priority of 0 or more for {name}, found {value}; correct it"
-            )
+            raise JobError(f"The priority of {name} must be 0 or more, not {value}.")
     if isinstance(place, str):
         if place not in ("everywhere", "auto"):
             raise JobError(
-                f"expected place to be everywhere, auto or {{task: [agents]}}, found {place!r}; "
-                "write one of these"
+                f"`place` must be everywhere, auto or {{task: [agents]}}, not {place!r}."
             )
         return
     if unowned := [name for name in tasks if not place.get(name)]:
         raise JobError(
-            f"expected agents for each task, found none for {', '.join(unowned)}; name some, or "
-            "set place to auto"
+            f"`place` gives no agent to {', '.join(unowned)}. Name at least one, or set `place: "
+            "auto`."
         )
 
 
 def check_agents(place: TaskOwners, agents: Collection[str] | None) -> None:
-    """Raise JobError for a task on an unknown agent; None means that agents are not known yet.
-
-    >>> check_agents({"digit": ["agent-7"]}, ["agent-0", "agent-1"])
-    Traceback (most recent call last):
-    coterie.errors.JobError: expected digit on agents of this run (agent-0, agent-1), found it on \
-agent-7; name others, or start that agent
-    """
+    """Raise JobError for a task on an unknown agent; None means that agents are not known yet."""
     if agents is None or isinstance(place, str):
         return
     for task, owners in place.items():
         if unknown := [name for name in owners if name not in agents]:
             raise JobError(
-                f"expected {task} on agents of this run ({', '.join(sorted(agents))}), found it "
-                f"on {', '.join(unknown)}; name others, or start that agent"
+                f"The task {task} is placed on {', '.join(unknown)}, but the agents of this run "
+                f"are {', '.join(sorted(agents))}. Name one of these, or start that agent."
             )
 
 

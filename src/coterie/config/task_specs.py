@@ -19,7 +19,7 @@ from pydantic import (
 from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import CoreSchema
 
-from coterie.config.fields import SLUG, CallableRef, JobSection, Positive
+from coterie.config.fields import NAME_RULE, SLUG, CallableRef, JobSection, Positive
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
@@ -69,7 +69,7 @@ class TaskSpec(_SampledTaskSection):
     def _check_metric_names(cls, metrics: dict[str, CallableRef]) -> dict[str, CallableRef]:
         for name in (*BUDGETS, TEST_LOSS):
             if name in metrics:
-                raise JobError(f"expected a name that is not reserved, found {name!r}; rename it")
+                raise JobError(f"The name {name!r} is reserved. Rename the metric.")
         return metrics
 
     @property
@@ -323,14 +323,12 @@ class SeparateSpec(JobSection):
     def _check_names(cls, tasks: dict[str, SeparateTaskSpec]) -> dict[str, SeparateTaskSpec]:
         for name in tasks:
             if not SLUG.fullmatch(name):
-                raise JobError(
-                    f"expected letters, digits, '-' and '_' (64 at most), found {name!r}; rename it"
-                )
+                raise JobError(f"{name!r} is not a valid task name. {NAME_RULE}")
         students = [name for task in tasks for name in _student_names(task, tasks[task].agents)]
         if duplicates := [name for name in students if students.count(name) > 1]:
             raise JobError(
-                f"expected different names of all learners, found {duplicates[0]} twice: a task's "
-                "second learner has the task's name and -2; rename a task"
+                f"The name {duplicates[0]} occurs twice, because a task's second learner is named "
+                "TASK-2. Rename one of the tasks."
             )
         return tasks
 
@@ -382,8 +380,8 @@ def with_kind(found: object) -> object:
     if not isinstance(found, Mapping):
         if isinstance(found, JobSection):
             return found
-        raise JobError(f"expected a mapping, found {quoted_value(found)}")
+        raise JobError(f"The task must be a mapping, not {quoted_value(found)}.")
     kind = kind_of(found)
     if kind not in KINDS:
-        raise JobError(f"expected kind to be one of {', '.join(KINDS)}, found {quoted_value(kind)}")
+        raise JobError(f"`kind` must be one of {', '.join(KINDS)}, not {quoted_value(kind)}.")
     return {**found, "kind": kind}

@@ -58,8 +58,8 @@ def _decode_unicode(content: bytes, name: str) -> str | None:
     if b"\0" in content and (text is None or "\0" in text):
         line = content.partition(b"\0")[0].count(b"\n") + 1
         raise JobError(
-            f"expected {name}, found binary data (a NUL byte in line {line}); check the path, or "
-            "save the file as plain text"
+            f"Cannot read {name}: it contains binary data (a NUL byte in line {line}). Check the "
+            "path, or save the file as plain text."
         )
     return text
 
@@ -83,8 +83,8 @@ def parse_text(content: bytes, name: str, parse: Callable[[str], T]) -> T:
     number = (in_values or others)[0]
     line = lines[number].decode(WINDOWS, errors="replace").strip()
     raise JobError(
-        f"expected {name} in UTF-8, found another encoding, probably {WINDOWS} (ANSI), in line "
-        f"{number + 1}: {line!r:.60}; save it as UTF-8"
+        f"Cannot read {name}: line {number + 1} is not in UTF-8, but probably in {WINDOWS} "
+        f"(ANSI): {line!r:.60}. Save the file as UTF-8."
     )
 
 

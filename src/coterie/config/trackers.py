@@ -24,8 +24,10 @@ def tracker_names(found: object) -> list[TrackerName]:
     for name in names:
         if name not in TRACKERS:
             similar = get_close_matches(name, TRACKERS, n=1)
-            advice = f"did you mean {similar[0]}?" if similar else "name one of these"
-            raise JobError(f"expected a tracker ({', '.join(TRACKERS)}), found {name!r}; {advice}")
+            advice = f" Did you mean {similar[0]}?" if similar else ""
+            raise JobError(
+                f"Unknown tracker {name!r}. The trackers are {', '.join(TRACKERS)}." + advice
+            )
     return [name for name in TRACKERS if name in names]
 
 

@@ -42,12 +42,13 @@ class UseSpec(JobSection):
     def _check_single_way(self) -> UseSpec:
         if self.transform is not None and self.tokenizer is not None:
             raise JobError(
-                "expected one of transform and tokenizer, found both; call the tokenizer in it"
+                "`transform` and `tokenizer` cannot both be set. Call the tokenizer inside the "
+                "transform."
             )
         if self.transform is not None and self.raw_content is None:
             raise JobError(
-                "expected content beside transform, found none; say what the transform is given: "
-                "numbers, text or image"
+                "`transform` needs `content`, which says what it receives. Set it to numbers, "
+                "text or image."
             )
         return self
 

@@ -73,9 +73,9 @@ def check_same_code(root: Path, expected_digests: Mapping[str, str]) -> None:
         more = len(differing) - MAX_NAMED_FILES
         named = ", ".join(differing[:MAX_NAMED_FILES]) + (f" and {more} more" if more > 0 else "")
         raise JobError(
-            f"expected the run's code in {root}, found different or missing files ({named}); copy "
-            "the code here, set its folder with --root, or use --accept-code if the run was "
-            "started with --ship"
+            f"The code in {root} differs from the run's, or is missing: {named}. Copy the code "
+            "here, name its folder with --root, or use --accept-code if the run was started with "
+            "--ship."
         )
 
 
@@ -83,8 +83,8 @@ def write_sources(files: Mapping[str, str], folder: Path) -> None:
     """Write shipped files into an empty folder; raises JobError for paths that lead elsewhere."""
     if not files:
         raise JobError(
-            "expected a run that ships its code, found one that does not; start it with "
-            "coterie up --ship, or copy the code and remove --accept-code"
+            "The run does not ship its code. Start it with `coterie up --ship`, or copy the code "
+            "and remove --accept-code."
         )
     for name, text in files.items():
         path = _checked_path(name)
@@ -112,8 +112,8 @@ def check_shippable(files: Mapping[str, str]) -> dict[str, str]:
     num_bytes = sum(map(len, files.values()))
     if num_bytes > MAX_SHIPPED_BYTES:
         raise JobError(
-            f"expected code of at most {MAX_SHIPPED_BYTES >> 20} MB to ship, found "
-            f"{num_bytes >> 20} MB; copy it to the other machines instead"
+            f"The code is too large to ship: it has {num_bytes >> 20} MB, and the limit is "
+            f"{MAX_SHIPPED_BYTES >> 20} MB. Copy it to the other machines instead."
         )
     return dict(files)
 
@@ -172,7 +172,10 @@ def _checked_path(name: str) -> PurePosixPath:
     """The path of a Python file below a folder; raises JobError for anything else."""
     path = PurePosixPath(name)
     if path.is_absolute() or ".." in path.parts or path.suffix != ".py" or "\\" in name:
-        raise JobError(f"expected Python files below a folder, found {name!r:.80}; do not join")
+        raise JobError(
+            f"The run names the file {name!r:.80}, which is not a Python file inside its folder. "
+            "Do not join this run."
+        )
     return path
 
 

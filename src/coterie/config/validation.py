@@ -46,7 +46,7 @@ def error_sentence(
     ...     Tea.model_validate({"minute": 3})
     ... except ValidationError as error:
     ...     error_sentence(error, {"minute": 3}, Tea, "the tea", "correct it")
-    "expected a key of the tea, found 'minute'; did you mean 'minutes'?"
+    "Unknown key 'minute' in the tea. Did you mean 'minutes'?"
     """
     # A mistyped key is also a missing one: report the typing error.
     problems = sorted(error.errors(), key=lambda problem: problem["type"] != "extra_forbidden")
@@ -57,15 +57,16 @@ def error_sentence(
         case "extra_forbidden":
             return _unknown_key(path, model, subject, first["loc"])
         case "missing":
-            return f"expected the key {where}, found none; add it"
+            return f"The key `{where}` is missing. Add it."
         case "value_error":
             text = str(first["ctx"]["error"])
             return f"{where}: {text}" if where else text
     alike = [p for p in problems if _key_path(p, data) == path]
-    wanted = " or ".join(dict.fromkeys(map(_expected_text, alike)))
+    wanted = " or ".join(dict.fromkeys(map(_requirement, alike))).replace(" or be ", " or ")
     if is_quoted_number(first["input"]) and first["type"] in ("int_type", "float_type"):
-        remedy = f"write it without quotes: {first['input']}"
-    return f"{where}: expected {wanted}, found {quoted_value(first['input'])}; {remedy}"
+        remedy = f"Write it without quotes: {first['input']}"
+    remedy = remedy[:1].upper() + remedy[1:].removesuffix(".")
+    return f"`{where}` must {wanted}, but is {quoted_value(first['input'])}. {remedy}."
 
 
 def is_quoted_number(value: object) -> bool:
@@ -86,9 +87,9 @@ def quoted_value(found: object) -> str:
     """A value for an error message, shortened.
 
     >>> quoted_value(None), quoted_value([1, 2])
-    ('nothing', '[1, 2]')
+    ('empty', '[1, 2]')
     """
-    text = "nothing" if found is None else repr(found)
+    text = "empty" if found is None else repr(found)
     return text if len(text) <= 60 else f"{text[:57]}..."
 
 
@@ -114,11 +115,12 @@ def _unknown_key(
         model = _model_at(model, key, loc)
     named = model.model_fields.items()
     known = [str(field.validation_alias or name) for name, field in named]
+    place = f"`{'.'.join(parents)}`" if parents else subject
     similar = difflib.get_close_matches(found, known, n=1)
-    hint = f"did you mean {similar[0]!r}?" if similar else f"possible are {', '.join(known)}"
+    hint = f"Did you mean {similar[0]!r}?" if similar else f"The valid keys are {', '.join(known)}."
     if {"call", "with"} <= set(known):
-        hint += " (arguments of the call stand under 'with')"
-    return f"expected a key of {'.'.join(parents) or subject}, found {found!r}; {hint}"
+        hint += " Arguments of the call go under `with`."
+    return f"Unknown key {found!r} in {place}. {hint}"
 
 
 def _model_at(model: type[BaseModel], key: str, loc: Sequence[int | str]) -> type[BaseModel]:
@@ -135,5 +137,10 @@ def _model_at(model: type[BaseModel], key: str, loc: Sequence[int | str]) -> typ
     return (matching or found or [model])[0]
 
 
-def _expected_text(problem: ErrorDetails) -> str:
-    return _PLAIN_TYPES.get(problem["type"], re.sub(r"^\w+ should be ", "", problem["msg"]))
+def _requirement(problem: ErrorDetails) -> str:
+    """Return the words that follow "must", such as "be greater than 0"."""
+    if problem["type"] in _PLAIN_TYPES:
+        return f"be {_PLAIN_TYPES[problem['type']]}"
+    if match := re.match(r"\w+ should (.*?)( after validation.*)?$", problem["msg"]):
+        return match[1]
+    return f"be valid ({problem['msg']})"

@@ -38,15 +38,15 @@ def read_yaml(text: str, source: str) -> Any:
         return yaml.load(text, Loader=_Loader)  # a SafeLoader
     except (yaml.YAMLError, ValueError) as error:  # ValueError: too many digits, or a wrong !!tag
         found = " ".join(str(error).split())
-        raise JobError(f"{source}: expected YAML, found: {found}{_remedy(text, error)}") from None
+        raise JobError(f"{source}: Invalid YAML: {found}.{_remedy(text, error)}") from None
 
 
 def _remedy(text: str, error: Exception) -> str:
     if r"'\t'" in str(error):
-        return "; indent with spaces instead of tabs"
+        return " Indent with spaces instead of tabs."
     lines = enumerate(text.splitlines(), start=1)
     if number := next((number for number, line in lines if NBSP_VALUE in line), None):
-        return f"; line {number} has a no-break space after ':', replace it with a space"
+        return f" Line {number} has a no-break space after ':'. Replace it with a space."
     return ""
 
 
@@ -60,17 +60,19 @@ def read_mapping(path: Path, what: str) -> dict[str, Any]:
             content = file.read(MAX_FILE_BYTES + 1)  # it may be a device that never ends
     except OSError as error:
         raise JobError(
-            f"expected a {what} file at {path}, found: {error}; check the path"
+            f"Cannot read the {what} file {path}: {error.strerror or error}. Check the path."
         ) from None
     if len(content) > MAX_FILE_BYTES:
         raise JobError(
-            f"expected a {what} file of at most {MAX_FILE_BYTES >> 10} KiB, found more at {path}; "
-            "keep data in files of its own"
+            f"The {what} file {path} is larger than {MAX_FILE_BYTES >> 10} KiB. Keep data in "
+            "separate files."
         )
     data = parse_text(content, f"a {what} file at {path}", lambda text: read_yaml(text, str(path)))
+    if data is None:
+        raise JobError(f"{path}: This {what} file is empty. Add its keys.")
     if not isinstance(data, dict):
         raise JobError(
-            f"{path}: expected a mapping of the {what}'s keys, found {quoted_value(data)}"
+            f"{path}: A {what} file must be a mapping of keys to values, not {quoted_value(data)}."
         )
     return {key: value for key, value in data.items() if not key.startswith("x-")}
 

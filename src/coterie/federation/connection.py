@@ -50,18 +50,18 @@ class FederationConnection:
         """This guest's name, and the terms; raises JoinError."""
         offer = self.receive()
         if not isinstance(offer, Offer) or not SLUG.fullmatch(offer.name):
-            raise JoinError(f"expected terms from {self._endpoint}, found none; do not join")
+            raise JoinError(f"The server at {self._endpoint} sent no terms. Do not join it.")
         series = {release_series(version) for version in (offer.version, coterie.__version__)}
         if len(series) > 1 and UNKNOWN_VERSION not in series:
             raise JoinError(
-                f"expected Coterie {printable(offer.version):.40}, as the federation has, found "
-                f"{coterie.__version__}; install that version"
+                f"The federation uses Coterie {printable(offer.version):.40}, but this machine "
+                f"has {coterie.__version__}. Install the federation's version."
             )
         try:
             return offer.name, Terms.model_validate_json(offer.payload)
         except ValidationError:
             raise JoinError(
-                f"expected terms from {self._endpoint}, found others; do not join"
+                f"The server at {self._endpoint} sent invalid terms. Do not join it."
             ) from None
 
     def join(self, terms: Terms) -> None:
@@ -91,20 +91,19 @@ class FederationConnection:
                 self._on_handshake(received)
             elif isinstance(received, Oversized):
                 raise JoinError(
-                    f"expected a model, found {received.num_bytes:,} bytes; do not join"
+                    f"The server sent {received.num_bytes:,} bytes, which is more than the model "
+                    "can need. Do not join it."
                 )
             elif not isinstance(message := self._decode(received), Notice):
                 if not (isinstance(message, Offer) and isinstance(self._greeting, Join)):
                     return message  # an offer comes twice if the first connection broke
             elif message.is_dismissal and not (while_waiting and message.text == RUN_IS_OVER):
-                raise JoinError(
-                    f"the federation has sent this guest away: {printable(message.text)}"
-                )
+                raise JoinError(f"The federation dismissed this guest: {printable(message.text)}.")
             else:
-                self._say(f"the federation says: {printable(message.text)}")
+                self._say(f"The federation says: {printable(message.text)}")
         raise OutOfReach(
-            f"expected a federation at {self._endpoint}, found none for "
-            f"{format_duration(absent_s)}; check the address, and whether it runs"
+            f"The federation at {self._endpoint} has been unreachable for "
+            f"{format_duration(absent_s)}. Check the address, and that the federation is running."
         )
 
     def close(self) -> None:
@@ -117,8 +116,8 @@ class FederationConnection:
             return messages.decode(messages.TO_GUEST, data)
         except messages.Refusal as refusal:
             raise JoinError(
-                f"expected a federation at {self._endpoint}, found another kind of run, or another "
-                "version; leave out --data to join as an agent"
+                f"The server at {self._endpoint} is not a federation, or has another version. "
+                "Remove --data to join as an agent."
             ) from refusal
 
     def _on_handshake(self, result: Handshake) -> None:
@@ -127,12 +126,12 @@ class FederationConnection:
             self.send(self._greeting)
         elif result is Handshake.DISCONNECTED and self._is_connected:
             self._is_connected = False
-            self._say("the connection is lost; trying again")
+            self._say("The connection was lost. Reconnecting.")
         elif result is Handshake.KEY_REFUSED or (
             result is Handshake.WRONG_LISTENER and not self._was_connected
         ):
             error = JoinError if result is Handshake.KEY_REFUSED else OutOfReach
             raise error(
-                f"expected a federation at {self._endpoint} that knows this key, found it refused; "
-                "check the address, or ask its owner for your NAME.guest.key"
+                f"The server at {self._endpoint} refused this key. Check the address, or ask the "
+                "federation's owner for your NAME.guest.key."
             )

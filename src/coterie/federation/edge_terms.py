@@ -28,20 +28,20 @@ class AgreedTerms(BaseModel, frozen=True):
             agreed = cls.model_validate_json((folder / TERMS_FILE).read_bytes())
         except FileNotFoundError:
             if any((folder / name).exists() for name in (EVENTS_FILE, "job.yaml", "checkpoints")):
-                raise _refusal(folder, "another run or job") from None
+                raise _refusal(folder, "it holds another run or job") from None
             return None
         except OSError as error:
             raise _refusal(folder, error.strerror) from None
         except ValidationError:
-            raise _refusal(folder, f"a damaged {TERMS_FILE}") from None
+            raise _refusal(folder, f"its {TERMS_FILE} is damaged") from None
         if agreed.run_id != run_id:
-            raise _refusal(folder, "that of a federation with other keys")
+            raise _refusal(folder, "it belongs to a federation with other keys")
         return agreed
 
     def write(self, folder: Path) -> None:
         """Keep them; JobError if what the folder holds was learned for something else."""
         if (earlier := self.read(folder, self.run_id)) and earlier._subject() != self._subject():
-            raise _refusal(folder, "that of another guest, model or algorithm")
+            raise _refusal(folder, "it belongs to another guest, model or algorithm")
         try:
             folder.mkdir(parents=True, exist_ok=True, mode=0o700)
             if earlier != self:
@@ -53,8 +53,7 @@ class AgreedTerms(BaseModel, frozen=True):
         return self.name, self.terms.layout, self.terms.job["federation"]["algorithm"]
 
 
-def _refusal(folder: Path, found: str | None) -> JobError:
+def _refusal(folder: Path, reason: str | None) -> JobError:
     return JobError(
-        f"expected a new folder or this edge agent's own in {folder}, found {found}; name another "
-        "with --edge"
+        f"Cannot use {folder} for this edge agent: {reason}. Name another folder with --edge."
     )

@@ -65,7 +65,7 @@ class ExternalClient:
         seed = zlib.crc32(values_N.numpy().data)  # not every server numbers its rounds
         update_N, loss = trainer.train(values_N, self._gradients(seed))
         if not update_N.isfinite().all():  # the server may average it unchecked
-            raise NonFiniteError("expected a finite update, found none; lower the learning rate")
+            raise NonFiniteError("The update is not finite. Lower the learning rate.")
         weights = trainer.weights()
         figures = {"train_loss": loss} if loss is not None and shares_scores(self._job) else {}
         return {key: weights[name].numpy() for key, name in names.items()}, figures
@@ -98,14 +98,17 @@ class ExternalClient:
             raise _mismatch(join_some(list(own), ", "), printable(join_some(list(arrays), ", ")))
         for key, name in names.items():
             if arrays[key].shape != own[name].shape:
-                raise _mismatch(f"{name} of shape {tuple(own[name].shape)}", arrays[key].shape)
+                raise _mismatch(
+                    f"{name} of shape {tuple(own[name].shape)}", f"the shape {arrays[key].shape}"
+                )
         self._trainer.model.load_state_dict({n: torch.tensor(arrays[k]) for k, n in names.items()})
         return names
 
 
 def _mismatch(expected: str, found: object) -> ModelMismatch:
     return ModelMismatch(
-        f"expected from the server {expected}, found {found}; name its model in task.model"
+        f"The server sent {found}, but this client expects {expected}. Set `task.model` to the "
+        "server's model."
     )
 
 

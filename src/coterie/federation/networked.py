@@ -126,7 +126,7 @@ class NetworkLink:
             payload = self._terms.to_bytes()
             self._send(connection, Offer(name=name, version=coterie.__version__, payload=payload))
         elif message.terms != self._digest:
-            self._dismiss(connection, "its terms have changed; join again to see them")
+            self._dismiss(connection, "its terms have changed. Join again to review them")
         else:
             if (earlier := self._connections.get(name, connection)) != connection:
                 self._dismiss(earlier, "another process has joined with this key")

@@ -25,7 +25,7 @@ def why_not_alone(job: Job) -> str:
     """Why a job's guests cannot learn without their federation; empty if they can."""
     assert job.federation is not None
     if job.privacy is not None:
-        return "privacy is promised for rounds only"
+        return "the privacy guarantee covers federated rounds only"
     if job.federation.algorithm in ("fednova", "scaffold"):
         return f"{job.federation.algorithm} relies on the number of steps in an update"
     return ""

@@ -71,11 +71,11 @@ class OwnData:
             self.job.federation.label,
         )
         if not signature.columns:
-            raise _needs_python(path, "names of columns in the job's task.use")
+            raise _needs_python(path, "column names in the job's `task.use`")
         if unknown := own_names.keys() - {*signature.columns, label}:
             raise JobError(
-                f"expected under columns the federation's names, such as {label}, found "
-                f"{min(unknown)}; write THEIR NAME: YOUR NAME"
+                f"`columns` has the key {min(unknown)}, which is not a column of the federation. "
+                f"Map the federation's names, such as {label}, to yours: THEIR NAME: YOUR NAME."
             )
         columns = [own_names.get(name, name) for name in signature.columns]
         own_label = own_names.get(label, label) if self.terms.target else None
@@ -96,10 +96,10 @@ class OwnData:
         signature, paths, targets = self.terms.signature, find_images(folder), None
         transform, shape = self._transform(), signature.inputs[0].shape
         if transform is None and (len(shape) != 3 or shape[0] not in (1, 3)):
-            raise _needs_python(folder, "a model of images, or a task.use.transform")
+            raise _needs_python(folder, "an image model or `task.use.transform`")
         if self.terms.target is not None:
             if not signature.classes:
-                raise _needs_python(folder, "names of classes in the job's task.use")
+                raise _needs_python(folder, "class names in the job's `task.use`")
             names, place = (
                 [p.relative_to(folder).parts[0] for p in paths],
                 f"the folders of {folder}",
@@ -122,8 +122,8 @@ class OwnData:
             return transform
         if self.terms.signature.content:
             raise JobError(
-                "expected the transform through which the owner's samples pass, found none in the "
-                "job's task.use; ask for it, and name it under transform in your data file"
+                "The owner's samples pass through a transform that `task.use` does not name. Ask "
+                "the owner for it, and set `transform` in your data file."
             )
         return None
 
@@ -131,9 +131,11 @@ class OwnData:
         target = self.terms.target
         assert target is not None
         if math.prod(target.shape) != 1:
-            raise _needs_python(path, "a task with one label a sample")
+            raise _needs_python(path, "a task with one label per sample")
         if target.is_integer and len(wrong := labels[labels != labels.long()]):
-            raise JobError(f"{path}: expected whole labels, found {wrong[0]:g}; correct them")
+            raise JobError(
+                f"{path}: The label {wrong[0]:g} is not a whole number. Correct the labels."
+            )
         return (labels.long() if target.is_integer else labels.float()).view(-1, *target.shape)
 
     def _check_signature(self, task: NamedTask) -> None:
@@ -143,28 +145,28 @@ class OwnData:
             expected, found = getattr(self.terms.signature, key), getattr(own, key)
             if expected and found and expected != found:
                 raise JobError(
-                    f"expected the {key} {join_some(expected, ', ')}, found "
-                    f"{join_some(found, ', ')}; give your data set the same, in that order"
+                    f"Your dataset has the {key} {join_some(found, ', ')}, but the federation has "
+                    f"{join_some(expected, ', ')}. Use the same {key} in the same order."
                 )
 
 
 def _check_loss(task: NamedTask, model: nn.Module, indices: Sequence[int]) -> None:
     try:
         loss = task.loss(model, task.fetch(indices))
-        found = "" if loss.isfinite() else f"a loss of {loss.item()}"
+        found = "" if loss.isfinite() else f"the loss is {loss.item()}"
     except JobError:
         raise
     except Exception as error:
         found = quoted(error).rstrip(".")
     if found:
         raise JobError(
-            f"expected samples that fit the federation's model and loss, found {found}; check "
-            "their shapes, their labels, and for missing values"
+            f"Your samples do not fit the federation's model and loss: {found}. Check their "
+            "shapes and labels, and look for missing values."
         )
 
 
 def _needs_python(path: Path, expected: str) -> JobError:
     return JobError(
-        f"expected {expected} to read {path}, found none; ask the federation's owner, or name a "
-        "function that returns your data set, as --data my_data:samples"
+        f"Reading {path} requires {expected}. Ask the federation's owner, or name a function that "
+        "returns your dataset: --data my_data:samples"
     )

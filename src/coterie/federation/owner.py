@@ -128,8 +128,8 @@ class OwnerAgent:
         update_N, loss = self.trainer.train(state.values_N, gradients)
         if not update_N.isfinite().all():
             raise TrainingError(
-                f"expected a finite update from federation.trusted, found a loss of {loss}; lower "
-                "the learning rate, or look for broken samples"
+                "Training on `federation.trusted` gave an update that is not finite (the loss is "
+                f"{loss}). Lower the learning rate, or look for broken samples."
             )
         self._last_trusted = state.round, update_N
         return update_N

@@ -213,7 +213,9 @@ class SecureRounds(_SummedRounds):
         except RoundAbandoned as error:
             self.log("warning", text=f"secure aggregation: {error}")
             if server is not None and (name := error.culprit or self._suspects.accuse(done)):
-                self.roster.refuse(name, Refusal("secure sum", "a good one", "it spoiled"))
+                self.roster.refuse(
+                    name, Refusal("secure sum", "a valid contribution", "one that spoiled the sum")
+                )
             return None
         self._suspects.clear(server.survivors)
         self.aggregation.step(self.state, torch.from_numpy(mean_N).float())
@@ -253,7 +255,9 @@ class SecureRounds(_SummedRounds):
             mean_N = self._noise.release(sum_N)
             limit += self._noise.max_noise_norm(len(sum_N))
         if (norm := float(np.linalg.norm(mean_N))) > limit * (1 + 1 / GRID):
-            raise RoundAbandoned(f"expected a mean of length {limit:.3g} at most, found {norm:.3g}")
+            raise RoundAbandoned(
+                f"the mean has the norm {norm:.3g}, above the limit of {limit:.3g}"
+            )
         if (statistics := mean_of_digits(digits, len(server.survivors))) is None:
             raise RoundAbandoned("the sum of the running statistics is out of range")
         return np.concatenate([mean_N, statistics])

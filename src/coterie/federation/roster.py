@@ -133,7 +133,7 @@ class Roster:
         yield Wait(lambda: not self.awaited, timeout_s, lambda: self.awaited)
 
         def refuse_late(name: str, answer: object) -> None:
-            raise Refusal("time", f"an answer within {timeout_s:g} s", "a later one", False)
+            raise Refusal("time", f"a response within {timeout_s:g} s", "a later one", False)
 
         for name in self.awaited:
             self.pending[name] = self.pending[name][0], Expected(expected.kind, refuse_late)

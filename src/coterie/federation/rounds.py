@@ -189,7 +189,7 @@ class PlainRounds(Rounds):
             raise Refusal("round", f"{oldest} or later", round_number, is_strike=False)
         checked = check_update(update, round_number, self._uploads)
         if not checked.norm:  # it would draw medians to zero
-            raise Refusal("values", "a change", "the model as it was sent", is_strike=False)
+            raise Refusal("values", "a change", "an unchanged model", is_strike=False)
         self._take_scores(round_number - 1, name, update)
         self._updates[name] = checked
 

@@ -72,8 +72,8 @@ class SharedValues:
         self.parameters = [values for _, values in shared if values.requires_grad]
         if not self.parameters or any(values.is_complex() for values in self.parameters):
             raise JobError(
-                "expected real parameters that guests share, found only personal ones, or complex "
-                "ones; narrow federation.personal, or store them as pairs of real numbers"
+                "The model has only personal parameters, or has complex ones. Narrow "
+                "`federation.personal`, or store complex parameters as pairs of real numbers."
             )
         num_parameters = sum(values.numel() for values in self.parameters)
         self.layout = SharedLayout(Layout.of_parameters(shared), num_parameters)

@@ -46,8 +46,8 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
     if given is None:
         if not owner.has_train_data:
             raise JobError(
-                "expected data for simulated guests, found the owner's test data only; add "
-                "task.train, or federation.simulation.data"
+                "Simulated guests need training data, but the job has test data only. Add "
+                "`task.train` or `federation.simulation.data`."
             )
         train = resolve_dataset("train", owner.task.args["train"])
         parts = split_among(train, len(names), simulation.dirichlet, job.seed)
@@ -104,7 +104,7 @@ class SimulatedLink:
             if not self._at_work or self._at_work[0][0] > deadline_s:
                 if deadline_s == math.inf:
                     raise TrainingError(
-                        "Too few simulated guests answer for another round. Add guests, or make "
+                        "Too few simulated guests respond for another round. Add guests, or make "
                         "fewer of them `silent` in `federation.simulation.attacks`."
                     )
                 self.now_s = deadline_s

@@ -26,8 +26,8 @@ def split_among(
     """
     if len(dataset) < num_guests:
         raise JobError(
-            f"expected a sample for each of {num_guests:,} guests, found {len(dataset):,}; "
-            "simulate fewer guests"
+            f"{len(dataset):,} samples are too few for {num_guests:,} guests. Simulate fewer "
+            "guests."
         )
     generator = np.random.default_rng(seed)
     order = generator.permutation(len(dataset))
@@ -64,6 +64,6 @@ def _classes_of(dataset: MapStyle) -> np.ndarray[Any, Any]:
         return np.array([int(dataset[index][1]) for index in range(len(dataset))])
     except (TypeError, ValueError, LookupError, RuntimeError):
         raise JobError(
-            "expected samples of (input, class) for simulation.dirichlet, found others; leave it "
-            "out, or split them yourself by simulation.data"
+            "`simulation.dirichlet` needs samples of the form (input, class). Remove it, or "
+            "split the data yourself with `simulation.data`."
         ) from None

@@ -86,7 +86,9 @@ class Terms(WireMessage):
             settings = {key: self.job["federation"][key] for key in _FEDERATION_KEYS}
             settings["download"] = self.job["federation"].get("download", "fp32")
         except (KeyError, TypeError) as error:
-            raise JoinError(f"expected whole terms, found none of {error}; do not join") from None
+            raise JoinError(
+                f"The federation's terms are incomplete: {error}. Do not join it."
+            ) from None
         data["federation"] = {**settings, "guests": self.cohort_size}
         data["until"] = {"rounds": self.num_rounds} if self.num_rounds else {"minutes": 1}
         return parse_job({**data, "root": root}, "the federation's terms")
@@ -117,7 +119,7 @@ def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
     assert job.task is not None
     megabytes = terms.num_values * BYTES_PER_VALUE / 1e6
     size = f"{megabytes:.2g} MB" + " before compression" * (job.strategy != "auto")
-    sent = [f"the change of {terms.num_values:,} values of the model ({size}) a round"]
+    sent = [f"the change of {terms.num_values:,} values of the model ({size}) in each round"]
     if job.privacy is None or not job.privacy.hides_updates:
         sent.append("the number of your samples")
     if shares_scores(job):

@@ -53,7 +53,7 @@ def check_update(update: Update, round_number: int, uploads: Compression) -> Che
         name = next(name for name, part in views.items() if not part.isfinite().all())
         raise Refusal(name, "finite values", views[name][~views[name].isfinite()][0].item())
     if norm > MAX_NORM or rest > MAX_STATISTIC:
-        raise Refusal("values", f"a length of at most {MAX_NORM:g}", f"{max(norm, rest):.3g}")
+        raise Refusal("values", f"a norm of at most {MAX_NORM:g}", f"{max(norm, rest):.3g}")
     return CheckedUpdate(round_number, values_N, norm, update.num_samples, rest, update.loss)
 
 
@@ -86,7 +86,7 @@ class Caps:
         """Why an update is too long to be honest; None if it is not."""
         if update.norm <= (limit := REFUSED_BEYOND_CLIP * self.norm):
             return None
-        expected = f"a length of at most {limit:.3g}, by those of the other guests"
+        expected = f"a norm of at most {limit:.3g}, judging by the other guests"
         return Refusal("values", expected, f"{update.norm:.3g}")
 
     def clip_factor(self, update: CheckedUpdate) -> float:

@@ -573,7 +573,7 @@ def test_a_different_script_on_another_machine_is_refused(tmp_path: Path) -> Non
     with pytest.raises(JobError, match=r"expected the train.py with which the run was started"):
         script.locate(str(tmp_path))
     path.unlink()
-    with pytest.raises(JobError, match="expected a script at"):
+    with pytest.raises(JobError, match="There is no script at"):
         script.locate(str(tmp_path))
 
 

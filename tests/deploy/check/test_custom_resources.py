@@ -53,7 +53,7 @@ def test_defaults_count_and_what_cannot_be_evaluated_is_a_note(tmp_path):
         ("{least: 6}", "too many"),
         ("{least: 0}", "exclusiveMinimum 0"),
         ("{least: a}", "a whole number"),
-        ("{lest: 1}", "did you mean 'least'?"),
+        ("{lest: 1}", "Did you mean 'least'?"),
         ("{port: true}", "a whole number or text"),
     ],
 )

@@ -164,7 +164,7 @@ def test_jobs_that_share_a_cluster_are_planned_without_their_code() -> None:
     assert all(each.machines for each in allocation.jobs)
     with pytest.raises(JobError, match="different names, found narrow twice; name each job once"):
         plan_several([narrow, narrow], cluster)
-    with pytest.raises(JobError, match="expected the job narrow under tasks of the cluster"):
+    with pytest.raises(JobError, match="The job narrow is missing from the cluster"):
         plan_several(
             [job(), narrow],
             cluster.model_copy(update={"tasks": {"digits": cluster.tasks["digits"]}}),
@@ -174,7 +174,7 @@ def test_jobs_that_share_a_cluster_are_planned_without_their_code() -> None:
 @pytest.mark.parametrize(
     ("overrides", "kill", "message"),
     [
-        (["batch=4"], (), "at least one sample per agent, found 4 for 7 agents"),
+        (["batch=4"], (), "batch size 4 is too small for 7 agents"),
         ([], (("laptop", 1.0),), "a machine of the cluster, such as desktop, laptop-1, laptop-2"),
     ],
 )

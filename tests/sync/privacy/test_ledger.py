@@ -61,6 +61,6 @@ def test_a_full_disk_keeps_the_ledger_and_stops_the_release(path, monkeypatch):
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(ledger, "write_synced", write_half)
-    with pytest.raises(CheckpointError, match="nothing was released"):
+    with pytest.raises(CheckpointError, match="Nothing was released"):
         LedgerFile(path, BUDGET).charge(ROUND)
     assert LedgerFile(path, BUDGET).ledger.num_releases == 1

@@ -73,14 +73,14 @@ def test_the_norm_in_memory_is_not_rounded_down() -> None:
 
 @pytest.mark.parametrize("norm", [None, 0.0, -1.0, math.inf, math.nan])
 def test_noise_needs_a_bound(norm: float | None) -> None:
-    with pytest.raises(StrategyError, match="bound on each member's update"):
+    with pytest.raises(StrategyError, match="bound on each agent's update"):
         Noise(1.0).initial_memory(norm, DELTA_N, of_mean=True)
-    with pytest.raises(StrategyError, match="bound on each member's update"):
+    with pytest.raises(StrategyError, match="bound on each agent's update"):
         Noise(1.0).noise_std(norm)
 
 
 def test_a_mean_of_no_members_is_rejected() -> None:
-    with pytest.raises(StrategyError, match="at least one member"):
+    with pytest.raises(StrategyError, match="at least one agent"):
         Noise(1.0).noise_std(1.0, num_members=0)
 
 
@@ -103,5 +103,5 @@ def test_noise_has_no_bound_and_is_valid_on_either_side() -> None:
 
 @pytest.mark.parametrize("multiplier", [0.0, -1.0, math.inf, math.nan, "1", True])
 def test_invalid_multiplier_is_rejected(multiplier: object) -> None:
-    with pytest.raises(StrategyError, match="multiplier above zero"):
+    with pytest.raises(StrategyError, match="finite and above zero"):
         Noise(multiplier)  # type: ignore[arg-type]

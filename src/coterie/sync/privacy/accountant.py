@@ -76,7 +76,7 @@ def calibrate(budget: Budget, rate: float, count: int) -> float:
 def budget_of(privacy: Privacy) -> Budget:
     """The budget of a job's privacy section."""
     if privacy.epsilon is None:
-        raise JobError("expected privacy.epsilon, found none; add it")
+        raise JobError("`privacy.epsilon` is missing. Add it.")
     return Budget(privacy.epsilon, privacy.delta)
 
 
@@ -89,8 +89,8 @@ def check_one_round(budget: Budget, releases: Releases) -> None:
     """Raise JobError if the budget does not even allow the releases of one round."""
     if (epsilon := spent_epsilon((releases,), budget.delta)) > budget.epsilon:
         raise JobError(
-            f"expected a round within privacy.epsilon {budget.epsilon:g}, found that one costs "
-            f"{epsilon:.3g}; raise privacy.noise, or leave it out"
+            f"A single round costs epsilon {epsilon:.3g}, which exceeds `privacy.epsilon` of "
+            f"{budget.epsilon:g}. Raise `privacy.noise`, or remove it."
         )
 
 

@@ -78,12 +78,12 @@ class LedgerFile:
         self._affordable = Ledger(budget)  # spares the accountant for whatever it covers
         if (stored := self.ledger.budget) != budget:
             raise JobError(
-                f"expected the budget of {path}, epsilon {stored.epsilon:g} and delta "
-                f"{stored.delta:g}, found {budget.epsilon:g} and {budget.delta:g}; guests agreed "
-                "to the first: keep it, or start a new run"
+                f"The guests agreed to epsilon {stored.epsilon:g} and delta {stored.delta:g} "
+                f"({path}), but the job now has {budget.epsilon:g} and {budget.delta:g}. Keep the "
+                "agreed budget, or start a new run."
             )
         if committed is not None and not self.ledger.covers(_parse_ledger(committed)):
-            raise _unusable(path, "it missing or older than the checkpoint")
+            raise _unusable(path, "is missing or older than the checkpoint")
 
     def allows(self, releases: Releases) -> bool:
         """Whether the budget has room for these releases."""
@@ -97,8 +97,8 @@ class LedgerFile:
         after = self.ledger.plus(releases)
         if not self.allows(releases):
             raise BudgetSpent(
-                f"the privacy budget is spent: epsilon is {self.ledger.epsilon:.3g} of "
-                f"{after.budget.epsilon:g}, and another round would make it {after.epsilon:.3g}"
+                f"The privacy budget is spent: epsilon is {self.ledger.epsilon:.3g} of "
+                f"{after.budget.epsilon:g}, and another round would make it {after.epsilon:.3g}."
             )
         if self._path is not None:
             _write(self._path, after)
@@ -117,8 +117,8 @@ def _write(path: Path, ledger: Ledger) -> None:
         sync_folder(path.parent)
     except OSError as error:
         raise CheckpointError(
-            f"the privacy ledger {path} could not be written: {error.strerror or error}; nothing "
-            "was released; check the disk and its permissions"
+            f"The privacy ledger {path} could not be written: {error.strerror or error}. Nothing "
+            "was released. Check the disk and its permissions."
         ) from error
 
 
@@ -128,12 +128,12 @@ def _read(path: Path) -> Ledger:
         if stored["sha256"] == _checksum(stored["ledger"]):
             return _parse_ledger(stored["ledger"])
     except (OSError, ValueError, KeyError, TypeError) as error:
-        raise _unusable(path, "it unreadable") from error
-    raise _unusable(path, "it changed")
+        raise _unusable(path, "is unreadable") from error
+    raise _unusable(path, "has been changed")
 
 
-def _unusable(path: Path | None, found: str) -> CheckpointError:
+def _unusable(path: Path | None, problem: str) -> CheckpointError:
     return CheckpointError(
-        f"expected the privacy ledger {path}, found {found}; without it nobody knows what was "
-        "spent: put the newest copy back, or take the budget as spent"
+        f"The privacy ledger {path} {problem}, so the spent budget is unknown. Restore the newest "
+        "copy, or treat the budget as spent."
     )

@@ -45,8 +45,8 @@ class Noise(Transform):
     def __post_init__(self) -> None:
         if not (is_number(self.multiplier) and self.multiplier > 0):
             raise StrategyError(
-                f"expected a finite multiplier above zero, found {self}; "
-                "write for example Noise(1.1), or leave it out"
+                f"The multiplier of {self} must be finite and above zero. Write, for example, "
+                "Noise(1.1)."
             )
 
     def noise_std(self, norm: float | None, num_members: int = 1) -> float:
@@ -56,13 +56,14 @@ class Noise(Transform):
         """
         if not (is_number(norm) and cast("float", norm) > 0):
             raise StrategyError(
-                f"expected a bound on each member's update before {self}, found {norm}; "
-                "write for example Clip(1.0) before it, and nothing in between that raises the norm"
+                f"{self} needs a bound on each agent's update, but the bound is {norm}. Put a "
+                "transform such as Clip(1.0) before it, with nothing in between that raises the "
+                "norm."
             )
         if not is_count(num_members):
             raise StrategyError(
-                f"expected a mean of at least one member, found {num_members}; "
-                "count the members whose updates were added"
+                f"Noise needs a mean of at least one agent, not {num_members}. Pass the number of "
+                "agents whose updates were added."
             )
         return self.multiplier * cast("float", norm) / num_members
 
@@ -86,8 +87,8 @@ class Noise(Transform):
         if memory is None or ctx.generator is None:
             missing = "clip norm in its memory" if memory is None else "generator"
             raise StrategyError(
-                f"expected {self} to have a {missing}, found none; "
-                "write it after a Clip in a chain, and pass a generator of its own"
+                f"{self} has no {missing}. Put it after a Clip in a chain, and pass it a "
+                "generator of its own."
             )
         norm, of_mean = cast("Tensor", memory).tolist()
         std = self.noise_std(norm, ctx.num_members if of_mean else 1)

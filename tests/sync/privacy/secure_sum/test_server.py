@@ -37,7 +37,7 @@ def only(phase, names, change):
 def test_three_of_ten_may_drop_out_and_four_may_not(phase):
     survivors = run("abcdefghij", only(phase, "aej", lambda reply: None), length=20_000)
     assert survivors == ("abcdefghij" if phase == "unmask" else "bcdfghi")
-    with pytest.raises(RoundAbandoned, match=f"7 of 10 .* '{phase}', found 6"):
+    with pytest.raises(RoundAbandoned, match=f"only 6 of 10 .* '{phase}', but 7 are needed"):
         run("abcdefghij", only(phase, "abej", lambda reply: None))
 
 

@@ -85,7 +85,7 @@ class SumClient:
     ) -> dict[int, bytes]:
         rows = unpack_table(field, request, row_bytes, allowed, threshold(self._size))
         if self._number not in rows:
-            raise ProtocolError(field, "this guest among them", "it left out")
+            raise ProtocolError(field, "this guest among them", "a list without it")
         return rows
 
     def _deal(self, agreed: dict[int, bytes]) -> bytes:

@@ -100,8 +100,8 @@ class SumServer:
         needed = self._threshold if is_last else max(self._threshold, self._quorum)
         if len(self._answered) < needed:
             raise RoundAbandoned(
-                f"expected {needed} of {len(self._names)} guests to answer in the phase "
-                f"'{phase}', found {len(self._answered)}"
+                f"only {len(self._answered)} of {len(self._names)} guests responded in the phase "
+                f"'{phase}', but {needed} are needed"
             )
         self._asked, self._answered = set() if is_last else self._answered, set()
         self._phase += 1
@@ -157,7 +157,8 @@ class SumServer:
             # A few holders may lie about a dealer; more than may drop out are believed.
             is_blamed = len(self._revealed) - len(shares) > max(len(self._names) // 3, 1)
             raise RoundAbandoned(
-                f"expected {self._threshold} true shares of {name}'s seed, found {len(shares)}",
+                f"only {len(shares)} shares of {name}'s seed are valid, but {self._threshold} are "
+                "needed",
                 name if is_blamed else None,
             )
         seed = combine_shares(shares, self._threshold)
@@ -166,7 +167,9 @@ class SumServer:
         else:
             is_announced = self._keys.public_key(seed) == announced.pair_key
         if not is_announced:
-            raise RoundAbandoned(f"expected shares of {name}'s seed, found those of another", name)
+            raise RoundAbandoned(
+                f"the shares of {name} do not match the seed that it announced", name
+            )
         return seed
 
     def _holds(self, holder: int, dealer: int) -> bool:
