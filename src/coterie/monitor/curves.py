@@ -8,9 +8,10 @@ from typing import NamedTuple
 
 from coterie.runs.event_text import Event, mapping_of, metrics_of, number_of, printable, text_of
 
-FIELDS: Mapping[str, Mapping[str, str]] = {  # by kind of event: each field's name as a curve
+FIELDS: Mapping[str, Mapping[str, str]] = {  # The curve of each field, by event kind.
     "progress": {
         "loss": "train/loss",
+        "learning_rate": "train/learning_rate",
         "per_s": "system/samples_per_s",
         "ideal_per_s": "system/ideal_samples_per_s",
     },
@@ -29,8 +30,9 @@ AGENT_FIELDS: Mapping[str, Mapping[str, str]] = {
     "pace": {"batch": "batch", "step_s": "step_s", "meeting_s": "sync_s"},
     "memory": {"used_bytes": "memory_bytes"},
 }
+TASK_FIELDS = ("loss", "learning_rate")
 STEP_KINDS = frozenset({"progress", "epoch", "round", "scores", "learned"})
-START_KINDS = STEP_KINDS | {"decision", "homes", "serving"}  # the first one starts the clock
+START_KINDS = STEP_KINDS | {"decision", "homes", "serving"}  # The first one starts the clock.
 
 
 def scalars(event: Event) -> dict[str, float]:
@@ -46,9 +48,8 @@ def scalars(event: Event) -> dict[str, float]:
     match kind:
         case "progress":
             for task in (tasks := mapping_of(event, "pupils")):
-                found |= _renamed(
-                    mapping_of(tasks, task), {"loss": f"train/{printable(task)}/loss"}
-                )
+                values = _renamed(mapping_of(tasks, task), {name: name for name in TASK_FIELDS})
+                found |= _under(f"train/{printable(task)}", values)
         case "scores":
             found |= _under("eval", metrics_of(event))
         case "learned":
@@ -82,7 +83,7 @@ class Position:
 
     step: int = 0
     elapsed_s: float = 0.0
-    time_s: float | None = None  # of the last event, while the clock runs
+    time_s: float | None = None  # The time of the last event, while the clock runs.
     round: float = 0.0
 
     def after(self, event: Event) -> Position:
@@ -101,7 +102,7 @@ class Position:
 
     def _counts(self, event: Event) -> tuple[int, float]:
         steps, number = number_of(event, "steps"), number_of(event, "round")
-        if steps is None and number is not None:  # as in scores of the first release
+        if steps is None and number is not None:  # The first release logged no steps here.
             steps = number * (self.step / self.round if self.round else 1)
         return self.step if steps is None else round(steps), number or self.round
 

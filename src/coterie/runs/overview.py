@@ -6,7 +6,7 @@ import json
 import re
 import shutil
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,7 @@ class RunOverview:
     state: str
     scores: Mapping[str, float]
     are_best: bool = False  # whether they are the scores of the best weights, or the last ones
+    progress: Mapping[str, Any] = field(default_factory=dict)  # the last `progress` event
 
     def as_dict(self) -> dict[str, Any]:
         """The same as plain values."""
@@ -51,7 +52,8 @@ def overview_of(folder: Path) -> RunOverview:
     scores = best or next(filter(None, map(run_metrics, reversed(events))), {})
     num_bytes = sum(path.lstat().st_size for path in folder.rglob("*"))
     state = _state(folder, events)
-    return RunOverview(folder, num_bytes, log.stat().st_mtime, state, scores, are_best=bool(best))
+    progress = next((each for each in reversed(events) if each.get("kind") == "progress"), {})
+    return RunOverview(folder, num_bytes, log.stat().st_mtime, state, scores, bool(best), progress)
 
 
 def _score_name(best_file: Path, metric: str) -> str:

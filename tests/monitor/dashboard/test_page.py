@@ -72,7 +72,7 @@ def test_runs_of_the_first_release_are_shown_and_compared(page, url, tmp_path):
 
 def test_updates_leave_focus_and_open_details_and_texts_stay_texts(page, url, tmp_path):
     page.goto(f"{url}#token={TOKEN}")
-    see(page, "#notice", "no run yet")
+    see(page, "#notice", "no runs yet")
     folder, name = append(tmp_path / "a & b", *unequal_run()), "<em>pi</em>"
     assert "50% / 25%" in see(page, "#agents tr", "straggler").inner_text()
     see(page, "summary").press("Enter")
@@ -82,7 +82,7 @@ def test_updates_leave_focus_and_open_details_and_texts_stay_texts(page, url, tm
         event("decision", 16, number=2, cause=name, reasons=[name]),
         event("scores", 17, metrics={name: 1, "return": -7.5}),
     )
-    see(page, "figure:has-text('Return')", "-7.5goal 9")
+    see(page, "figure:has-text('Return')", "-7.5target 9")
     see(page, "#agents th", name)
     see(page, "details[open] summary:focus", "first plan")
     assert page.locator("em").count() == 0
@@ -107,6 +107,28 @@ def test_updates_leave_focus_and_open_details_and_texts_stay_texts(page, url, tm
     see(page, "figure", "Training loss1 s")
 
 
+def test_best_score_learning_rate_settings_and_runs_are_shown(page, url, tmp_path):
+    best = {"path": "a/best.safetensors", "metric": "f1", "value": 0.75, "step": 8}
+    for name, rate in (("a", 0.1), ("<em>b", 0.02)):
+        settings = {"note": "<em>x</em>", "api_key": "s3cret", "lr": rate}
+        append(
+            tmp_path / name,
+            event("run", settings=settings),
+            event("best", 1, **best),
+            event("progress", 2, steps=9, loss=0.5, learning_rate=rate),
+            event("scores", 3, steps=9, metrics={"f1": None}),
+        )
+    page.goto(f"{url}?run=a#token={TOKEN}")
+    see(page, "#summary", "F1NaNlatest evaluationBest f10.75at step 8")
+    see(page, "figure:has-text('Learning rate')", "0.1")
+    see(page, "#settings", "note<em>x</em>api_key***lr0.1")
+    page.get_by_label("Compare <em>b").click()
+    see(page, "#settings tbody", "lr0.10.02")
+    see(page, "#runs [data-show]", "<em>b").click()
+    see(page, "#summary", "learning rate 0.02")
+    assert page.locator("em").count() == 0
+
+
 def test_a_phone_asks_for_the_token_and_shows_a_server_in_both_themes(page, url, tmp_path):
     replicas = {"replica-0": {"per_s": 412, "open": 3, "answer_s": 0.01}}
     append(tmp_path / "unequal", *unequal_run())
@@ -119,7 +141,7 @@ def test_a_phone_asks_for_the_token_and_shows_a_server_in_both_themes(page, url,
     page.set_viewport_size({"width": 340, "height": 700})
     page.emulate_media(color_scheme="dark")
     page.goto(f"{url}?run=server")
-    for token, answer in (("wrong", "not the token"), (TOKEN, "99th percentile 12 ms")):
+    for token, answer in (("wrong", "not valid for"), (TOKEN, "99th percentile 12 ms")):
         page.fill("#token", token)
         page.keyboard.press("Enter")
         see(page, "main", answer)

@@ -117,16 +117,18 @@ class Dashboard:
     async def _updates(self, names: Sequence[str]) -> AsyncIterator[bytes]:
         """Server-sent events: all sections of the runs, and then those that have changed."""
         sent: dict[str, dict[str, bytes]] = {}
-        is_last = False
+        is_last, table = False, None
         while not is_last:
             is_last = self.closing.is_set()
             runs = self._catalog.watch(names) or self._catalog.watch(self._catalog.first_names())
             names, limit_s = list(runs), UPDATE_S if sent else FIRST_READ_S
             are_read = [await run.catch_up(limit_s / len(runs)) for run in runs.values()]
             before, sent = sent, {name: run.sections() for name, run in runs.items()}
+            old_table, table = table, await asyncio.to_thread(self._catalog.table)
             update = {
                 "runs": list(self._catalog.folders()),
                 "shown": [(name, _changes(before.get(name, {}), sent[name])) for name in names],
+                "table": None if table == old_table else table,
                 "is_last": is_last,
             }
             yield b"data: %b\n\n" % orjson.dumps(update)

@@ -7,15 +7,22 @@ import math
 import time
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
+from typing import Any
 
 import orjson
 
+from coterie.errors import CoterieError
 from coterie.monitor.dashboard.index import IndexedLog
 from coterie.monitor.dashboard.view import run_state, sections
-from coterie.runs.event_text import printable
-from coterie.runs.find_run import runs_in
+from coterie.monitor.settings import read_settings
+from coterie.runs.event_text import json_numbers, number_of, printable
+from coterie.runs.find_run import EVENTS_FILE, runs_in
+from coterie.runs.overview import overview_of
 from coterie.runs.run_lock import find_user
+
+MAX_TABLE_ROWS = 200  # The table of runs lists the newest ones.
 
 
 class WatchedRun:
@@ -26,6 +33,8 @@ class WatchedRun:
         self.state = self.error = ""
         self._revision = ""
         self._sections: dict[str, bytes] = {}
+        self._start: object = ()  # The `run` event for which the settings were read.
+        self._settings = b"[]"
 
     async def catch_up(self, limit_s: float = math.inf) -> bool:
         """Read new events for a time, in which other requests go on; whether all are read."""
@@ -46,8 +55,33 @@ class WatchedRun:
             parts = sections(self.log.digest)
             self._sections = {name: orjson.dumps(part) for name, part in parts.items()}
             self._revision = self.log.revision
+        if self._start != (start := self.log.digest.latest.get("run")):  # A resume may change them.
+            self._start, self._settings = start, orjson.dumps(_settings(self.log.folder))
         status = {"state": self.state, "read": self.log.fraction_read, "error": self.error}
-        return {"status": orjson.dumps(status), **self._sections}
+        return {"status": orjson.dumps(status), "settings": self._settings, **self._sections}
+
+
+def _settings(folder: Path) -> list[tuple[str, str]]:
+    """Return the job's settings as pairs of text with secrets hidden, or none if they are damaged."""
+    try:
+        settings = read_settings(folder)
+    except (CoterieError, OSError):
+        return []
+    return [
+        (printable(key), printable(str(value).lower() if isinstance(value, bool) else value))
+        for key, value in settings.items()
+    ]
+
+
+def _table_row(folder: Path) -> dict[str, Any]:
+    overview = overview_of(folder)
+    return {
+        "state": overview.state,
+        "scores": json_numbers({printable(name): v for name, v in overview.scores.items()}),
+        "are_best": overview.are_best,
+        "changed_s": overview.changed_s,
+        **{name: number_of(overview.progress, name) for name in ("steps", "loss", "per_s")},
+    }
 
 
 class RunCatalog:
@@ -57,6 +91,7 @@ class RunCatalog:
         self._folders, self._runs = list(dict.fromkeys(f.resolve() for f in folders)), runs
         self._num_compared = max(1, len(self._folders))
         self._watched: dict[Path, WatchedRun] = {}
+        self._rows: dict[Path, dict[str, Any]] = {}
 
     def add(self, folder: Path) -> None:
         """Show this run first; any thread may call it."""
@@ -71,6 +106,18 @@ class RunCatalog:
         for folder in self._folders:
             named[printable(folder if folder.name in named else folder.name)] = folder
         return named
+
+    def table(self) -> list[dict[str, Any]]:
+        """Return a row for each run. Only the ends of running or changed logs are read."""
+        known, rows = self._rows, {}
+        for name, folder in islice(self.folders().items(), MAX_TABLE_ROWS):
+            with suppress(CoterieError, OSError):  # The run is damaged or was just deleted.
+                row, changed_s = known.get(folder), (folder / EVENTS_FILE).stat().st_mtime
+                if row is None or row["state"] == "running" or row["changed_s"] != changed_s:
+                    row = _table_row(folder)
+                rows[folder] = {**row, "name": name}
+        self._rows = rows
+        return list(rows.values())
 
     def first_names(self) -> list[str]:
         """The runs that a page begins with: all that were given, or the newest."""

@@ -15,6 +15,7 @@ from coterie.runs.event_text import (
     text_of,
     texts_of,
 )
+from coterie.runs.plan_text import describe_plan, strategy_name, with_strategy_names
 
 MAX_ALTERNATIVES = 8
 SETTLED_S = 10.0
@@ -25,6 +26,7 @@ class OptionRecord:
     """A plan that was considered."""
 
     strategy: str
+    name: str  # The strategy's common name.
     shares: str
     goodput_per_s: float | None
     refused: str  # why it is impossible
@@ -35,6 +37,7 @@ class OptionRecord:
         shares = [f"{name} {n:g}" for name, n in numbers_of(option, "shares").items() if n]
         return cls(
             text_of(option, "strategy"),
+            "one agent alone" if len(shares) == 1 else strategy_name(text_of(option, "strategy")),
             join_some(shares, ", "),
             number_of(option, "goodput_per_s"),
             text_of(option, "refused"),
@@ -49,6 +52,7 @@ class DecisionRecord:
     elapsed_s: float
     round: float
     cause: str
+    plan: str
     reasons: list[str]
     options: list[OptionRecord]  # the chosen one, then the best of the others
     before_per_s: float | None
@@ -67,8 +71,9 @@ class DecisionRecord:
             number_of(event, "number"),
             at.elapsed_s,
             at.round,
-            text_of(event, "cause"),
-            texts_of(event, "reasons") or [text_of(event, "text")],
+            with_strategy_names(text_of(event, "cause")),
+            describe_plan(text_of(chosen, "strategy"), numbers_of(chosen, "shares")),
+            [*map(with_strategy_names, texts_of(event, "reasons"))] or [text_of(event, "text")],
             [OptionRecord.of(each) for each in (chosen, *others[:MAX_ALTERNATIVES]) if each],
             before_per_s,
             number_of(chosen, "throughput_per_s"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from pathlib import PurePath
 from typing import Any, TypeVar
 
 from coterie.config.hidden_secrets import hide_secrets
@@ -59,6 +60,7 @@ class Digest:
 
     position: Position = field(default_factory=Position)
     latest: dict[str, dict[str, Any]] = field(default_factory=dict)  # events, by kind
+    best: dict[str, dict[str, Any]] = field(default_factory=dict)  # `best` events, by task
     totals: dict[str, float] = field(default_factory=dict)
     curves: dict[str, Series] = field(default_factory=dict)
     agents: dict[str, AgentRecord] = field(default_factory=dict)
@@ -160,6 +162,8 @@ class Digest:
                 named = [d for d in self.decisions if d.number == event.get("decision")]
                 for decision in named[-1:]:
                     decision.achieved_per_s = number_of(event, "achieved_per_s")
+            case "best":  # Each separate task has its own file, best-TASK.safetensors.
+                self.best[PurePath(text_of(event, "path")).stem.partition("-")[2]] = dict(event)
             case "checkpoint":
                 self.count("checkpoints")
 

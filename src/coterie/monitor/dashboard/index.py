@@ -23,7 +23,7 @@ from coterie.monitor.dashboard.digest import IGNORED_KINDS, Digest
 from coterie.runs.find_run import EVENTS_FILE
 
 INDEX_FILE = "events.index"
-VERSION = f"{__version__}/2"  # count up when the same events give another digest
+VERSION = f"{__version__}/3"  # Increment this when the same events give a different digest.
 PIECE_BYTES = 1 << 20  # some hundredths of a second, in which no request is answered
 SAVE_AFTER_BYTES = 1 << 22  # less is read again in no time
 FINGERPRINT_BYTES = 1024

@@ -12,6 +12,8 @@ from coterie.monitor.dashboard.digest import Digest
 from coterie.monitor.dashboard.series import Series
 from coterie.monitor.run_view import contribution_bytes
 from coterie.runs.event_text import (
+    BUDGET_KEYS,
+    Event,
     json_numbers,
     mapping_of,
     metrics_of,
@@ -62,7 +64,11 @@ def summary(digest: Digest) -> dict[str, Any]:
         **{name: number_of(progress, name) for name in ("loss", "per_s", "fraction", "eta_s")},
         "epochs": number_of(progress, "data_epoch"),
         "until": numbers_of(run, "until"),
+        "may_end_sooner": bool(numbers_of(run, "until").keys() - BUDGET_KEYS),
+        "best": {task: _best(event) for task, event in digest.best.items()},
+        "learning_rate": number_of(progress, "learning_rate"),
         "strategy": _strategy(digest),
+        "plan": next((each.plan for each in digest.decisions[-1:]), ""),
         "step": number_of(progress, "steps") or digest.position.step,
         "elapsed_s": digest.position.elapsed_s,
         "metrics": json_numbers(metrics_of(progress))
@@ -73,6 +79,11 @@ def summary(digest: Digest) -> dict[str, Any]:
         "waiting": "" if waiting.get("over") else text_of(waiting, "text"),
         "totals": digest.totals,
     }
+
+
+def _best(event: Event) -> dict[str, Any]:
+    numbers = {name: number_of(event, name) for name in ("value", "step")}
+    return {"metric": text_of(event, "metric"), **numbers}
 
 
 def agents(digest: Digest) -> dict[str, dict[str, Any]]:

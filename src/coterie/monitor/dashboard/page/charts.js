@@ -4,7 +4,7 @@ import { html, legend, small, swatch, update } from "./dom.js";
 import { duration, number, short } from "./format.js";
 
 const HEIGHT_PX = 200;
-const NEAR_PX = 6; // of the cursor to a mark
+const NEAR_PX = 6; // how close the cursor must be to a mark
 const MAX_LABELS = 12;
 const MAX_FAILURE_LINES = 4; // more would hide the curves
 const TICKS = {
@@ -15,7 +15,7 @@ const TICKS = {
 
 const cssValue = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 
-/** Times in one unit, which is as large as their distance allows. */
+/** Label the time axis in the largest unit that suits the distance between ticks. */
 function timeLabels(_, ticks) {
   const [unit_s, unit] = [[3600, "h"], [60, "min"]].find(([size]) => ticks.every((tick) => tick % (size / 2) === 0)) ?? [1, "s"];
   return ticks.map((tick) => `${Number((tick / unit_s).toFixed(2))} ${unit}`);
@@ -26,7 +26,7 @@ class Chart {
     this.place = small();
     this.values = legend();
     this.tip = html("p", { class: "tip" });
-    this.area = html("div", { class: "plot", tabindex: 0, role: "group", "aria-label": `${title}; arrow keys read values` });
+    this.area = html("div", { class: "plot", tabindex: 0, role: "group", "aria-label": `${title}. Use the arrow keys to read values.` });
     this.element = html("figure", {}, html("figcaption", {}, html("h3", {}, title), this.place), this.area, this.values, this.tip);
     this.area.onkeydown = (event) => this.moveCursor(event);
     this.area.onfocus = () => this.element.setAttribute("aria-live", "polite");
@@ -99,7 +99,7 @@ class Chart {
     };
   }
 
-  /** From the start of the run to its last value or failure. */
+  /** Return the range from the start of the run to its last value or failure. */
   span(plot) {
     return [0, Math.max(plot.data[0].at(-1), this.marks.failure.at(-1)?.[this.axis] ?? 0) || 1];
   }
@@ -137,7 +137,7 @@ class Chart {
     ctx.restore();
   }
 
-  /** Write the values at the cursor, or the last ones. */
+  /** Show the values at the cursor, or the latest values if there is no cursor. */
   describe(plot) {
     const { axis, spec: { lines, format, goal } } = this;
     const x = plot.data[0][plot.cursor.idx];
@@ -146,9 +146,9 @@ class Chart {
     const mark = x != null && [...this.marks.failure, ...this.marks.decision].find(isNear);
     update(this.place, x != null && (axis === "step" ? `step ${number(x)}` : duration(x)));
     update(this.values,
-      lines.slice(0, MAX_LABELS).map(({ colour, label, curve }) => swatch(colour, label || (lines.length > 2 && "all"), format(valueOf(curve)))),
+      lines.slice(0, MAX_LABELS).map(({ colour, label, curve }) => swatch(colour, label || (lines.length > 2 && "all"), x == null && curve.last == null ? "NaN" : format(valueOf(curve)))),
       lines.length > MAX_LABELS && html("span", {}, `and ${lines.length - MAX_LABELS} more`),
-      goal != null && swatch("--good", "goal", format(goal)));
+      goal != null && swatch("--good", "target", format(goal)));
     update(this.tip, mark && `${mark.label}: ${mark.text}`);
   }
 
@@ -169,7 +169,7 @@ class Chart {
   }
 }
 
-/** A function that keeps the charts of a container up to date. */
+/** Return a function that keeps the charts of a container up to date. */
 export function chartGrid(container) {
   const charts = new Map();
   return (specs, settings) => {

@@ -1,4 +1,4 @@
-// Speaks to the dashboard's server. EventSource cannot send a header, so fetch reads the events.
+// Connects to the dashboard's server. EventSource cannot send a header, so fetch reads the stream.
 
 import { byName } from "./format.js";
 
@@ -8,7 +8,7 @@ export const setToken = (token) => sessionStorage.setItem("token", token.trim().
 export const hasToken = () => Boolean(sessionStorage.getItem("token"));
 export const runQuery = (names) => new URLSearchParams(names.map((name) => ["run", name]));
 
-/** Move a token from the link to this tab's storage; whether there was one. */
+/** Move a token from the link to this tab's storage, and return whether there was one. */
 export function takeTokenFromLink() {
   const token = location.hash.match(/^#token=(.+)/)?.[1];
   if (!token) return false;
@@ -22,13 +22,13 @@ function request(path, names, options) {
   return fetch(`api/${path}?${runQuery(names)}`, { ...options, headers });
 }
 
-/** Ask a run to "save" or "stop"; why that failed, or an empty text. */
+/** Ask a run to "save" or "stop". Return the error message, or "" on success. */
 export async function ask(action, name) {
   try {
     const response = await request(action, [name], { method: "POST" });
     return response.ok ? "" : await response.text();
   } catch {
-    return "the dashboard does not answer";
+    return "The dashboard is not responding.";
   }
 }
 
@@ -44,22 +44,23 @@ async function* serverEvents(response) {
   }
 }
 
-/** Yield how runs change: {link: "open", names, runs}, and {link: "refused" | "closed" | "broken"}. */
+/** Yield how runs change: {link: "open", names, runs, table}, and {link: "refused" | "closed" | "broken"}. */
 export async function* follow(wanted, signal) {
   let isClosed = false;
   while (!signal.aborted) {
     const response = await request("stream", wanted, { signal }).catch(() => null);
     if (response?.status === 401) {
-      if (!isClosed) yield { link: "refused" }; // else another command has the port now
+      if (!isClosed) yield { link: "refused" }; // after a close, another command may have taken the port
       return;
     }
-    let [runs, names] = [[], null];
+    let [runs, names, table] = [[], null, []];
     for await (const event of response?.ok ? serverEvents(response) : []) {
       runs = event.shown.map(([name, changes]) => ({ ...runs.find((run) => run.name === name), ...changes, name }));
       isClosed = event.is_last;
-      const hasNews = `${names}` !== `${event.runs.sort(byName)}` || event.shown.some(([, changes]) => Object.keys(changes).length);
+      table = event.table ?? table;
+      const hasNews = `${names}` !== `${event.runs.sort(byName)}` || event.table || event.shown.some(([, changes]) => Object.keys(changes).length);
       [names, wanted] = [event.runs, runs.map((run) => run.name)];
-      if (hasNews && !signal.aborted) yield { link: "open", names, runs };
+      if (hasNews && !signal.aborted) yield { link: "open", names, runs, table };
     }
     if (!signal.aborted) yield { link: isClosed ? "closed" : "broken" };
     await new Promise((resolve) => setTimeout(resolve, RETRY_MS));

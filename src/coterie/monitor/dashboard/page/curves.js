@@ -5,33 +5,35 @@ import { duration, number, sentence } from "./format.js";
 
 const KNOWN = new Map([
   ["train/loss", { title: "Training loss", rank: 1 }],
+  ["train/learning_rate", { title: "Learning rate", rank: 3.5, fromZero: true }],
   ["system/samples_per_s", { title: "Samples per second", rank: 4, fromZero: true }],
-  ["system/ideal_samples_per_s", { title: "Samples per second", label: "sum of agents alone", rank: 5, isReference: true }],
+  ["system/ideal_samples_per_s", { title: "Samples per second", label: "ideal", rank: 5, isReference: true }],
   ["serving/requests_per_s", { title: "Requests per second", rank: 1, fromZero: true }],
   ["serving/median_s", { title: "Latency", label: "median", rank: 2, fromZero: true, format: duration }],
   ["serving/p99_s", { title: "Latency", label: "99th percentile", rank: 3 }],
   ["serving/batch", { title: "Samples per batch", rank: 4, fromZero: true }],
 ]);
 
-/** The chart of a curve such as eval/ann/accuracy, and its label there; null if it has none. */
+/** Return the chart and label of a curve such as eval/ann/accuracy, or null if it is not drawn. */
 function placeOf(name, run) {
   if (KNOWN.has(name)) return KNOWN.get(name);
   const [group, ...parts] = name.split("/");
   const numPoints = (curve) => run[`curve:${curve}`]?.step.length ?? 0;
   if (name === "train/epoch_loss" || name === "train/round_loss") {
-    // Losses are sampled twice a second, which says little of a short run.
+    // The loss is sampled twice a second, which gives too few points for a short run.
     const isBetter = numPoints("train/loss") < Math.min(10, numPoints(name));
-    return isBetter ? { ...KNOWN.get("train/loss"), label: name.includes("epoch") ? "by pass" : "by round" } : null;
+    return isBetter ? { ...KNOWN.get("train/loss"), label: name.includes("epoch") ? "by epoch" : "by round" } : null;
   }
   if (group === "system" || group === "agents") return null;
   const goal = group === "eval" ? run.summary.until[parts.join("/")] : null;
   const metric = parts.pop();
+  if (group === "train" && metric === "learning_rate") return { ...KNOWN.get("train/learning_rate"), label: parts.join("/") };
   const title = sentence(`${group === "train" ? "training " : ""}${metric.replaceAll("_", " ")}`);
   const rank = metric === "return" ? 0 : group === "train" ? 1 : metric === "test_loss" ? 3 : 2;
   return { title, rank, goal, label: parts.join("/") };
 }
 
-/** The charts of learning or of serving; a run or task has the same colour in all. */
+/** Return the training or serving charts. A run or task has the same colour in all of them. */
 export function chartsOf(runs, isServing) {
   const lines = runs.flatMap((run) =>
     Object.entries(run)

@@ -1,4 +1,4 @@
-// Builds and updates elements. Texts only ever become text nodes, so that nothing of a run is markup.
+// Builds and updates elements. Strings always become text nodes, so a run can never inject markup.
 
 export const BLANK = "–";
 export const $ = (selector) => document.querySelector(selector);
@@ -22,7 +22,7 @@ export const html = (tag, attributes = {}, ...children) => filled(document.creat
 export const svg = (tag, attributes = {}, ...children) =>
   filled(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 
-/** Give a parent these children, changing only what differs: focus, scrolling and open details stay. */
+/** Replace a parent's children, changing only what differs, so that focus and scrolling are kept. */
 export function update(parent, ...children) {
   const wanted = [...html("div", {}, children).childNodes];
   const keyOf = (node) => node.dataset?.key;
@@ -48,11 +48,11 @@ function copy(source, target) {
   update(target, [...source.childNodes]);
 }
 
-/** A region that scrolls, also by keyboard. */
+/** Build a region that can be scrolled, also with the keyboard. */
 export const scrolling = (label, ...children) =>
   html("div", { class: "scroll", tabindex: 0, role: "group", "aria-label": label }, children);
 
-/** A table of columns [heading, class, cell of a row]; those without any value are left out. */
+/** Build a table from columns of [heading, class, cell function]. Empty columns are left out. */
 export function table(label, rows, columns, kind) {
   const shown = columns
     .map(([heading, style, cell]) => ({ heading, style, cells: rows.map((row) => cell(row) || BLANK) }))

@@ -1,4 +1,4 @@
-// Numbers as people read them.
+// Formats numbers, durations and sizes.
 
 import { BLANK } from "./dom.js";
 

@@ -4,7 +4,7 @@ import { hint, html, legend, pill, seriesColour, small, svg, swatch, table } fro
 import { byName, bytes, number } from "./format.js";
 
 const RADIUS = 125;
-const MAX_EDGES = 300; // those with most accepted updates
+const MAX_EDGES = 300; // the edges with the most accepted updates are kept
 
 export function knowledge(run, task) {
   const { pupils, groups } = run.knowledge;
@@ -21,9 +21,9 @@ export function knowledge(run, task) {
   return pupils.length > 0 && [
     html("div", { class: "two" },
       html("div", {}, graph(nodes, edges, chosen, isChosen),
-        legend(swatch("--c0", "accepted updates"), swatch("--idle", "none accepted"), hint("Choose a task to see its updates"))),
-      evidence(edges.filter(isChosen)) || html("p", { class: "muted" }, "No knowledge update yet.")),
-    tasks(run.tasks),
+        legend(swatch("--c0", "accepted updates"), swatch("--idle", "none accepted"), hint("Select a task to see its updates"))),
+      evidence(edges.filter(isChosen)) || html("p", { class: "muted" }, "There are no knowledge updates yet.")),
+    tasks(run.tasks, run.summary.best),
   ];
 }
 
@@ -47,7 +47,7 @@ function graph(nodes, edges, chosen, isChosen) {
     svg("marker", head, svg("path", { d: "M0 0L9 4L0 8z" })), edges.map(arrow), nodes.map(button));
 }
 
-/** A path between the rims of two nodes, bent so that the way back lies beside it. */
+/** Return a path between two nodes, curved so that it does not cover the reverse edge. */
 function arc(from, to, size) {
   const bend = { x: (from.x + to.x) / 2 + (to.y - from.y) / 12, y: (from.y + to.y) / 2 - (to.x - from.x) / 12 };
   const rim = ({ x, y }, gap) => {
@@ -67,11 +67,12 @@ const evidence = (edges) =>
     ["Rejected because", "text", (edge) => edge.refused && Object.entries(edge.why).map(([why, num]) => html("p", {}, small(`${num}× ${why}`)))],
   ]);
 
-const tasks = (rows) =>
+const tasks = (rows, best) =>
   table("Tasks", Object.entries(rows), [
     ["Task", "name", ([name]) => name],
     ["Agent", null, ([, task]) => (task.broken ? pill("failed", task.broken) : task.agent)],
-    ["Scores", "text", ([, task]) => Object.entries(task.metrics ?? {}).map(([name, value]) => `${name} ${number(value)}`).join(", ")],
+    ["Metrics", "text", ([, task]) => Object.entries(task.metrics ?? {}).map(([name, value]) => `${name} ${value == null ? "NaN" : number(value)}`).join(", ")],
+    ["Best", "text", ([name]) => Object.hasOwn(best, name) && `${best[name].metric} ${number(best[name].value)}`],
     ["Steps", "number", ([, task]) => number(task.steps)],
     ["Loss", "number", ([, task]) => number(task.loss)],
     ["Sent", "number", ([, task]) => bytes(task.sent_bytes)],

@@ -1,4 +1,4 @@
-// The state of the page, how it is drawn, and what the controls do to it.
+// Holds the state of the page, draws it, and handles the controls.
 
 import { chartGrid } from "./charts.js";
 import { ask, follow, hasToken, runQuery, setToken, takeTokenFromLink } from "./connection.js";
@@ -16,8 +16,9 @@ const drawLearning = chartGrid($("#learning .charts"));
 const drawServing = chartGrid($("#serving .charts"));
 const state = {
   link: "opening",
-  names: [], // of all runs
-  runs: [], // the one that is shown, then those that it is compared with
+  names: [], // the names of all runs
+  table: [], // the rows of the table of runs
+  runs: [], // the run that is shown, followed by the runs that it is compared with
   axis: "step",
   isLog: false,
   task: null, // chosen in the knowledge graph
@@ -45,18 +46,18 @@ function change(changes) {
 }
 
 function notice(run) {
-  if (state.link === "refused") return hasToken() && "This is not the token of this dashboard.";
-  if (state.link === "broken") return "The dashboard does not answer; trying again.";
-  if (state.link === "closed") return ["The command has ended. To look again: ", html("code", {}, `coterie dashboard ${run?.name ?? ""}`)];
-  if (!run) return state.link === "open" && "There is no run yet. It appears here when it begins.";
+  if (state.link === "refused") return hasToken() && "This token is not valid for this dashboard.";
+  if (state.link === "broken") return "The dashboard is not responding. Reconnecting…";
+  if (state.link === "closed") return ["The command has ended. To view this run again, use ", html("code", {}, `coterie dashboard ${run?.name ?? ""}`)];
+  if (!run) return state.link === "open" && "There are no runs yet. A run appears here when it starts.";
   const { status, summary } = run;
   const missing = linkedNames().find((name) => !state.names.includes(name));
-  if (missing) return `There is no run ${missing}; this is ${run.name}.`;
+  if (missing) return `There is no run named ${missing}. Showing ${run.name} instead.`;
   if (status.error) return status.error;
-  if (status.state === "reading") return `Reading the log: ${percent(status.read)}. The next time it opens at once.`;
+  if (status.state === "reading") return `Reading the log: ${percent(status.read)}. It will open immediately next time.`;
   if (status.state === "failed") return `The run failed: ${summary.end_reason}`;
   if (status.state === "running" && summary.waiting) return sentence(summary.waiting);
-  return summary.totals.damaged_lines > 0 && `Left out: ${counted(summary.totals.damaged_lines, "damaged line")} of the event log.`;
+  return summary.totals.damaged_lines > 0 && `Skipped ${counted(summary.totals.damaged_lines, "damaged line")} in the event log.`;
 }
 
 function drawHeader(run) {
@@ -83,12 +84,14 @@ function drawSections(run) {
   const charts = chartsOf(state.runs, false);
   const contents = {
     serving: sections.serving(run),
-    agents: sections.agents(run),
     learning: charts.length > 0 && sections.marksLegend(),
+    agents: sections.agents(run),
+    runs: sections.runs(state.table, shownNames()),
     knowledge: knowledge(run, state.task),
     decisions: sections.decisions(run, [...document.querySelectorAll("details[open]")].map((each) => each.dataset.key)),
     time: sections.time(run),
     events: sections.events(run),
+    settings: sections.settings(state.runs),
   };
   update($("#summary"), sections.summary(run));
   for (const [id, content] of Object.entries(contents)) {
@@ -111,10 +114,10 @@ async function request(action) {
   const [{ name, summary }] = state.runs;
   say(action === "save" ? "Saving after this round…" : "Stopping…", { action, name, numSaved: summary.totals.checkpoints });
   const error = await ask(action, name);
-  if (error) say(`Could not ${action}: ${error}.`);
+  if (error) say(`Could not ${action} the run. ${error}`);
 }
 
-/** Say that a request is done once the run's own events show it. */
+/** Confirm a request once the run's events show that it was carried out. */
 function confirmRequest({ name, status, summary }, asked) {
   const saved = summary.totals.checkpoints !== asked.numSaved && `Saved step ${number(summary.saved_step)}.`;
   if (name !== asked.name) say(null);
@@ -145,7 +148,7 @@ $("#confirm").onclick = () => request("stop");
 $("#stop").onclick = () => {
   const [{ name, summary }] = state.runs;
   update($("#question"), `Stop ${name}?`);
-  update($("#consequence"), summary.url ? "The server answers the open requests and ends." : "The run saves its state and ends, as with Ctrl-C. You can resume it.");
+  update($("#consequence"), summary.url ? "The server finishes the open requests and exits." : "The run saves a checkpoint and stops, as it does with Ctrl-C. You can resume it later.");
   $("dialog").showModal();
 };
 $("#theme").onclick = () => {
@@ -159,8 +162,13 @@ $("#login").onsubmit = (event) => {
   connect();
 };
 $("#sections").onclick = ({ target }) => {
-  const { axis, remove, task } = target.closest("button, [data-task]")?.dataset ?? {};
+  const { axis, remove, task, show, compare } = target.closest("button, [data-task]")?.dataset ?? {};
   if (axis) change({ axis });
+  if (show) {
+    showRuns([show]);
+    scrollTo(0, 0);
+  }
+  if (compare) showRuns([...shownNames(), compare]);
   if (remove) showRuns(shownNames().filter((name) => name !== remove));
   if (task) change({ task: task === state.task ? null : task });
 };

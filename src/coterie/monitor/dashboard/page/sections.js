@@ -1,11 +1,10 @@
-// The content of each section, from a run's figures; false where the run has nothing to show.
+// Builds the content of each section. A function returns false if the run has nothing to show.
 
 import { bar, hint, html, legend, pill, scrolling, small, swatch, table } from "./dom.js";
 import { byName, bytes, counted, duration, finePercent, gain, number, percent, sentence } from "./format.js";
 
 const MANY_AGENTS = 12;
 const STRAGGLER_PERCENT = 25;
-const BUDGET_KEYS = ["epochs", "steps", "rounds", "minutes"];
 const ACTIVITY_COLOURS = {
   start: "--idle", training: "--c0", evaluation: "--c3", checkpoints: "--c5", recovery: "--bad",
   computing: "--c0", synchronising: "--c1", waiting: "--waiting",
@@ -17,44 +16,83 @@ const isRunning = (run) => run.status.state === "running";
 const tile = (name, value, note) =>
   html("div", { class: "card" }, html("dt", {}, name), html("dd", {}, html("b", {}, value), small(note)));
 
-export const summary = (run) => html("dl", { class: "tiles" }, run.summary.url ? servingTiles(run) : learningTiles(run));
+export const summary = (run) => html("dl", { class: "tiles" }, run.summary.url ? servingTiles(run) : trainingTiles(run));
 
-function learningTiles(run) {
+const words = (name) => name.replaceAll("_", " ");
+const score = (value) => (value == null ? "NaN" : number(value)); // JSON has null for NaN
+const scores = (metrics) => Object.entries(metrics).map(([name, value]) => `${name} ${score(value)}`).join(", ");
+
+function trainingTiles(run) {
   const { fraction, step, epochs, loss, metrics, per_s, eta_s, elapsed_s, saved_step, end_reason, until } = run.summary;
-  const metric = Object.keys(metrics).find((name) => !name.endsWith("test_loss"));
-  const hasSaved = saved_step != null && !run.knowledge.pupils.length; // theirs counts the steps of all tasks
+  const { may_end_sooner, learning_rate, best: { "": best } } = run.summary; // separate tasks have theirs in a table
+  const metric = best?.metric ?? Object.keys(metrics).find((name) => !name.endsWith("test_loss"));
+  const hasSaved = saved_step != null && !run.knowledge.pupils.length; // with separate tasks it is the sum of their steps
   const done = run.status.state === "done" ? 1 : fraction;
-  const mayEndSooner = Object.keys(until).some((key) => !BUDGET_KEYS.includes(key));
-  const left = isRunning(run) ? eta_s > 0 && `${mayEndSooner ? "at most " : ""}${duration(Math.ceil(eta_s))} left` : run.status.state === "done" && end_reason;
+  const left = isRunning(run) ? eta_s > 0 && `${may_end_sooner ? "at most " : ""}${duration(Math.ceil(eta_s))} left` : run.status.state === "done" && end_reason;
   return [
-    tile("Progress", [percent(done), bar(done ?? 0)], [`step ${number(step)}`, hasSaved && `, saved at ${number(saved_step)}`]),
-    tile("Training time", duration(elapsed_s), left),
-    metric && tile(sentence(metric.replaceAll("_", " ")), number(metrics[metric]),
-      until[metric] == null ? "in the latest test" : `goal ${number(until[metric])}`),
-    tile("Training loss", number(loss), ["of the latest steps", epochs > 0 && `, after ${counted(epochs, "epoch")}`]),
-    tile("Speed", number(per_s), "samples per second"),
+    tile("Progress", [percent(done), bar(done ?? 0)], [epochs > 0 && `${counted(epochs, "epoch")}, `, `step ${number(step)}`]),
+    tile("Training loss", number(loss), learning_rate == null ? "mean of the latest steps" : `learning rate ${number(learning_rate)}`),
+    metric in metrics && tile(sentence(words(metric)), score(metrics[metric]),
+      until[metric] == null ? "latest evaluation" : `target ${number(until[metric])}`),
+    best && tile(`Best ${words(best.metric)}`, number(best.value), best.step != null && `at step ${number(best.step)}`),
+    tile("Training time", duration(elapsed_s), [left, hasSaved && isRunning(run) && html("p", {}, `saved at step ${number(saved_step)}`)]),
+    per_s != null && tile("Speed", number(per_s), "samples per second"),
     agentsTile(run.agents.filter((agent) => agent.state !== "ended")),
   ];
+}
+
+export function runs(rows, shown) {
+  const action = ({ name }) => {
+    if (name === shown[0]) return small("shown");
+    const [key, label] = shown.includes(name) ? ["data-remove", "Remove"] : ["data-compare", "Compare"];
+    return html("button", { [key]: name, class: "link", "aria-label": `${label} ${name}` }, label);
+  };
+  const date = (time_s) => new Date(1000 * time_s).toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
+  return rows.length > 1 && table("Runs", rows, [
+    ["Run", "name", ({ name }) => html("button", { "data-show": name, class: "link" }, name)],
+    ["State", null, (row) => pill(row.state)],
+    ["Score", "text", (row) => scores(row.scores) && [scores(row.scores), " ", small(row.are_best ? "best" : "latest")]],
+    ["Loss", "number", (row) => number(row.loss)],
+    ["Steps", "number", (row) => number(row.steps)],
+    ["Samples/s", "number optional", (row) => number(row.per_s)],
+    ["Last event", "number muted optional", (row) => date(row.changed_s)],
+    ["Comparison", "number", action],
+  ], "cards");
+}
+
+/** List the settings of one run. For several runs, list only the settings that differ. */
+export function settings(shown) {
+  if (shown.length === 1) {
+    const [{ settings: pairs }] = shown;
+    return pairs.length > 0 && html("dl", { class: "pairs" }, pairs.map(([key, value]) => html("div", {}, html("dt", {}, key), html("dd", {}, value))));
+  }
+  const values = shown.map((run) => new Map(run.settings));
+  const differs = (key) => new Set(values.map((each) => each.get(key))).size > 1;
+  const keys = [...new Set(values.flatMap((each) => [...each.keys()]))].filter(differs);
+  return keys.length > 0 && table("Settings that differ", keys, [
+    ["Settings that differ", "name", (key) => key],
+    ...shown.map((run, index) => [run.name, "text", (key) => values[index].get(key)]),
+  ]);
 }
 
 function agentsTile(all) {
   const numLost = sum(all.map((agent) => agent.num_lost));
   const numSlow = all.filter((agent) => agent.is_straggler).length;
   return tile("Agents", `${all.filter((agent) => !agent.is_absent).length} of ${all.length}`, [
-    numLost ? html("span", { class: "bad" }, counted(numLost, "failure")) : "no failure",
+    numLost ? html("span", { class: "bad" }, counted(numLost, "failure")) : "no failures",
     numSlow > 0 && [", ", html("span", { class: "warn" }, counted(numSlow, "straggler"))],
   ]);
 }
 
 function servingTiles({ summary: { model, version, url, totals }, serving: latest }) {
   // A server writes nothing while it is idle, so its figures come with their time.
-  const when = latest.time_s ? `at ${new Date(1000 * latest.time_s).toLocaleTimeString()}` : "no request yet";
+  const when = latest.time_s ? `at ${new Date(1000 * latest.time_s).toLocaleTimeString()}` : "no requests yet";
   return [
     tile(`Model ${model}`, `step ${latest.version ?? version}`, url),
     tile("Requests per second", number(latest.per_s), when),
     tile("Median latency", duration(latest.median_s), latest.p99_s != null && `99% within ${duration(latest.p99_s)}`),
-    tile("Answered", number(totals.answered ?? 0), `${number(totals.refused ?? 0)} refused`),
-    tile("Waiting", number(latest.waiting), when),
+    tile("Responses", number(totals.answered ?? 0), `${number(totals.refused ?? 0)} refused`),
+    tile("Queued samples", number(latest.waiting), when),
   ];
 }
 
@@ -62,13 +100,13 @@ export function serving(run) {
   const replicas = new Map(Object.entries(run.serving.replicas ?? {}));
   const rows = run.agents.map((agent) => ({ ...agent, ...(!agent.is_absent && replicas.get(agent.name)) }));
   return Boolean(run.summary.url) && [
-    !run.serving.time_s && html("p", { class: "muted" }, "Curves appear with the first requests."),
+    !run.serving.time_s && html("p", { class: "muted" }, "Curves will appear after the first requests."),
     table("Replicas", rows, [
       ["Process", "name", (row) => row.name],
       ["State", null, (row) => pill(row.state, row.reason)],
       ["Requests/s", "number", (row) => number(row.per_s)],
       ["Open requests", "number", (row) => number(row.open)],
-      ["Time for each", "number", (row) => duration(row.answer_s)],
+      ["Time per request", "number", (row) => duration(row.answer_s)],
     ], "cards"),
   ];
 }
@@ -87,18 +125,19 @@ export function agents(run) {
       html("span", {}, finePercent(share), ideal_share != null && small(` / ${finePercent(ideal_share)}`)),
       bar(share / largest, ideal_share && ideal_share / largest));
   return [
+    run.summary.plan && html("p", { class: "plan" }, `Plan: ${run.summary.plan}.`),
     table("Agents", rows, [
       ["Agent", "name", (row) => row.name],
       ["State", null, (row) => pill(stateOf(row), row.reason)],
       ["Tasks", "text", (row) => row.tasks.join(", ")],
       ["Samples/s", "number", (row) => number(row.per_s)],
-      ["Share now / ideal", "share", (row) => row.share && rows.length > 1 && share(row)],
-      ["Waits", "number", (row) => percent(row.waiting)],
+      ["Batch share / ideal", "share", (row) => row.share && rows.length > 1 && share(row)],
+      ["Waiting", "number", (row) => percent(row.waiting)],
       ["Memory", "number", memory],
       [`History, ${duration(run.summary.elapsed_s)}`, "wide", (row) => hasHistory && strip(row)],
     ], isMany ? "cards many" : "cards"),
     hasHistory && legend(hint(""), swatch("--steady", "keeps pace"), swatch("--waiting", "others wait for it"),
-      swatch("--bad", "lost"), swatch("--track", "no work")),
+      swatch("--bad", "lost"), swatch("--track", "idle")),
   ];
 }
 
@@ -117,13 +156,13 @@ function strip({ history, num_lost }) {
     .map(colour)
     .flatMap((each, index, all) => (each === all[index + 1] ? [] : `${each} 0 ${(100 * (index + 1)) / all.length}%`));
   const delay = sum(history.map((value) => Math.max(0, value))) / history.length / 100;
-  const title = `Others waited for it ${percent(delay)} of the time; ${counted(num_lost, "failure")}`;
+  const title = `Others waited for it ${percent(delay)} of the time. It had ${counted(num_lost, "failure")}.`;
   return html("span", { class: "strip", role: "img", title, style: `background-image: linear-gradient(90deg, ${stops})` });
 }
 
 export const marksLegend = () =>
-  legend(["failure", "decision"].map((kind) => html("span", {}, html("i", { class: kind }), kind)),
-    hint("Drag to zoom, double-click to see all"));
+  legend(["failure", "decision"].map((kind) => html("span", {}, html("i", { class: kind }), kind === "decision" ? "new plan" : kind)),
+    hint("Drag to zoom in, and double-click to zoom out"));
 
 export function decisions(run, openKeys) {
   const all = run.decisions;
@@ -132,8 +171,8 @@ export function decisions(run, openKeys) {
     html("div", { class: "columns", "aria-hidden": true }, html("span", {}, "Time"), html("span", {}, "Cause and plan"),
       hasSpeeds && ["Predicted", "Achieved"].map((text) => html("span", { class: "number" }, text))),
     scrolling("Decisions", all.toReversed().map((each) => decision(each, hasSpeeds, openKeys.includes(`${each.number}`)))),
-    legend(hasSpeeds && hint("Samples per second, and the gain over the plan before"),
-      all[0].number > 1 && `coterie explain shows the ${number(all[0].number - 1)} earlier ones`),
+    legend(hasSpeeds && hint("Samples per second, and the change from the previous plan"),
+      all[0].number > 1 && `Use coterie explain to see the ${number(all[0].number - 1)} earlier plans`),
   ];
 }
 
@@ -150,14 +189,14 @@ function decision(made, hasSpeeds, isOpen) {
   return html("details", { "data-key": made.number },
     html("summary", {},
       html("span", { class: "muted" }, duration(made.elapsed_s)),
-      html("span", {}, html("b", {}, made.cause), small(chosen?.shares)),
+      html("span", {}, html("b", {}, made.cause), small(made.plan)),
       hasSpeeds && [speed("Predicted", made.predicted_per_s, made.predicted_gain), speed("Achieved", made.achieved_per_s, made.achieved_gain)]),
     isOpen && html("div", { class: "two" },
       html("ul", { "aria-label": "Reasons" }, made.reasons.map((reason) => html("li", {}, reason))),
       table("Alternatives", made.options, [
-        ["Alternatives", "text", (option) => [html("code", {}, option.strategy), html("p", {}, small(remark(option)))]],
+        ["Alternatives", "text", (option) => [html("span", { title: option.strategy }, option.name), html("p", {}, small(remark(option)))]],
         ["Goodput", "number", (option) => !option.refused && number(option.goodput_per_s)],
-        ["Compared", "number", verdict],
+        ["Difference", "number", verdict],
       ])));
 }
 
@@ -191,6 +230,6 @@ export function time(run) {
 export const events = (run) =>
   table("Events", run.notes.toReversed(), [
     ["Time", "number muted", (note) => duration(note.elapsed_s)],
-    ["Kind", null, (note) => pill(note.label)],
-    ["What happened", "text", (note) => note.text],
+    ["Event", null, (note) => pill(note.label)],
+    ["Details", "text", (note) => note.text],
   ]);
