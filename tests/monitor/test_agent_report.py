@@ -18,8 +18,8 @@ def test_all_steps_until_the_last_scores_count() -> None:
     report = report_learning(EVENTS)
     assert (report["environment_steps"], report["seconds"]) == (800, 2.0)
     assert describe_learning(report) == [
-        "Return 101, reached 100, after 800 steps of the environment and 2.0 s.",
-        "2,000 steps per CPU second, tests included; 300 MB of memory.",
+        "The return was 101 (target 100 reached) after 800 environment steps and 2.0 s.",
+        "The run took 2,000 steps per CPU second including evaluations, and used 300 MB of memory.",
     ]
 
 
@@ -37,7 +37,7 @@ def test_steps_and_seconds_cover_a_resumed_run_without_its_break() -> None:
 
 def test_a_goal_that_was_missed_is_told_as_such() -> None:
     [line] = describe_learning(report_learning(EVENTS[:3]))
-    assert line.startswith("Return 80, of 100, after 400 steps")
+    assert line.startswith("The return was 80 (target 100 not reached) after 400 environment steps")
 
 
 def test_other_runs_have_no_such_report() -> None:

@@ -69,7 +69,7 @@ def test_a_callback_that_uses_the_model_raises_an_error() -> None:
     show = KerasCallbacks([RecordingCallback(lambda model: model.get_weights())])
     for event in EVENTS[:2]:
         show(event)
-    with pytest.raises(CoterieError, match=r"uses model.get_weights; the model is in the"):
+    with pytest.raises(CoterieError, match=r"uses model.get_weights, but the model is in the"):
         show(EVENTS[2])
 
 

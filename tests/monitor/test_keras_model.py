@@ -44,15 +44,19 @@ class BatchCounter(Hooks):
 @pytest.mark.parametrize(
     ("callback", "is_local", "reason"),
     [
-        (keras_callback("EarlyStopping", monitor="accuracy"), True, "val_accuracy, found accuracy"),
-        (keras_callback("BackupAndRestore"), True, "leave it to the run to resume"),
-        (keras_callback("ReduceLROnPlateau", monitor="val_loss"), False, "need no model"),
+        (
+            keras_callback("EarlyStopping", monitor="accuracy"),
+            True,
+            "monitors accuracy, .* val_accuracy",
+        ),
+        (keras_callback("BackupAndRestore"), True, "Coterie resumes runs itself"),
+        (keras_callback("ReduceLROnPlateau", monitor="val_loss"), False, "needs the model"),
         (
             keras_callback("EarlyStopping", monitor="val_loss", restore_best_weights=True),
             False,
-            "found EarlyStopping with restore_best_weights; the model is in the agents",
+            "EarlyStopping with restore_best_weights needs the model",
         ),
-        (Saver(), False, "found Saver with on_epoch_end"),
+        (Saver(), False, "Saver with on_epoch_end"),
         (BatchCounter(), False, "BatchCounter.on_train_batch_end, which would not be called"),
     ],
 )

@@ -73,7 +73,9 @@ def test_measured_affinities_are_in_the_graph_and_the_text(tmp_path: Path) -> No
     drawn = graph.save(tmp_path / "who.graphml").read_text()
     assert '<data key="affinity">-0.5</data>' in drawn
     assert any("eve, affinity -0.50 ± 0.25" in line for line in graph.lines())
-    assert next(describe_knowledge([AFFINITIES])).endswith("as good as its own): eve -0.50 ± 0.25.")
+    assert next(describe_knowledge([AFFINITIES])).endswith(
+        "as good as its own model): eve -0.50 ± 0.25."
+    )
 
 
 def test_groups_of_the_job_are_described_as_such() -> None:
@@ -93,9 +95,9 @@ def test_the_ending_of_the_name_sets_the_format(tmp_path: Path) -> None:
     drawn = xml.parse(graph.save(tmp_path / "who.graphml")).getroot()[-1]
     tags = [element.tag.rpartition("}")[2] for element in drawn]
     assert (tags.count("node"), tags.count("edge")) == (3, 2)
-    with pytest.raises(JobError, match="expected a name that ends in"):
+    with pytest.raises(JobError, match="file name must end in"):
         graph.save(tmp_path / "who.txt")
-    with pytest.raises(JobError, match="expected to write"):
+    with pytest.raises(JobError, match="Cannot write"):
         graph.save(tmp_path / "nowhere" / "who.json")
 
 

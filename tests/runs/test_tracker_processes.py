@@ -25,7 +25,7 @@ process.main(sys.argv[1], pathlib.Path(sys.argv[2]))
     [
         ("1 / 0", 60, "ZeroDivisionError"),
         ("os._exit(7)", 60, "its process ended with code 7"),
-        ("time.sleep(600)", 0.1, "no answer for 0.1 s"),
+        ("time.sleep(600)", 0.1, "no response for 0.1 s"),
     ],
 )
 def test_a_run_learns_the_same(tmp_path, monkeypatch, capsys, fault, silence_s, reason):

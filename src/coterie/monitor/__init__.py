@@ -1,1 +1,1 @@
-"""What users look at: screens and reports, computed from the events of a run."""
+"""Screens, reports, plots, trackers and the dashboard, which all work from a run's events."""

@@ -1,4 +1,4 @@
-"""Reports how soon an agent reached its return, and at what cost."""
+"""Reports how quickly a reinforcement learning run reached its return, and at what cost."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ RETURN = "return"
 
 
 def report_learning(events: Iterable[Event]) -> dict[str, float]:
-    """Steps of the environment and seconds until the wanted return, or until now.
+    """Return the environment steps and seconds up to the last evaluation of the return.
 
-    After a resume, both cover the whole run without the steps that were discarded.
-    Also steps per CPU second, and the memory of the largest agent. Empty for runs without returns.
+    After a resume, both cover the whole run without the discarded steps. The report of a finished
+    run also has the steps per CPU second and the largest agent's memory. It is empty for runs that
+    have no return.
 
     >>> report_learning([
     ...     {"kind": "run", "time_s": 1.0, "until": {"return": 9.0}},
@@ -31,7 +32,7 @@ def report_learning(events: Iterable[Event]) -> dict[str, float]:
     wanted, num_steps, epoch_size, seconds, last_s = None, 0, 0, 0.0, None
     for event in events:
         if (time_s := number_of(event, "time_s")) is not None:
-            if last_s is not None and event["kind"] != "run":  # not the break before a resume
+            if last_s is not None and event["kind"] != "run":  # Skip the break before a resume.
                 seconds += time_s - last_s
             last_s = time_s
         if (resumed_round := number_of(event, "resumed_round")) is not None:
@@ -64,7 +65,7 @@ def _costs(summary: Event) -> dict[str, Any]:
 
 
 def _costs_of_agents(usage: list[Event]) -> dict[str, Any]:
-    """The same by the reports of several agents.
+    """Compute the steps per CPU second and the peak memory from the agents' reports.
 
     >>> _costs_of_agents([{"num_samples": n, "cpu_s": 2} for n in (30, 10)] + [{"used_bytes": 7.0}])
     {'steps_per_cpu_s': 10.0, 'memory_bytes': 7.0}
@@ -79,23 +80,28 @@ def _costs_of_agents(usage: list[Event]) -> dict[str, Any]:
 
 
 def describe_learning(report: dict[str, float]) -> list[str]:
-    """The report as text.
+    """Format the report as sentences.
 
     >>> describe_learning({"return": 9.5, "environment_steps": 5e4, "seconds": 8.0})
-    ['Return 9.5 after 50,000 steps of the environment and 8.0 s.']
+    ['The return was 9.5 after 50,000 environment steps and 8.0 s.']
     """
     if not report:
         return []
     wanted = report.get("wanted_return")
     is_reached = wanted is not None and report[RETURN] >= wanted
-    goal = f", {'reached' if is_reached else 'of'} {wanted:g}," if wanted is not None else ""
+    goal = (
+        f" (target {wanted:g} {'reached' if is_reached else 'not reached'})"
+        if wanted is not None
+        else ""
+    )
     lines = [
-        f"Return {format_number(report[RETURN])}{goal} after {report['environment_steps']:,.0f} "
-        f"steps of the environment and {format_duration(report['seconds'])}."
+        f"The return was {format_number(report[RETURN])}{goal} after "
+        f"{report['environment_steps']:,.0f} environment steps and "
+        f"{format_duration(report['seconds'])}."
     ]
     if "steps_per_cpu_s" in report:
         lines.append(
-            f"{report['steps_per_cpu_s']:,.0f} steps per CPU second, tests included; "
-            f"{report['memory_bytes'] / 1e6:,.0f} MB of memory."
+            f"The run took {report['steps_per_cpu_s']:,.0f} steps per CPU second including "
+            f"evaluations, and used {report['memory_bytes'] / 1e6:,.0f} MB of memory."
         )
     return lines

@@ -1,4 +1,4 @@
-"""Turns a run's events into named numbers by step and by time, for plots, trackers and pages."""
+"""Turns a run's events into curves by step and by time, for plots, trackers and the dashboard."""
 
 from __future__ import annotations
 
@@ -36,7 +36,9 @@ START_KINDS = STEP_KINDS | {"decision", "homes", "serving"}  # The first one sta
 
 
 def scalars(event: Event) -> dict[str, float]:
-    """The finite numbers of an event, as `train/…`, `eval/…`, `system/…`, `agents/…`, `serving/…`.
+    """Return an event's values by curve name, such as `train/loss` or `eval/accuracy`.
+
+    All values are finite, except that a metric may be NaN.
 
     >>> scalars({"kind": "progress", "loss": 0.5, "per_s": None})
     {'train/loss': 0.5}
@@ -73,7 +75,7 @@ def _under(group: str, values: Mapping[str, float]) -> dict[str, float]:
 
 @dataclass(frozen=True)
 class Position:
-    """Where a run stands: its step, and its seconds of training without start-up and breaks.
+    """A run's step, and its training time without start-up and breaks.
 
     >>> at = Position().after({"kind": "decision", "time_s": 10.0})
     >>> at = at.after({"kind": "progress", "time_s": 12.0, "steps": 40})
@@ -87,7 +89,7 @@ class Position:
     round: float = 0.0
 
     def after(self, event: Event) -> Position:
-        """The position at the next event."""
+        """Return the position at the next event."""
         kind, time_s = text_of(event, "kind"), number_of(event, "time_s")
         if kind == "run":
             return replace(self, time_s=None)
@@ -118,7 +120,7 @@ class Point(NamedTuple):
 class Curves:
     """The points of each curve of a run, by name.
 
-    Where a run went back to a checkpoint, the points that it left behind are dropped.
+    When a run goes back to a checkpoint, the points after that checkpoint are dropped.
 
     >>> steps = [{"kind": "progress", "time_s": 0, "steps": n, "loss": 1 / n} for n in (1, 4, 2)]
     >>> [(point.step, point.value) for point in Curves(steps).points["train/loss"]]
@@ -132,7 +134,7 @@ class Curves:
             self.add(event)
 
     def add(self, event: Event) -> None:
-        """Take in the next event."""
+        """Add the points of the next event."""
         at = self.position = self.position.after(event)
         for name, value in scalars(event).items():
             points = self.points.setdefault(name, [])

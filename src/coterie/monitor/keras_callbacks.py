@@ -1,4 +1,4 @@
-"""Calls Keras callbacks as `model.fit` does, with the events of a run."""
+"""Calls Keras callbacks from the events of a run, in the order in which `model.fit` would."""
 
 from __future__ import annotations
 
@@ -21,12 +21,16 @@ if TYPE_CHECKING:
 
 
 class KerasCallbacks:
-    """Passes the events of a run to Keras callbacks, as the `show` of `coterie.train`.
+    """Runs Keras callbacks during training. Pass it to `coterie.train` as `show`.
 
-    Each epoch is scored at its end, and `on_epoch_end` gets the loss and the scores as `val_…`.
-    With one agent, callbacks have the model and its learning rate, and also hear of each batch.
-    With several these are in other processes: callbacks that need them are refused. A callback
-    that stops training ends the run as Ctrl-C does.
+    The model is evaluated after each epoch, and `on_epoch_end` receives the loss and the metrics,
+    whose names start with `val_`. With one agent, callbacks can use the model and its learning
+    rate, and their batch hooks are called. With several agents, the model is in other processes, so
+    callbacks that need it are rejected. A callback that stops training ends the run as Ctrl-C does.
+
+    Args:
+        callbacks: The Keras callbacks.
+        show: A function that also receives every event.
 
     >>> from types import SimpleNamespace
     >>> printer = SimpleNamespace(
@@ -47,27 +51,33 @@ class KerasCallbacks:
         self._model: Any = RemoteModel()
         self._params: dict[str, Any] = {"verbose": 0, "epochs": None, "steps": None}
         self._has_begun = self._has_ended = self._is_local = self._is_stop_sent = False
-        self._epoch = self._ended_epoch = self._issued_epoch = -1  # the newest of each
-        self._losses: dict[int, dict[str, float]] = {}  # by epoch, until its scores are known
+        self._epoch = self._ended_epoch = self._issued_epoch = -1  # the latest of each
+        self._losses: dict[int, dict[str, float]] = {}  # Kept until the epoch is evaluated.
         self._scores: dict[int, Mapping[str, float]] = {}
         self._logs: dict[str, float] = {}  # of the last epoch
 
     @property
     def has_stopped(self) -> bool:
-        """Whether a callback has stopped the training."""
+        """Whether a callback has stopped training."""
         return bool(self._model.stop_training)
 
     def prepare(self, job: Job, lower_is_better: Collection[str], is_local: bool) -> None:
-        """Raise JobError for callbacks that cannot work in a run; tell others what to expect.
+        """Check and configure the callbacks before a run.
 
-        `lower_is_better` names such metrics; `is_local` is whether this process trains the model.
+        Args:
+            job: The job that will be trained.
+            lower_is_better: The metrics for which lower values are better.
+            is_local: Whether this process trains the model.
+
+        Raises:
+            JobError: If a callback cannot work in this run.
         """
-        self._reset()  # after an earlier run
+        self._reset()  # The object may have been used in an earlier run.
         self._params["epochs"] = job.until.get("epochs")
         if job.task is None or job.task.kind == "separate":
             raise JobError(
-                "expected one task for Keras callbacks, found separate ones; train each alone, or "
-                "give a MultiTask of them"
+                "Keras callbacks do not support separate tasks. Train each task alone, or "
+                "combine them in a MultiTask."
             )
         for callback in self._callbacks:
             check_callback(callback, job.task.scores, is_local)
@@ -76,7 +86,7 @@ class KerasCallbacks:
                 callback.mode = "min" if score in lower_is_better else "max"
 
     def __call__(self, event: dict[str, Any]) -> None:
-        """Take in one event, and pass it on."""
+        """Pass an event to `show`, and call the hooks that it triggers."""
         self._show(event)
         kind: str = event["kind"]
         data_epoch: Any = event.get("data_epoch")
@@ -87,7 +97,7 @@ class KerasCallbacks:
         elif kind == "epoch":
             self._end_epochs(before=data_epoch)
             self._losses[data_epoch] = {} if event["loss"] is None else {"loss": event["loss"]}
-        elif kind == "scores":  # without a number, they are those of the last epoch
+        elif kind == "scores":  # Without `epochs`, they belong to the last epoch.
             num_epochs = event.get("epochs", max(self._losses, default=-1) + 1)
             self._scores[num_epochs - 1] = event["metrics"]
         elif kind == "summary" and not self._is_local:
@@ -101,7 +111,7 @@ class KerasCallbacks:
     # -- called by a training loop in this process ------------------------------------------------
 
     def begin_training(self, model: Any, optimizer: Optimizer, num_steps: int) -> None:
-        """Give callbacks the Keras model, before its first step; None where it is no such model."""
+        """Give the callbacks the model before the first step. It is None unless it is Keras's."""
         self._is_local = True
         if model is not None:
             self._model = LocalModel(model, optimizer)
@@ -112,18 +122,18 @@ class KerasCallbacks:
         self._begin()
 
     def begin_epoch(self, data_epoch: int) -> None:
-        """An epoch begins, or goes on after a resume."""
+        """Call `on_epoch_begin` when an epoch starts or is resumed."""
         self._end_epochs(before=data_epoch)
         if data_epoch > self._epoch:
             self._epoch = data_epoch
             self._call_hook("on_epoch_begin", data_epoch, {})
 
     def begin_batch(self, index: int) -> None:
-        """A step on a batch of the epoch begins."""
+        """Call `on_train_batch_begin` for the batch with this index in the epoch."""
         self._call_hook("on_train_batch_begin", index)
 
     def end_batch(self, index: int, loss: float) -> None:
-        """A step is done; `loss` is the mean of the epoch so far."""
+        """Call `on_train_batch_end`. `loss` is the mean loss of the epoch so far."""
         self._call_hook("on_train_batch_end", index, {"loss": loss})
 
     def end_training(self) -> None:
@@ -144,7 +154,7 @@ class KerasCallbacks:
         self._call_hook("on_train_begin", {})
 
     def _end_epochs(self, before: float = float("inf")) -> None:
-        """End epochs that were not scored."""
+        """End the epochs that were not evaluated."""
         for data_epoch in sorted(epoch for epoch in self._losses if epoch < before):
             self._end_epoch(data_epoch)
 
@@ -155,9 +165,9 @@ class KerasCallbacks:
         self._logs = self._losses.pop(data_epoch) | {
             f"val_{name.removeprefix('test_')}": value for name, value in scores.items()
         }
-        self._call_hook("on_epoch_end", data_epoch, dict(self._logs))  # to which some add
+        self._call_hook("on_epoch_end", data_epoch, dict(self._logs))  # Some add to the logs.
         if self.has_stopped and not (self._is_local or self._is_stop_sent):
-            self._is_stop_sent = True  # a second signal would stop without saving
+            self._is_stop_sent = True  # A second signal would stop without saving.
             signal.raise_signal(signal.SIGINT)
 
     def _call_hook(self, hook: str, *arguments: Any) -> None:

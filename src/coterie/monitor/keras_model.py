@@ -1,4 +1,4 @@
-"""What Keras callbacks get as their model, and which of them can work without one."""
+"""Provides the `model` of Keras callbacks, and checks which callbacks can work without one."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ NEED_MODEL = {
 MONITORS = {"EarlyStopping", "ModelCheckpoint", "ReduceLROnPlateau"}
 BATCH_HOOKS = ("on_train_batch_begin", "on_train_batch_end", "on_batch_begin", "on_batch_end")
 TEST_HOOKS = ("on_test_begin", "on_test_end", "on_test_batch_begin", "on_test_batch_end")
-OTHERWISE = "use one agent, or call it in your own training loop"
+OTHERWISE = "Use one agent, or call the callback in your own training loop."
 
 
 class ModelNotLocal(CoterieError, AttributeError):
-    """A callback uses the model, which only agents have."""
+    """A callback accessed the model, which exists only in the agents' processes."""
 
 
 class RemoteModel:
-    """Stands for the model, which is in the agents."""
+    """A placeholder for a model that is trained in other processes."""
 
     stop_training = False
 
@@ -34,13 +34,12 @@ class RemoteModel:
         if name.startswith("__"):
             raise AttributeError(name)
         raise ModelNotLocal(
-            f"expected callbacks that need no model, found one that uses model.{name}; the model "
-            f"is in the agents: {OTHERWISE}"
+            f"A callback uses model.{name}, but the model is in the agents' processes. {OTHERWISE}"
         )
 
 
 class LocalModel:
-    """The Keras model that is trained in this process, with torch's optimizer as its own."""
+    """Wraps the Keras model that this process trains, and exposes torch's optimizer on it."""
 
     stop_training = False
 
@@ -52,7 +51,7 @@ class LocalModel:
 
 
 class LocalOptimizer:
-    """What Keras's callbacks use of an optimizer: its learning rate.
+    """Exposes the learning rate of a torch optimizer to Keras callbacks.
 
     >>> import torch
     >>> groups = [{"params": [torch.ones(1)], "lr": rate} for rate in (0.2, 0.4)]
@@ -67,12 +66,11 @@ class LocalOptimizer:
 
     @property
     def learning_rate(self) -> float:
-        """That of the first group of parameters; others keep their ratio to it."""
+        """The first parameter group's learning rate. Setting it scales all groups."""
         return float(self._groups[0]["lr"])
 
     @learning_rate.setter
     def learning_rate(self, rate: float) -> None:
-        """Set that of the first group, and scale the others with it."""
         first_rate = self.learning_rate
         for group in self._groups:
             ratio = float(group["lr"]) / first_rate if first_rate else 1.0
@@ -82,40 +80,40 @@ class LocalOptimizer:
 def check_callback(callback: Any, scores: Sequence[str], is_local: bool) -> None:
     """Raise JobError for a callback that would not be called as it expects.
 
-    `scores` are those of the task; `is_local` is whether the model is trained in this process.
+    `scores` names the task's metrics, and `is_local` is whether this process trains the model.
     """
     name, kinds = type(callback).__name__, set(_keras_kinds(callback))
     known = ["loss", "val_loss", *(f"val_{score}" for score in scores)]
     if kinds & MONITORS and callback.monitor not in known:
         raise JobError(
-            f"expected {name} to monitor one of {', '.join(known)}, found {callback.monitor}; "
-            "metrics are computed on the test set, after each epoch"
+            f"{name} monitors {callback.monitor}, which is not available. Choose one of "
+            f"{', '.join(known)}. Metrics are computed on the test set after each epoch."
         )
     if "BackupAndRestore" in kinds:
         raise JobError(
-            f"expected callbacks that leave it to the run to resume, found {name}; use resume="
+            f"{name} is not supported, because Coterie resumes runs itself. Pass resume= instead."
         )
     hooks = TEST_HOOKS if is_local else (*TEST_HOOKS, *BATCH_HOOKS)
     if unheard := [hook for hook in hooks if _is_users(getattr(callback, hook, None))]:
         raise JobError(
-            f"expected callbacks of {'epochs and training batches' if is_local else 'epochs'}, "
-            f"found {name}.{unheard[0]}, which would not be called; "
-            + ("call it in your own training loop" if is_local else OTHERWISE)
+            f"{name}.{unheard[0]} would not be called, because this run calls only the hooks of "
+            f"{'epochs and training batches' if is_local else 'epochs'}. "
+            + ("Call it in your own training loop." if is_local else OTHERWISE)
         )
     if not is_local:
         check_needs_no_model(callback)
 
 
 def check_needs_no_model(callback: Any) -> None:
-    """Raise JobError for a callback that needs the model, as far as its class shows."""
+    """Raise JobError if a callback's class shows that it needs the model."""
     needing = NEED_MODEL & set(_keras_kinds(callback))
     restores = getattr(callback, "restore_best_weights", False) is True
     reading = next(_hooks_with_model(type(callback)), "")
     if needing or restores or reading:
         found = "restore_best_weights" if restores else reading
         raise JobError(
-            f"expected callbacks that need no model, found {type(callback).__name__}"
-            f"{f' with {found}' if found else ''}; the model is in the agents: {OTHERWISE}"
+            f"{type(callback).__name__}{f' with {found}' if found else ''} needs the model, "
+            f"but the model is in the agents' processes. {OTHERWISE}"
         )
 
 
@@ -133,7 +131,7 @@ def _is_users(hook: Any) -> bool:
 
 
 def _hooks_with_model(kind: type) -> Iterator[str]:
-    """Hooks of a user's class that use its model for more than to stop the training."""
+    """Yield the hooks of a user's class that use the model for more than stopping training."""
     for parent in kind.__mro__:
         for name, method in vars(parent).items() if not _is_from_keras(parent) else ():
             names = getattr(getattr(method, "__code__", None), "co_names", ())

@@ -15,8 +15,8 @@ from coterie.runs.event_log import StoredEvents
 from coterie.runs.event_text import Event, format_number, number_of, text_of
 
 GRAPHML_NAMESPACE = "http://graphml.graphdrawing.org/xmlns"
-GRAPH_FILE = "graph.json"  # in the folder of a run
-MAX_REASONS = 3  # that a line names for rejected updates
+GRAPH_FILE = "graph.json"  # in the run folder
+MAX_REASONS = 3  # A line names this many reasons for rejected updates.
 
 
 @dataclass(frozen=True)
@@ -34,12 +34,12 @@ class TransferEdge:
     weight: float = 0.0  # mean of the accepted updates
     gain: float = 0.0  # mean gain of held-out utility by accepted updates
     num_bytes: int = 0
-    affinity: float | None = None  # its model on the student's samples: 0 guesses, 1 as its own
+    affinity: float | None = None  # The teacher on the student's data: 0 is chance, 1 is as good.
     affinity_error: float | None = None
     why: Mapping[str, int] = field(default_factory=dict)  # rejected updates by reason
 
     def after(self, event: Event) -> TransferEdge:
-        """The edge after another update."""
+        """Return the edge after another update."""
         values = dict(vars(self))
         values["num_bytes"] += int(number_of(event, "num_bytes") or 0)
         if event["kind"] == "lesson_refused":
@@ -52,7 +52,7 @@ class TransferEdge:
 
 
 def _measured_affinities(event: Event) -> Iterator[tuple[str, float, float]]:
-    """Teachers whose models a student tried on its samples, with affinity and standard error."""
+    """Yield each teacher that a student evaluated, with the affinity and its standard error."""
     student, row = text_of(event, "pupil"), event.get("row")
     for teacher, affinity in row.items() if isinstance(row, Mapping) else ():
         if teacher != student and None not in affinity:  # None: the tasks cannot be compared
@@ -67,7 +67,7 @@ _REFUSAL_KINDS = {
 
 
 def _refusal_kind(reason: str) -> str:
-    """A reason without its numbers, so that equal ones are counted together.
+    """Remove the numbers from a reason, so that similar reasons are counted together.
 
     >>> _refusal_kind("held-out utility would change by -0.06 ± 0.004 over 256 samples")
     'held-out utility would fall'
@@ -83,11 +83,10 @@ class TransferTally:
     """Builds the graph of a run event by event."""
 
     students: dict[str, None] = field(default_factory=dict)
-    edges: dict[str, TransferEdge] = field(default_factory=dict)  # by texts, as JSON needs
+    edges: dict[str, TransferEdge] = field(default_factory=dict)  # JSON needs text keys.
     groups: tuple[tuple[str, ...], ...] = ()
 
     def add(self, event: Event) -> None:
-        """Take in the next event."""
         match event.get("kind"):
             case "lesson_taken" | "lesson_refused":
                 key = self._edge_key(text_of(event, "teacher"), text_of(event, "pupil"))
@@ -102,7 +101,7 @@ class TransferTally:
                 self.groups = tuple(tuple(map(str, group)) for group in event.get("groups") or ())
 
     def graph(self) -> TransferGraph:
-        """The graph so far."""
+        """Return the graph of the events so far."""
         return TransferGraph(tuple(self.students), tuple(self.edges.values()), self.groups)
 
     def _edge_key(self, teacher: str, student: str) -> str:
@@ -115,7 +114,7 @@ class TransferTally:
 
 @dataclass(frozen=True)
 class TransferGraph:
-    """The tasks of a run, the updates between them, and their groups at the end.
+    """The tasks of a run, the updates between them, and their final groups.
 
     >>> TransferGraph.of([{"kind": "lesson_taken", "teacher": "ann", "pupil": "bob"}]).students
     ('ann', 'bob')
@@ -127,18 +126,18 @@ class TransferGraph:
 
     @classmethod
     def of(cls, events: Iterable[Event]) -> TransferGraph:
-        """The graph of a run's events."""
+        """Build the graph from a run's events."""
         tally = TransferTally()
         for event in events:
             tally.add(event)
         return tally.graph()
 
     def group_of(self, student: str) -> int | None:
-        """The number of a student's group."""
+        """Return the index of a student's group, or None if it has none."""
         return next((n for n, group in enumerate(self.groups) if student in group), None)
 
     def as_dict(self) -> dict[str, Any]:
-        """The graph as plain values."""
+        """Return the graph as JSON data."""
         return {
             "pupils": list(self.students),
             "groups": [list(group) for group in self.groups],
@@ -146,13 +145,15 @@ class TransferGraph:
         }
 
     def lines(self) -> list[str]:
-        """The groups and the edges as text."""
+        """Describe the groups and the edges."""
         groups = [" and ".join(group) for group in self.groups if len(group) > 1]
-        edge_texts = [_edge_text(edge) for edge in self.edges] or ["No knowledge update yet."]
+        edge_texts = [_edge_text(edge) for edge in self.edges] or [
+            "There are no knowledge updates yet."
+        ]
         return [*([f"Related tasks: {'; '.join(groups)}."] if groups else ()), *edge_texts]
 
     def matrices(self) -> dict[str, Any]:
-        """Affinities by teacher and student; if none was measured, numbers of accepted updates."""
+        """Return the teacher-by-student matrix of affinities, or else of accepted updates."""
         measured = {(e.teacher, e.pupil): e for e in self.edges if e.affinity is not None}
         values = {pair: edge.affinity for pair, edge in measured.items()}
         errors = {pair: edge.affinity_error for pair, edge in measured.items()}
@@ -167,16 +168,19 @@ class TransferGraph:
         }
 
     def save(self, path: Path) -> Path:
-        """Write a .json or .graphml file; JobError for another ending."""
+        """Write a .json or .graphml file, and raise JobError for any other suffix."""
         writers = {".json": self._json, ".graphml": self._graphml}
         if path.suffix not in writers:
             raise JobError(
-                f"expected a name that ends in {', '.join(writers)} or .png, found {path.name!r}"
+                f"The graph's file name must end in {', '.join(writers)} or .png, but it is "
+                f"{path.name!r}."
             )
         try:
             path.write_text(writers[path.suffix](), encoding="utf-8")
         except OSError as error:
-            raise JobError(f"expected to write {path}, found: {error.strerror}") from error
+            raise JobError(
+                f"Cannot write {path}: {error.strerror}. Choose another path."
+            ) from error
         return path
 
     def _json(self) -> str:
@@ -208,13 +212,13 @@ class TransferGraph:
 def save_graph(run_folder: Path) -> Path:
     """Write the graph of a run to its folder."""
     path = run_folder / GRAPH_FILE
-    if path.is_symlink():  # it leads to a file of others
+    if path.is_symlink():  # Do not write through a link into someone else's file.
         path.unlink()
     return TransferGraph.of(StoredEvents(run_folder / "events.jsonl")).save(path)
 
 
 def describe_knowledge(events: Iterable[Event]) -> Iterator[str]:
-    """Each knowledge update and each move of a separate task, then a line for each pair of tasks.
+    """Describe each knowledge update and each move of a task, and then each pair of tasks.
 
     >>> taken = {"kind": "lesson_taken", "teacher": "ann", "pupil": "bob", "currency": "labels",
     ...          "num_steps": 40, "num_bytes": 370, "gain": 0.02, "gain_error": 0.01}
@@ -230,7 +234,7 @@ def describe_knowledge(events: Iterable[Event]) -> Iterator[str]:
 
 
 def update_text(event: Event) -> str:
-    """The result of one update.
+    """Describe why one update was accepted or rejected.
 
     >>> update_text({"kind": "lesson_refused", "pupil": "bob", "teacher": "eve", "num_steps": 40,
     ...               "currency": "labels", "reason": "held-out utility would fall"})
@@ -279,7 +283,7 @@ def _affinity_text(event: Event) -> str:
         f"Affinity to {text_of(event, 'pupil')}, measured with other tasks' models on its samples"
     )
     values = ", ".join(affinities) or "none comparable"
-    return f"{heading} (0: guesses, 1: as good as its own): {values}."
+    return f"{heading} (0 is chance level, 1 is as good as its own model): {values}."
 
 
 _EVENT_TEXTS: Mapping[str, Callable[[Event], str]] = {

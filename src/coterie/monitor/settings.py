@@ -1,4 +1,4 @@
-"""The settings of runs as flat `a.b: value` pairs, and those in which runs differ."""
+"""Flattens the settings of runs into `a.b: value` pairs, and finds those that differ."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from coterie.runs.find_run import EVENTS_FILE
 Settings = dict[str, str | float]
 
 OPTION = re.compile(r"--?([A-Za-z][\w.-]*)(?:=(.*))?", re.DOTALL)
-NOT_COMPARED = frozenset({"name", "root", "listen", "track"})  # they do not change what is learned
+NOT_COMPARED = frozenset({"name", "root", "listen", "track"})  # They do not affect training.
 
 
 def read_settings(folder: Path) -> Settings:
-    """The job of a run; of a script that ran alone, what its first event says."""
+    """Read a run's job file, or the settings in the first event of a script that ran alone."""
     if (job_file := folder / "job.yaml").exists():
         job = read_mapping(job_file, "job")
-        with suppress(JobError):  # keys that an earlier release lacked get their defaults
+        with suppress(JobError):  # Fill in the defaults of keys that an earlier release lacked.
             job = parse_job(job).model_dump(by_alias=True, mode="json")
         return flatten_job(job)
     first = next(follow(folder / EVENTS_FILE, until=lambda: True), {})
@@ -36,14 +36,14 @@ def read_settings(folder: Path) -> Settings:
 
 
 def flatten_job(job: Mapping[str, Any]) -> Settings:
-    """The values of a job and its script's options, with secrets hidden.
+    """Flatten a job and its script's options, and hide their secrets.
 
     >>> flatten_job({"until": {"epochs": 3}, "script": {"args": ["--lr", "0.1", "--token=abc"]}})
     {'until.epochs': 3, 'script.args.lr': '0.1', 'script.args.token': '***'}
     """
     if script := mapping_of(job, "script"):
         job = {**job, "script": {**script, "args": _options(texts_of(script, "args"))}}
-        if job.get("batch") == 1:  # a placeholder: the script's loader has the batch
+        if job.get("batch") == 1:  # This is a placeholder, as the script sets the batch size.
             job = {**job, "batch": None}
     return _flatten("", job)
 
@@ -66,7 +66,7 @@ def _flatten(key: str, value: object) -> Settings:
 
 
 def _options(args: Sequence[str]) -> dict[str, str | bool]:
-    """Arguments of a script by their option's name, others by their place."""
+    """Key a script's arguments by their option's name, or by position if they have none."""
     found: dict[str, str | bool] = {}
     for place, (before, word) in enumerate(pairwise(["", *args])):
         if (option := OPTION.fullmatch(before)) and not option[2] and not OPTION.fullmatch(word):
@@ -79,7 +79,7 @@ def _options(args: Sequence[str]) -> dict[str, str | bool]:
 
 
 def differing(settings: Sequence[Settings]) -> list[str]:
-    """The keys whose values are not the same in all runs.
+    """Return the keys whose values differ among the runs.
 
     >>> differing([{"name": "a", "batch": 8, "seed": 0}, {"name": "b", "batch": 16, "seed": 0}])
     ['batch']

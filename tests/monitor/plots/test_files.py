@@ -76,7 +76,7 @@ def test_runs_of_one_name_are_told_apart(plot, results):
         (["--metric", "los"], "did you mean loss?"),
         (["nose"], "the newest there are"),
         (["."], "wait for the first steps"),
-        (["--out", "events.jsonl/a.csv"], "expected to write"),
+        (["--out", "events.jsonl/a.csv"], "Cannot write"),
     ],
 )
 def test_bad_input_is_refused(plot, tmp_path, words, message):

@@ -1,5 +1,5 @@
-"""The page that shows runs in a browser, and their Prometheus metrics.
+"""The web dashboard and its Prometheus metrics.
 
-Events are folded into a `digest` of bounded size, which `index` keeps beside the log. `view` turns
-it into what `page/` draws, and `app` sends the parts that have changed.
+Events are folded into a `digest` of bounded size, which `index` caches next to the log. `view`
+turns the digest into the data that `page/` draws, and `app` sends the parts that have changed.
 """

@@ -1,4 +1,4 @@
-"""What is known of each agent: its state, speed, share and memory, and whether it straggles."""
+"""Tracks each agent's state, speed, batch share and memory, and detects stragglers."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from coterie.monitor.dashboard.timeline import delays
 from coterie.monitor.screen_state import GONE_STATES, PRESENT_STATES
 
 ABSENT_STATES = GONE_STATES | {"suspected"}
-HALF_LIFE_S = 2.0  # of an agent's work in its recent figures
-MAX_ABSENCES = 100  # the newest of an agent
-STRAGGLER_DELAY = 0.25  # of the time
+HALF_LIFE_S = 2.0  # The half-life of a report's weight in the recent figures.
+MAX_ABSENCES = 100  # The newest ones are kept for each agent.
+STRAGGLER_DELAY = 0.25  # An agent straggles if it delays the others for this part of the time.
 
 
 @dataclass(slots=True)
 class AgentRecord:
-    """An agent's state, and the sums of its reports: in all, and recently."""
+    """An agent's state, with the total and the recent sums of its work reports."""
 
     state: str = "ready"
     reason: str = ""
-    share: float | None = None  # samples of a step; None until a decision
+    share: float | None = None  # Its batch size, or None before a decision.
     memory_bytes: float | None = None
     available_bytes: float | None = None
     num_lost: int = 0
-    absences: list[tuple[float, float | None]] = field(default_factory=list)  # from, until
+    absences: list[tuple[float, float | None]] = field(default_factory=list)  # start, end
     num_samples: float = 0.0
     compute_s: float = 0.0
     exchange_s: float = 0.0
@@ -34,7 +34,7 @@ class AgentRecord:
     recent_exchange_s: float = 0.0
 
     def add_work(self, num_samples: float, compute_s: float, exchange_s: float) -> None:
-        """Count a report."""
+        """Add a work report to the sums."""
         kept = 0.5 ** ((compute_s + exchange_s) / HALF_LIFE_S)
         self.num_samples += num_samples
         self.compute_s += compute_s
@@ -44,7 +44,7 @@ class AgentRecord:
         self.recent_exchange_s = kept * self.recent_exchange_s + exchange_s
 
     def change_state(self, state: str, reason: str, elapsed_s: float) -> None:
-        """Note a new state; an agent that is suspected and then lost was lost once."""
+        """Record a new state. Being suspected and then lost counts as one failure."""
         if state in ABSENT_STATES and not self.is_absent:
             self.absences = [*self.absences, (elapsed_s, None)][-MAX_ABSENCES:]
             self.num_lost += state != "refused"
@@ -57,26 +57,26 @@ class AgentRecord:
 
     @property
     def is_absent(self) -> bool:
-        """Whether it is lost, refused or silent."""
+        """Whether the agent has left, is lost, was refused, or is not responding."""
         return self.state in ABSENT_STATES
 
     @property
     def is_working(self) -> bool:
-        """Whether it takes part, and has reported work."""
+        """Whether the agent takes part and has reported work."""
         return not self.is_absent and self.share != 0 and self.recent_compute_s > 0
 
     @property
     def activity(self) -> str:
-        """What it does at present."""
+        """What the agent is doing now."""
         if self.is_working or (self.share and not self.is_absent):
             return "training"
         return "not used" if self.share == 0 and self.state in PRESENT_STATES else self.state
 
 
 def agent_rows(agents: Mapping[str, AgentRecord]) -> dict[str, dict[str, Any]]:
-    """The present figures of each agent.
+    """Return the current figures of each agent.
 
-    Ideal shares are in proportion to the speed while computing: with them, all finish together.
+    The ideal shares are proportional to compute speed, so that all agents would finish together.
 
     >>> fast, slow = AgentRecord(share=32), AgentRecord(share=32)
     >>> fast.add_work(32, 1.0, 2.0), slow.add_work(32, 3.0, 0.0)

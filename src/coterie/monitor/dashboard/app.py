@@ -1,7 +1,8 @@
-"""Answers the browser: the page's files, a stream of changes, the buttons, and metrics.
+"""The dashboard's HTTP routes: static files, a stream of changes, the buttons, and metrics.
 
-The files hold nothing of a run and need no token. All else takes it from a header, which pages of
-other sites cannot set; a cookie would also go to every other port of this machine.
+The static files contain nothing about any run and need no token. All other routes except `/healthz`
+read the token from a header, which pages of other sites cannot set. A cookie would also be sent to
+every other port of this machine.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from coterie.runs.requests import REQUESTS, RunRequest, send_request
 
 PAGE_FOLDER = Path(__file__).with_name("page")
 UPDATE_S = 1.0
-FIRST_READ_S = 0.2  # of a long log without an index, before the page shows its beginning
+FIRST_READ_S = 0.2  # A long log without an index is first shown after this much reading.
 MEDIA_TYPES = {
     ".css": "text/css",
     ".html": "text/html",
@@ -38,7 +39,7 @@ MEDIA_TYPES = {
 HEADERS = {
     "cache-control": "no-store",
     "content-security-policy": "default-src 'self'; base-uri 'none'; frame-ancestors 'none'",
-    "x-accel-buffering": "no",  # or nginx would hold back the stream
+    "x-accel-buffering": "no",  # Otherwise nginx would buffer the stream.
     "x-content-type-options": "nosniff",
 }
 
@@ -46,7 +47,7 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Dashboard:
-    """The ASGI application `app` for some runs; `closing` ends its streams after a last update."""
+    """Holds the ASGI application `app`. Setting `closing` ends its streams after a last update."""
 
     def __init__(self, catalog: RunCatalog, token: str) -> None:
         self._catalog, self._authorization = catalog, f"Bearer {token}".encode()
@@ -73,8 +74,8 @@ class Dashboard:
             if not compare_digest(given, self._authorization):
                 raise HTTPException(
                     401,
-                    "expected the header Authorization: Bearer TOKEN of this dashboard, found "
-                    + ("another value" if given else "none"),
+                    f"The access token is {'wrong' if given else 'missing'}. Send this "
+                    "dashboard's token in the header `Authorization: Bearer TOKEN`.",
                     {"www-authenticate": "Bearer"},
                 )
             return await handler(request)
@@ -91,7 +92,7 @@ class Dashboard:
     async def _named_run(self, request: Request) -> WatchedRun:
         name = request.query_params.get("run", "")
         if (run := self._catalog.watch([name]).get(name)) is None:
-            text = f"expected ?run=NAME with a run of this dashboard, found {name!r:.80}"
+            text = f"This dashboard has no run named {name!r:.80}. Pass a name with ?run=NAME."
             raise HTTPException(404, text, HEADERS)
         await run.catch_up()
         return run
@@ -103,7 +104,7 @@ class Dashboard:
     async def _ask(self, wanted: RunRequest, request: Request) -> Response:
         run = await self._named_run(request)
         if run.state != "running":
-            raise HTTPException(409, f"expected a run that is running, found it {run.state}")
+            raise HTTPException(409, f"The run is not running. Its state is: {run.state}.")
         try:
             send_request(run.log.folder, wanted)
         except CoterieError as error:
@@ -115,7 +116,7 @@ class Dashboard:
         return StreamingResponse(updates, headers=HEADERS, media_type="text/event-stream")
 
     async def _updates(self, names: Sequence[str]) -> AsyncIterator[bytes]:
-        """Server-sent events: all sections of the runs, and then those that have changed."""
+        """Yield server-sent events with all sections first, and then with those that changed."""
         sent: dict[str, dict[str, bytes]] = {}
         is_last, table = False, None
         while not is_last:
@@ -137,7 +138,7 @@ class Dashboard:
 
 
 def _changes(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> dict[str, orjson.Fragment]:
-    """The sections that differ; null for those that are gone."""
+    """Return the sections that changed, with null for those that were removed."""
     parts = dict.fromkeys(old, b"null") | dict(new)
     return {name: orjson.Fragment(part) for name, part in parts.items() if part != old.get(name)}
 

@@ -1,4 +1,4 @@
-"""The runs that a dashboard shows; each is read when somebody first looks at it."""
+"""The runs that a dashboard shows. A run's whole log is read when it is first viewed."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MAX_TABLE_ROWS = 200  # The table of runs lists the newest ones.
 
 
 class WatchedRun:
-    """A run's log and its sections as JSON, which all who look share."""
+    """A run's log and its sections as JSON, shared by all viewers."""
 
     def __init__(self, folder: Path) -> None:
         self.log = IndexedLog(folder)
@@ -37,8 +37,8 @@ class WatchedRun:
         self._settings = b"[]"
 
     async def catch_up(self, limit_s: float = math.inf) -> bool:
-        """Read new events for a time, in which other requests go on; whether all are read."""
-        # Asked first, since a run that ends meanwhile would seem cut short.
+        """Read new events for up to `limit_s`, and return whether all of them were read."""
+        # Check this first. Otherwise a run that ends during the read would look cut short.
         is_in_use = find_user(self.log.folder) is not None
         until_s, self.error = time.monotonic() + limit_s, ""
         try:
@@ -50,7 +50,7 @@ class WatchedRun:
         return not has_more
 
     def sections(self) -> dict[str, bytes]:
-        """Each section of the page."""
+        """Return the JSON of each section of the page."""
         if self._revision != self.log.revision:
             parts = sections(self.log.digest)
             self._sections = {name: orjson.dumps(part) for name, part in parts.items()}
@@ -62,7 +62,7 @@ class WatchedRun:
 
 
 def _settings(folder: Path) -> list[tuple[str, str]]:
-    """Return the job's settings as pairs of text with secrets hidden, or none if they are damaged."""
+    """Return the job's settings as text with secrets hidden, or none if the file is damaged."""
     try:
         settings = read_settings(folder)
     except (CoterieError, OSError):
@@ -85,7 +85,7 @@ def _table_row(folder: Path) -> dict[str, Any]:
 
 
 class RunCatalog:
-    """The given runs, or else all in a folder, also those that begin later."""
+    """The given runs, or else all runs in a folder, including those that start later."""
 
     def __init__(self, folders: Iterable[Path] = (), runs: Path | None = None) -> None:
         self._folders, self._runs = list(dict.fromkeys(f.resolve() for f in folders)), runs
@@ -94,13 +94,13 @@ class RunCatalog:
         self._rows: dict[Path, dict[str, Any]] = {}
 
     def add(self, folder: Path) -> None:
-        """Show this run first; any thread may call it."""
+        """Add a run and show it first. This may be called from any thread."""
         self._folders = list(dict.fromkeys([folder.resolve(), *self._folders]))
 
     def folders(self) -> dict[str, Path]:
-        """The runs by name; those of equal names by their paths."""
+        """Return the run folders by name, or by path if a name is already taken."""
         if self._runs is not None:
-            with suppress(OSError):  # one was deleted while they were listed
+            with suppress(OSError):  # A run was deleted during the listing.
                 self._folders = runs_in(self._runs)
         named: dict[str, Path] = {}
         for folder in self._folders:
@@ -120,11 +120,11 @@ class RunCatalog:
         return list(rows.values())
 
     def first_names(self) -> list[str]:
-        """The runs that a page begins with: all that were given, or the newest."""
+        """Return the runs that a page opens with: all given runs, or else the newest."""
         return list(self.folders())[: self._num_compared]
 
     def watch(self, names: Iterable[str]) -> dict[str, WatchedRun]:
-        """The runs of these names that there are."""
+        """Start watching the named runs, and return those that exist."""
         folders = self.folders()
         wanted = {name: folders[name] for name in names if name in folders}
         kept = {f: self._watched[f] for f in folders.values() if f in self._watched}
@@ -132,6 +132,6 @@ class RunCatalog:
         return {name: self._watched[folder] for name, folder in wanted.items()}
 
     def current(self) -> dict[str, WatchedRun]:
-        """The runs that have metrics: the first ones, running ones, and those read before."""
+        """Return the runs to export metrics for: the first, the running and the watched ones."""
         active = [n for n, f in self.folders().items() if f in self._watched or find_user(f)]
         return self.watch([*self.first_names(), *active])

@@ -1,4 +1,4 @@
-"""A decision as the page shows it: reasons, alternatives, and predicted and achieved speed."""
+"""Records each decision for the dashboard, with its alternatives and its speeds."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ class OptionRecord:
     name: str  # The strategy's common name.
     shares: str
     goodput_per_s: float | None
-    refused: str  # why it is impossible
+    refused: str  # Why the option is impossible, if it is.
 
     @classmethod
     def of(cls, option: Event) -> OptionRecord:
-        """The record of an option in a decision's event."""
+        """Build the record from an option of a `decision` event."""
         shares = [f"{name} {n:g}" for name, n in numbers_of(option, "shares").items() if n]
         return cls(
             text_of(option, "strategy"),
@@ -46,22 +46,22 @@ class OptionRecord:
 
 @dataclass
 class DecisionRecord:
-    """A decision, and the samples a second before it, as predicted, and as achieved."""
+    """A decision with the previous, the predicted and the achieved speed."""
 
-    number: float | None  # by which outcomes name it; a resumed run repeats numbers
+    number: float | None  # Outcomes refer to this number. A resumed run repeats numbers.
     elapsed_s: float
     round: float
     cause: str
     plan: str
     reasons: list[str]
-    options: list[OptionRecord]  # the chosen one, then the best of the others
+    options: list[OptionRecord]  # The chosen option, then the best alternatives.
     before_per_s: float | None
     predicted_per_s: float | None
     achieved_per_s: float | None = None
 
     @classmethod
     def of(cls, event: Event, at: Position, before_per_s: float | None) -> DecisionRecord:
-        """The record of a plan for one model, or of a placement of separate tasks."""
+        """Build the record of a plan for one model, or of a placement of separate tasks."""
         chosen = mapping_of(event, "chosen")
         others = sorted(
             event.get("rejected") or (),
@@ -80,12 +80,12 @@ class DecisionRecord:
         )
 
     def has_settled(self, at: Position) -> bool:
-        """Whether the run's recent speed is that of this plan, and no longer of the one before."""
+        """Return whether the run's recent speed reflects this plan instead of the previous one."""
         has_rounds = at.round >= self.round + NUM_RECENT_REPORTS
         return has_rounds and at.elapsed_s >= self.elapsed_s + SETTLED_S
 
     def gain(self, per_s: float | None) -> float | None:
-        """How much faster a speed is than what the plan before achieved.
+        """Return the relative gain of a speed over the previous plan's speed.
 
         >>> DecisionRecord.of({}, Position(), before_per_s=80.0).gain(100.0)
         0.25

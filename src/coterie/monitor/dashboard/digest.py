@@ -1,4 +1,4 @@
-"""Folds a run's events into all that the page shows; its size does not grow with the log."""
+"""Folds a run's events into a digest for the dashboard, whose size does not grow with the log."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from coterie.runs.event_text import (
 )
 
 MAX_CURVES = 200
-MAX_DECISIONS = 100  # the newest, as for notes
+MAX_DECISIONS = 100  # The newest decisions and notes are kept.
 MAX_NOTES = 200
 MAX_NOTE_LETTERS = 1000
 SERVING_REPORT_S = 2.0
-IGNORED_KINDS = frozenset({"block", "books", "committed", "link", "pace"})  # many, or long
+IGNORED_KINDS = frozenset({"block", "books", "committed", "link", "pace"})  # too many or too long
 LATEST_KINDS = ("run", "layout", "progress", "checkpoint", "serving", "waiting", "stopped")
-TOTALS = {  # by kind of event: the fields that are summed, and the names of the sums
+TOTALS = {  # The fields that are summed and the names of their sums, by event kind.
     "scores": {"seconds": "evaluation_s"},
     "checkpoint": {"pause_s": "checkpoint_s"},
     "serving": {"answered": "answered", "refused": "refused"},
@@ -40,7 +40,7 @@ Item = TypeVar("Item")
 
 @dataclass(frozen=True)
 class Note:
-    """An event in words, and where the run stood."""
+    """An event as text, with the run's position at that time."""
 
     step: int
     elapsed_s: float
@@ -50,7 +50,7 @@ class Note:
 
 @dataclass
 class Digest:
-    """A run as far as its events were added. A resumed run goes on in the same digest.
+    """The state of a run after some events. A resumed run continues in the same digest.
 
     >>> digest = Digest()
     >>> digest.add({"kind": "agent", "time_s": 0.0, "member": "pi", "state": "lost"})
@@ -73,9 +73,9 @@ class Digest:
     plans: list[Note] = field(default_factory=list)
 
     def add(self, event: Event) -> None:
-        """Take in the next event."""
+        """Add the next event."""
         kind = event["kind"]
-        if kind == "work":  # most events of a large run
+        if kind == "work":  # These are most of the events of a large run.
             self._add_work(event)
         elif kind not in IGNORED_KINDS:
             self._begin_again(kind, event)
@@ -87,7 +87,7 @@ class Digest:
 
     @property
     def plan_per_s(self) -> float | None:
-        """The recent speed, unless it is that of a baseline or of a strategy on trial."""
+        """The recent speed, or None while a baseline or a trial is being measured."""
         progress = self.latest.get("progress", {})
         return None if progress.get("arm") in ("equal", "trial") else number_of(progress, "per_s")
 
@@ -106,7 +106,7 @@ class Digest:
         self.timeline.add(name, at.elapsed_s + since_s, compute_s, exchange_s)
 
     def _begin_again(self, kind: str, event: Event) -> None:
-        """Let a resumed run have other agents; those of a server are ready before its `run`."""
+        """Retire a resumed run's earlier agents. A server's replicas precede its `run` event."""
         is_resumed = kind in ("run", "agent", "coordinator") and "stopped" in self.latest
         if is_resumed or (kind == "run" and "url" not in event):
             self.latest.pop("stopped", None)
@@ -130,14 +130,14 @@ class Digest:
         for key, name in TOTALS.get(kind, {}).items():
             self.count(name, number_of(event, key))
         for name, value in scalars(event).items():
-            if name.startswith("agents/"):  # not drawn, and so many that others would find no room
+            if name.startswith("agents/"):  # They are not drawn, and would crowd out other curves.
                 continue
             if name in self.curves or len(self.curves) < MAX_CURVES:
                 series = self.curves.setdefault(name, Series())
                 series.add(self.position.step, self.position.elapsed_s, value)
 
     def _add_idle_time(self) -> None:
-        """A server reports only while requests come; its curve must not bridge the time between."""
+        """Add zeros for idle time, because a server reports only while it gets requests."""
         series, at = self.curves.get("serving/requests_per_s"), self.position
         if series and at.elapsed_s - (last_s := series.bins[-1].elapsed_s) > 2 * SERVING_REPORT_S:
             for elapsed_s in (last_s + SERVING_REPORT_S, at.elapsed_s - SERVING_REPORT_S):

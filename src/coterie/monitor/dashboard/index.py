@@ -1,7 +1,7 @@
-"""Reads an event log piece by piece, and keeps its digest beside it so that it is read once.
+"""Reads an event log in pieces, and caches its digest next to it so that it is read only once.
 
-The index is a cache: one that is missing, damaged, of another version or of another log is rebuilt,
-and a folder that cannot be written has none.
+An index that is missing, damaged, from another version or for another log is rebuilt. A read-only
+folder gets no index.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from coterie.runs.find_run import EVENTS_FILE
 
 INDEX_FILE = "events.index"
 VERSION = f"{__version__}/3"  # Increment this when the same events give a different digest.
-PIECE_BYTES = 1 << 20  # some hundredths of a second, in which no request is answered
-SAVE_AFTER_BYTES = 1 << 22  # less is read again in no time
+PIECE_BYTES = 1 << 20  # Reading a piece blocks requests for some tens of milliseconds.
+SAVE_AFTER_BYTES = 1 << 22  # Anything less is quick to read again.
 FINGERPRINT_BYTES = 1024
 
 _LINE_START = rb'{"seq": \d+, "time_s": [\d.]+, "kind": '
@@ -53,23 +53,23 @@ class IndexedLog:
 
     @property
     def digest(self) -> Digest:
-        """The run as far as it is read."""
+        """The digest of the events that have been read."""
         return self._index.digest
 
     @property
     def revision(self) -> str:
-        """A text that changes whenever the digest does."""
+        """A string that changes whenever the digest changes."""
         return f"{self._index.num_bytes}/{self._index.fingerprint}"
 
     def read_piece(self) -> bool:
-        """Read the next events; whether there are more. Raises OSError without a readable log."""
+        """Read the next events, and return whether there are more. Raise OSError on failure."""
         with (self.folder / EVENTS_FILE).open("rb") as file:
             if _fingerprint(file, self._index.num_bytes) != self._index.fingerprint:
                 self._index, self._saved_bytes = LogIndex(), 0
             index = self._index
             file.seek(index.num_bytes)
             lines = file.readlines(PIECE_BYTES)
-            if lines and not lines[-1].endswith(b"\n"):  # it is being written
+            if lines and not lines[-1].endswith(b"\n"):  # The line is still being written.
                 lines.pop()
             num_bytes = sum(map(len, lines))
             fingerprint = _fingerprint(file, index.num_bytes + num_bytes)
@@ -95,7 +95,7 @@ def _add_lines(digest: Digest, lines: list[bytes]) -> None:
 
 
 def _fingerprint(file: BinaryIO, num_bytes: int) -> str:
-    """A hash of what precedes an offset; events have their times, so no other log has the same."""
+    """Hash the bytes before an offset. Their timestamps make the hash unique to this log."""
     start = file.seek(max(0, num_bytes - FINGERPRINT_BYTES))
     return hashlib.sha256(file.read(num_bytes - start)).hexdigest()
 

@@ -1,4 +1,4 @@
-"""The figures of runs in the text format of Prometheus."""
+"""Exports the figures of runs in the Prometheus text format."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from coterie.monitor.dashboard.digest import Digest
 from coterie.runs.event_text import number_of
 
 MEDIA_TYPE = "text/plain; version=0.0.4"
-METRICS = {  # each after `coterie_`; those that end in _total are counters
+METRICS = {  # Each name gets the prefix `coterie_`. Names that end in _total are counters.
     "run_state": "1 for the state that the run is in.",
-    "run_steps": "Optimizer steps; they go back with a run that resumes from a checkpoint.",
-    "run_epochs": "Finished passes over the data.",
-    "run_progress_ratio": "The part of the run that is done.",
+    "run_steps": "Optimizer steps. The count goes back when a run resumes from a checkpoint.",
+    "run_epochs": "Finished epochs.",
+    "run_progress_ratio": "The fraction of the run that is done.",
     "run_loss": "The mean training loss of the latest steps.",
     "run_score": "The latest value of each metric on the test data.",
     "run_samples_per_second": "Recent speed of all agents together.",
@@ -26,14 +26,14 @@ METRICS = {  # each after `coterie_`; those that end in _total are counters
     "run_checkpoint_timestamp_seconds": "When the latest checkpoint was written.",
     "agent_up": "1 while the agent is connected.",
     "agent_straggler": "1 while others wait for the agent.",
-    "agent_samples_per_second": "Recent speed, waits included.",
-    "agent_share_ratio": "Its part of each batch.",
-    "agent_ideal_share_ratio": "The part with which all agents would finish together.",
-    "agent_memory_bytes": "Resident memory of its process.",
-    "agent_samples_total": "Samples that it has computed.",
-    "agent_compute_seconds_total": "Time that it has computed.",
-    "agent_exchange_seconds_total": "Time that it has synchronised or waited for others.",
-    "agent_failures_total": "Times that it was lost or fell silent.",
+    "agent_samples_per_second": "The agent's recent speed, including waiting time.",
+    "agent_share_ratio": "The agent's fraction of each batch.",
+    "agent_ideal_share_ratio": "The fraction with which all agents would finish together.",
+    "agent_memory_bytes": "The resident memory of the agent's process.",
+    "agent_samples_total": "Samples that the agent has trained on.",
+    "agent_compute_seconds_total": "Time that the agent has spent computing.",
+    "agent_exchange_seconds_total": "Time that the agent has spent synchronising or waiting.",
+    "agent_failures_total": "How often the agent was lost or stopped responding.",
 }
 
 Sample = tuple[str, dict[str, str], float | None]  # name, labels, value
@@ -41,7 +41,7 @@ Runs = Mapping[str, tuple[str, Digest]]  # state and digest, by name
 
 
 def exposition(runs: Runs) -> bytes:
-    """The answer to a scrape; what is not known is left out.
+    """Return the response to a scrape. Unknown values are left out.
 
     >>> b'coterie_run_state{run="a",state="done"} 1.0' in exposition({"a": ("done", Digest())})
     True

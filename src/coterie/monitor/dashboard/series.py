@@ -1,4 +1,4 @@
-"""A curve of bounded size: neighbouring values are merged, and their extremes kept."""
+"""A curve of bounded size, which merges neighbouring values and keeps their extremes."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import math
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-MAX_BINS = 400  # even
+MAX_BINS = 400  # This must be even.
 
 
 class Bin(NamedTuple):
-    """Consecutive values of a curve, at the place of the last one."""
+    """Consecutive values of a curve, located at the last of them."""
 
     step: int
     elapsed_s: float
@@ -20,7 +20,7 @@ class Bin(NamedTuple):
     num_values: int
 
     def merged(self, later: Bin) -> Bin:
-        """One bin with the values of both."""
+        """Return a bin with the values of both bins."""
         num = self.num_values + later.num_values
         mean = self.mean * (self.num_values / num) + later.mean * (later.num_values / num)
         low, high = min(self.low, later.low), max(self.high, later.high)
@@ -29,7 +29,7 @@ class Bin(NamedTuple):
 
 @dataclass
 class Series:
-    """A curve in at most `MAX_BINS` bins; a single spike stays visible.
+    """A curve in at most `MAX_BINS` bins, in which a single spike stays visible.
 
     >>> series = Series()
     >>> for step in range(1000):
@@ -43,7 +43,7 @@ class Series:
     last: float | None = 0.0  # None if the latest value was NaN.
 
     def add(self, step: int, elapsed_s: float, value: float) -> None:
-        """Append a value; if the run went back to a checkpoint, later steps are dropped."""
+        """Append a value. If the run went back to a checkpoint, drop the later steps first."""
         bins, new = self.bins, Bin(step, elapsed_s, value, value, value, 1)
         self.last = value if math.isfinite(value) else None
         while bins and bins[-1].step > step:

@@ -1,4 +1,4 @@
-"""Runs a dashboard in a thread, which leaves signals and logging to the command."""
+"""Runs a dashboard in a thread, so that the command keeps control of signals and logging."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import uvicorn
 
 from coterie.monitor.dashboard.app import Dashboard
 
-CLOSE_TIMEOUT_S = 3  # for browsers to take the last update
+CLOSE_TIMEOUT_S = 3  # Browsers get this long to receive the last update.
 
 
 @contextmanager
@@ -23,7 +23,7 @@ def running(
     certificate: Path | None = None,
     key: Path | None = None,
 ) -> Iterator[None]:
-    """Answer on a listening socket as long as the context lasts."""
+    """Serve on a listening socket until the context exits."""
     config = uvicorn.Config(
         dashboard.app,
         lifespan="off",

@@ -1,4 +1,4 @@
-"""How each agent spent the intervals of a run: computing, synchronising, or waiting for others."""
+"""Tracks how each agent spends its time: computing, synchronising, or waiting for others."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from statistics import median_high
 
-MAX_INTERVALS = 96  # even
+MAX_INTERVALS = 96  # This must be even.
 
-Interval = dict[str, tuple[float, float]]  # by agent: seconds of computing and of exchanges
+Interval = dict[str, tuple[float, float]]  # Compute and exchange seconds, by agent.
 
 
 def delays(waiting: Mapping[str, float]) -> dict[str, float]:
-    """The part of the time in which each agent still computes while the median agent waits.
+    """Return the fraction of time in which each agent still computes while the median one waits.
 
     >>> delays({"fast": 0.75, "usual": 0.5, "slow": 0.0})
     {'fast': 0.0, 'usual': 0.0, 'slow': 0.5}
@@ -23,13 +23,13 @@ def delays(waiting: Mapping[str, float]) -> dict[str, float]:
 
 @dataclass
 class Timeline:
-    """Equal intervals since training began, which double in length when they become too many."""
+    """Equal intervals since training started, whose length doubles when there are too many."""
 
     interval_s: float = 1.0
     intervals: list[Interval] = field(default_factory=list)
 
     def extend_to(self, elapsed_s: float) -> None:
-        """Have intervals up to this time."""
+        """Add intervals up to this time."""
         while elapsed_s >= MAX_INTERVALS * self.interval_s:
             pairs = zip(self.intervals[::2], [*self.intervals[1::2], {}], strict=False)
             self.intervals = [_merged(first, second) for first, second in pairs]
@@ -40,7 +40,7 @@ class Timeline:
     def add(self, name: str, end_s: float, compute_s: float, exchange_s: float) -> None:
         """Spread an agent's report evenly over the intervals that it covers."""
         within_s = end_s - (len(self.intervals) - 1) * self.interval_s
-        if compute_s + exchange_s <= within_s < self.interval_s:  # nearly all of a long run
+        if compute_s + exchange_s <= within_s < self.interval_s:  # The usual case in a long run.
             _add(self.intervals[-1], name, compute_s, exchange_s)
             return
         self.extend_to(end_s)
@@ -50,14 +50,14 @@ class Timeline:
             _add(interval, name, compute_s / len(covered), exchange_s / len(covered))
 
     def delays(self) -> list[dict[str, float]]:
-        """How much each agent held up the others in each interval."""
+        """Return how much each agent delayed the others in each interval."""
         return [delays(_waiting(interval)) for interval in self.intervals]
 
     def seconds(self) -> dict[str, dict[str, float]]:
-        """Each agent's seconds by activity.
+        """Return each agent's seconds by activity.
 
-        Agents time an exchange together with the wait before it. The last to arrive waits for
-        nobody, so the smallest part of an interval is taken for the exchange itself.
+        Agents measure an exchange together with the wait before it. The last agent to arrive waits
+        for nobody, so the smallest fraction in an interval is counted as the exchange itself.
 
         >>> timeline = Timeline()
         >>> timeline.add("fast", 0.0, 1.0, 3.0), timeline.add("slow", 0.0, 3.0, 1.0)

@@ -1,4 +1,4 @@
-"""Turns a digest into the sections of the page, as plain values."""
+"""Turns a digest into the JSON data of the dashboard's sections."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from coterie.runs.event_text import (
 )
 
 STATES = ("running", "done", "interrupted", "failed", "cut short")
-ABSENT = -1  # in the history of an agent
+ABSENT = -1  # Marks an interval of an agent's history in which it was absent.
 
 
 def run_state(digest: Digest, is_in_use: bool) -> str:
-    """One of `STATES`, as `coterie runs` names them.
+    """Return the run's state as `coterie runs` names it, which is one of `STATES`.
 
     >>> run_state(Digest(), is_in_use=False)
     'cut short'
@@ -40,7 +40,7 @@ def run_state(digest: Digest, is_in_use: bool) -> str:
 
 
 def sections(digest: Digest) -> dict[str, Any]:
-    """All that the page draws of a run, in parts that change independently."""
+    """Return everything that the page draws of a run, in parts that change independently."""
     return {
         "summary": summary(digest),
         "agents": _agents_with_history(digest),
@@ -56,7 +56,7 @@ def sections(digest: Digest) -> dict[str, Any]:
 
 
 def summary(digest: Digest) -> dict[str, Any]:
-    """What a run is, and how far."""
+    """Return the run's identity, progress and latest results."""
     run, progress = digest.latest.get("run", {}), digest.latest.get("progress", {})
     waiting = digest.latest.get("waiting", {})
     return {
@@ -87,13 +87,15 @@ def _best(event: Event) -> dict[str, Any]:
 
 
 def agents(digest: Digest) -> dict[str, dict[str, Any]]:
-    """The present figures of each agent."""
+    """Return the current figures of each agent."""
     rows, tasks = agent_rows(digest.agents), _tasks(digest)
     for name, row in rows.items():
         row["tasks"] = [task for task, of in tasks.items() if of.get("agent") == name]
         if row["tasks"] and not row["is_absent"]:
             row["state"] = "training"
-        if len(rows) == 1 and row["per_s"] is None and not row["is_absent"]:  # it sends no reports
+        if (
+            len(rows) == 1 and row["per_s"] is None and not row["is_absent"]
+        ):  # A lone agent sends no reports.
             row["per_s"] = number_of(digest.latest.get("progress", {}), "per_s")
     return rows
 
@@ -122,7 +124,7 @@ def _agents_with_history(digest: Digest) -> list[dict[str, Any]]:
 
 
 def _history(delays: list[float | None], agent: AgentRecord, interval_s: float) -> list[int | None]:
-    """For each interval: the percent of it that the agent held up others, `ABSENT`, or None."""
+    """Return the percentage by which the agent delayed others in each interval, or `ABSENT`."""
     history = [None if delay is None else round(100 * delay) for delay in delays]
     for from_s, until_s in agent.absences:
         span = slice(
@@ -134,7 +136,7 @@ def _history(delays: list[float | None], agent: AgentRecord, interval_s: float) 
 
 def _decisions(digest: Digest) -> list[dict[str, Any]]:
     decisions = list(digest.decisions)
-    for last in decisions[-1:]:  # an outcome is logged only when its plan ends
+    for last in decisions[-1:]:  # An outcome is logged only when its plan ends.
         if last.achieved_per_s is None and last.has_settled(digest.position):
             decisions[-1] = replace(last, achieved_per_s=digest.plan_per_s)
     first = int(digest.totals.get("decisions", 0)) - len(digest.decisions) + 1
@@ -164,7 +166,7 @@ def _time(digest: Digest) -> dict[str, Any]:
 
 
 def _columns(series: Series) -> dict[str, Any]:
-    """A curve as the chart library takes it, with no more digits than a chart shows."""
+    """Return a curve as columns for uPlot, rounded to the digits that a chart can show."""
     names = ("mean", "low", "high") if series.values_per_bin > 1 else ("mean",)
     return {
         "step": [each.step for each in series.bins],

@@ -1,1 +1,1 @@
-"""Curves of runs as pictures and tables, and live in a notebook."""
+"""Plots and tables of the curves of runs, including live plots in notebooks."""

@@ -1,4 +1,4 @@
-"""Runs side by side: which curves are shown, their last values, and settings that differ."""
+"""Compares runs: selects their curves, and lists their last values and differing settings."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ LOSSES = ("train/loss", "train/epoch_loss", "train/round_loss")
 
 @dataclass(frozen=True)
 class RunCurves:
-    """A run as it is compared."""
+    """The name, curves and settings of a run."""
 
     name: str
     points: Mapping[str, Sequence[Point]]
@@ -40,12 +40,12 @@ class RunCurves:
 
     @property
     def end(self) -> Point:
-        """The point that is furthest on."""
+        """The last point of any curve."""
         return max((points[-1] for points in self.points.values()), default=Point(0, 0.0, 0.0))
 
 
 def read_runs(folders: Sequence[Path]) -> list[RunCurves]:
-    """The runs in these folders, each once; by their paths where names are alike."""
+    """Read each run once. Runs are named by their paths if their folder names are not unique."""
     paths = list(dict.fromkeys(folder.resolve() for folder in folders))
     are_names_unique = len({path.name for path in paths}) == len(paths)
     return [
@@ -59,12 +59,11 @@ def read_runs(folders: Sequence[Path]) -> list[RunCurves]:
 
 
 def curve_names(runs: Sequence[RunCurves]) -> list[str]:
-    """The names of all curves."""
     return list(dict.fromkeys(name for run in runs for name in run.points))
 
 
 def default_curves(runs: Sequence[RunCurves]) -> list[str]:
-    """The loss, by batch, epoch or round, whichever has most points, and the first scores."""
+    """Select the loss curve with the most points, followed by the first metrics."""
     names = curve_names(runs)
     losses = sorted(
         (name for name in LOSSES if name in names),
@@ -76,7 +75,7 @@ def default_curves(runs: Sequence[RunCurves]) -> list[str]:
 
 
 def choose_curves(runs: Sequence[RunCurves], wanted: Sequence[str]) -> list[str]:
-    """The curves that names, their ends or patterns mean; JobError if there are none.
+    """Select curves by name, suffix or glob pattern, and raise JobError if none matches.
 
     >>> run = RunCurves("a", {"train/loss": [], "eval/f1": [], "eval/test_loss": []}, {})
     >>> choose_curves([run], ["F1", "train/*"])
@@ -84,8 +83,8 @@ def choose_curves(runs: Sequence[RunCurves], wanted: Sequence[str]) -> list[str]
     """
     if not (names := curve_names(runs)):
         raise JobError(
-            f"expected losses or scores in {join_some([run.name for run in runs], ', ')}, found "
-            "none; wait for the first steps, or name another run"
+            f"{join_some([run.name for run in runs], ', ')}: there are no losses or metrics to "
+            "plot yet. Wait for the first steps, or choose another run."
         )
     chosen = dict.fromkeys(name for pattern in wanted for name in _matching(names, pattern))
     return list(chosen) or default_curves(runs) or names[:NUM_DEFAULT_CURVES]
@@ -97,12 +96,12 @@ def _matching(names: Sequence[str], pattern: str) -> list[str]:
         return found
     ends = list(dict.fromkeys(name.rpartition("/")[2] for name in names))
     similar = get_close_matches(pattern, [*ends, *names], n=1)
-    advice = f"did you mean {similar[0]}?" if similar else f"there are {', '.join(ends)}"
-    raise JobError(f"expected the name of a curve, found {pattern!r}; {advice}")
+    advice = f"Did you mean {similar[0]}?" if similar else f"Choose one of {', '.join(ends)}."
+    raise JobError(f"There is no curve named {pattern!r}. {advice}")
 
 
 def as_dict(runs: Sequence[RunCurves], names: Sequence[str]) -> dict[str, Any]:
-    """How far each run came, its last values, and its settings that differ from others'."""
+    """Return each run's progress, last values and differing settings as JSON data."""
     keys = differing([run.settings for run in runs])
     return {
         run.name: {
@@ -116,7 +115,7 @@ def as_dict(runs: Sequence[RunCurves], names: Sequence[str]) -> dict[str, Any]:
 
 
 def table_lines(runs: Sequence[RunCurves], names: Sequence[str]) -> list[str]:
-    """The same as a table, with a column for each run."""
+    """Format the runs' progress, last values and differing settings, with one column per run."""
     keys = differing([run.settings for run in runs])
     columns = [["", *map(printable, keys), "steps", "time", *names]] + [
         [
@@ -133,7 +132,7 @@ def table_lines(runs: Sequence[RunCurves], names: Sequence[str]) -> list[str]:
 
 
 def write_csv(runs: Sequence[RunCurves], names: Sequence[str], file: IO[str]) -> None:
-    """Write a line for each point."""
+    """Write one row per point."""
     writer = csv.writer(file)
     writer.writerow(["run", "curve", *Point._fields])
     for run in runs:

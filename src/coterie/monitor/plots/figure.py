@@ -1,4 +1,4 @@
-"""Draws curves of runs: a row for each name, by step on the left and by time on the right."""
+"""Draws one row per curve, by step on the left and by time on the right."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from coterie.monitor.settings import differing
 from coterie.runs.event_text import BLANK, printable
 
 MAX_CURVES, MAX_RUNS = 16, 40
-MAX_POINTS = 300  # of a line; more are averaged
+MAX_POINTS = 300  # A line with more points is averaged.
 MAX_MARKED_POINTS = 30
 MAX_LABEL_CHARS = 120
-LOG_RATIO = 100  # of the highest loss to the lowest, from which the axis is logarithmic
-LINE_STYLES = ("-", "--", ":", "-.")  # after all ten colours
+LOG_RATIO = 100  # A loss that spans this ratio gets a logarithmic axis.
+LINE_STYLES = ("-", "--", ":", "-.")  # The style changes after all ten colours are used.
 
 
 class CurvesFigure(Figure):
-    """A figure that notebooks show although pyplot is not in use."""
+    """A figure that notebooks can display without pyplot."""
 
     def png(self) -> bytes:
-        """The picture."""
+        """Render the figure as PNG."""
         file = io.BytesIO()
         self.savefig(file, format="png")
         return file.getvalue()
@@ -39,11 +39,11 @@ class CurvesFigure(Figure):
 
 
 def draw(runs: Sequence[RunCurves], names: Sequence[str]) -> CurvesFigure:
-    """The figure of these curves; JobError for more than can be read."""
+    """Draw the named curves, and raise JobError if there are too many to be legible."""
     if len(names) > MAX_CURVES or len(runs) > MAX_RUNS:
         raise JobError(
-            f"expected at most {MAX_CURVES} curves of {MAX_RUNS} runs in a picture, found "
-            f"{len(names)} of {len(runs)}; name fewer, or write a .csv file"
+            f"A plot can show at most {MAX_CURVES} curves of {MAX_RUNS} runs, but you chose "
+            f"{len(names)} curves of {len(runs)} runs. Choose fewer, or write a .csv file."
         )
     height_inches = 0.6 + 2.1 * len(names) + 0.22 * len(runs)
     figure = CurvesFigure(figsize=(10, height_inches), layout="constrained")
@@ -74,7 +74,7 @@ def draw(runs: Sequence[RunCurves], names: Sequence[str]) -> CurvesFigure:
 
 
 def _draw_curve(row: Sequence[Axes], points: Sequence[Point], unit_s: float, style: str) -> None:
-    """Draw points; of many, the means of neighbours, and their range as a band."""
+    """Draw a curve. Many points are averaged, and their range is drawn as a band."""
     size = math.ceil(len(points) / MAX_POINTS)
     parts = np.split(np.array(points), range(size, len(points), size))
     steps, seconds, values = np.array([part.mean(axis=0) for part in parts]).T
@@ -87,7 +87,7 @@ def _draw_curve(row: Sequence[Axes], points: Sequence[Point], unit_s: float, sty
 
 
 def time_unit(longest_s: float) -> tuple[str, float]:
-    """The unit of a time axis, and its seconds.
+    """Return the name and the length in seconds of the unit for a time axis.
 
     >>> time_unit(90), time_unit(900)
     (('seconds', 1), ('minutes', 60))
@@ -98,7 +98,7 @@ def time_unit(longest_s: float) -> tuple[str, float]:
 
 
 def labels(runs: Sequence[RunCurves]) -> list[str]:
-    """The name of each run, with its settings that differ from others'.
+    """Label each run with its name and the settings in which it differs from the others.
 
     >>> labels([RunCurves("a", {}, {"optimizer.with.lr": 0.1}), RunCurves("b", {}, {})])
     ['a   optimizer.lr=0.1', 'b   optimizer.lr=–']

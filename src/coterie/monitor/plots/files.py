@@ -1,4 +1,4 @@
-"""Writes curves of runs to a picture or a table; only pictures need matplotlib."""
+"""Writes the curves of runs to an image or a CSV file. Only images need matplotlib."""
 
 from __future__ import annotations
 
@@ -17,24 +17,24 @@ SUFFIXES = (".png", ".svg", ".pdf", ".csv")
 
 
 def figure_of(runs: Sequence[RunCurves], wanted: Sequence[str]) -> CurvesFigure:
-    """The figure of the wanted curves, or else of loss and scores."""
+    """Draw the wanted curves, or the loss and the metrics if none are given."""
     names = choose_curves(runs, wanted)
-    require_package("matplotlib", "a picture of curves")
+    require_package("matplotlib", "plotting")
     from coterie.monitor.plots.figure import draw
 
     return draw(runs, names)
 
 
 def check_suffix(out: Path) -> None:
-    """Raise JobError for a kind of file that cannot be written."""
+    """Raise JobError if the file's format is not supported."""
     if out.suffix.lower() not in SUFFIXES:
         raise JobError(
-            f"expected a file that ends in one of {', '.join(SUFFIXES)}, found {out}; rename it"
+            f"The output file must end in one of {', '.join(SUFFIXES)}, but it is {out}."
         )
 
 
 def write_curves(runs: Sequence[RunCurves], wanted: Sequence[str], out: Path) -> None:
-    """Write the wanted curves; by default a picture has loss and scores, and a table all."""
+    """Write the wanted curves. By default an image has loss and metrics, and a CSV file has all."""
     check_suffix(out)
     names = choose_curves(runs, wanted or ["*"])
     try:
@@ -46,5 +46,5 @@ def write_curves(runs: Sequence[RunCurves], wanted: Sequence[str], out: Path) ->
             figure_of(runs, wanted).savefig(out, dpi=130)
     except OSError as error:
         raise CoterieError(
-            f"expected to write {out}, found: {error.strerror or error}; name another place"
+            f"Cannot write {out}: {error.strerror or error}. Choose another path."
         ) from error

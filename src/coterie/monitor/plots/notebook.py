@@ -21,13 +21,13 @@ from coterie.runs.event_text import Event, text_of
 
 WIDTH = 100
 MIN_INTERVAL_S = 0.5
-MAX_TIME_FRACTION = 0.05  # for each output, since training in this process waits meanwhile
-PROMPT_KINDS = frozenset({"agent", "decision", "waiting", "error"})  # silence may follow them
+MAX_TIME_FRACTION = 0.05  # The limit per output, since drawing blocks training in this process.
+PROMPT_KINDS = frozenset({"agent", "decision", "waiting", "error"})  # A long wait may follow.
 HTML = '<pre style="white-space:pre;overflow-x:auto;line-height:normal">{code}</pre>'
 
 
 class _Output:
-    """An output of a cell, which `make` gives by media type."""
+    """One output of a notebook cell. `make` returns its content by media type."""
 
     def __init__(self, make: Callable[[], dict[str, str]], clock: Callable[[], float]) -> None:
         self._make, self._clock = make, clock
@@ -35,7 +35,7 @@ class _Output:
         self._due_s = -math.inf
 
     def redraw(self, at_once: bool = False) -> None:
-        """Draw it again, if that is due."""
+        """Redraw the output if enough time has passed, or if `at_once` is set."""
         began_s = self._clock()
         if (began_s < self._due_s and not at_once) or not (content := self._make()):
             return
@@ -43,14 +43,14 @@ class _Output:
             from IPython.display import display
 
             self._handle = display(content, raw=True, display_id=True)
-            began_s = self._clock()  # the first time is mostly imports
+            began_s = self._clock()  # The first drawing is mostly import time.
         else:
             self._handle.update(content, raw=True)
         self._due_s = began_s + max(MIN_INTERVAL_S, (self._clock() - began_s) / MAX_TIME_FRACTION)
 
 
 class NotebookScreen:
-    """The screen of a run under the cell that started it."""
+    """Shows a run below the cell that started it."""
 
     def __init__(
         self,
@@ -62,14 +62,13 @@ class NotebookScreen:
         self._text, self._picture = _Output(self._as_text, clock), _Output(self._as_picture, clock)
 
     def show(self, event: Event) -> None:
-        """Take in one event."""
         self._state = self._state.after(event)
         self._curves.add(event)
         self._text.redraw(at_once=event.get("kind") in PROMPT_KINDS)
         self._picture.redraw()
 
     def close(self) -> None:
-        """Draw the last state, and say how to load the weights."""
+        """Draw the final state, and print how to load the weights."""
         self._text.redraw(at_once=True)
         self._picture.redraw(at_once=True)
         for line in load_lines(self._state.latest_event("summary")):
@@ -91,5 +90,5 @@ class NotebookScreen:
             return {}
         try:
             return {"image/png": base64.b64encode(figure_of([run], ()).png()).decode()}
-        except Exception as error:  # as without matplotlib: no reason to end a run
+        except Exception as error:  # A missing matplotlib, for example, must not end the run.
             return {"text/plain": f"No curves: {quoted(error)}"}

@@ -1,4 +1,4 @@
-"""The process of one tracker. It follows a run until its input has a byte, or is closed."""
+"""The process of one tracker, which follows a run until its stdin gets a byte or is closed."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ TRACKERS: Mapping[str, Callable[[TrackedRun], Tracker]] = {
     "wandb": WandB,
 }
 SEND_EVERY_S = 2.0
-SILENCE_S = 60.0  # after the end of the run, for which a tracker may take nothing
-MIN_WORK_CPU_S = 1.0  # in that time: it is not silent, but slow, as on a busy machine
+SILENCE_S = 60.0  # After the run has ended, a tracker may be unresponsive for this long.
+MIN_WORK_CPU_S = 1.0  # A tracker that uses this much CPU time is slow, not unresponsive.
 MIN_UPLOAD_BYTES_PER_S = 500_000
 
 
 class Watchdog:
-    """Hears that the run has ended, and then ends this process if the tracker is silent."""
+    """Waits for the end of the run, and then exits the process if the tracker stops responding."""
 
     def __init__(self, silence_s: float) -> None:
         self.has_run_ended = threading.Event()
@@ -46,7 +46,7 @@ class Watchdog:
         threading.Thread(target=self._watch, daemon=True).start()
 
     def extend(self, more_s: float = 0.0) -> None:
-        """Count silence from now on, and allow for more of it."""
+        """Restart the timeout, and allow `more_s` additional seconds."""
         self._deadline_s = time.monotonic() + self._silence_s + more_s
 
     def _watch(self) -> None:
@@ -58,12 +58,12 @@ class Watchdog:
             time.sleep(min(left_s, self._silence_s))
             if time.process_time() - before_cpu_s > MIN_WORK_CPU_S:
                 self._deadline_s = max(self._deadline_s, time.monotonic() + self._silence_s)
-        print(f"{ERROR_PREFIX}no answer for {self._silence_s:g} s", flush=True)
+        print(f"{ERROR_PREFIX}no response for {self._silence_s:g} s", flush=True)
         os._exit(EXIT_FAILED)
 
 
 def machine_figures() -> dict[str, float]:
-    """How busy and how full this machine is."""
+    """Return this machine's CPU and memory use."""
     return {
         "system/cpu_percent": psutil.cpu_percent(),
         "system/memory_percent": psutil.virtual_memory().percent,
@@ -72,7 +72,7 @@ def machine_figures() -> dict[str, float]:
 
 def main(name: str, folder: Path) -> None:
     """Send a run to a tracker."""
-    # Schedulers signal every process of a job, and the end of the run has yet to be sent.
+    # Schedulers signal every process of a job, but the end of the run must still be sent.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     forwarder, watchdog = Forwarder(folder, name, TRACKERS[name]), Watchdog(SILENCE_S)
 
@@ -82,7 +82,7 @@ def main(name: str, folder: Path) -> None:
             watchdog.has_run_ended.wait(SEND_EVERY_S)
 
     try:
-        require_package(name, "track")  # a script on another machine may have named it
+        require_package(name, "track")  # A script on another machine may have chosen the tracker.
         for event in follow(folder / EVENTS_FILE, watchdog.has_run_ended.is_set, send_and_wait):
             forwarder.add(event)
             watchdog.extend()

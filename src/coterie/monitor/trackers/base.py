@@ -1,4 +1,4 @@
-"""What an experiment tracker gets, and what it has to do."""
+"""The interface of experiment trackers."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ Outcome = Literal["finished", "interrupted", "failed"]
 
 @dataclass(frozen=True)
 class TrackedRun:
-    """A run as a tracker opens it."""
+    """What a tracker needs to open a run."""
 
     folder: Path
     settings: Settings
-    known_id: str  # under which the tracker had it before; empty if it is new
+    known_id: str  # The run's earlier ID in this tracker, or empty for a new run.
 
     @property
     def project(self) -> str:
-        """The name that runs of one job share."""
+        """The job's name, which all of its runs share."""
         return str(self.settings.get("name", self.folder.name))
 
 
 @dataclass(frozen=True)
 class Row:
-    """The numbers of one event."""
+    """The values of one event."""
 
     step: int
     time_s: float  # Unix time
@@ -37,19 +37,19 @@ class Row:
 
 
 class Tracker(Protocol):
-    """One run in a tracker, which has its settings."""
+    """One run in an experiment tracker. The constructor logs the run's settings."""
 
-    run_id: str  # if it is not the known one, the run is sent from its start
+    run_id: str  # If this differs from `known_id`, the run is sent from its start.
 
     def log(self, rows: Sequence[Row]) -> None:
-        """Add values to curves."""
+        """Append values to the run's curves."""
 
     def finish(self, outcome: Outcome, weights: Mapping[str, Path]) -> None:
-        """Keep files of weights under their names, and end the run."""
+        """Upload the weight files under the given names, and end the run."""
 
 
 def artifact_name(run_id: str) -> str:
-    """What the weights of a run are called.
+    """Return a valid artifact name for the weights of a run.
 
     >>> artifact_name("digits (copy)")
     'model-digits-copy-'

@@ -1,4 +1,4 @@
-"""Passes a run's events on to a tracker, and remembers how far it came."""
+"""Forwards a run's events to a tracker, and remembers which were sent."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from coterie.runs.checkpoint import run_checkpoints
 from coterie.runs.event_text import Event
 from coterie.runs.stored_weights import WEIGHTS_FILE
 
-MAX_ROWS = 200  # sent at once
+MAX_ROWS = 200  # The number of rows that are sent at once.
 
 
 class Forwarder:
-    """Takes all events of a run from the first one, and sends those that a tracker lacks.
+    """Receives all events of a run from the start, and sends those that the tracker lacks.
 
-    The tracker is opened once training has begun, so a job that is refused leaves nothing there.
+    The tracker is opened only when training starts, so a rejected job leaves no trace there.
     """
 
     def __init__(
@@ -35,7 +35,7 @@ class Forwarder:
         self._has_error = False
 
     def add(self, event: Event) -> None:
-        """Take in the next event."""
+        """Queue the values of the next event."""
         self._position = self._position.after(event)
         match event["kind"]:
             case "run" | "error":
@@ -51,7 +51,7 @@ class Forwarder:
             self.flush()
 
     def flush(self, machine: Callable[[], Mapping[str, float]] = dict) -> None:
-        """Send what has come, with the figures that the `machine` has now."""
+        """Send the queued rows, adding the values that `machine` returns to the last one."""
         if self._tracker is None or not self._rows:
             return
         *earlier, last = self._rows.values()
@@ -60,7 +60,7 @@ class Forwarder:
         self._save(self._tracker)
 
     def finish(self) -> None:
-        """Send the rest and the weights, and end the tracker's run."""
+        """Send the remaining rows and the weights, and end the tracker's run."""
         self.flush()
         if self._tracker is not None:
             self._tracker.finish(self._outcome, weight_files(self._folder))
@@ -84,7 +84,7 @@ class Forwarder:
 
 
 def weight_files(folder: Path) -> dict[str, Path]:
-    """The final and the best weights of a run, by the names under which trackers keep them."""
+    """Return the final and the best weight files, by the names that trackers store them under."""
     beside = [*folder.glob("best*.safetensors"), *folder.glob("final.safetensors")]
     return {path.name: path for path in beside} | {
         path.relative_to(newest).as_posix(): path

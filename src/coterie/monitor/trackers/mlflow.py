@@ -1,4 +1,4 @@
-"""MLflow: the server or database of MLFLOW_TRACKING_URI, else MLflow's default."""
+"""Logs to MLflow, at MLFLOW_TRACKING_URI or in MLflow's default store."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from coterie.monitor.trackers.base import Outcome, Row, TrackedRun
 STATUS = {"finished": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
 MAX_NAME_CHARS, MAX_VALUE_CHARS = 240, 6000
 INVALID_CHARACTER = re.compile(r"[^\w./ -]")
-ORIGINAL_TAG = "original."  # + a changed name of a metric: its name in the run
+ORIGINAL_TAG = "original."  # Tags with this prefix hold renamed metrics' original names.
 
 
 class MLflow:
-    """A run in MLflow. Parameters cannot change there: later values are tags, `resumed.KEY`."""
+    """A run in MLflow. Its parameters are immutable, so changed values become tags `resumed.KEY`."""
 
     def __init__(self, run: TrackedRun) -> None:
         import mlflow
@@ -49,7 +49,7 @@ class MLflow:
         )
 
     def _find(self, run_id: str) -> Any:
-        """A run, unless it was deleted or is in another store."""
+        """Return the stored run, or None if it was deleted or is in another store."""
         from mlflow.exceptions import MlflowException
 
         try:
@@ -68,7 +68,6 @@ class MLflow:
         return self._client.create_run(number, run_name=run.folder.name)
 
     def log(self, rows: Sequence[Row]) -> None:
-        """Add values to curves."""
         from mlflow.entities import Metric, RunTag
 
         new = distinct_names((name for row in rows for name in row.values), self._metric_names)
@@ -82,7 +81,7 @@ class MLflow:
         self._client.log_batch(self.run_id, metrics, tags=tags, synchronous=True)
 
     def finish(self, outcome: Outcome, weights: Mapping[str, Path]) -> None:
-        """Keep the weights as artifacts under `model`, and end the run."""
+        """Upload the weights as artifacts under `model`, and end the run."""
         for name, path in weights.items():
             folder = PurePosixPath("model", name).parent
             self._client.log_artifact(self.run_id, str(path), str(folder))
@@ -90,7 +89,7 @@ class MLflow:
 
 
 def valid_name(name: str) -> str:
-    """A name as MLflow takes it: like a plain path, of few kinds of characters.
+    """Convert a name to the path-like form and the characters that MLflow accepts.
 
     >>> valid_name("eval/recall@10"), valid_name("eval/../a")
     ('eval/recall_10', 'eval/_/a')
@@ -109,7 +108,7 @@ def distinct_names(names: Iterable[str], known: Mapping[str, str]) -> dict[str, 
     """
     plain = {name: valid_name(name) for name in names if name not in known}
     taken, counts, found = set(known.values()), Counter(plain.values()), {}
-    for name in sorted(plain, key=lambda name: plain[name] != name):  # valid ones keep their names
+    for name in sorted(plain, key=lambda name: plain[name] != name):  # Valid names go first.
         base = plain[name]
         if counts[base] > 1 or base in taken:
             base = valid_name(INVALID_CHARACTER.sub(_spelled_out, name))

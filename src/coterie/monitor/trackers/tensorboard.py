@@ -1,4 +1,4 @@
-"""TensorBoard: event files in the run folder, for `tensorboard --logdir runs`."""
+"""Writes TensorBoard event files into the run folder, for `tensorboard --logdir runs`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,6 @@ class TensorBoard:
         self._writer.add_event(Event(summary=settings))
 
     def log(self, rows: Sequence[Row]) -> None:
-        """Add values to curves."""
         from tensorboard.compat.proto.event_pb2 import Event
 
         for row in rows:
@@ -35,5 +34,5 @@ class TensorBoard:
         self._writer.flush()
 
     def finish(self, outcome: Outcome, weights: Mapping[str, Path]) -> None:
-        """Close the file; the weights lie in the same folder."""
+        """Close the file. The weights are already in the same folder."""
         self._writer.close()

@@ -1,4 +1,4 @@
-"""Trackio: a database on this machine, unless its environment variables name a server."""
+"""Logs to Trackio, which uses a local database unless its environment variables name a server."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coterie.monitor.trackers.base import Outcome, Row, TrackedRun, artifact_nam
 
 
 class Trackio:
-    """A run in Trackio, which resumes by name; so a suffix tells runs of one name apart."""
+    """A run in Trackio. Trackio resumes runs by name, so each name gets a random suffix."""
 
     def __init__(self, run: TrackedRun) -> None:
         import trackio
@@ -21,12 +21,10 @@ class Trackio:
         self._run = trackio.init(project, name=self.run_id, config=run.settings, resume="allow")
 
     def log(self, rows: Sequence[Row]) -> None:
-        """Add values to curves."""
         for row in rows:
             self._run.log(dict(row.values), step=row.step)
 
     def finish(self, outcome: Outcome, weights: Mapping[str, Path]) -> None:
-        """Keep the weights as an artifact, and end the run."""
         import trackio
 
         if weights:

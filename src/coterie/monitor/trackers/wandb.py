@@ -1,4 +1,4 @@
-"""Weights & Biases: the account of `wandb login`, or files with WANDB_MODE=offline."""
+"""Logs to Weights & Biases, with the account of `wandb login` or with WANDB_MODE=offline."""
 
 from __future__ import annotations
 
@@ -27,18 +27,16 @@ class WandB:
             resume="allow",
             config=run.settings,
             allow_val_change=True,
-            # Output and code of this process are not those of the run.
+            # This process's output and code do not belong to the run.
             settings=wandb.Settings(console="off", disable_code=True),
         )
         self._run.define_metric("*", step_metric=STEP)
 
     def log(self, rows: Sequence[Row]) -> None:
-        """Add values to curves."""
         for row in rows:
             self._run.log({**row.values, STEP: row.step, "_timestamp": row.time_s})
 
     def finish(self, outcome: Outcome, weights: Mapping[str, Path]) -> None:
-        """Keep the weights as an artifact, and end the run."""
         import wandb
 
         if weights:
