@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import signal
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -94,3 +96,14 @@ def test_each_epoch_of_several_agents_ends_with_scores_of_its_own() -> None:
         show(event)
     ends = [(0, {"loss": 2.0, "val_loss": 1.5}), (1, {"loss": 1.0, "val_loss": 1.2})]
     assert callback.calls == ["begin", 0, ends[0], 1, ends[1], "end"]
+
+
+def test_a_nan_metric_reaches_callbacks_as_a_number():
+    logs = {}
+    callback = SimpleNamespace(
+        set_params=len, set_model=id, on_epoch_end=lambda epoch, values: logs.update(values)
+    )
+    show = KerasCallbacks([callback])
+    show({"kind": "epoch", "data_epoch": 0, "loss": 0.5})
+    show({"kind": "scores", "metrics": {"f1": None}})
+    assert math.isnan(logs["val_f1"])

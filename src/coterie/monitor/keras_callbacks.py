@@ -14,7 +14,7 @@ from coterie.monitor.keras_model import (
     check_callback,
     check_needs_no_model,
 )
-from coterie.runs.event_text import EventCallback
+from coterie.runs.event_text import EventCallback, metrics_of
 
 if TYPE_CHECKING:
     from torch.optim import Optimizer
@@ -99,7 +99,7 @@ class KerasCallbacks:
             self._losses[data_epoch] = {} if event["loss"] is None else {"loss": event["loss"]}
         elif kind == "scores":  # Without `epochs`, they belong to the last epoch.
             num_epochs = event.get("epochs", max(self._losses, default=-1) + 1)
-            self._scores[num_epochs - 1] = event["metrics"]
+            self._scores[num_epochs - 1] = metrics_of(event)
         elif kind == "summary" and not self._is_local:
             self._end_epochs()
             self.end_training()
