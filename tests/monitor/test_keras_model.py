@@ -57,7 +57,7 @@ class BatchCounter(Hooks):
             "EarlyStopping with restore_best_weights needs the model",
         ),
         (Saver(), False, "Saver with on_epoch_end"),
-        (BatchCounter(), False, "BatchCounter.on_train_batch_end, which would not be called"),
+        (BatchCounter(), False, "BatchCounter.on_train_batch_end would not be called"),
     ],
 )
 def test_callbacks_that_cannot_work_are_refused_before_the_run(

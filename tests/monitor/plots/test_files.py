@@ -73,9 +73,9 @@ def test_runs_of_one_name_are_told_apart(plot, results):
     ("words", "message"),
     [
         (["--out", "a.xlsx"], ".png, .svg"),
-        (["--metric", "los"], "did you mean loss?"),
+        (["--metric", "los"], "Did you mean loss?"),
         (["nose"], "the newest there are"),
-        (["."], "wait for the first steps"),
+        (["."], "Wait for the first steps"),
         (["--out", "events.jsonl/a.csv"], "Cannot write"),
     ],
 )

@@ -16,11 +16,11 @@ from coterie.monitor.trackers.base import Outcome, Row, TrackedRun
 STATUS = {"finished": "FINISHED", "interrupted": "KILLED", "failed": "FAILED"}
 MAX_NAME_CHARS, MAX_VALUE_CHARS = 240, 6000
 INVALID_CHARACTER = re.compile(r"[^\w./ -]")
-ORIGINAL_TAG = "original."  # Tags with this prefix hold renamed metrics' original names.
+ORIGINAL_TAG = "original."  # The prefix of tags with the original names of metrics.
 
 
 class MLflow:
-    """A run in MLflow. Its parameters are immutable, so changed values become tags `resumed.KEY`."""
+    """A run in MLflow. Parameters are immutable, so changed values become tags `resumed.KEY`."""
 
     def __init__(self, run: TrackedRun) -> None:
         import mlflow
