@@ -7,6 +7,9 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from coterie.config.cluster import Cluster
+from coterie.config.guest_data import GuestDataFile
+from coterie.config.job import Job
 from coterie.config.validation import error_sentence, quoted_value
 
 
@@ -46,3 +49,15 @@ def test_the_first_problem_is_reported(data: dict[str, Any], message: str) -> No
 
 def test_long_values_are_shortened() -> None:
     assert quoted_value("x" * 100) == "'" + "x" * 56 + "..."
+
+
+@pytest.mark.parametrize("model", [Job, Cluster, GuestDataFile])
+def test_every_key_has_a_description_for_the_reference(model):
+    def keys(part):
+        if isinstance(part, dict):
+            yield from part.get("properties", {}).items()
+        for inner in part.values() if isinstance(part, dict) else part:
+            if isinstance(inner, dict | list):
+                yield from keys(inner)
+
+    assert [name for name, key in keys(model.model_json_schema()) if "description" not in key] == []

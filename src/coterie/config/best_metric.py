@@ -20,9 +20,10 @@ class BestMetric(JobSection):
     """
 
     metric: str
-    """A metric of the task, or test_loss."""
+    """A metric of the task, or `test_loss`."""
     mode: Literal["max", "min"] = "max"
-    """max if higher is better, min if lower is; min for test_loss."""
+    """`max` if higher is better, and `min` if lower is better. For `test_loss` the default is
+    `min`."""
 
     __get_pydantic_json_schema__ = classmethod(with_short_form({"type": "string"}))
 
@@ -48,7 +49,7 @@ class WantedWeights(JobSection):
 
     best: BestMetric
     known_value: float | None = None
-    """Of the best weights so far."""
+    """The metric of the best weights so far."""
     num_steps: int
     num_epochs: float
 

@@ -53,11 +53,17 @@ class Cluster(ClusterSection):
     """
 
     machines: Annotated[list[MachineSpec], Field(min_length=1)]
+    """The kinds of machine in the cluster."""
     links: ClusterLinks = ClusterLinks()
+    """The network links between the machines."""
     task: KnownJob = KnownJob()
-    tasks: dict[Name, PrioritizedJob] = Field(default_factory=dict)  # by job
+    """Known figures of the job, which then need not be measured."""
+    tasks: dict[Name, PrioritizedJob] = Field(default_factory=dict)
+    """Known figures and priorities by job name, for planning several jobs together."""
     requests: RequestStream | None = None
-    restart_s: Positive = 60.0  # until a failed machine is back
+    """The stream of requests for which serving is planned."""
+    restart_s: Positive = 60.0
+    """The seconds until a failed machine is back."""
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Cluster:

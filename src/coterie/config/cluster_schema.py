@@ -12,7 +12,7 @@ from coterie.world import DEFAULT_FAILURES_PER_S, Layer
 
 MAX_MACHINES = 10_000
 
-MAX_VALUE = 1e15  # of any number, so that results stay finite
+MAX_VALUE = 1e15  # limits every number, so that results stay finite
 
 Positive = Annotated[float, Field(strict=True, gt=0, le=MAX_VALUE, allow_inf_nan=False)]
 NonNegative = Annotated[float, Field(strict=True, ge=0, le=MAX_VALUE, allow_inf_nan=False)]
@@ -22,7 +22,7 @@ Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$")]
 class ClusterSection(BaseModel):
     """A section of a cluster file; unknown keys are refused."""
 
-    model_config = ConfigDict(extra="forbid", frozen=True)
+    model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True)
 
 
 class LinkSpec(ClusterSection):
@@ -33,7 +33,9 @@ class LinkSpec(ClusterSection):
     """
 
     mbit_per_s: Positive
+    """The bandwidth in megabits per second."""
     latency_ms: NonNegative = 0.0
+    """The latency in milliseconds."""
 
     def faster(self, factor: float) -> LinkSpec:
         """The link with bandwidth and latency improved by a factor."""
@@ -47,7 +49,9 @@ class PairLinkSpec(LinkSpec):
     """The link between machines of kind `a` and of kind `b`, whatever else applies."""
 
     a: Name
+    """The kind of machine at one end of the link."""
     b: Name
+    """The kind of machine at the other end of the link."""
 
 
 class ClusterLinks(ClusterSection):
@@ -57,8 +61,12 @@ class ClusterLinks(ClusterSection):
     """
 
     default: LinkSpec | None = None
+    """The link between any two machines to which no other link applies. Their uplinks further limit
+    its bandwidth and add to its latency."""
     inside: LinkSpec | None = None
+    """The link between machines of the same site."""
     between: list[PairLinkSpec] = Field(default_factory=list)
+    """Links between particular kinds of machine, which take precedence over all others."""
 
 
 class MachineSpec(ClusterSection):
@@ -73,16 +81,28 @@ class MachineSpec(ClusterSection):
     """
 
     name: Name
+    """The name of this kind of machine. Several machines are named NAME-1, NAME-2 and so on."""
     count: Annotated[int, Field(strict=True, ge=1, le=MAX_MACHINES)] = 1
+    """The number of machines of this kind."""
     overhead_ms: NonNegative | None = None
+    """The fixed milliseconds of a training step, whatever its batch size."""
     per_sample_ms: Positive | None = None
+    """The milliseconds that each sample adds to a training step."""
     speed: Positive | None = None
+    """The speed relative to the job's measured step, in place of `overhead_ms` and
+    `per_sample_ms`."""
     memory_gb: Positive | None = None
+    """The memory in gigabytes. By default it is assumed to be sufficient."""
     fails_every_h: Positive = 1 / DEFAULT_FAILURES_PER_S / 3600
+    """The mean number of hours between failures of one machine."""
     site: Name | None = None
+    """The name of the machine's site. Machines of one site use the link `links.inside`."""
     uplink: LinkSpec | None = None
-    behind_nat: bool = False  # only machines of its site can connect to it
-    price_per_h: NonNegative = 0.0  # of one, in any currency
+    """The machine's own connection to the network."""
+    behind_nat: bool = False
+    """Whether only machines of the same site can connect to it directly."""
+    price_per_h: NonNegative = 0.0
+    """The hourly price of one machine, in any currency."""
 
     @model_validator(mode="after")
     def _check_speed(self) -> MachineSpec:
@@ -113,11 +133,16 @@ class KnownJob(ClusterSection):
     The step is that of a machine whose `speed` is 1.
     """
 
-    parameters: Positive | None = None  # 1.2e6 is a float in YAML
+    parameters: Positive | None = None
+    """The number of trainable parameters, such as `1.2e6`."""
     samples: Annotated[int, Field(strict=True, ge=1)] | None = None
+    """The number of training samples."""
     overhead_ms: NonNegative | None = None
+    """The fixed milliseconds of a training step on a machine of speed 1."""
     per_sample_ms: Positive | None = None
-    sample_mb: NonNegative = 0.0  # of memory for each additional sample of a step
+    """The milliseconds that each sample adds to a step on a machine of speed 1."""
+    sample_mb: NonNegative = 0.0
+    """The megabytes of memory that each sample adds to a step."""
 
     @field_validator("parameters")
     @classmethod
@@ -131,6 +156,7 @@ class PrioritizedJob(KnownJob):
     """Known figures of one of several jobs, and its priority."""
 
     priority: NonNegative = 1.0
+    """The weight of this job when machines are shared among the jobs."""
 
 
 class RequestStream(ClusterSection):
@@ -144,11 +170,18 @@ class RequestStream(ClusterSection):
     """
 
     asked_by: Name
+    """The kind of machine that sends the requests."""
     per_s: NonNegative
+    """The number of requests that each such machine sends per second."""
     seconds: Positive | Annotated[dict[Name, Positive], Field(min_length=1)]
-    in_bytes: NonNegative = 0.0  # of a request
-    out_bytes: NonNegative = 0.0  # of an answer
-    needs: dict[Name, Positive] = Field(default_factory=dict)  # bytes fetched from others, by kind
+    """The seconds that a prediction takes on a machine of speed 1, or a mapping with the seconds on
+    each kind of machine that can serve."""
+    in_bytes: NonNegative = 0.0
+    """The size of a request in bytes."""
+    out_bytes: NonNegative = 0.0
+    """The size of a response in bytes."""
+    needs: dict[Name, Positive] = Field(default_factory=dict)
+    """The bytes that a prediction fetches from other machines, by kind of machine."""
 
 
 @dataclass(frozen=True)

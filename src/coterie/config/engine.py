@@ -26,20 +26,22 @@ class Engine(JobSection):
     """
 
     kind: Literal["local", "ray"] = "local"
-    """local starts processes of this machine; ray places agents on the nodes of a Ray cluster."""
+    """`local` starts agents as processes on this machine, and `ray` places them on the nodes of a
+    Ray cluster."""
     address: str = AUTO
-    """Of the Ray cluster: HOST:PORT, auto for the cluster of this machine, or local to start one
-    here."""
+    """The `HOST:PORT` of the Ray cluster. `auto` uses the cluster that this machine belongs to, and
+    `local` starts one here."""
     cpus: Positive | Literal["auto"] = AUTO
-    """CPUs that Ray reserves for an agent, which uses as many threads; auto uses all cores of the
-    node, and reserves one if another stays free, with which ray.data reads."""
+    """The number of CPUs that Ray reserves for each agent, which uses as many threads. With `auto`,
+    an agent uses all cores of its node, and reserves one of them if another stays free for
+    `ray.data`."""
     most: Annotated[int, Field(strict=True, gt=0)] | Literal["auto", "all"] = AUTO
-    """The largest number of agents; all places one on every node that joins; auto is all if agents
-    is auto too, else as many as the run starts with."""
+    """The largest number of agents. `all` places one on every node that joins. `auto` means `all`
+    if `agents` is also `auto`, and otherwise the initial number of agents."""
     resources: dict[str, Positive] = Field(default_factory=dict)
-    """Ray's custom resources that an agent needs, which decide where it is placed."""
+    """The custom Ray resources that each agent needs."""
     labels: dict[str, str] = Field(default_factory=dict)
-    """Labels that a node must have."""
+    """The labels that a node must have to get an agent."""
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Engine:

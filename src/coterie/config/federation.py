@@ -27,17 +27,18 @@ class SimulatedGuests(JobSection):
     """The guests of `coterie federate --simulate`."""
 
     data: CallableRef | None = None
-    """(number of a guest, from 0) -> its Dataset, or (train, test); by default task.train is
-    split."""
+    """A function that takes a guest's number, counted from 0, and returns its dataset or a pair
+    `(train, test)`. By default `task.train` is split among the guests."""
     dirichlet: Positive | None = None
-    """Splits each class by Dirichlet(alpha): the lower, the more guests differ; by default
-    evenly."""
+    """The concentration of a Dirichlet split of each class. The lower it is, the more the guests'
+    data differ. By default the split is even."""
     holdout: Annotated[float, Field(strict=True, ge=0, lt=1)] = 0.0
-    """The part of each guest's samples on which it scores the model."""
+    """The fraction of each guest's samples that is held out for evaluation."""
     speeds: dict[str, Positive] = Field(default_factory=dict)
-    """Local steps a second, in hundreds, by guest; by default 1. Time is simulated."""
+    """The relative speed of guests, by name. The default of 1 stands for 100 local steps per
+    simulated second."""
     attacks: dict[str, Attack] = Field(default_factory=dict)
-    """How guests misbehave, by name."""
+    """The attack that a guest carries out, by name."""
 
 
 class Federation(JobSection):
@@ -48,54 +49,65 @@ class Federation(JobSection):
     """
 
     guests: AtLeastOne | list[str]
-    """The names of those who are invited, or their number; each gets a key of its own."""
+    """The number of invited guests, or their names. Each guest gets its own key."""
     start_with: AtLeastOne | None = None
-    """Guests that have to be present before the first round; by default all."""
+    """The number of guests that must be present before the first round. The default is all
+    guests."""
     cohort: AtLeastOne | None = None
-    """Guests that learn at once, drawn from those present; by default all."""
+    """The number of guests that train at the same time, drawn from those present. The default is
+    all guests."""
     quorum: AtLeastOne | None = None
-    """Updates without which no round ends; by default half of the first cohort."""
+    """The number of updates that a round needs. The default is half of the smallest of `cohort`,
+    `buffer` and `start_with`."""
     deadline_s: Positive = 600.0
-    """Seconds after which a round ends without those who have not answered."""
+    """The seconds after which a round ends without the guests that have not responded."""
     buffer: AtLeastOne | None = None
-    """Ends a round as soon as so many updates have come, while the others go on (FedBuff)."""
+    """End a round as soon as this many updates have arrived, while the other guests keep training
+    (FedBuff)."""
     max_staleness: Annotated[int, Field(strict=True, ge=0)] | None = None
-    """Rounds by which an update may be late; by default 0, or 50 with a buffer."""
+    """The number of rounds by which an update may be late. The default is 0, or 50 with
+    `buffer`."""
     algorithm: Algorithm = "fedavg"
-    """How guests learn, and how the model follows them."""
+    """The federated optimisation algorithm."""
     local_epochs: AtLeastOne = 1
-    """Passes of a guest over its data in a round."""
+    """The number of epochs that each guest trains in a round."""
     local_steps: AtLeastOne | None = None
-    """Steps of each guest in a round, instead of passes."""
+    """The number of steps that each guest trains in a round, in place of `local_epochs`."""
     server_lr: Positive | None = None
-    """The rate of the outer optimizer; by default 1, or 0.03 for fedadam and fedyogi."""
+    """The learning rate of the server's optimizer. The default is 1, or 0.03 for `fedadam` and
+    `fedyogi`."""
     proximal_mu: Positive = 0.01
-    """Of fedprox: how strongly a guest is drawn to the global parameters."""
+    """The weight of FedProx's proximal term, which pulls a guest towards the global parameters."""
     personal: list[str] = Field(default_factory=list)
-    """Patterns of parameters, such as head.*, that each guest keeps for itself."""
+    """Name patterns, such as `head.*`, of the parameters that each guest keeps for itself."""
     rule: Rule = "mean"
-    """The aggregation rule."""
+    """The rule that aggregates the updates. All rules except `mean` are robust to attackers."""
     faulty: AtLeastOne = 1
-    """Wrong updates a round that trimmed-mean, krum and multi-krum tolerate."""
+    """The number of malicious updates in a round that `trimmed-mean`, `krum` and `multi-krum`
+    tolerate."""
     trusted: CallableRef | None = None
-    """Of fltrust: () -> a small Dataset of the owner."""
+    """A function that returns the owner's small trusted dataset, for the rule `fltrust`."""
     max_weight_ratio: Ratio = 3.0
-    """No guest counts for more samples than so many times the median."""
+    """The largest weight of a guest, as a multiple of the median number of samples."""
     max_norm_ratio: Ratio = 3.0
-    """Updates are clipped at so many times the median length, and refused at 30 times that."""
+    """The norm at which updates are clipped, as a multiple of the median norm. Updates that exceed
+    this limit 30 times are refused."""
     masked_norm: Positive = 10.0
-    """With secure aggregation, which hides lengths: the length at which guests clip updates."""
+    """The norm at which guests clip their own updates under secure aggregation, where the server
+    cannot see the norms."""
     evaluate_every: AtLeastOne | None = None
-    """Rounds between scores on the guests' held-out data; by default at the end only."""
+    """The number of rounds between evaluations on the guests' held-out data. By default only the
+    final model is evaluated there."""
     share_scores: Flag | None = None
-    """Whether guests report their loss and scores; by default they do, except with privacy."""
+    """Whether guests report their loss and metrics. By default they do, unless the job has
+    `privacy`."""
     download: Literal["fp32", "fp16", "int8"] = "fp32"
     """The precision in which guests receive the model in each round. The server keeps float32
     weights, and sends the final model exactly. To compress uploads, set the job's `strategy`."""
     label: str = "label"
-    """The column of guests' tables that holds the target."""
+    """The column of the guests' tables that holds the target."""
     simulation: SimulatedGuests = SimulatedGuests()
-    """The guests of --simulate."""
+    """The guests that `coterie federate --simulate` creates."""
 
     @property
     def names(self) -> tuple[str, ...]:

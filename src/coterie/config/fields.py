@@ -76,7 +76,7 @@ class CallableRef(JobSection):
     """
 
     call: str
-    """module:function"""
+    """The function or class to call, as `module:name`."""
     kwargs: dict[str, JsonValue] = Field(
         default_factory=dict, validation_alias="with", serialization_alias="with"
     )

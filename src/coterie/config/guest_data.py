@@ -21,20 +21,22 @@ class GuestDataFile(JobSection):
     """A guest's data."""
 
     train: str | CallableRef
-    """A CSV or Parquet file, a folder with a folder of images for each class, or module:function
-    that returns a Dataset."""
+    """The training data: a CSV or Parquet file, a folder with one subfolder of images for each
+    class, or a `module:function` that returns a dataset."""
     test: str | CallableRef | None = None
-    """The same, to score on; by default a part of train."""
+    """The data to evaluate on, in any form that `train` accepts. By default a part of `train` is
+    held out."""
     holdout: Annotated[float, Field(strict=True, ge=0, lt=1)] = 0.2
-    """That part."""
+    """The fraction of `train` that is held out if there is no `test`."""
     columns: dict[str, str] = Field(default_factory=dict)
-    """Your names of columns, by those of the federation, where they differ."""
+    """A mapping from the federation's column names to yours, for the columns whose names differ."""
     transform: CallableRef | None = None
-    """One row or image -> what the model reads; by default the job's task.use.transform."""
+    """A function that converts one row or image into the model's input. The default is the job's
+    `task.use.transform`."""
     key: str | None = None
-    """The file of your key."""
+    """The path of your guest key file."""
     root: str = "."
-    """The folder of these paths and modules, relative to this file."""
+    """The folder in which paths and modules are looked up, relative to this file."""
 
     def source(self, given: str | CallableRef) -> Path | CallableRef:
         """The file, folder or function of `train` or `test`; JobError if there is none."""

@@ -67,18 +67,20 @@ class SchedulerRef(CallableRef):
     """
 
     every: Literal["epoch", "step"] = "epoch"
-    """When it steps: after each epoch or step."""
+    """Whether the scheduler steps after each epoch or after each optimizer step. In a federation,
+    `epoch` means once after each round."""
 
 
 class Script(JobSection):
     """A script with its own training loop."""
 
     path: str
-    """Its path below root."""
+    """The path of the script, relative to `root`."""
     args: list[str] = Field(default_factory=list)
-    """Its command-line arguments."""
+    """The command-line arguments of the script."""
     digest: str
-    """Its SHA-256, shortened: every agent has to run the same script."""
+    """The first 16 digits of the script's SHA-256, which ensure that all agents run the same
+    script."""
 
     @classmethod
     def from_path(cls, path: Path, args: Sequence[str]) -> Script:
@@ -119,11 +121,11 @@ class Drill(JobSection):
     """
 
     kill: str
-    """The agent to kill, one of this machine."""
+    """The name of the local agent to kill."""
     at: Annotated[float, Field(strict=True, ge=0, lt=1)] = 0.35
-    """When, as a fraction of the run."""
+    """When to kill the agent, as a fraction of the run."""
     restart_after_s: Annotated[float, Field(strict=True, ge=0, allow_inf_nan=False)] = 1.0
-    """Seconds until it is started again."""
+    """The seconds until the agent is restarted."""
 
 
 class Agents(JobSection):
@@ -136,21 +138,24 @@ class Agents(JobSection):
     """
 
     local: NonNegativeInt | Literal["auto"] = "auto"
-    """Agents started on this machine; auto is one per GPU, or one without GPUs."""
+    """The number of agents to start on this machine. `auto` starts one for each GPU, or one if
+    there is no GPU."""
     speeds: list[Positive] | None = None
-    """Relative speeds to which local agents are throttled, such as [4, 2, 1]."""
+    """The relative speeds to which the local agents are throttled, such as `[4, 2, 1]`."""
     remote: NonNegativeInt = 0
-    """Agents that join from other machines, by `coterie join`, before the run starts."""
+    """The number of agents that must join from other machines, with `coterie join`, before the run
+    starts."""
     spares: NonNegativeInt = 0
-    """Additional processes on this machine, ready to replace agents that die."""
+    """The number of extra processes on this machine that stand by to replace failed agents."""
     use_all: Flag = False
-    """Whether slow agents take part too, although the others would train faster without them."""
+    """Whether slow agents take part even if the others would train faster without them."""
     ship: Flag = False
     """Whether to send the job's code to agents that accept it."""
     key_minutes: Positive | None = None
-    """Minutes in which agents can join with the printed key; those that have joined may stay."""
+    """The minutes for which the printed key admits new agents. Agents that have joined can stay. By
+    default the key does not expire."""
     join_timeout_s: Positive = 60.0
-    """Seconds to wait for all agents before the run is given up."""
+    """The seconds to wait for all agents to join before the run fails."""
 
     __get_pydantic_json_schema__ = classmethod(
         with_short_form({"anyOf": [{"type": "integer", "minimum": 1}, {"const": "auto"}]})
@@ -209,59 +214,69 @@ class Job(JobSection):
     """
 
     name: str
-    """The name of the run folder: runs/NAME, then runs/NAME-2 and so on."""
+    """The name of the run. Its folder is `runs/NAME`, or `runs/NAME-2` and so on if that exists."""
     task: Annotated[AnySpec, Field(discriminator="kind")] | None = None
-    """What to learn; module:function is searched for beside this file first."""
+    """The model, data and loss. Code is named as `module:function`, and is looked up in `root`
+    first."""
     optimizer: CallableRef | None = None
-    """Called with the parameters, and with the arguments under `with`."""
+    """The optimizer. It is called with the trainable parameters and the arguments under `with`."""
     scheduler: SchedulerRef | None = None
-    """A learning-rate schedule, such as
-    {call: "torch.optim.lr_scheduler:CosineAnnealingLR", with: {T_max: 100}, every: epoch}."""
+    """The learning-rate scheduler, such as `{call: torch.optim.lr_scheduler:StepLR, with:
+    {step_size: 10}}`. It is called with the optimizer."""
     script: Script | None = None
-    """Instead of task and optimizer: a script with its own loop, as started by `coterie run`."""
+    """A script with its own training loop, in place of `task` and `optimizer`. `coterie run` fills
+    in this section."""
     batch: Annotated[int, Field(strict=True, gt=0)]
-    """Samples per step, over all agents."""
+    """The number of samples in one step, summed over all agents. In a federation, it is the batch
+    size of each guest."""
     seed: NonNegativeInt = 0
-    """Of the initial weights and the order of samples."""
+    """The seed for the initial weights and the order of the samples."""
     strategy: str = "auto"
-    """How agents synchronise: auto, a recipe such as diloco(32), or a chain of transforms such as
-    chain(Every(8), Reduce(), Outer(1.0))."""
+    """How agents synchronise: `auto`, a recipe such as `diloco(32)`, or a chain such as
+    `chain(Every(8), Reduce(), Outer(1.0))`. In a federation, it sets the compression of uploads,
+    such as `all-reduce-int8`."""
     deterministic: Flag = False
-    """Whether the same job gives bitwise the same result; needs a strategy other than auto."""
+    """Whether the job must give bitwise the same result every time. Agents then need a strategy
+    other than `auto`."""
     until: dict[str, Finite]
-    """The first limit reached ends the run: epochs, steps, minutes, or a metric of the task."""
+    """The stop conditions: `epochs`, `steps`, `minutes`, or a metric of the task. Federations count
+    `rounds` instead of epochs and steps. The first condition that is reached ends the run."""
     knowledge: KnowledgeSettings | None = None
-    """How separate tasks exchange knowledge updates; without it each learns alone."""
+    """How separate tasks exchange knowledge. Without this section, each task trains alone."""
     federation: Federation | None = None
-    """Guests that learn on data of their own, such as {guests: 3}; for `coterie federate`."""
+    """The guests that train on their own data, such as `{guests: 3}`. Start such a job with
+    `coterie federate`."""
     privacy: Privacy | None = None
-    """What a federation hides, such as {epsilon: 8} or {secure_aggregation: true}."""
+    """Differential privacy and secure aggregation for a federation, such as `{epsilon: 8}`."""
     agents: Agents = Agents()
-    """The agents; a number is that many on this machine."""
+    """The agents of the run. A number means that many agents on this machine."""
     engine: Engine = Engine()
-    """Where agents run: on this machine, or on a Ray cluster."""
+    """Where the agents run: on this machine, or on a Ray cluster."""
     listen: str = "127.0.0.1:0"
-    """HOST:PORT to which agents connect; port 0 is any free one. Agents on other machines need an
-    address of this machine that they can reach."""
+    """The `HOST:PORT` to which agents and guests connect. Port 0 picks a free port. Other machines
+    need an address of this machine that they can reach."""
     keys_folder: str | None = None
-    """A folder that `coterie keys` has written; by default the run makes keys of its own."""
+    """A folder of keys written by `coterie keys`. By default the run generates its own keys."""
     checkpoint_every_s: Positive | Literal["auto"] = "auto"
-    """Seconds between checkpoints; auto balances their cost against that of a failure."""
+    """The seconds between checkpoints. `auto` balances the cost of saving against the work that a
+    failure would lose."""
     keep_checkpoints: Annotated[int, Field(strict=True, ge=1)] = 3
     """The number of checkpoints to keep."""
     score_every: Annotated[int, Field(strict=True, ge=1)] = 1
-    """Passes over the training data between two scores on the test data."""
+    """The number of epochs, or of federated rounds, between evaluations on the test data."""
     best: BestMetric | None = None
-    """Which weights are kept as the best: a metric, or {metric: rmse, mode: min}; by default those
-    with the highest first metric, or else with the lowest test loss."""
+    """The metric that selects the best weights, such as `f1` or `{metric: rmse, mode: min}`. The
+    default is the highest value of the first metric, or the lowest test loss if there are no
+    metrics."""
     baselines: list[Literal["solo", "equal"]] = Field(default_factory=list)
-    """What to compare the run with while it trains: solo (one agent), equal (equal shares)."""
+    """What to compare the run's throughput with: `solo` measures each agent alone, and `equal`
+    gives all agents equal shares of the batch."""
     track: TrackerNames = Field(default_factory=list)
-    """Experiment trackers that get the run: tensorboard, mlflow, trackio, wandb."""
+    """The experiment trackers to log to: `tensorboard`, `mlflow`, `trackio` or `wandb`."""
     drill: Drill | None = None
-    """A simulated failure, such as {kill: agent-1, at: 0.35, restart_after_s: 1.0}."""
+    """A simulated agent failure, such as `{kill: agent-1, at: 0.35}`."""
     root: str = "."
-    """The folder in which module:function is searched for, relative to this file."""
+    """The folder in which modules are looked up, relative to the job file."""
 
     @model_validator(mode="before")
     @classmethod

@@ -24,17 +24,20 @@ class Privacy(JobSection):
     """
 
     epsilon: Annotated[float, Field(strict=True, ge=0.01, le=100)] | None = None
-    """The budget of the whole run: the lower, the more private."""
+    """The differential privacy budget of the whole run. Lower values are more private."""
     delta: Annotated[float, Field(strict=True, ge=1e-12, le=0.01)] = 1e-5
-    """The slack of the guarantee; far below one in the number of guests, or of records."""
+    """The delta of the guarantee. It should be far below one divided by the number of guests or
+    records."""
     unit: Literal["guest", "record"] = "guest"
-    """What the noise hides: all data of a guest, or any one of its records."""
+    """What the guarantee protects: all the data of one guest, or one record."""
     clip: Positive = 1.0
-    """The greatest length of a guest's update, or of a record's gradient."""
+    """The norm at which a guest's update, or a record's gradient, is clipped."""
     noise: Annotated[float, Field(strict=True, ge=MIN_NOISE, le=1e6)] | None = None
-    """The noise's standard deviation over clip; by default the least that lasts until.rounds."""
+    """The noise multiplier, which is the standard deviation divided by `clip`. The default is the
+    least noise with which the budget lasts for `until.rounds`."""
     secure_aggregation: Flag = False
-    """Whether the coordinator sees only the sum of a round's updates. Experimental."""
+    """Whether guests mask their updates, so that the server sees only their sum. This is
+    experimental."""
 
     @property
     def protects_guests(self) -> bool:

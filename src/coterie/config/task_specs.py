@@ -32,16 +32,17 @@ NEGATIVE_LOSS = "negative_loss"  # the test loss with its sign changed, so that 
 
 class _SampledTaskSection(JobSection):
     model: CallableRef
-    """() -> torch.nn.Module, or a Module class."""
+    """A function that returns a `torch.nn.Module`, or a module class."""
     train: CallableRef
-    """() -> map-style Dataset to train on."""
+    """A function that returns the training dataset."""
     test: CallableRef
-    """() -> map-style Dataset to score on, held out from training."""
+    """A function that returns the held-out dataset on which the model is evaluated."""
     collate: CallableRef | None = None
-    """A list of samples -> a batch; by default torch's own."""
+    """A function that merges a list of samples into a batch. The default is torch's
+    `default_collate`."""
     use: UseSpec | None = None
-    """How the trained model reads raw input, and the names of its classes, such as
-    {transform: "my_task:scale", classes: [cat, dog]}; by default as the data say."""
+    """How the trained model reads raw input and names its classes, such as `{classes: [cat, dog]}`.
+    By default this is taken from the data."""
 
 
 class TaskSpec(_SampledTaskSection):
@@ -52,17 +53,19 @@ class TaskSpec(_SampledTaskSection):
     """
 
     kind: Literal["supervised"] = "supervised"
-    """What kind of task: supervised, autoencoder, contrastive, clusters, lightning, prototypes or
-    multi."""
+    """The kind of task: `supervised`, `autoencoder`, `contrastive`, `clusters`, `lightning`,
+    `prototypes`, `multi`, `separate` or `reinforcement`."""
     loss: CallableRef = CallableRef(call="torch.nn.functional:cross_entropy")
-    """(predictions, targets) -> mean over the batch."""
+    """A function of `(predictions, targets)` that returns the mean loss of a batch."""
     metrics: dict[str, CallableRef] = Field(default_factory=dict)
-    """(predictions, targets) -> float, higher is better, by name, such as
-    {accuracy: "my_task:accuracy"}."""
+    """The metrics by name, such as `{accuracy: my_task:accuracy}`. Each is a function of
+    `(predictions, targets)` that returns a float, for which higher is better."""
     predict: CallableRef | None = None
-    """(model, batch) -> (predictions, targets); needed if a batch is not (inputs, targets)."""
+    """A function of `(model, batch)` that returns `(predictions, targets)`. It is needed if a batch
+    is not `(inputs, targets)`."""
     weight: CallableRef | None = None
-    """(batch) -> what its loss is a mean of, such as its number of tokens; by default samples."""
+    """A function of a batch that returns the number of items that its loss averages over, such as
+    its tokens. The default is the number of samples."""
 
     @field_validator("metrics")
     @classmethod
@@ -86,12 +89,13 @@ class AutoencoderSpec(_SampledTaskSection):
     """
 
     kind: Literal["autoencoder"] = "autoencoder"
-    """What kind of task: supervised, autoencoder, contrastive, clusters, lightning, prototypes or
-    multi."""
+    """Selects an autoencoder task."""
     error: CallableRef | None = None
-    """(outputs, inputs) -> one error per sample; by default the mean square."""
+    """A function of `(outputs, inputs)` that returns the reconstruction error of each sample. The
+    default is the mean squared error."""
     anomalies: CallableRef | None = None
-    """() -> Dataset of anomalies, which the error should separate from `test`."""
+    """A function that returns a dataset of anomalies. The metric `auroc` then measures how well the
+    error separates them from `test`."""
 
     @property
     def scores(self) -> tuple[str, ...]:
@@ -107,18 +111,20 @@ class ContrastiveSpec(_SampledTaskSection):
     """
 
     kind: Literal["contrastive"] = "contrastive"
-    """What kind of task: supervised, autoencoder, contrastive, clusters, lightning, prototypes or
-    multi."""
+    """Selects a contrastive learning task."""
     views: CallableRef | None = None
-    """A batch -> an augmented one; by default chosen by the samples' shape."""
+    """A function that returns a randomly augmented view of a batch. The default depends on the
+    shape of the samples."""
     head: CallableRef | None = None
-    """() -> Module between the model and the loss."""
+    """A function that returns the projection head between the model and the loss."""
     temperature: Positive = 0.5
-    """Of the loss: the lower, the more the most similar other samples count."""
+    """The temperature of the loss. Lower values give more weight to the most similar negatives."""
     group: Annotated[int, Field(strict=True, ge=2)] | None = None
-    """Samples that are contrasted with each other; by default a member's whole share."""
+    """The number of samples that are contrasted with each other. The default is an agent's whole
+    share of the batch."""
     labelled: CallableRef | None = None
-    """() -> Dataset with labels, to train a linear probe that is scored on `test`."""
+    """A function that returns a labelled dataset for training a linear probe, which is evaluated on
+    `test`."""
 
     @property
     def scores(self) -> tuple[str, ...]:
@@ -134,10 +140,9 @@ class ClustersSpec(_SampledTaskSection):
     """
 
     kind: Literal["clusters"] = "clusters"
-    """What kind of task: supervised, autoencoder, contrastive, clusters, lightning, prototypes or
-    multi."""
+    """Selects a clustering task."""
     labelled: CallableRef | None = None
-    """() -> Dataset with labels, against which clusters are scored."""
+    """A function that returns a labelled dataset, against which the clusters are evaluated."""
 
     @property
     def scores(self) -> tuple[str, ...]:
@@ -153,10 +158,9 @@ class LightningSpec(_SampledTaskSection):
     """
 
     kind: Literal["lightning"] = "lightning"
-    """What kind of task: supervised, autoencoder, contrastive, clusters, lightning, prototypes or
-    multi."""
+    """Selects a task that trains a `LightningModule`."""
     metrics: list[str] = Field(default_factory=list)
-    """Metrics that validation_step logs; higher is better."""
+    """The names of metrics that `validation_step` logs, for which higher is better."""
 
     @property
     def scores(self) -> tuple[str, ...]:
@@ -172,14 +176,13 @@ class PrototypesSpec(_SampledTaskSection):
     """
 
     kind: Literal["prototypes"] = "prototypes"
-    """What kind of task: supervised, autoencoder, contrastive, clusters, lightning, prototypes or
-    multi."""
+    """Selects a prototypical network task."""
     ways: Annotated[int, Field(strict=True, ge=2)] = 10
-    """Classes in a batch, at least."""
+    """The least number of classes in a batch."""
     shots: Annotated[int, Field(strict=True, ge=1)] = 2
-    """Samples per class from which its mean is computed during training."""
+    """The number of samples of each class from which its prototype is computed during training."""
     temperature: Positive = 20.0
-    """The factor of distances in the loss."""
+    """The factor by which distances are multiplied in the loss."""
 
     @property
     def scores(self) -> tuple[str, ...]:
@@ -209,24 +212,27 @@ class MultiSpec(JobSection):
     """
 
     kind: Literal["multi"] = "multi"
-    """What kind of task: multi if there are `tasks`."""
+    """Selects multi-task learning. This is the default if the section has `tasks`."""
     trunk: CallableRef
-    """() -> torch.nn.Module, or a Module class, whose output is the input of all heads."""
+    """A function that returns the shared trunk, or a module class. Its output is the input of every
+    head."""
     tasks: Annotated[dict[str, HeadSpec], Field(min_length=1)]
-    """Tasks by name, with the keys of a supervised task or of kind prototypes; models are heads."""
+    """The tasks by name, each of the kind `supervised` or `prototypes`. The `model` of a task is
+    its head."""
     train: CallableRef | None = None
-    """Training data of the tasks that have no `train` of their own."""
+    """The training data of the tasks that have no `train` of their own."""
     test: CallableRef | None = None
-    """Test data of the tasks that have no `test` of their own."""
+    """The test data of the tasks that have no `test` of their own."""
     balance: str | dict[str, Positive] | CallableRef = "equal"
-    """How to combine the losses: the name of a weighting or of a conflict rule, a weight for each
-    task, or a call that returns an object of coterie.tasks.weighing."""
+    """How the losses are combined: the name of a loss weighting or gradient conflict rule, a weight
+    for each task, or a call that returns an object from `coterie.tasks.weighing`."""
     place: Literal["everywhere", "auto"] | dict[str, list[str]] = "everywhere"
-    """Which agents learn which task: everywhere, auto, or lists such as {digit: [agent-0]}."""
+    """Which agents train which task: `everywhere`, `auto`, or lists such as `{digit:
+    [agent-0]}`."""
     priority: dict[str, float] = Field(default_factory=dict)
-    """The weight of each task when tasks are placed; 1 by default."""
+    """The weight of each task when tasks are placed on agents. The default is 1."""
     use: UseSpec | None = None
-    """How the trained model reads raw input, with the keys of `use` of other tasks."""
+    """How the trained model reads raw input. By default this is taken from the data."""
 
     @model_validator(mode="before")
     @classmethod
@@ -262,14 +268,15 @@ class MultiSpec(JobSection):
 
 class _SeparateTaskSection(JobSection):
     priority: Annotated[float, Field(strict=True, ge=0, allow_inf_nan=False)] = 1.0
-    """The weight of its progress among all tasks; 0 waits until the others are done."""
+    """The weight of this task's progress relative to the other tasks. With 0, it waits until the
+    others have finished."""
     agents: Annotated[int, Field(strict=True, ge=1)] = 1
-    """On how many agents it is learned at the same time, each with its own model."""
+    """The number of agents that train this task at the same time, each with its own model."""
     optimizer: CallableRef | None = None
-    """The optimizer of this task; by default the job's."""
+    """The optimizer of this task. The default is the job's optimizer."""
     classes: list[str] | None = None
-    """Names of the classes, in the order of predictions, by which tasks match theirs; by default
-    no other task has them."""
+    """The class names, in the order of the model's outputs. Tasks match their classes by these
+    names. By default no class is shared with another task."""
 
 
 class SeparateTask(_SeparateTaskSection, TaskSpec):
@@ -314,9 +321,9 @@ class SeparateSpec(JobSection):
     """
 
     kind: Literal["separate"] = "separate"
-    """What kind of task: separate if each of `tasks` has its own model."""
+    """Selects separate tasks, each of which has its own model."""
     tasks: Annotated[dict[str, SeparateTaskSpec], Field(min_length=1)]
-    """Tasks by name, with the keys of a supervised task, or of kind prototypes or reinforcement."""
+    """The tasks by name, each of the kind `supervised`, `prototypes` or `reinforcement`."""
 
     @field_validator("tasks")
     @classmethod

@@ -20,23 +20,29 @@ class UseSpec(JobSection):
     """
 
     transform: CallableRef | None = None
-    """One raw sample -> what the model reads; by default the `transform` of the test data."""
+    """A function that converts one raw sample into the model's input. The default is the
+    `transform` of the test dataset."""
     tokenizer: str | None = None
-    """The name or folder of a Hugging Face tokenizer, for texts; by default that of the model."""
+    """The Hub ID or folder of a Hugging Face tokenizer. The default is the model's own
+    tokenizer."""
     content: Literal["numbers", "text", "image"] | None = None
-    """What the transform is given: numbers, a text, or an image of PIL."""
+    """What the transform receives: numbers, a string or a PIL image."""
     image_mode: ImageMode | None = None
-    """The PIL mode to which images are converted, such as RGB; by default that of the data."""
+    """The PIL mode to which images are converted, such as `RGB`. The default is the mode of the
+    data."""
     pooling: bool | None = None
-    """Whether a sentence-transformers folder returns embeddings or tokens; by default both."""
+    """Whether a sentence-transformers model returns sentence embeddings (`true`) or token
+    embeddings (`false`). By default it returns both."""
     columns: list[str] | None = None
-    """The columns of a table that are the input, in order; by default those of the data."""
+    """The input columns of a table, in order. The default is the columns of the data."""
     classes: list[str] | None = None
-    """Names of the classes, in the order of predictions; by default those of the data."""
+    """The class names, in the order of the model's outputs. The default is the classes of the
+    data."""
     shape: list[int] | None = None
-    """The shape of one input of the model, -1 for any size; by default as the data say."""
+    """The shape of one input of the model, with -1 for a variable size. The default is the shape of
+    the data."""
     raw: bool = False
-    """Whether a policy returns the outputs of its network instead of the environment's actions."""
+    """Whether a policy returns the outputs of its network instead of actions."""
 
     @model_validator(mode="after")
     def _check_single_way(self) -> UseSpec:
