@@ -1,6 +1,6 @@
-"""A job as a client in somebody's Flower federation. Needs the extra `flower`.
+"""Run a Coterie job as a client of a Flower server. This module needs the extra `flower`.
 
-The job's task.train and task.test are the client's own data. Flower keeps the connection.
+The job's `task.train` and `task.test` are the client's own data. Flower manages the connection.
 """
 
 from __future__ import annotations
@@ -18,14 +18,24 @@ from coterie.federation.external_client import Array, ExternalClient, ModelMisma
 from coterie.sync.privacy.ledger import BudgetSpent
 
 JobPath = str | Path
-_WEIGHT = "num-examples"  # by which Flower's strategies average
+_WEIGHT = "num-examples"  # the key by which Flower's strategies weight their average
 
 
 def client_app(job: JobPath | Callable[[Any], JobPath] | None = None) -> Any:
-    """A Flower ClientApp that trains and evaluates a job.
+    """Create a Flower `ClientApp` that trains and evaluates a job.
 
-    `job` is a job file, or a function from Flower's Context to one; by default it is the node's
-    own setting `job`.
+    Use it with the strategies of `flwr.serverapp.strategy`. The job is read for each message. If it
+    fails, the cause goes to the client's log and not to the server, because it may quote a record.
+
+    Args:
+        job: The path of a job file, or a function that takes Flower's `Context` and returns one.
+            The default is the setting `job` of the node's `--node-config`.
+
+    Returns:
+        A `flwr.clientapp.ClientApp`.
+
+    Raises:
+        JobError: If Flower is not installed.
     """
     require_package("flwr", "coterie.flower")
     from flwr.clientapp import ClientApp
@@ -50,7 +60,17 @@ def client_app(job: JobPath | Callable[[Any], JobPath] | None = None) -> Any:
 
 
 def client(job: JobPath) -> Any:
-    """A Flower Client, for servers of the older interface, which send lists of arrays."""
+    """Create a Flower `Client` for the strategies of `flwr.server`, which send lists of arrays.
+
+    Args:
+        job: The path of a job file.
+
+    Returns:
+        A `flwr.client.Client`.
+
+    Raises:
+        JobError: If Flower is not installed, or the job is invalid or needs Coterie's own server.
+    """
     require_package("flwr", "coterie.flower")
     from flwr.client import NumPyClient
 
@@ -110,7 +130,7 @@ def _numbered(arrays: Sequence[Array]) -> dict[str, Array]:
 
 @contextmanager
 def _errors_kept_here() -> Iterator[None]:
-    """Flower sends an error's text to the server, and that text may quote a record."""
+    """Log errors locally. Flower would send their text, which may quote a record, to the server."""
     try:
         yield
     except (ModelMismatch, BudgetSpent):

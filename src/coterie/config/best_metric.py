@@ -1,4 +1,4 @@
-"""The best section of a job: by which metric the best weights are chosen."""
+"""The `best` section of a job file, which selects the best weights of a run."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from coterie.errors import JobError
 
 
 class BestMetric(JobSection):
-    """A metric, and whether its highest or its lowest value is the best.
+    """A metric, and whether its highest or lowest value is best.
 
     >>> BestMetric.model_validate("f1").is_lower_better, BestMetric(metric="test_loss").mode
     (False, 'min')
@@ -37,12 +37,11 @@ class BestMetric(JobSection):
 
     @property
     def is_lower_better(self) -> bool:
-        """Whether the lowest value is the best."""
         return self.mode == "min"
 
 
 class WantedWeights(JobSection):
-    """Which weights an agent sends after it has scored them: those that beat the best so far.
+    """A request that an agent send its weights after an evaluation if they beat the best so far.
 
     >>> WantedWeights(best=BestMetric(metric="f1"), num_steps=40, num_epochs=2.0).known_value
     """
@@ -55,7 +54,7 @@ class WantedWeights(JobSection):
 
 
 def best_metric_of(best: BestMetric | None, scores: Sequence[str]) -> BestMetric:
-    """The metric that chooses among weights: the job's, else the first score, else the test loss.
+    """Return the job's `best`, or else the task's first metric, or else the test loss.
 
     >>> best_metric_of(None, ["accuracy", "f1"]).metric, best_metric_of(None, []).metric
     ('accuracy', 'test_loss')

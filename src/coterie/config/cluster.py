@@ -1,4 +1,4 @@
-"""A cluster file: machines and links, which need not exist, as the `World` for decisions."""
+"""The cluster file, which describes real or planned machines and links for the planner."""
 
 from __future__ import annotations
 
@@ -123,19 +123,19 @@ class Cluster(ClusterSection):
                 )
 
     def _pairs_of_kinds(self) -> Iterator[tuple[MachineSpec, MachineSpec]]:
-        """Pairs of kinds that need a link; a kind may be paired with itself."""
+        """Yield the pairs of kinds that need a link. A kind may be paired with itself."""
         yield from combinations(self.machines, 2)
         yield from ((machine, machine) for machine in self.machines if machine.count > 1)
 
     @property
     def num_machines(self) -> int:
-        """The number of machines."""
+        """The number of machines of all kinds."""
         return sum(machine.count for machine in self.machines)
 
     # -- links ------------------------------------------------------------------------------------
 
     def link_between(self, a: MachineSpec, b: MachineSpec) -> LinkSpec:
-        """The link between machines of two kinds; raises JobError if none is described."""
+        """Return the link between two kinds of machine, or raise JobError if there is none."""
         link = self._described_link(a, b)
         if link is None:
             raise JobError(
@@ -168,11 +168,11 @@ class Cluster(ClusterSection):
         step_cost: JobStepCost | None = None,
         among: Sequence[str] | None = None,
     ) -> World:
-        """The world of a job with `num_values` parameters, on all machines or those in `among`.
+        """Build the planner's view of a job on all machines, or on those in `among`.
 
-        `step_cost` is a step on a machine of speed 1; by default that of the file. Raises JobError
-        if a machine's speed is unknown, and ModelTooLargeError if no machine can hold the model. A
-        machine that cannot gets no samples.
+        `num_values` is the number of parameters. `step_cost` describes a step on a machine of speed
+        1, and defaults to the figures in the file. A machine that cannot hold the model gets no
+        samples. Raises ModelTooLargeError if none can, and JobError if a speed is unknown.
         """
         step_cost = step_cost or self._known_step_cost()
         names = tuple(self._kinds) if among is None else tuple(among)
@@ -193,7 +193,7 @@ class Cluster(ClusterSection):
         )
 
     def for_job(self, job: str) -> Cluster:
-        """This cluster with `task` set to one of `tasks`; raises JobError if it is not there.
+        """Return a copy whose `task` is the entry `job` of `tasks`, or raise JobError.
 
         >>> cats = PrioritizedJob(samples=9)
         >>> cluster = Cluster(machines=[MachineSpec(name="pc", speed=1)], tasks={"cats": cats})
@@ -211,7 +211,7 @@ class Cluster(ClusterSection):
         return self.model_copy(update={"task": KnownJob(**known_job), "tasks": {}})
 
     def count_kinds(self, names: Sequence[str]) -> tuple[tuple[str, int], ...]:
-        """The number of machines of each kind among `names`.
+        """Count the machines of each kind among `names`.
 
         >>> Cluster(machines=[MachineSpec(name="pc", speed=1)]).count_kinds(["pc"])
         (('pc', 1),)
@@ -226,7 +226,7 @@ class Cluster(ClusterSection):
         return JobStepCost(overhead_ms / 1e3, per_sample_ms / 1e3, known.sample_mb * 1e6)
 
     def links_among(self, names: Sequence[str]) -> tuple[Link, ...]:
-        """The links of all pairs; of many machines only enough links to represent all."""
+        """Return the links between all pairs, or only representative ones for many machines."""
         named_machines = [(name, self._kinds[name]) for name in names]
         in_pairs = len(named_machines) <= MAX_PAIRWISE_MACHINES
         links = {}
@@ -239,7 +239,7 @@ class Cluster(ClusterSection):
         return tuple(links[ends] for ends in sorted(links))
 
     def _is_cut_off(self, link: Link) -> bool:
-        """Whether the ends of a link cannot connect to each other directly."""
+        """Return whether the ends of a link cannot connect to each other directly."""
         a, b = self._kinds[link.a], self._kinds[link.b]
         return (a.behind_nat or b.behind_nat) and (a.site is None or a.site != b.site)
 
@@ -258,7 +258,7 @@ class Cluster(ClusterSection):
     # -- changed clusters -------------------------------------------------------------------------
 
     def one_more_or_less(self) -> Iterator[tuple[str, Callable[[], Cluster | None]]]:
-        """This cluster with one machine more or less of each kind: a text, and a function for it.
+        """Yield a description and a factory for each cluster with one machine more or less.
 
         >>> cluster = Cluster(machines=[MachineSpec(name="pc", speed=1)])
         >>> [text for text, _ in cluster.one_more_or_less()]
@@ -278,15 +278,15 @@ class Cluster(ClusterSection):
             yield f"one {name} less", partial(self.with_count, name, num - 1)
 
     def _with_lan(self, kind: str) -> Cluster:
-        """This cluster with a link between machines of one kind."""
+        """Return a copy with a LAN link between the machines of one kind."""
         lan = PairLinkSpec(a=kind, b=kind, **LAN_LINK.model_dump())
         links = self.links.model_copy(update={"between": [*self.links.between, lan]})
         return self.model_copy(update={"links": links})
 
     def with_count(self, kind: str, count: int) -> Cluster | None:
-        """This cluster with `count` machines of a kind; None if no machine would be left.
+        """Return a copy with `count` machines of a kind, or None if no machine would be left.
 
-        Raises JobError if the links between so many machines are not described.
+        Raises JobError if the file does not describe the links that these machines need.
         """
         machines = [
             machine.model_copy(update={"count": count}) if machine.name == kind else machine
@@ -304,7 +304,7 @@ class Cluster(ClusterSection):
         )
 
     def with_faster_links(self, factor: float) -> Iterator[tuple[str, Cluster]]:
-        """Each link of the file as text, and this cluster with that link faster by `factor`."""
+        """Yield each link's description, and a copy in which it is `factor` times faster."""
         links = self.links
         for key in ("default", "inside"):
             link = getattr(links, key)
@@ -328,19 +328,19 @@ class Cluster(ClusterSection):
                 yield f"the uplink of {machine.name}", self._with_changes(machines=machines)
 
     def _with_changes(self, **changes: object) -> Cluster:
-        # Not `changed` itself, which has copied the cached properties.
+        # Validate a dump, because the copy still has the old cached properties.
         changed = self.model_copy(update=changes)
         return validate_cluster(changed.model_dump(), "the cluster")
 
 
 def load_cluster(path: str | Path) -> Cluster:
-    """The cluster in a YAML file; raises JobError."""
+    """Read and validate a cluster file, or raise JobError."""
     path = Path(path)
     return validate_cluster(read_mapping(path, "cluster"), str(path))
 
 
 def validate_cluster(data: Mapping[str, Any], source: str) -> Cluster:
-    """The cluster of plain values; error messages start with `source`.
+    """Validate plain values as a cluster, or raise a JobError that starts with `source`.
 
     >>> validate_cluster({"machines": [], "link": {}}, "x")
     Traceback (most recent call last):
@@ -354,7 +354,7 @@ class ModelTooLargeError(JobError):
 
 
 def make_device(machine: MachineSpec, num_values: int, step_cost: JobStepCost | None) -> Device:
-    """A machine as decisions see it, without a name; unknown memory counts as enough.
+    """Return the planner's nameless device for a machine. Unknown memory counts as enough.
 
     >>> make_device(MachineSpec(name="pc", speed=2), 10, JobStepCost(0.1, 0.02)).per_sample_s
     0.01
@@ -372,7 +372,7 @@ def make_device(machine: MachineSpec, num_values: int, step_cost: JobStepCost | 
 
 
 def too_large_text(name: str, device: Device, num_values: int) -> str:
-    """The error message for a model that does not fit even on the largest machine, `name`."""
+    """Return the error for a model that does not fit even on the largest machine, `name`."""
     needed_bytes, found_bytes = _training_bytes(num_values), device.memory_bytes or 0
     return (
         f"The model does not fit on any machine. Its {num_values:,} parameters need "
@@ -387,7 +387,7 @@ def _training_bytes(num_values: int) -> int:
 
 
 def _step_times_s(machine: MachineSpec, step_cost: JobStepCost | None) -> tuple[float, float]:
-    """Seconds of a step, without samples and for each sample."""
+    """Return the fixed seconds of a step, and the seconds that each sample adds."""
     if machine.per_sample_ms is not None:
         return (machine.overhead_ms or 0.0) / 1e3, machine.per_sample_ms / 1e3
     if machine.speed is None:
@@ -405,7 +405,7 @@ def _step_times_s(machine: MachineSpec, step_cost: JobStepCost | None) -> tuple[
 
 
 def _without_kind(requests: RequestStream | None, kind: str) -> RequestStream | None:
-    """A request stream without machines of a kind; None if it needs them."""
+    """Remove a kind of machine from a request stream. Return None if the stream needs it."""
     if requests is None or kind in (requests.asked_by, *requests.needs):
         return None
     if not isinstance(requests.seconds, dict):
@@ -417,9 +417,9 @@ def _without_kind(requests: RequestStream | None, kind: str) -> RequestStream | 
 def _representative_pairs(
     named_machines: Sequence[NamedMachine],
 ) -> Iterator[tuple[NamedMachine, NamedMachine]]:
-    """Each machine with the first of every kind, and with the next of its own kind.
+    """Pair each machine with the first of every kind, and with the next of its own kind.
 
-    That is enough, as the slowest link determines the cost of a synchronisation.
+    That is enough, because the slowest link determines the cost of a synchronisation.
     """
     firsts = list({kind.name: (name, kind) for name, kind in reversed(named_machines)}.values())
     yield from (

@@ -1,4 +1,4 @@
-"""The sections of a cluster file, each validated by itself; `Cluster` combines them."""
+"""The sections of a cluster file. `Cluster` checks that they agree with each other."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$")]
 
 
 class ClusterSection(BaseModel):
-    """A section of a cluster file; unknown keys are refused."""
+    """A section of a cluster file, which refuses unknown keys."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, use_attribute_docstrings=True)
 
 
 class LinkSpec(ClusterSection):
-    """Bandwidth and latency of a link.
+    """The bandwidth and latency of a link.
 
     >>> LinkSpec(mbit_per_s=100, latency_ms=5).faster(10)
     LinkSpec(mbit_per_s=1000.0, latency_ms=0.5)
@@ -38,7 +38,7 @@ class LinkSpec(ClusterSection):
     """The latency in milliseconds."""
 
     def faster(self, factor: float) -> LinkSpec:
-        """The link with bandwidth and latency improved by a factor."""
+        """Return a link whose bandwidth and latency are better by `factor`."""
         return LinkSpec(
             mbit_per_s=min(MAX_VALUE, self.mbit_per_s * factor),
             latency_ms=round(self.latency_ms / factor, 9),
@@ -46,7 +46,7 @@ class LinkSpec(ClusterSection):
 
 
 class PairLinkSpec(LinkSpec):
-    """The link between machines of kind `a` and of kind `b`, whatever else applies."""
+    """The link between two particular kinds of machine."""
 
     a: Name
     """The kind of machine at one end of the link."""
@@ -55,10 +55,7 @@ class PairLinkSpec(LinkSpec):
 
 
 class ClusterLinks(ClusterSection):
-    """Links: `between` two kinds comes before `inside` a site, and that before `default`.
-
-    The default includes the uplinks of both machines, if they have any.
-    """
+    """The links of a cluster. `between` takes precedence over `inside`, and that over `default`."""
 
     default: LinkSpec | None = None
     """The link between any two machines to which no other link applies. Their uplinks further limit
@@ -70,11 +67,11 @@ class ClusterLinks(ClusterSection):
 
 
 class MachineSpec(ClusterSection):
-    """One kind of machine, of which there are `count`.
+    """A kind of machine, of which the cluster has `count`.
 
-    A step on b samples takes overhead_ms + per_sample_ms · b, which `coterie explain` prints for a
-    run; or `speed` is relative to the measured step of the job. A machine that does not train
-    needs neither.
+    A step on `b` samples takes `overhead_ms + per_sample_ms * b`. `coterie explain` prints both
+    figures for a run. Alternatively, `speed` is relative to the job's measured step. A machine that
+    does not train needs neither.
 
     >>> MachineSpec(name="pi", count=3, speed=0.1).names
     ('pi-1', 'pi-2', 'pi-3')
@@ -120,7 +117,7 @@ class MachineSpec(ClusterSection):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of the machines: numbered, if there are several."""
+        """The names of the machines, which are numbered if there are several."""
         if self.count == 1:
             return (self.name,)
         width = len(str(self.count))
@@ -128,10 +125,7 @@ class MachineSpec(ClusterSection):
 
 
 class KnownJob(ClusterSection):
-    """Known figures of the job, which planning then need not measure.
-
-    The step is that of a machine whose `speed` is 1.
-    """
+    """Known figures of a job, which the planner then need not measure."""
 
     parameters: Positive | None = None
     """The number of trainable parameters, such as `1.2e6`."""
@@ -153,17 +147,14 @@ class KnownJob(ClusterSection):
 
 
 class PrioritizedJob(KnownJob):
-    """Known figures of one of several jobs, and its priority."""
+    """Known figures and the priority of one of several jobs."""
 
     priority: NonNegative = 1.0
     """The weight of this job when machines are shared among the jobs."""
 
 
 class RequestStream(ClusterSection):
-    """Requests to a model: where they come from, how many, and what an answer costs.
-
-    Each machine of kind `asked_by` sends `per_s` requests a second. `seconds` is the time of an
-    answer on a machine of speed 1; or on each kind of machine that can answer.
+    """Requests to a served model: their origin, rate and cost.
 
     >>> RequestStream(asked_by="camera", per_s=0.5, seconds={"camera": 0.8, "edge": 0.05}).in_bytes
     0.0

@@ -1,7 +1,4 @@
-"""The engine section of a job file: where agents run.
-
-`coterie init` and editors show the text under a field.
-"""
+"""The `engine` section of a job file."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ ALL: Literal["all"] = "all"
 
 
 class Engine(JobSection):
-    """Starts agents on this machine, or on the nodes of a Ray cluster.
+    """Where agents run: on this machine, or on the nodes of a Ray cluster.
 
     >>> Engine(kind="ray", address="192.0.2.7:6379").cpus
     'auto'

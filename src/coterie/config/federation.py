@@ -1,4 +1,4 @@
-"""The federation section of a job file: guests that learn on data of their own."""
+"""The `federation` section of a job file, in which guests train on their own data."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from coterie.config.fields import NAME_RULE, SLUG, CallableRef, Flag, JobSection
 from coterie.errors import JobError
 
 MAX_GUESTS = 10_000
-FEDERATED_BUDGETS = ("rounds", "minutes")  # limits in `until` that are no metrics
+FEDERATED_BUDGETS = ("rounds", "minutes")  # limits in `until` that are not metrics
 BUFFERED_STALENESS = 50
 
 AtLeastOne = Annotated[int, Field(strict=True, ge=1)]
@@ -24,7 +24,7 @@ Attack = Literal["sign-flip", "noise", "nan", "huge-weight", "silent"]
 
 
 class SimulatedGuests(JobSection):
-    """The guests of `coterie federate --simulate`."""
+    """The guests that `coterie federate --simulate` creates."""
 
     data: CallableRef | None = None
     """A function that takes a guest's number, counted from 0, and returns its dataset or a pair
@@ -42,7 +42,7 @@ class SimulatedGuests(JobSection):
 
 
 class Federation(JobSection):
-    """Who takes part in a federated run, and how their updates are checked and combined.
+    """The guests of a federated run, and how their updates are checked and aggregated.
 
     >>> Federation(guests=3).names, Federation(guests=100, cohort=9).min_updates
     (('guest-0', 'guest-1', 'guest-2'), 5)
@@ -90,8 +90,8 @@ class Federation(JobSection):
     max_weight_ratio: Ratio = 3.0
     """The largest weight of a guest, as a multiple of the median number of samples."""
     max_norm_ratio: Ratio = 3.0
-    """The norm at which updates are clipped, as a multiple of the median norm. Updates that exceed
-    this limit 30 times are refused."""
+    """The norm at which updates are clipped, as a multiple of the median norm. Updates with more
+    than 30 times the clipping norm are refused."""
     masked_norm: Positive = 10.0
     """The norm at which guests clip their own updates under secure aggregation, where the server
     cannot see the norms."""
@@ -111,42 +111,42 @@ class Federation(JobSection):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """The names of all who are invited."""
+        """The names of all invited guests."""
         if isinstance(self.guests, int):
             return tuple(f"guest-{number}" for number in range(self.guests))
         return tuple(self.guests)
 
     @property
     def num_guests(self) -> int:
-        """The number of those who are invited."""
+        """The number of invited guests."""
         return self.guests if isinstance(self.guests, int) else len(self.guests)
 
     @property
     def cohort_size(self) -> int:
-        """Guests that learn at once, if so many are present."""
+        """The number of guests that train at the same time, if enough are present."""
         return self.cohort or self.num_guests
 
     @property
     def min_updates(self) -> int:
-        """The quorum."""
+        """The quorum, with its default applied."""
         first = min(self.buffer or self.cohort_size, self.start_with or self.num_guests)
         return self.quorum or math.ceil(first / 2)
 
     @property
     def staleness_limit(self) -> int:
-        """Rounds by which an update may be late."""
+        """The number of rounds by which an update may be late, with its default applied."""
         default = BUFFERED_STALENESS if self.buffer else 0
         return default if self.max_staleness is None else self.max_staleness
 
     @property
     def rule_min_updates(self) -> int:
-        """Updates without which the rule promises nothing."""
+        """The number of updates that the rule needs to tolerate `faulty` attackers."""
         if self.rule in ("mean", "fltrust"):
             return 1
         return 2 * self.faulty + (3 if self.rule.endswith("krum") else 1)
 
     def num_steps(self, num_samples: float, batch: int) -> int:
-        """The local steps in a round of a guest with so many samples."""
+        """Return the local steps that a guest with `num_samples` samples takes in a round."""
         return self.local_steps or self.local_epochs * math.ceil(num_samples / batch)
 
     @field_validator("guests")
@@ -155,7 +155,7 @@ class Federation(JobSection):
         names, num = ([], guests) if isinstance(guests, int) else (guests, len(guests))
         if not 1 <= num <= MAX_GUESTS:
             raise JobError(f"A federation must have 1 to {MAX_GUESTS:,} guests, not {num:,}.")
-        counts = Counter(name.casefold() for name in names)  # they name files
+        counts = Counter(name.casefold() for name in names)  # names become file names
         for name in names:
             if not SLUG.fullmatch(name) or counts[name.casefold()] > 1:
                 raise JobError(
@@ -200,7 +200,7 @@ class Federation(JobSection):
 
 
 def with_owner_data(job: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The values of a job; the owner of a federation needs no training data."""
+    """Let `task.test` stand in for a missing `task.train`, which an owner need not have."""
     task = job.get("task")
     if job.get("federation") is None or not isinstance(task, Mapping) or "test" not in task:
         return job

@@ -1,6 +1,6 @@
-"""Shared parts of job files: sections, and references to the user's code.
+"""The building blocks of job files: sections, and references to the user's code.
 
-References stay text here: only the process that needs the code imports it. No torch is imported.
+References remain strings here, so that only the process that needs the code imports it.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _CALL_PATTERN = re.compile(r"\w+(\.\w+)*:[A-Za-z_]\w*(\.\w+)*")  # modules may s
 
 
 def with_short_form(short_form: JsonSchemaValue) -> Callable[..., JsonSchemaValue]:
-    """A JSON Schema hook for sections that can also be written in a shorter form."""
+    """Return a JSON schema hook for a section that also has a shorter form."""
 
     def modify_schema(
         cls: type[BaseModel], core: CoreSchema, handler: GetJsonSchemaHandler
@@ -65,9 +65,9 @@ class JobSection(BaseModel):
 
 
 class CallableRef(JobSection):
-    """A reference to a callable in the user's code, with keyword arguments.
+    """A reference to a function or class, with keyword arguments.
 
-    In YAML the arguments are under `with`; without any, the reference is a string.
+    The arguments go under `with`. A reference without arguments can be written as a string.
 
     >>> CallableRef.model_validate("torch.optim:SGD") == CallableRef(call="torch.optim:SGD")
     True
@@ -121,7 +121,7 @@ class CallableRef(JobSection):
 
 
 def _find_yes_no(value: object) -> YesNoWord | None:
-    """The first yes, no, on or off without quotes in free values, which may be either type."""
+    """Return the first unquoted yes, no, on or off, which could mean a boolean or a string."""
     if isinstance(value, YesNoWord):
         return value
     if isinstance(value, Mapping):

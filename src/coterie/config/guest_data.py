@@ -1,4 +1,4 @@
-"""The data file of a guest: where its samples are. Nothing of it leaves the machine."""
+"""The data file of a guest. Its content never leaves the guest's machine."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _CALL = re.compile(r"[\w.]+:[A-Za-z_][\w.]*")
 
 
 class GuestDataFile(JobSection):
-    """A guest's data."""
+    """The location and format of a guest's samples."""
 
     train: str | CallableRef
     """The training data: a CSV or Parquet file, a folder with one subfolder of images for each
@@ -39,7 +39,7 @@ class GuestDataFile(JobSection):
     """The folder in which paths and modules are looked up, relative to this file."""
 
     def source(self, given: str | CallableRef) -> Path | CallableRef:
-        """The file, folder or function of `train` or `test`; JobError if there is none."""
+        """Resolve `train` or `test` to a file, folder or function, or raise JobError."""
         if isinstance(given, CallableRef):
             return given
         path = Path(self.root) / Path(given).expanduser()
@@ -59,7 +59,7 @@ class GuestDataFile(JobSection):
 
 
 def load_guest_data(argument: str) -> GuestDataFile:
-    """The data of --data: a YAML file, or what its `train` would be; raises JobError.
+    """Load the argument of `--data`, which is a YAML data file or a value for its `train`.
 
     >>> load_guest_data("my_data:samples").train
     'my_data:samples'

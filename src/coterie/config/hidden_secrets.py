@@ -1,4 +1,4 @@
-"""Hides passwords and tokens in settings and messages before they are shown or sent away."""
+"""Redaction of passwords and tokens in settings and messages, before they are shown or uploaded."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Checks, before anything starts, that the packages are installed which a job's code imports."""
+"""Checks, made before a run starts, that the packages that a job imports are installed."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ EXTRAS: dict[str, tuple[str, str]] = {
 
 
 def check_installed(job: Job) -> None:
-    """Raise JobError for a package that agents of this machine need and do not have."""
+    """Raise JobError if the agents on this machine need a package that is not installed."""
     installed_trackers(job.track)
     if job.agents.local == 0 or job.engine.kind == "ray":
         return
@@ -55,7 +55,7 @@ def check_installed(job: Job) -> None:
 
 
 def installed_trackers(given: object) -> list[str]:
-    """The trackers in a list or a text; JobError for one that is unknown or not installed."""
+    """Return the trackers in a list or string. Raise JobError if one is unknown or missing."""
     names: list[str] = [*tracker_names(given)]
     for name in names:
         require_package(name, "track")
@@ -63,7 +63,7 @@ def installed_trackers(given: object) -> list[str]:
 
 
 def require_package(package: str, user: str) -> None:
-    """Raise JobError if a package is not installed."""
+    """Raise JobError if a package is not installed. `user` names what needs it."""
     if package in sys.modules or importlib.util.find_spec(package) is not None:
         return
     name, extra = EXTRAS.get(package, (package, ""))
@@ -77,7 +77,7 @@ def require_package(package: str, user: str) -> None:
 
 
 def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:
-    """Packages, and what needs each."""
+    """Yield each package that a job needs, together with what needs it."""
     if any(call.startswith("coterie.tasks.digits:") for call in called_names(job)):
         yield "sklearn", "coterie.tasks.digits"
     if job.knowledge is not None and job.knowledge.store and job.agents.num_requested != 1:
@@ -96,7 +96,7 @@ def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:
 
 
 def _imported(node: ast.stmt) -> list[str]:
-    """The packages that a statement at the top of a module imports; none if it is guarded."""
+    """Return the packages that a top-level statement imports unconditionally."""
     if isinstance(node, ast.Import):
         return [alias.name.partition(".")[0] for alias in node.names]
     if isinstance(node, ast.ImportFrom) and not node.level and node.module:

@@ -1,6 +1,6 @@
-"""The job file, validated completely before a run starts.
+"""The job file, which is validated completely before a run starts.
 
-`coterie init` and editors show the text under a field. No torch is imported.
+The docstrings of the fields appear in the JSON schema and in the reference. No torch is imported.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ Finite = Annotated[float, Field(strict=True, allow_inf_nan=False)]
 
 
 class SchedulerRef(CallableRef):
-    """A learning-rate scheduler.
+    """A learning-rate scheduler with its arguments.
 
     >>> SchedulerRef.model_validate("torch.optim.lr_scheduler:ConstantLR").every
     'epoch'
@@ -84,7 +84,7 @@ class Script(JobSection):
 
     @classmethod
     def from_path(cls, path: Path, args: Sequence[str]) -> Script:
-        """The script at a path, as it is now; raises JobError if there is none.
+        """Describe the script at `path` in its current state, or raise JobError if it is missing.
 
         >>> len(Script.from_path(Path(__file__), ["--lr", "0.1"]).digest)
         16
@@ -96,7 +96,7 @@ class Script(JobSection):
         return cls(path=path.name, args=list(args), digest=_digest(path))
 
     def locate(self, root: str) -> Path:
-        """The script below `root`, also on another machine; raises JobError if it differs."""
+        """Return the script's path below `root`, or raise JobError if its content differs."""
         path = Path(root, self.path)
         if _digest(path) != self.digest:
             raise JobError(
@@ -114,7 +114,7 @@ def _digest(path: Path) -> str:
 
 
 class Drill(JobSection):
-    """A simulated failure: one agent is killed during the run, and started again.
+    """A simulated failure, in which one agent is killed during the run and then restarted.
 
     >>> Drill(kill="b").at
     0.35
@@ -186,7 +186,7 @@ class Agents(JobSection):
 
     @property
     def num_requested(self) -> int | None:
-        """The number of agents, or None if `local` is auto.
+        """The number of local and remote agents, or None if `local` is `auto`.
 
         >>> Agents(local=2, remote=1).num_requested
         3
@@ -195,17 +195,29 @@ class Agents(JobSection):
 
     @property
     def names(self) -> tuple[str, ...] | None:
-        """The agents' names, if all are local and their number is known; else None."""
+        """The agents' names, or None unless all agents are local and their number is known."""
         if self.remote or self.local == "auto":
             return None
         return tuple(f"agent-{number}" for number in range(self.local))
 
 
 class Job(JobSection):
-    """A complete job.
+    """A complete, validated job: what to train, for how long, and where.
 
-    A `script` replaces task, optimizer and scheduler. Its batch size comes from its data loader,
-    and it may end by itself, so `batch` and `until` can be omitted.
+    Each argument is a key of the job file, and sections can be given as dictionaries. Use
+    `load_job` to read a file. A `script` replaces `task`, `optimizer` and `scheduler`. It takes its
+    batch size from its data loader and may end by itself, so it needs neither `batch` nor `until`.
+
+    Args:
+        name: The name of the run and of its folder.
+        task: The model, data and loss.
+        optimizer: The optimizer, as `module:name` or with arguments.
+        batch: The number of samples in one step, summed over all agents.
+        until: The stop conditions, such as `{"epochs": 3}`.
+        **keys: Any other key of the job file.
+
+    Raises:
+        pydantic.ValidationError: If a key is unknown or invalid, or a combination is unsupported.
 
     >>> task = TaskSpec(model="m:net", train="m:train", test="m:test")
     >>> Job(name="first", task=task, optimizer="torch.optim:SGD", batch=64,
@@ -316,7 +328,7 @@ class Job(JobSection):
 
     @property
     def given_keys(self) -> Path | None:
-        """Where the keys are, if they were made before the run."""
+        """The path of `keys_folder`, or None if the run generates its own keys."""
         return Path(self.root, self.keys_folder) if self.keys_folder else None
 
     @field_validator("listen")
@@ -365,9 +377,18 @@ class Job(JobSection):
 
 
 def load_job(path: str | Path, overrides: Sequence[str] = ()) -> Job:
-    """The job in a YAML file, with `a.b=value` overrides; raises JobError.
+    """Read and validate a job file.
 
-    `root` is relative to the file's folder, which is also its default.
+    Args:
+        path: The YAML file.
+        overrides: Settings of the form `KEY=VALUE`, as `--set` takes them. Keys may be dotted, and
+            values are parsed as YAML.
+
+    Returns:
+        The job. Its `root` is an absolute path, and defaults to the folder of the file.
+
+    Raises:
+        JobError: If the file cannot be read, or the job is invalid.
 
     >>> import tempfile
     >>> job = Job(name="first", task=TaskSpec(model="m:net", train="m:train", test="m:test"),
@@ -388,7 +409,7 @@ def load_job(path: str | Path, overrides: Sequence[str] = ()) -> Job:
 
 
 def parse_job(data: Mapping[str, Any], source: str = "job") -> Job:
-    """The job of plain values; error messages start with `source`.
+    """Validate plain values as a job, or raise a JobError whose message starts with `source`.
 
     >>> parse_job({"name": "x", "bach": 3})
     Traceback (most recent call last):
@@ -398,7 +419,7 @@ def parse_job(data: Mapping[str, Any], source: str = "job") -> Job:
 
 
 def dump_job(job: Job) -> str:
-    """The job as YAML that loads back equal.
+    """Return the job as YAML that loads back to an equal job.
 
     >>> job = Job(name="first", task=TaskSpec(model="m:net", train="m:train", test="m:test"),
     ...           optimizer="torch.optim:SGD", batch=64, until={"epochs": 3})

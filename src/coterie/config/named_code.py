@@ -1,4 +1,4 @@
-"""Checks, before anything starts, that the code exists which a job names: it is parsed, not run."""
+"""Early checks that the code that a job names exists. The code is parsed, not run."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from coterie.config.user_code import called_names, changes_imports, module_files
 from coterie.errors import JobError, quoted
 
 THIS_PROCESS = "this.process"  # in place of a module, for objects without a name
-DYNAMIC = ("import *", "__getattr__", "globals(", "setattr(", "exec(")  # names may appear by these
+DYNAMIC = ("import *", "__getattr__", "globals(", "setattr(", "exec(")  # these can define any name
 
 
 def check_named_code(job: Job) -> None:
-    """Raise JobError where agents of this machine could not find or parse the job's code."""
+    """Raise JobError if the agents on this machine could not find or parse the job's code."""
     if job.agents.local == 0 or job.engine.kind == "ray":
         return
     root = Path(job.root)
@@ -38,7 +38,7 @@ def check_named_code(job: Job) -> None:
 
 
 def missing_module_text(module: str, root: Path | str) -> str:
-    """That a module is nowhere to be found."""
+    """Return the error for a module that cannot be found."""
     return (
         f"The module {module} is neither in {root} nor installed. Check its spelling, "
         "or set `root` in the job file."
@@ -46,7 +46,7 @@ def missing_module_text(module: str, root: Path | str) -> str:
 
 
 def missing_name_text(call: str, name: str, known: list[str]) -> str:
-    """That a module lacks a function or class, with similar ones.
+    """Return the error for a name that a module lacks, with suggestions from `known`.
 
     >>> missing_name_text("m:nett", "nett", ["net", "data"])
     "Cannot load m:nett: there is no 'nett'. Did you mean net?"
@@ -57,19 +57,19 @@ def missing_name_text(call: str, name: str, known: list[str]) -> str:
 
 
 def import_failure_text(module: str, error: BaseException) -> str:
-    """That a module cannot be imported."""
+    """Return the error for a module whose import failed."""
     return f"Cannot import {module}: {quoted(error).rstrip('.')}. Fix it, or install what it needs."
 
 
 def _is_elsewhere(package: str) -> bool:
-    """Whether a package is installed, or beside what runs."""
+    """Return whether a package is installed, or is in the working directory."""
     if package in sys.modules or any(Path().glob(f"{package}*")):
         return True
     return importlib.util.find_spec(package) is not None
 
 
 def _parse(path: Path, module: str) -> ast.Module | None:
-    """A file's syntax tree; None where only its import can tell what is wrong."""
+    """Return a file's syntax tree, or None if only importing it can tell what is wrong."""
     try:
         return ast.parse(path.read_bytes(), path.name)
     except SyntaxError as error:
@@ -81,7 +81,7 @@ def _parse(path: Path, module: str) -> ast.Module | None:
 
 
 def _check_name(call: str, name: str, path: Path) -> None:
-    """Raise JobError if a file nowhere defines a name, not even within a condition."""
+    """Raise JobError if a file does not define a name anywhere, even conditionally."""
     tree = _parse(path, call.partition(":")[0])
     if tree is None or any(word in ast.unparse(tree) for word in DYNAMIC):
         return

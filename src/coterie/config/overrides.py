@@ -1,4 +1,4 @@
-"""Applies `a.b=value` overrides to the plain values of a file."""
+"""Overrides of the form `a.b=value`, which are applied to a file's values before validation."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from coterie.config.yaml_io import read_yaml
 from coterie.errors import JobError
 from coterie.former_names import other_name
 
-SHORT_FORMS = {"agents": "local", "best": "metric"}  # the key that a plain value stands for
+SHORT_FORMS = {"agents": "local", "best": "metric"}  # the key that a short form sets
 
 
 def with_overrides(
     data: dict[str, Any], overrides: Sequence[str], option: str = "--set"
 ) -> dict[str, Any]:
-    """Values with `a.b=value` overrides applied; raises JobError if one is malformed.
+    """Return a copy of `data` with the overrides applied, or raise JobError for a malformed one.
 
     >>> with_overrides({"agents": {"local": 2}}, ["agents.remote=1"])
     {'agents': {'local': 2, 'remote': 1}}
@@ -52,7 +52,7 @@ def _with_override(data: dict[str, Any], override: str, option: str) -> dict[str
 
 
 def _in_long_form(key: str, next_key: str, found: object) -> object:
-    """A section as a mapping, also where the file has it as a number or a text."""
+    """Expand a section that the file gives as a number or string into a mapping."""
     if found is None:
         return {}
     if key in SHORT_FORMS and isinstance(found, int | str):

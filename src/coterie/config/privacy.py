@@ -1,4 +1,4 @@
-"""The privacy section of a job file, and what contradicts it."""
+"""The `privacy` section of a job file."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from coterie.config.federation import Federation
 from coterie.config.fields import Flag, JobSection, Positive
 from coterie.errors import JobError
 
-MIN_NOISE = 0.1  # less hides nothing, and takes the accountant long
-MIN_SECURE_GUESTS = 3  # of two, each could subtract its own update from the sum
-MAX_SECURE_GUESTS = 50  # unmasking takes time in the cube of their number
+MIN_NOISE = 0.1  # less noise protects nothing, and is slow to account for
+MIN_SECURE_GUESTS = 3  # with two, each could subtract its own update from the sum
+MAX_SECURE_GUESTS = 50  # the time to unmask grows with the cube of this number
 
 
 class Privacy(JobSection):
-    """What a federated run hides: by differential privacy, by secure aggregation, or by both.
+    """Differential privacy, secure aggregation, or both, for a federated run.
 
     >>> Privacy(epsilon=8).protects_guests, Privacy(epsilon=8, unit="record").hides_updates
     (True, False)
@@ -41,7 +41,7 @@ class Privacy(JobSection):
 
     @property
     def protects_guests(self) -> bool:
-        """Whether the coordinator adds noise that hides whole guests."""
+        """Whether the server adds noise that hides whole guests."""
         return self.epsilon is not None and self.unit == "guest"
 
     @property
@@ -51,12 +51,12 @@ class Privacy(JobSection):
 
     @property
     def hides_updates(self) -> bool:
-        """Whether only the sum of the updates may be used."""
+        """Whether the server may use only the sum of the updates."""
         return self.protects_guests or self.secure_aggregation
 
     @property
     def packages(self) -> tuple[str, ...]:
-        """What has to be installed for it."""
+        """The import names of the optional packages that these settings need."""
         needed = {
             "dp_accounting": self.epsilon is not None,
             "cryptography": self.secure_aggregation,
@@ -65,7 +65,7 @@ class Privacy(JobSection):
         return tuple(name for name in needed if needed[name])
 
     def describe(self) -> list[str]:
-        """What a guest is promised, for its consent."""
+        """Return the promises that a guest reads before it consents."""
         lines = []
         if self.epsilon is not None:
             promise = (

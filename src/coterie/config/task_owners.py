@@ -1,4 +1,4 @@
-"""Validates which agents learn which task, as a job file says."""
+"""Validation of `task.place`, which assigns the tasks of a multi-task job to agents."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def check_task_owners(
 
 
 def check_agents(place: TaskOwners, agents: Collection[str] | None) -> None:
-    """Raise JobError for a task on an unknown agent; None means that agents are not known yet."""
+    """Raise JobError if a task is placed on an unknown agent. `agents` is None if not yet known."""
     if agents is None or isinstance(place, str):
         return
     for task, owners in place.items():
@@ -55,7 +55,7 @@ def check_agents(place: TaskOwners, agents: Collection[str] | None) -> None:
 
 
 def splits_tasks(place: TaskOwners) -> bool:
-    """Whether members can learn different tasks.
+    """Return whether agents may train different sets of tasks.
 
     >>> splits_tasks("auto"), splits_tasks({"a": ["x"], "b": ["x"]})
     (True, False)

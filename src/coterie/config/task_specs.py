@@ -1,6 +1,7 @@
-"""The task section of a job file: a model for each kind of task.
+"""The `task` section of a job file, with one class for each kind of task.
 
-`coterie init` and editors show the text under a field. No torch is imported.
+`coterie.tasks.from_spec` builds the task. The property `scores` of each class lists the metrics
+that the task reports, which `until` and `best` can use. No torch is imported.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
 from coterie.errors import JobError
 
-BUDGETS = ("epochs", "steps", "minutes")  # limits in `until` that are no metrics
-TEST_LOSS = "test_loss"  # part of every score, so no metric may have this name
+BUDGETS = ("epochs", "steps", "minutes")  # limits in `until` that are not metrics
+TEST_LOSS = "test_loss"  # always reported, so the name is reserved
 NEGATIVE_LOSS = "negative_loss"  # the test loss with its sign changed, so that higher is better
 
 
@@ -46,7 +47,7 @@ class _SampledTaskSection(JobSection):
 
 
 class TaskSpec(_SampledTaskSection):
-    """Supervised learning; `coterie.tasks.from_spec` builds the task.
+    """A supervised learning task.
 
     >>> TaskSpec(model="m:net", train="m:train", test="m:test").loss.call
     'torch.nn.functional:cross_entropy'
@@ -77,12 +78,11 @@ class TaskSpec(_SampledTaskSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        """The metrics that the task reports, which `until` can use."""
         return tuple(self.metrics)
 
 
 class AutoencoderSpec(_SampledTaskSection):
-    """Learning to reconstruct samples, which also detects anomalies.
+    """An autoencoder, which learns to reconstruct its input and can detect anomalies.
 
     >>> AutoencoderSpec(model="m:net", train="m:train", test="m:test", anomalies="m:odd").scores
     ('negative_loss', 'auroc')
@@ -99,7 +99,6 @@ class AutoencoderSpec(_SampledTaskSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        """The metrics that the task reports, which `until` can use."""
         return (NEGATIVE_LOSS, "auroc") if self.anomalies else (NEGATIVE_LOSS,)
 
 
@@ -128,12 +127,11 @@ class ContrastiveSpec(_SampledTaskSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        """The metrics that the task reports, which `until` can use."""
         return ("accuracy",) if self.labelled else ("alignment", "uniformity")
 
 
 class ClustersSpec(_SampledTaskSection):
-    """Clustering; `model` is called with some samples, to initialise the centres.
+    """A clustering task. `model` is called with some samples, to initialise the centres.
 
     >>> ClustersSpec(model="m:net", train="m:train", test="m:test").scores
     ('negative_loss',)
@@ -146,12 +144,11 @@ class ClustersSpec(_SampledTaskSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        """The metrics that the task reports, which `until` can use."""
         return (NEGATIVE_LOSS, "ami") if self.labelled else (NEGATIVE_LOSS,)
 
 
 class LightningSpec(_SampledTaskSection):
-    """Training a Lightning module, which `model` returns.
+    """A task that trains the `LightningModule` that `model` returns.
 
     >>> LightningSpec(model="m:Net", train="m:train", test="m:test", metrics=["val_acc"]).scores
     ('val_acc',)
@@ -164,12 +161,11 @@ class LightningSpec(_SampledTaskSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        """The metrics that the task reports, which `until` can use."""
         return tuple(self.metrics)
 
 
 class PrototypesSpec(_SampledTaskSection):
-    """Learning features in which samples are close to the mean of their class.
+    """A prototypical network, which learns features that lie close to the mean of their class.
 
     >>> PrototypesSpec(model="m:net", train="m:train", test="m:test").scores
     ('accuracy',)
@@ -186,12 +182,11 @@ class PrototypesSpec(_SampledTaskSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        """The metrics that the task reports, which `until` can use."""
         return ("accuracy",)
 
 
 def _head_kind(found: Any) -> str:
-    """The kind as which to validate one of several tasks; other kinds are refused there."""
+    """Choose the class that validates a head. `TaskSpec` then refuses unsupported kinds."""
     kind = found.get("kind") if isinstance(found, Mapping) else getattr(found, "kind", None)
     return "prototypes" if kind == "prototypes" else "supervised"
 
@@ -250,7 +245,7 @@ class MultiSpec(JobSection):
     def __get_pydantic_json_schema__(
         cls, core: CoreSchema, handler: GetJsonSchemaHandler
     ) -> JsonSchemaValue:
-        """Tasks inherit datasets, so they are not required there."""
+        """Mark the heads' datasets as optional, since they can be inherited."""
         schema = handler(core)
         tasks = schema["properties"]["tasks"]
         heads = tasks["additionalProperties"]["oneOf"]
@@ -262,7 +257,7 @@ class MultiSpec(JobSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        """METRIC, the mean over the tasks that report it, and TASK/METRIC, for `until`."""
+        """The names METRIC, for the mean over the tasks that report it, and TASK/METRIC."""
         return _scores({name: task.scores for name, task in self.tasks.items()})
 
 
@@ -280,7 +275,7 @@ class _SeparateTaskSection(JobSection):
 
 
 class SeparateTask(_SeparateTaskSection, TaskSpec):
-    """One of several separate tasks, each with its own model.
+    """A supervised task among separate tasks.
 
     >>> SeparateTask(model="m:net", train="m:train", test="m:test", priority=2).agents
     1
@@ -288,7 +283,7 @@ class SeparateTask(_SeparateTaskSection, TaskSpec):
 
 
 class SeparatePrototypes(_SeparateTaskSection, PrototypesSpec):
-    """A separate task of kind prototypes, whose whole model can be shared.
+    """A prototypical network among separate tasks. Its whole model can be shared.
 
     >>> SeparatePrototypes(model="m:net", train="m:train", test="m:test", shots=1).kind
     'prototypes'
@@ -296,7 +291,7 @@ class SeparatePrototypes(_SeparateTaskSection, PrototypesSpec):
 
 
 class SeparateReinforcement(_SeparateTaskSection, ReinforcementSpec):
-    """A separate task that acts in an environment of its own."""
+    """A reinforcement learning task among separate tasks, with its own environment."""
 
 
 def _separate_kind(found: Any) -> str:
@@ -313,7 +308,7 @@ SeparateTaskSpec = Annotated[
 
 
 class SeparateSpec(JobSection):
-    """Several tasks, each with its own model, whose learners can exchange knowledge updates.
+    """Several tasks that each have their own model, and can exchange knowledge.
 
     >>> task = SeparateTask(model="m:net", train="m:train", test="m:test", agents=2)
     >>> SeparateSpec(tasks={"digits": task}).students
@@ -348,7 +343,7 @@ class SeparateSpec(JobSection):
 
     @property
     def scores(self) -> tuple[str, ...]:
-        """METRIC, the mean over the tasks that report it, and TASK/METRIC, for `until`."""
+        """The names METRIC, for the mean over the tasks that report it, and TASK/METRIC."""
         return _scores({name: task.scores for name, task in self.tasks.items()})
 
 
@@ -370,7 +365,7 @@ KINDS: tuple[str, ...] = tuple(spec.model_fields["kind"].default for spec in get
 
 
 def kind_of(section: Mapping[str, Any]) -> Any:
-    """The kind of a task section: by default multi if it has `tasks`, else supervised.
+    """Return the kind of a task section. The default is multi with `tasks`, and supervised without.
 
     >>> kind_of({"model": "m:net"}), kind_of({"tasks": {}})
     ('supervised', 'multi')
@@ -379,7 +374,7 @@ def kind_of(section: Mapping[str, Any]) -> Any:
 
 
 def with_kind(found: object) -> object:
-    """A task section with its `kind` filled in; raises JobError for an unknown one.
+    """Return a task section with its `kind` filled in, or raise JobError for an unknown kind.
 
     >>> with_kind({"model": "m:net"})["kind"]
     'supervised'

@@ -1,4 +1,4 @@
-"""Reads text that was not saved as UTF-8, where its meaning is certain."""
+"""Decoding of text files that are not in UTF-8, provided that their meaning is unambiguous."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ WINDOWS = "cp1252"  # what editors on Windows call ANSI
 
 
 def decode_text(content: bytes, errors: str = "strict") -> str:
-    """Decode UTF-8, UTF-16 or UTF-32; raise UnicodeDecodeError for any other encoding.
+    """Decode UTF-8, UTF-16 or UTF-32, and raise UnicodeDecodeError for any other encoding.
 
     >>> [decode_text("a: 1".encode(name)) for name in ("utf-8", "utf-16", "utf-16-be", "utf-32")]
     ['a: 1', 'a: 1', 'a: 1', 'a: 1']
@@ -50,7 +50,7 @@ def parse_legacy_text(content: bytes, parse: Callable[[str], T]) -> T:
 
 
 def _decode_unicode(content: bytes, name: str) -> str | None:
-    """Return the text, or None if it is in a legacy encoding; raise JobError for binary data."""
+    """Return the text, or None for a legacy encoding. Raise JobError for binary data."""
     try:
         text = decode_text(content).removesuffix("\x1a")  # the end-of-file mark of DOS tools
     except UnicodeDecodeError:
@@ -65,9 +65,9 @@ def _decode_unicode(content: bytes, name: str) -> str | None:
 
 
 def parse_text(content: bytes, name: str, parse: Callable[[str], T]) -> T:
-    """What a file says, in whatever encoding; JobError where that depends on the encoding.
+    """Parse a file in any encoding, but raise JobError if the result depends on the encoding.
 
-    Accents in comments change nothing, so that any encoding will do.
+    Accented letters in comments, for example, do not affect the result.
 
     >>> parse_text("# café".encode(WINDOWS), "a job file", lambda text: text.split("#")[0])
     ''
@@ -97,5 +97,5 @@ def _outcome(parse: Callable[[str], T], text: str) -> T | str:
 
 
 def _replace_others(content: bytes, letter: str) -> str:
-    """The text with a letter in place of each byte that is not ASCII."""
+    """Decode ASCII, and put `letter` in place of every other byte."""
     return "".join(chr(byte) if byte < 128 else letter for byte in content)

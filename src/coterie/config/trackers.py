@@ -1,4 +1,4 @@
-"""The names of experiment trackers, as a job, a script or a command gives them."""
+"""The names of the supported experiment trackers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TRACKERS: tuple[TrackerName, ...] = get_args(TrackerName)
 
 
 def tracker_names(found: object) -> list[TrackerName]:
-    """The trackers in a list or a text, each once; JobError for an unknown one.
+    """Return the distinct trackers in a list or string, or raise JobError for an unknown one.
 
     >>> tracker_names("MLflow, wandb"), tracker_names(["wandb", "wandb"]), tracker_names(None)
     (['mlflow', 'wandb'], ['wandb'], [])

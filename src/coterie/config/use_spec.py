@@ -1,4 +1,6 @@
-"""The use section of a task: how its trained model reads raw input, and the names of classes."""
+"""The `task.use` section of a job file, which describes the inputs and outputs of the trained
+model.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,7 @@ ImageMode = Literal["RGB", "RGBA", "L", "LA", "P", "CMYK", "YCbCr", "HSV", "I", 
 
 
 class UseSpec(JobSection):
-    """How `predict`, `export` and `serve` use the trained model; without it, as the data say.
+    """How `predict`, `export` and `serve` use the trained model. The defaults come from the data.
 
     >>> UseSpec(transform="my_task:scale", columns=["age", "income"]).raw_content
     'numbers'
@@ -60,5 +62,5 @@ class UseSpec(JobSection):
 
     @property
     def raw_content(self) -> Literal["numbers", "text", "image"] | None:
-        """The content, which is numbers if there are columns; None if the data say it."""
+        """The `content`, or "numbers" if only `columns` are given, or else None."""
         return "numbers" if self.content is None and self.columns is not None else self.content

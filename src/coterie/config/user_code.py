@@ -1,6 +1,6 @@
-"""Finds the files of a job's code, compares them with other machines' files, and ships them.
+"""The files of a job's code: finding them, comparing them between machines, and shipping them.
 
-The files are those of the modules in the job, and of modules below its root that they import. They
+They are the modules that the job names, and the modules below its root that these import. They
 are parsed, not run.
 """
 
@@ -21,13 +21,13 @@ MAX_NAMED_FILES = 5  # in an error message
 
 
 def changes_imports(job: Job) -> bool:
-    """Whether a job's code may change where modules are found, so that only running it tells."""
+    """Return whether a job's code may change the import path, which defeats static checks."""
     words = ("sys.path", "sys.meta_path", "sys.modules", "addsitedir")
     return any(word in text for text in read_sources(job).values() for word in words)
 
 
 def read_sources(job: Job) -> dict[str, str]:
-    """The text of each file of the job's code, by path below the job's root.
+    """Return the text of each file of the job's code, by its path below the job's root.
 
     >>> from coterie.config.job import TaskSpec
     >>> task = TaskSpec(model="math:pi", train="math:e", test="math:e")
@@ -44,7 +44,7 @@ def read_sources(job: Job) -> dict[str, str]:
 
 
 def read_modules(root: Path, modules: Iterable[str]) -> dict[str, str]:
-    """The text of each file below root that these modules consist of or import."""
+    """Return the text of each file below `root` that these modules consist of or import."""
     pending, sources = list(modules), dict[str, str]()
     while pending:
         for path in module_files(root, pending.pop()):
@@ -56,7 +56,7 @@ def read_modules(root: Path, modules: Iterable[str]) -> dict[str, str]:
 
 
 def digests(files: Mapping[str, str]) -> dict[str, str]:
-    """A digest of each file, which does not depend on line endings.
+    """Return a digest of each file that does not depend on line endings.
 
     >>> digests({"net.py": "x = 1\\r\\n"}) == digests({"net.py": "x = 1\\n"})
     True
@@ -80,7 +80,7 @@ def check_same_code(root: Path, expected_digests: Mapping[str, str]) -> None:
 
 
 def write_sources(files: Mapping[str, str], folder: Path) -> None:
-    """Write shipped files into an empty folder; raises JobError for paths that lead elsewhere."""
+    """Write shipped files into an empty folder. Raise JobError for a path outside it."""
     if not files:
         raise JobError(
             "The run does not ship its code. Start it with `coterie up --ship`, or copy the code "
@@ -93,7 +93,7 @@ def write_sources(files: Mapping[str, str], folder: Path) -> None:
 
 
 def remove_sources(files: Mapping[str, str], folder: Path) -> None:
-    """Remove shipped files and their folder, unless the code has written others beside them."""
+    """Remove shipped files, and also their folder unless the code has written into it."""
     for name in files:
         (folder / name).unlink(missing_ok=True)
     for cache in folder.rglob("__pycache__"):
@@ -108,7 +108,7 @@ def remove_sources(files: Mapping[str, str], folder: Path) -> None:
 
 
 def check_shippable(files: Mapping[str, str]) -> dict[str, str]:
-    """The files to ship; raises JobError if they are too large."""
+    """Return the files, or raise JobError if they are too large to ship."""
     num_bytes = sum(map(len, files.values()))
     if num_bytes > MAX_SHIPPED_BYTES:
         raise JobError(
@@ -119,7 +119,7 @@ def check_shippable(files: Mapping[str, str]) -> dict[str, str]:
 
 
 def called_names(job: Job) -> list[str]:
-    """Every module:function that a job names, once.
+    """Return each distinct `module:function` that a job names.
 
     >>> from coterie.config.job import TaskSpec
     >>> task = TaskSpec(model="m:net", train="m:data", test="m:data", loss="torch.nn:MSELoss")
@@ -138,7 +138,7 @@ def _find_calls(part: Any) -> Iterator[str]:
 
 
 def module_files(root: Path, module: str) -> Iterator[Path]:
-    """The files below root that run when a module is imported."""
+    """Yield the files below `root` that run when a module is imported."""
     parts = module.split(".")
     for number in range(1, len(parts) + 1):
         base = root.joinpath(*parts[:number])
@@ -146,7 +146,7 @@ def module_files(root: Path, module: str) -> Iterator[Path]:
 
 
 def _imports(text: str, path: PurePosixPath) -> list[str]:
-    """Modules that a file may import, as a name imported from a package can be a module."""
+    """Return the modules that a file may import. A name imported from a package may be one."""
     try:
         nodes = list(ast.walk(ast.parse(text)))
     except (SyntaxError, ValueError):
@@ -169,7 +169,7 @@ def _digest(text: str) -> str:
 
 
 def _checked_path(name: str) -> PurePosixPath:
-    """The path of a Python file below a folder; raises JobError for anything else."""
+    """Return the relative path of a Python file, or raise JobError for any other name."""
     path = PurePosixPath(name)
     if path.is_absolute() or ".." in path.parts or path.suffix != ".py" or "\\" in name:
         raise JobError(

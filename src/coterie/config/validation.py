@@ -1,4 +1,4 @@
-"""Validates values from files; errors name the key, what was expected and what was found."""
+"""Validation of the values in a file, with errors that name the key, the problem and the remedy."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ T = TypeVar("T", bound=BaseModel)
 
 
 def validate(model: type[T], data: Mapping[str, Any], source: str, subject: str, remedy: str) -> T:
-    """`data` as a model; raises JobError, whose message starts with `source`."""
+    """Return `data` as an instance of `model`, or raise a JobError that starts with `source`."""
     try:
         return model.model_validate(data)
     except ValidationError as error:
@@ -36,9 +36,9 @@ def error_sentence(
     subject: str,
     remedy: str,
 ) -> str:
-    """The first problem in `data`, as one sentence.
+    """Describe the first problem in `data`.
 
-    `subject` is what the file describes, `remedy` what to do about an invalid value.
+    `subject` names what the file describes, and `remedy` says what to do about an invalid value.
 
     >>> class Tea(BaseModel, extra="forbid"):
     ...     minutes: int
@@ -70,7 +70,7 @@ def error_sentence(
 
 
 def is_quoted_number(value: object) -> bool:
-    """Whether a value is a number in quotes, which is text.
+    """Return whether a value is a string that holds a finite number.
 
     >>> is_quoted_number("1e-1"), is_quoted_number(0.1), is_quoted_number("auto")
     (True, False, False)
@@ -84,7 +84,7 @@ def is_quoted_number(value: object) -> bool:
 
 
 def quoted_value(found: object) -> str:
-    """A value for an error message, shortened.
+    """Quote a value for an error message, and shorten it if it is long.
 
     >>> quoted_value(None), quoted_value([1, 2])
     ('empty', '[1, 2]')
@@ -124,7 +124,7 @@ def _unknown_key(
 
 
 def _model_at(model: type[BaseModel], key: str, loc: Sequence[int | str]) -> type[BaseModel]:
-    """The model below a key; of several, that whose kind is in the location of the problem."""
+    """Return the model of a key. For a union, choose the one whose kind appears in `loc`."""
     field = model.model_fields.get(key)
     pending = [field.annotation] if field else []  # names that users choose are not fields
     found: list[type[BaseModel]] = []

@@ -1,4 +1,4 @@
-"""Reads and writes YAML 1.2 as plain values, so that what is written reads back equal."""
+"""Reading and writing YAML 1.2 as plain values. What is written reads back equal."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from coterie.config.text_encoding import parse_text
 from coterie.config.validation import quoted_value
 from coterie.errors import JobError
 
-MAX_FILE_BYTES = 1 << 19  # PyYAML takes seconds for more
+MAX_FILE_BYTES = 1 << 19  # PyYAML takes seconds to parse larger files
 MAX_DEPTH = 40  # levels of mappings and lists
 MAX_VALUES = 100_000
-NBSP_VALUE = ":\u00a0"  # as text copied from web pages has it; no separator in YAML
+NBSP_VALUE = ":\u00a0"  # common in text copied from web pages, but not a separator in YAML
 
 
 class YesNoWord(str):
-    """A plain yes, no, on or off: true or false in YAML 1.1, text in YAML 1.2.
+    """An unquoted yes, no, on or off, which is a boolean in YAML 1.1 and a string in YAML 1.2.
 
     >>> YesNoWord("off") == "off"
     True
@@ -29,7 +29,7 @@ class YesNoWord(str):
 
 
 def read_yaml(text: str, source: str) -> Any:
-    """The plain values of a text; error messages start with `source`.
+    """Parse YAML into plain values, or raise a JobError that starts with `source`.
 
     >>> read_yaml("{lr: 1e-3, batch: 0100, minutes: 1:30}", "job.yaml")
     {'lr': 0.001, 'batch': 100, 'minutes': '1:30'}
@@ -51,9 +51,9 @@ def _remedy(text: str, error: Exception) -> str:
 
 
 def read_mapping(path: Path, what: str) -> dict[str, Any]:
-    """The mapping in the file of a `what`; raises JobError if there is none.
+    """Read the mapping in a YAML file, or raise JobError. `what` names the type of file.
 
-    Keys that start with x- are left out: they hold anchors for use elsewhere in the file.
+    Keys that start with `x-` are dropped. They hold anchors for use elsewhere in the file.
     """
     try:
         with path.open("rb") as file:
@@ -78,7 +78,7 @@ def read_mapping(path: Path, what: str) -> dict[str, Any]:
 
 
 def write_yaml(values: Any) -> str:
-    """Plain values as text, which `read_yaml` reads back.
+    """Return plain values as YAML that `read_yaml` reads back.
 
     >>> write_yaml({"lr": 0.001, "name": "1e-3"})
     "lr: 0.001\\nname: '1e-3'\\n"
@@ -87,7 +87,7 @@ def write_yaml(values: Any) -> str:
 
 
 def write_inline(value: Any) -> str:
-    """A plain value on one line, for use after a key.
+    """Return a plain value as one line of YAML, for use after a key.
 
     >>> write_inline({"lr": 0.001, "layers": [1, 2]}), write_inline(None)
     ('{lr: 0.001, layers: [1, 2]}', 'null')
@@ -99,7 +99,7 @@ def write_inline(value: Any) -> str:
 
 
 class _NodeSize(NamedTuple):
-    """The size of a value with all its aliases written out."""
+    """The size of a value once all its aliases are expanded."""
 
     num_values: int
     depth: int
@@ -126,9 +126,9 @@ _YES_NO = re.compile(r"(yes|Yes|YES|no|No|NO|on|On|ON|off|Off|OFF)$")
 
 
 class _Loader(yaml.SafeLoader):
-    """Reads YAML 1.2, which PyYAML does not: it reads 0100 as 64, 1:30 as 90 and off as False.
+    """A loader for YAML 1.2. PyYAML's own reads 0100 as 64, 1:30 as 90 and off as False.
 
-    Keys are text as written, so that a task can be named no or 1. Duplicate keys are refused.
+    Keys are always strings, so that a task can be named `no` or `1`. Duplicate keys are refused.
     """
 
     def __init__(self, text: str) -> None:
@@ -138,7 +138,7 @@ class _Loader(yaml.SafeLoader):
         self._num_values = 0
 
     def compose_node(self, parent: Any, index: Any) -> yaml.Node:
-        """Compose a value; refuse what is too deep or, with all its aliases, too large."""
+        """Compose a value, and refuse it if it is too deep or too large with aliases expanded."""
         self._depth += 1
         mark, is_alias = self.get_mark(), self.check_event(yaml.AliasEvent)
         if self._depth > MAX_DEPTH:
@@ -183,7 +183,7 @@ class _Loader(yaml.SafeLoader):
 
     def scan_to_next_token(self) -> None:
         """Skip spaces, comments and line ends, and tabs except in indentation."""
-        line_of_token = self.line if self.column else None  # the one before
+        line_of_token = self.line if self.column else None  # the line of the previous token
         super().scan_to_next_token()
         while self.peek() == "\t":
             num = self._num_blanks()
@@ -194,7 +194,7 @@ class _Loader(yaml.SafeLoader):
             super().scan_to_next_token()
 
     def scan_plain_spaces(self, indent: int, start_mark: yaml.Mark) -> list[str] | None:
-        """Skip what separates the words of a plain text; returns what it stands for."""
+        """Skip the blanks within an unquoted string, and return the text that they stand for."""
         blanks = self.prefix(self._num_blanks())
         self.forward(len(blanks))
         if self.peek() in _LINE_ENDS:
@@ -221,10 +221,10 @@ def _construct_int(loader: _Loader, node: yaml.ScalarNode) -> int:
 
 
 class _Dumper(yaml.SafeDumper):
-    """Writes text that `_Loader`, and readers of YAML 1.1, read back equal."""
+    """A dumper whose output means the same in YAML 1.1 and 1.2."""
 
 
-_Loader.yaml_implicit_resolvers = {}  # none of YAML 1.1
+_Loader.yaml_implicit_resolvers = {}  # drop the rules of YAML 1.1
 for _name, _pattern, _first in _RESOLVERS:
     _Loader.add_implicit_resolver(_TAG + _name, _pattern, list(_first))
     _Dumper.add_implicit_resolver(_TAG + _name, _pattern, list(_first))

@@ -1,1 +1,1 @@
-"""Learning with guests, who keep their data: rounds, checks, and what a guest does."""
+"""Federated learning with untrusted guests who keep their data, for both server and guest."""

@@ -1,9 +1,9 @@
-"""The arithmetic of a round: checked updates become one, and that one moves the model.
+"""The arithmetic of a round, which aggregates the checked updates and applies the result.
 
 FedAvg: McMahan et al. 2017. FedNova: Wang et al. 2020. SCAFFOLD: Karimireddy et al. 2020.
 FedBuff: Nguyen et al. 2022.
 
-Legend: N shared values, P the parameters among them, M updates.
+Shape suffixes: N shared values, P the parameters among them, M updates.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ STALENESS_EXPONENT = -0.5
 
 @dataclass(frozen=True)
 class Aggregation:
-    """The algorithm and the rule of a federation, for one model."""
+    """The algorithm, aggregation rule and learning-rate schedule of a federation."""
 
     settings: Federation
     layout: SharedLayout
@@ -41,13 +41,13 @@ class Aggregation:
 
     @cached_property
     def outer(self) -> OuterOptimizer:
-        """What turns the combined update into a step."""
+        """The server's optimizer, which turns the aggregated update into a step."""
         adaptive = {"fedadam": OuterAdam, "fedyogi": OuterYogi}.get(self.settings.algorithm)
         lr = self.settings.server_lr
         return adaptive(lr or ADAPTIVE_LR) if adaptive else Outer(lr or 1.0)
 
     def first_state(self, values_N: Tensor) -> FederationState:
-        """The state before the first round."""
+        """Return the state before the first round."""
         num = self.layout.num_parameters
         memory = self.outer.init(Layout(("parameters",), ((num,),)), values_N)
         control_P = torch.zeros(num) if self.settings.algorithm == "scaffold" else None
@@ -56,7 +56,7 @@ class Aggregation:
     def apply(
         self, state: FederationState, updates: Mapping[str, CheckedUpdate], caps: Caps
     ) -> None:
-        """End a round with these updates, in whatever order they came."""
+        """Aggregate the updates and end the round. Their order of arrival does not matter."""
         ordered, num = [updates[name] for name in sorted(updates)], self.layout.num_parameters
         weight_M = [min(update.num_samples, caps.num_samples) for update in ordered]
         steps_M = [self.settings.num_steps(update.num_samples, self.batch) for update in ordered]
@@ -78,7 +78,7 @@ class Aggregation:
         state.counted |= {name: (u.round, caps.clip_factor(u)) for name, u in updates.items()}
 
     def step(self, state: FederationState, update_N: Tensor) -> None:
-        """End a round with a combined update."""
+        """Apply an aggregated update to the model, and end the round."""
         num = self.layout.num_parameters
         step_P, state.outer_memory = self.outer.update(
             update_N[:num], state.outer_memory, StepContext(state.round)
@@ -89,7 +89,7 @@ class Aggregation:
         state.round += 1
 
     def _row(self, update: CheckedUpdate, caps: Caps, round_number: int) -> Tensor:
-        """The parameters of an update, clipped, and discounted if it is late."""
+        """Return the parameters of an update, clipped, and discounted if it is stale."""
         discount: float = (1 + round_number - update.round) ** STALENESS_EXPONENT
         factor = caps.clip_factor(update) * discount
         row_P = update.values_N[: self.layout.num_parameters]
@@ -99,7 +99,7 @@ class Aggregation:
         rule, faulty = self.settings.rule, self.settings.faulty
         if rule == "mean":
             return combine.mean(rows, weight_M)
-        equal_M = [1.0] * len(rows)  # a robust rule must not believe a guest's weight
+        equal_M = [1.0] * len(rows)  # a robust rule must not trust a guest's weight
         # Otherwise a guest could hold up every round by staying away.
         if rule == "median" or len(rows) < self.settings.rule_min_updates:
             return combine.median(rows, equal_M)
@@ -110,7 +110,10 @@ class Aggregation:
         return combine.multi_krum(rows, equal_M, faulty, keep=1 if rule == "krum" else None)
 
     def _statistics(self, updates: Sequence[CheckedUpdate], cap: float) -> Tensor:
-        """The median of the running statistics, clipped apart: their scale is that of the data."""
+        """Return the median of the running statistics.
+
+        They are clipped separately from the parameters, because they have the scale of the data.
+        """
         num = self.layout.num_parameters
         if num == self.layout.size:
             return torch.empty(0)

@@ -1,4 +1,4 @@
-"""A guest's connection to a federation. It needs no torch, so a wrong key is known at once."""
+"""A guest's connection to a federation. It does not import torch, so a wrong key fails at once."""
 
 from __future__ import annotations
 
@@ -29,15 +29,15 @@ from coterie.transport.control.handshake import Handshake
 from coterie.transport.control.keys import JoinKey
 
 POLL_S = 0.5
-PATIENCE_S = 3600.0  # for a federation that was there, and may be resumed
+PATIENCE_S = 3600.0  # how long to wait for a lost federation to be resumed
 
 
 class OutOfReach(JoinError):
-    """The federation has not answered; a proxy before it may have."""
+    """The federation has not responded, although a proxy in front of it may have."""
 
 
 class FederationConnection:
-    """Asks for the terms, joins, and joins again after each broken connection."""
+    """A connection that requests the terms, joins, and rejoins after each interruption."""
 
     def __init__(self, endpoint: str, key: JoinKey, say: Callable[[str], None]) -> None:
         self.run_id = hashlib.sha256(key.server_public).hexdigest()[:6]
@@ -47,7 +47,7 @@ class FederationConnection:
         self._is_connected = self._was_connected = False
 
     def ask_terms(self) -> tuple[str, Terms]:
-        """This guest's name, and the terms; raises JoinError."""
+        """Return this guest's name and the federation's terms, or raise JoinError."""
         offer = self.receive()
         if not isinstance(offer, Offer) or not SLUG.fullmatch(offer.name):
             raise JoinError(f"The server at {self._endpoint} sent no terms. Do not join it.")
@@ -65,20 +65,20 @@ class FederationConnection:
             ) from None
 
     def join(self, terms: Terms) -> None:
-        """Agree to the terms."""
+        """Agree to the terms, and join the federation."""
         self._client.joiner.max_bytes = messages.max_message_bytes(terms.num_values)
         self._greeting = Join(terms=terms.digest)
         self.send(self._greeting)
 
     def send(self, message: FederationMessage) -> None:
-        """Send without waiting."""
+        """Send a message without blocking."""
         self._client.send(messages.encode(message))
 
     def receive(self, while_waiting: Callable[[bool], None] | None = None) -> FederationMessage:
-        """The next request; raises JoinError if none can come.
+        """Return the next request, or raise JoinError if none can arrive.
 
-        `while_waiting` is told again and again whether there is a connection. With it, the wait
-        has no limit, and outlasts the end of the run.
+        `while_waiting` is called repeatedly with whether the server is connected. If it is given,
+        the wait has no time limit and continues even after the run has ended.
         """
         absent_s = 0.0
         while absent_s < (PATIENCE_S if self._was_connected else CONNECT_TIMEOUT_S):
@@ -107,7 +107,7 @@ class FederationConnection:
         )
 
     def close(self) -> None:
-        """Leave."""
+        """Leave the federation, and close the connection."""
         self.send(Leave())
         self._client.close()
 

@@ -1,4 +1,4 @@
-"""The terms that an edge agent has agreed to, kept so that it can start while it is cut off."""
+"""The terms that an edge agent has agreed to, stored so that it can start while it is offline."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ TERMS_FILE = "terms.json"
 
 
 class AgreedTerms(BaseModel, frozen=True):
-    """With which federation, as which guest, and to what."""
+    """The federation that an edge agent has joined, its guest name, and the terms."""
 
     run_id: str
     name: str
@@ -23,7 +23,10 @@ class AgreedTerms(BaseModel, frozen=True):
 
     @classmethod
     def read(cls, folder: Path, run_id: str) -> AgreedTerms | None:
-        """Those of a folder; None if it is new. JobError if it belongs to something else."""
+        """Return the terms in a folder, or None if the folder is new.
+
+        Raises JobError if the folder belongs to another run or federation.
+        """
         try:
             agreed = cls.model_validate_json((folder / TERMS_FILE).read_bytes())
         except FileNotFoundError:
@@ -39,7 +42,7 @@ class AgreedTerms(BaseModel, frozen=True):
         return agreed
 
     def write(self, folder: Path) -> None:
-        """Keep them; JobError if what the folder holds was learned for something else."""
+        """Store the terms, or raise JobError if the guest, model or algorithm has changed."""
         if (earlier := self.read(folder, self.run_id)) and earlier._subject() != self._subject():
             raise _refusal(folder, "it belongs to another guest, model or algorithm")
         try:

@@ -32,13 +32,14 @@ _SERVER_KEYS = ("strategy", "agents", "engine", "baselines", "drill")
 
 
 class ModelMismatch(JobError):
-    """A server has sent another model than the job's."""
+    """The server has sent a model that differs from the job's."""
 
 
 class ExternalClient:
-    """A job file's task. Arrays are those of the model's `state_dict`, by name or numbered from 0.
+    """Trains and evaluates a job's task on the arrays of a `state_dict`.
 
-    Between rounds it keeps nothing but its privacy ledger, in a folder beside the job file.
+    Arrays are identified by name, or by their position from 0. Between rounds the client keeps only
+    its privacy ledger, in a folder next to the job file.
     """
 
     def __init__(self, path: Path) -> None:
@@ -57,7 +58,7 @@ class ExternalClient:
     def train(
         self, arrays: Mapping[str, Array], proximal_mu: float | None = None
     ) -> tuple[dict[str, Array], dict[str, float]]:
-        """The model after a round's local steps, and the figures that may be sent."""
+        """Train for one round, and return the new arrays and the metrics that may be sent."""
         trainer, names = self._trainer, self._load(arrays)
         proximal = {"algorithm": "fedprox", "proximal_mu": proximal_mu} if proximal_mu else {}
         trainer.settings = self._settings.model_copy(update=proximal)
@@ -71,7 +72,7 @@ class ExternalClient:
         return {key: weights[name].numpy() for key, name in names.items()}, figures
 
     def evaluate(self, arrays: Mapping[str, Array]) -> dict[str, float]:
-        """A model's scores on the test data, if they may be sent."""
+        """Return the metrics on the test data, or none if they must not be sent."""
         self._load(arrays)
         return self._task.score(self._trainer.model) if shares_scores(self._job) else {}
 
@@ -89,7 +90,7 @@ class ExternalClient:
             yield from private.gradients(self._trainer.model, num_steps)
 
     def _load(self, arrays: Mapping[str, Array]) -> dict[str, str]:
-        """Give the model these values; its own name for each key."""
+        """Load the arrays into the model, and return the model's own name for each key."""
         own = self._trainer.model.state_dict()
         names = {name: name for name in arrays}
         if names.keys() != own.keys():
@@ -113,10 +114,10 @@ def _mismatch(expected: str, found: object) -> ModelMismatch:
 
 
 def _client_job(path: Path) -> Job:
-    """Any job of one task; who takes part, and for how long, is for the server to say."""
+    """Read a job file as a client's job. The server decides who takes part, and for how long."""
     values = {key: v for key, v in read_mapping(path, "job").items() if key not in _SERVER_KEYS}
     until = values.get("until")
-    if not (isinstance(until, dict) and "rounds" in until):  # a budget is spread over them
+    if not (isinstance(until, dict) and "rounds" in until):  # a privacy budget needs the rounds
         values["until"] = {"minutes": 1}
     values["root"] = str((path.parent / str(values.get("root") or ".")).resolve())
     # Enough guests that secure aggregation is refused below, for the right reason.

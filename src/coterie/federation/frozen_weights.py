@@ -1,4 +1,4 @@
-"""Compares the tensors that a federation never sends: frozen parameters, and buffers.
+"""Comparison of the tensors that a federation never sends: frozen parameters and buffers.
 
 A hash would tell apart honest machines that round differently, for example in a table of sines.
 Each tensor is therefore summarised by its norm and by two fixed random projections.
@@ -66,5 +66,5 @@ def _fingerprint(values: Tensor) -> Fingerprint:
 
 @functools.cache
 def _directions() -> Tensor:
-    """NumPy promises that `RandomState` gives the same numbers in every release."""
+    """Return fixed random directions. NumPy keeps `RandomState` stable across releases."""
     return torch.from_numpy(np.random.RandomState(0).uniform(-1, 1, (2, _CHUNK)))

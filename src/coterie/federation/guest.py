@@ -1,6 +1,6 @@
-"""What a guest answers, simulated or real. All that leaves its machine is decided here.
+"""The responses of a simulated or real guest. Everything that leaves its machine is decided here.
 
-Legend: N shared values, P the parameters among them.
+Shape suffixes: N shared values, P the parameters among them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MAX_FIGURE = 1e29
 
 
 class Guest:
-    """A guest with its data, and with what it keeps between rounds."""
+    """A guest with its data, and the state that it keeps between rounds."""
 
     def __init__(self, name: str, task: IndexedTask, has_test: bool, trainer: LocalTrainer) -> None:
         self.name, self.task, self.trainer, self._has_test = name, task, trainer, has_test
@@ -40,7 +40,7 @@ class Guest:
         self.scores: dict[str, float] = {}
 
     def answer(self, request: FederationMessage) -> FederationMessage:
-        """The answer to a request; raises Refusal for one that the terms do not allow."""
+        """Respond to a request, or raise Refusal if the terms do not allow it."""
         if isinstance(request, Train):
             return self._learn(request)
         if not isinstance(request, FinalModel):
@@ -48,7 +48,7 @@ class Guest:
         return Receipt(ticket=request.ticket, scores=self._score(request))
 
     def load_model(self, request: Train | FinalModel) -> None:
-        """Give the trainer's model the values of a request, and this guest's personal ones."""
+        """Load the shared values of a request and this guest's personal values into the model."""
         self._recall(request)
         self.trainer.values.load(self._vectors(request)[0])
 
@@ -84,7 +84,7 @@ class Guest:
         return payload
 
     def _update(self, request: Train) -> Tensor:
-        """Global − local values after the local steps."""
+        """Train for one round, and return the global values minus the local ones."""
         trainer, kept = self.trainer, self._recall(request)
         values_N, correction_P = self._vectors(request)
         if correction_P is not None and "drift" in kept:
@@ -105,7 +105,7 @@ class Guest:
         return self.trainer.gradients(self.task, self.name, request.round)
 
     def _score(self, request: Train | FinalModel) -> dict[str, float]:
-        """Score a model on the held-out data; the scores that may be sent."""
+        """Evaluate on the held-out data, and return the metrics that may be sent."""
         if not self._has_test:
             return {}
         self.load_model(request)

@@ -1,6 +1,6 @@
-"""A guest's local steps. One trainer, with one model, serves any number of simulated guests.
+"""A guest's local training. One trainer and its model serve any number of simulated guests.
 
-Legend: N shared values, P the parameters among them.
+Shape suffixes: N shared values, P the parameters among them.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ MakeOptimizer = Callable[[list[nn.Parameter]], Optimizer]
 
 
 class LocalTrainer:
-    """The model and the optimizer of a job; the optimizer begins each round without a state."""
+    """The model and optimizer of a job. The optimizer's state is reset in each round."""
 
     def __init__(self, job: Job, task: IndexedTask, optimizer: MakeOptimizer | None = None) -> None:
         assert job.federation is not None
@@ -62,7 +62,7 @@ class LocalTrainer:
         self._trainable = [p for p in self.model.parameters() if p.requires_grad]
         self._make_optimizer = optimizer or functools.partial(instantiate, job.optimizer, job.root)
         self._optimizer = self.new_optimizer()
-        self._first_state = dict(self._optimizer.state)  # Adagrad has one from the start
+        self._first_state = dict(self._optimizer.state)  # Adagrad starts with a state
         self._keras_parts = KerasParts(self.model, self._optimizer)
         self._check_optimizer()
 
@@ -78,7 +78,7 @@ class LocalTrainer:
             self._check_optimizer()
 
     def gradients(self, task: IndexedTask, *seed: object) -> Iterator[float]:
-        """The loss of each local step of a round; its gradient is left in the parameters."""
+        """Yield the loss of each local step of a round, with its gradient left in `.grad`."""
         self._seed(zlib.crc32(repr((self.job.seed, *seed)).encode()))
         num_steps = self.settings.num_steps(task.num_train, self.job.batch)
         for indices in itertools.islice(_batches(task.num_train, self.job.batch), num_steps):
@@ -96,9 +96,10 @@ class LocalTrainer:
     def train(
         self, values_N: Tensor, gradients: Iterable[object], correction_P: Tensor | None = None
     ) -> tuple[Tensor, float | None]:
-        """Step on each gradient, from the global values: global − local, and the mean loss.
+        """Start from `values_N`, and take an optimizer step for each item of `gradients`.
 
-        `correction_P` is subtracted after each step (SCAFFOLD).
+        Returns the global values minus the local ones, and the mean loss. SCAFFOLD's `correction_P`
+        is subtracted after each step.
         """
         self._begin(values_N)
         parameters, losses = self.values.parameters, []
@@ -118,16 +119,16 @@ class LocalTrainer:
         return values_N - self.values.read(), sum(losses) / len(losses) if losses else None
 
     def fit_personal(self, values_N: Tensor, gradients: Iterable[object]) -> None:
-        """Step the personal parameters only."""
+        """Train the personal parameters, and leave the shared ones unchanged."""
         self._begin(values_N)
         for _ in gradients:
             for parameter in self.values.parameters:
                 parameter.grad = None
             self._optimizer.step()
-        self.values.load(values_N)  # the statistics have moved
+        self.values.load(values_N)  # undo the change of the running statistics
 
     def weights(self) -> dict[str, Tensor]:
-        """A copy of the whole model, as `load_state_dict` takes it."""
+        """Return a copy of the model's `state_dict` on the CPU."""
         return {name: copy_to_cpu(values) for name, values in self.model.state_dict().items()}
 
     def _begin(self, values_N: Tensor) -> None:
@@ -136,7 +137,7 @@ class LocalTrainer:
         self._optimizer.state.update({p: copy.deepcopy(s) for p, s in self._first_state.items()})
 
     def _seed(self, number: int) -> None:
-        """Order, dropout and augmentation depend on the guest and the round only."""
+        """Seed all generators, so that a round depends only on the guest and its number."""
         seed = torch.default_generator.manual_seed if self._device == "cpu" else torch.manual_seed
         seed(number)
         np.random.seed(number)
@@ -155,7 +156,7 @@ class LocalTrainer:
 
 
 def _batches(num_samples: int, batch: int) -> Iterator[list[int]]:
-    """Pass after pass, each in a new order."""
+    """Yield batches of indices without end, and reshuffle for each epoch."""
     while True:
         order = torch.randperm(num_samples).tolist()
         yield from (order[start : start + batch] for start in range(0, num_samples, batch))

@@ -1,9 +1,9 @@
-"""Running statistics as integers for a secure sum.
+"""Encoding of running statistics as integers for secure aggregation.
 
 They have the scale of the data, such as 4e8 for the variance of salaries, so they are not clipped
-with the parameters. Each is a fixed-point number of three digits, and the digits are added apart.
+with the parameters. Each is a three-digit fixed-point number whose digits are summed separately.
 
-Legend of shape suffixes: S statistics, D digits of all statistics.
+Shape suffixes: S statistics, D digits of all statistics.
 """
 
 from __future__ import annotations

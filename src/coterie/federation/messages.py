@@ -1,4 +1,4 @@
-"""All that a federation and its guests can say: a line of JSON, then bytes. Never code."""
+"""The messages between a federation and its guests: a line of JSON, then a payload, never code."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Figure = Annotated[float, Field(gt=-1e30, lt=1e30, allow_inf_nan=False)]
 
 
 class Refusal(CoterieError):
-    """Why a message does not count; `is_strike` unless an honest guest may well send it."""
+    """The reason for refusing a message. It is a strike unless an honest guest could cause it."""
 
     def __init__(self, field: str, expected: str, found: object, is_strike: bool = True) -> None:
         self.field, self.expected = printable(field[:80]), expected
@@ -28,9 +28,9 @@ class Refusal(CoterieError):
 
 
 class FederationMessage(WireMessage):
-    """A message either way."""
+    """The base class of the messages in both directions."""
 
-    ticket: Count = 0  # an answer has that of its request
+    ticket: Count = 0  # a response repeats the ticket of its request
     payload: bytes = Field(default=b"", exclude=True, repr=False)
 
 
@@ -38,7 +38,7 @@ class FederationMessage(WireMessage):
 
 
 class Offer(FederationMessage):
-    """Who the guest is; the payload holds the terms."""
+    """The guest's name and the server's version. The payload holds the terms."""
 
     kind: Literal["offer"] = "offer"
     name: str
@@ -53,23 +53,23 @@ class GroupRates(NamedTuple):
 
 
 class Train(FederationMessage):
-    """Learn from the shared values in the payload; SCAFFOLD's control variate follows them."""
+    """A request to train. The payload holds the shared values, then SCAFFOLD's control variate."""
 
     kind: Literal["train"] = "train"
     round: Count
-    counted: tuple[Count, Figure] = (0, 1.0)  # its last round that counted, and its clip factor
+    counted: tuple[Count, Figure] = (0, 1.0)  # last counted round, and its clip factor
     rates: tuple[GroupRates, ...] = ()  # empty without a scheduler
 
 
 class FinalModel(FederationMessage):
-    """The run is over; the payload holds its shared values."""
+    """The end of the run. The payload holds the final shared values."""
 
     kind: Literal["final-model"] = "final-model"
     counted: tuple[Count, Figure] = (0, 1.0)
 
 
 class Notice(FederationMessage):
-    """Something that the guest's user should read."""
+    """A text for the guest's user."""
 
     kind: Literal["notice"] = "notice"
     text: str
@@ -80,26 +80,29 @@ class Notice(FederationMessage):
 
 
 class AskTerms(FederationMessage):
-    """What would this guest agree to?"""
+    """A request for the terms."""
 
     kind: Literal["ask-terms"] = "ask-terms"
 
 
 class Join(FederationMessage):
-    """The guest has agreed to the terms of this digest; repeated on each new connection."""
+    """Consent to the terms with this digest. The guest repeats it on each new connection."""
 
     kind: Literal["join"] = "join"
     terms: str
 
 
 class Leave(FederationMessage):
-    """The guest leaves; it may come back."""
+    """Notice that the guest is leaving. It may return later."""
 
     kind: Literal["leave"] = "leave"
 
 
 class Update(FederationMessage):
-    """The payload holds global − local values; `scores` are those of the global ones."""
+    """A guest's update. The payload holds the global values minus the local ones.
+
+    `scores` are the metrics of the global model, before the local training.
+    """
 
     kind: Literal["update"] = "update"
     layout: str
@@ -109,20 +112,20 @@ class Update(FederationMessage):
 
 
 class Receipt(FederationMessage):
-    """The guest has the final model, or an update that it will send under masks."""
+    """Confirmation that the guest has the final model, or has an update ready to be masked."""
 
     kind: Literal["receipt"] = "receipt"
     scores: dict[str, Figure] = Field(default_factory=dict)
 
 
 class BudgetUsed(FederationMessage):
-    """The guest's privacy budget allows no further round."""
+    """Notice that the guest's privacy budget allows no further round."""
 
     kind: Literal["budget-used"] = "budget-used"
 
 
 class SecureStep(FederationMessage):
-    """A phase of secure aggregation, either way."""
+    """A request or response in one phase of secure aggregation."""
 
     kind: Literal["secure-step"] = "secure-step"
 
@@ -137,22 +140,23 @@ TO_GUEST: TypeAdapter[Any] = TypeAdapter(
 
 
 def max_message_bytes(num_values: int) -> int:
-    """The longest message for a model: masked values, or two vectors, and the terms or keys."""
+    """Return the size limit for messages: 8 bytes for each value, plus terms or keys."""
     return 8 * num_values + (8 << 20)
 
 
 def encode(message: FederationMessage) -> bytes:
-    """A message as it travels."""
+    """Serialise a message."""
     return b"\n".join((message.model_dump_json().encode(), message.payload))
 
 
 def decode(direction: TypeAdapter[Any], data: bytes) -> FederationMessage:
-    """The message in some bytes; raises Refusal for anything else.
+    """Parse a message of the given direction, or raise Refusal.
 
-    >>> decode(FROM_GUEST, b'{"kind": "update", "layout": "a1", "num_samples": -900}')
-    Traceback (most recent call last):
-    coterie.federation.messages.Refusal: num_samples: expected greater than or equal to 1, \
-found -900
+        >>> decode(FROM_GUEST, b'{"kind": "update", "layout": "a1", "num_samples": -900}')
+        Traceback (most recent call last):
+        coterie.federation.messages.Refusal: num_samples: expected greater than or equal to 1, \
+    found -900
+        
     """
     header, _, payload = data.partition(b"\n")
     if len(header) > MAX_HEADER_BYTES:

@@ -1,4 +1,4 @@
-"""Real guests: their keys, their connections, and whether they are still there."""
+"""The server's link to real guests, with their keys, connections and heartbeats."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from coterie.transport.control.key_files import COORDINATOR_KEY_FILE, guest_key_
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 
 POLL_S = 0.1
-SILENT_S = 10.0  # after which a guest is lost; its heartbeats go on while it learns
-MAX_GREETINGS_PER_S = 4  # of one guest: each costs a large answer
+SILENT_S = 10.0  # a guest is lost after this silence; it sends heartbeats while it trains
+MAX_GREETINGS_PER_S = 4  # per guest, because each needs a large response
 
 
 class NetworkLink:
-    """Carries the messages of a run over its one port."""
+    """Carries all messages of a run over one port."""
 
     is_real = True
 
@@ -42,14 +42,14 @@ class NetworkLink:
         self._given_keys = given_keys
         self._terms, self._digest, self._names, self._listen = terms, terms.digest, names, listen
         self._max_bytes = messages.max_message_bytes(terms.num_values)
-        self._connections: dict[str, bytes] = {}  # of guests that have agreed
+        self._connections: dict[str, bytes] = {}  # only guests that have consented
         # Only time spent listening counts: a busy or suspended coordinator loses no guests.
         self._listened_s = self._checked_s = 0.0
         self._heard_s: dict[str, float] = {}
         self._num_greetings: Counter[str] = Counter()
 
     def open(self, folder: Path, saved: Mapping[str, Any]) -> dict[str, Any]:
-        """Listen; a resumed run does so with the same keys, on the same port."""
+        """Start listening. A resumed run uses the same keys and port as before."""
         host, _, port = self._listen.rpartition(":")
         saved = saved if self._given_keys or (folder / COORDINATOR_KEY_FILE).exists() else {}
         secret, keys = load_or_make_guest_keys(folder, self._names, self._given_keys)
@@ -60,12 +60,12 @@ class NetworkLink:
         return {"endpoint": self._server.endpoint}
 
     def admit(self, roster: Roster) -> None:
-        """Those who were present before a restart are waited for, as if there had been none."""
+        """Treat the guests that were present before a restart as still present."""
         for name in self._heard_s:
             roster.join(name)
 
     def wait(self, roster: Roster, wait: Wait, should_stop: Callable[[], bool]) -> None:
-        """Carry messages both ways until a wait is over."""
+        """Send and receive messages until the wait is over."""
         deadline_s = self._listened_s + wait.timeout_s
         while True:
             while roster.outbox:
@@ -81,16 +81,16 @@ class NetworkLink:
                 self._each_second(roster)
 
     def round_fields(self) -> dict[str, Any]:
-        """Events have the real time anyway."""
+        """Return no extra fields, since events already carry the real time."""
         return {}
 
     def state(self, roster: Roster) -> dict[str, Any]:
-        """What `open` needs to go on."""
+        """Return what `open` needs to resume."""
         port = int(self._server.endpoint.rpartition(":")[2])
         return {"port": port, "present": sorted(roster.present)}
 
     def close(self, is_over: bool) -> None:
-        """Close the port. Unless the run is over its keys stay, and its guests wait for it."""
+        """Close the port. Unless the run is over, keep its keys so that guests can reconnect."""
         if is_over:
             for connection in self._connections.values():
                 self._dismiss(connection, messages.RUN_IS_OVER)
@@ -102,7 +102,7 @@ class NetworkLink:
         name, connection, data = arrival
         if has_joined := connection == self._connections.get(name):
             self._heard_s[name] = self._listened_s
-            if name not in roster.present:  # it was taken for lost
+            if name not in roster.present:  # it was considered lost
                 roster.join(name)
         if isinstance(data, Oversized):
             expected = f"{self._max_bytes:,} bytes at most"
@@ -152,7 +152,11 @@ class NetworkLink:
 def load_or_make_guest_keys(
     folder: Path, names: Sequence[str], given: Path | None = None
 ) -> tuple[bytes, dict[str, JoinKey]]:
-    """The coordinator's secret and each guest's key: `given`, in the folder, or else made."""
+    """Return the server's secret and each guest's key.
+
+    They come from `given` or from the run folder, or are generated. Each guest has its own key, so
+    that nobody can pose as several guests.
+    """
     if given is not None:
         pairs = read_key_files(given, names)
         return pairs[0].server_secret, {n: p.join_key for n, p in zip(names, pairs, strict=True)}

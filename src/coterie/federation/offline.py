@@ -1,8 +1,8 @@
-"""A guest that learns alone while it is cut off, and adds that to its later updates.
+"""A guest that keeps training while it is offline, and adds the result to its later updates.
 
-What it has learned is a change of the model, global − local like an update. The change is applied
-to the federation's newer model, so the others' progress stays, and only as far as it lowers the
-loss on the guest's held-out samples. Legend: N shared values.
+Offline training yields a change, which is global minus local values, like an update. The change
+is applied to the federation's newer model, which preserves the other guests' progress, and only
+as far as it lowers the guest's held-out loss. Shape suffixes: N shared values.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from coterie.config.task_specs import TEST_LOSS
 from coterie.federation.guest import Guest
 from coterie.federation.messages import FinalModel, Train
 
-WEIGHTS = (0.0, 0.25, 0.5, 1.0)  # that are tried for a change; of equals the first wins
-MAX_LENGTH_RATIO = 10  # to a round's own update: far longer ones are refused as attacks
+WEIGHTS = (0.0, 0.25, 0.5, 1.0)  # the scales to try for a change; the smallest wins a tie
+MAX_LENGTH_RATIO = 10  # relative to a normal update, so that it is not refused as an attack
 
 
 def why_not_alone(job: Job) -> str:
-    """Why a job's guests cannot learn without their federation; empty if they can."""
+    """Return the reason why a job's guests cannot train offline, or "" if they can."""
     assert job.federation is not None
     if job.privacy is not None:
         return "the privacy guarantee covers federated rounds only"
@@ -32,16 +32,16 @@ def why_not_alone(job: Job) -> str:
 
 
 class OfflineGuest(Guest):
-    """Answers like any guest, until it has learned something alone."""
+    """A guest that can train offline. Until it has done so, it responds like any other guest."""
 
-    change_N: Tensor | None = None  # that the federation has not counted yet
+    change_N: Tensor | None = None  # the part that the federation has not counted yet
     num_rounds_alone = 0
     held_out_loss = math.inf  # with that change
-    _offered = (0, 0.0)  # in which round a part of the change was sent, and which
-    _local_N: Tensor | None = None  # where learning alone has come to; perhaps worse than before
+    _offered = (0, 0.0)  # the round in which the change was sent, and the fraction sent
+    _local_N: Tensor | None = None  # the latest offline values, which may not be the best
 
     def learn_alone(self, request: Train) -> bool:
-        """One more round after this request; whether the model is the best so far."""
+        """Train offline for one more round, and return whether the model is the best so far."""
         values_N = self._vectors(request)[0]
         self._recall(request)
         self.trainer.set_rates(request.rates)
@@ -58,17 +58,16 @@ class OfflineGuest(Guest):
         return is_better
 
     def load_best(self, request: Train | FinalModel) -> None:
-        """Give the trainer's model the values of a request, and what was learned alone since."""
+        """Load the model of a request, together with the useful part of the offline change."""
         self.load_model(request)
         if isinstance(request, Train) and self.change_N is not None:
             self.trainer.values.load(self._best_with_change(self._vectors(request)[0])[2])
 
     def state(self) -> dict[str, Any]:
-        """What `restore` needs."""
+        """Return what `restore` needs after a restart."""
         return {"change": self.change_N, "rounds": self.num_rounds_alone, "offered": self._offered}
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Go on after a restart."""
         self.change_N, self.num_rounds_alone = state["change"], state["rounds"]
         self._offered = state["offered"]
 
@@ -86,19 +85,19 @@ class OfflineGuest(Guest):
         return update_N + part * self.change_N
 
     def _forget_counted(self, round_number: int, clip_factor: float) -> None:
-        """What was lost on its way, held back or clipped is offered again."""
+        """Drop the part of the change that has counted. The rest is offered again."""
         if self.change_N is not None and round_number == self._offered[0]:
             rest = 1 - self._offered[1] * clip_factor
             self.change_N = rest * self.change_N if rest > 0 else None
 
     def _fit_change(self, values_N: Tensor) -> Tensor:
-        """Keep as much of the change as suits these values; the values with it."""
+        """Scale the change to suit these values, and return the values with it applied."""
         self.held_out_loss, weight, best_N = self._best_with_change(values_N)
         self.change_N = values_N - best_N if weight else None
         return best_N
 
     def _best_with_change(self, values_N: Tensor) -> tuple[float, float, Tensor]:
-        """The lowest held-out loss, the weight of the change in it, and its values."""
+        """Return the lowest held-out loss, with the change's weight and the resulting values."""
         if self.change_N is None:
             return self._loss_at(values_N), 0.0, values_N
         candidates = ((w, values_N - w * self.change_N if w else values_N) for w in WEIGHTS)

@@ -1,4 +1,4 @@
-"""A guest's own samples as the model reads them, checked before anything is learned."""
+"""Loading of a guest's own samples, which are checked before any training."""
 
 from __future__ import annotations
 
@@ -32,14 +32,14 @@ from coterie.tasks.samples import MapStyle, eval_mode, resolve_dataset
 
 @dataclass(frozen=True)
 class OwnData:
-    """Reads what a guest's data file names, by the terms of a federation."""
+    """Reads the samples that a guest's data file names, in the form that the terms require."""
 
     file: GuestDataFile
     terms: Terms
     job: Job
 
     def load(self) -> GuestData:
-        """The samples to train on and to score on; raises JobError."""
+        """Return the training data and the held-out data, or raise JobError."""
         train = self._read(self.file.train)
         if self.file.test is None:
             return hold_out(train, self.file.holdout)
@@ -139,7 +139,7 @@ class OwnData:
         return (labels.long() if target.is_integer else labels.float()).view(-1, *target.shape)
 
     def _check_signature(self, task: NamedTask) -> None:
-        """Classes or columns in another order would be learned wrongly, without any error."""
+        """Refuse classes or columns in another order, which would silently train a wrong model."""
         own = describe_data(task)
         for key in ("classes", "columns"):
             expected, found = getattr(self.terms.signature, key), getattr(own, key)

@@ -1,4 +1,4 @@
-"""The owner's own agent: it scores the model, and learns on the trusted set of FLTrust."""
+"""The owner's side of the model: evaluation, personal parameters and FLTrust's trusted update."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from coterie.training.record_privacy import batch_dependence_warning
 
 
 def on_data(task: NamedTask, train: MapStyle, test: MapStyle | None = None) -> NamedTask:
-    """The same model, loss and metrics on other samples."""
+    """Return a task with the same model, loss and metrics, but other samples."""
     kind: Any = type(task)
     data = {"train": train, "test": train if test is None else test}
     other: NamedTask = kind(task.name, **{**task.args, **data})
@@ -34,7 +34,7 @@ def on_data(task: NamedTask, train: MapStyle, test: MapStyle | None = None) -> N
 
 
 class OwnerAgent:
-    """The job's task on the owner's data. No score that decides anything comes from a guest."""
+    """The job's task on the owner's data. No decision relies on a metric from a guest."""
 
     def __init__(
         self,
@@ -63,12 +63,12 @@ class OwnerAgent:
 
     @property
     def has_train_data(self) -> bool:
-        """Whether the job names any: without them, the test data stand in."""
+        """Whether the job names training data. If not, the test data stand in for them."""
         train, test = (getattr(self.job.task, role) for role in ("train", "test"))
         return bool(train != test or train.call.startswith(THIS_PROCESS))
 
     def terms(self) -> Terms:
-        """What guests are told."""
+        """Return the terms that are offered to guests."""
         terms, use = Terms.of(self.job), getattr(self.job.task, "use", None)
         names = {k: tuple(v) for k in ("columns", "classes") if (v := getattr(use, k, None))}
         data, target = self.task.fetch([0]).data, None
@@ -93,7 +93,7 @@ class OwnerAgent:
         return [text] if text else []
 
     def follow(self, state: FederationState) -> None:
-        """Fit the owner's own personal parameters, so that the run's model is a whole one."""
+        """Train the owner's personal parameters, so that the run's model is complete."""
         if self.personal:
             self._load(state)
             self._set_rates(state.round)
@@ -102,12 +102,12 @@ class OwnerAgent:
             self.personal = self.trainer.values.read_personal()
 
     def score(self, state: FederationState) -> dict[str, float]:
-        """The scores of the model on the owner's test data."""
+        """Evaluate the model on the owner's test data."""
         self._load(state)
         return self.task.score(self.trainer.model)
 
     def weights(self, state: FederationState) -> dict[str, Tensor]:
-        """The whole model."""
+        """Return the `state_dict` of the complete model."""
         self._load(state)
         return self.trainer.weights()
 

@@ -1,4 +1,4 @@
-"""A guest of a job with privacy. It keeps to the terms that it agreed to, whatever it is asked."""
+"""A guest of a job with `privacy`. It enforces the agreed terms, whatever the server requests."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 
 class PrivateGuest(Guest):
-    """Hides its records by noise, its update by masks, or just clips it for the coordinator."""
+    """A guest that adds noise to its gradients, masks its update, or clips it for the server."""
 
     def __init__(
         self,
@@ -75,7 +75,7 @@ class PrivateGuest(Guest):
     ) -> FederationMessage:
         if not self._privacy.hides_updates:
             return super()._message(request, update_N, scores)
-        # What is not finite becomes zero: a refusal would tell something about the data.
+        # A non-finite update becomes zero, because a refusal would leak information.
         limit = summed_norm(self.trainer.job)
         num = num_clipped(self.trainer.job, self.trainer.values.layout)
         grid_N = clip_to_grid(update_N[:num].numpy(), limit)
@@ -89,7 +89,7 @@ class PrivateGuest(Guest):
         return Receipt(ticket=request.ticket)
 
     def _secure_step(self, request: bytes) -> bytes:
-        """Its part of a phase; nothing if it cannot take part, as after its own restart."""
+        """Respond in a phase, or send nothing if that is impossible, as after a restart."""
         from coterie.sync.privacy.secure_sum import ProtocolError
 
         with suppress(ProtocolError):
@@ -99,7 +99,7 @@ class PrivateGuest(Guest):
     def _update(self, request: Train) -> Tensor:
         if self.records is None:
             return super()._update(request)
-        # New noise for a round that is repeated would cost budget a second time.
+        # Fresh noise for a repeated round would be charged to the budget again.
         key = request.round, hashlib.sha256(request.payload).digest()
         if self._noisy is None or self._noisy[0] != key:
             self._noisy = key, super()._update(request)
@@ -116,7 +116,10 @@ class PrivateGuest(Guest):
 
 
 def forgetting_records(trainer: LocalTrainer, task: IndexedTask) -> AbstractContextManager[object]:
-    """Under record-level privacy, undo what the model and the loss remember of a block's data."""
+    """Return a context that undoes the traces that records leave in the model and loss.
+
+    It does nothing unless the job has record-level privacy.
+    """
     if trainer.job.privacy is None or not trainer.job.privacy.protects_records:
         return nullcontext()
     return StateGuard(trainer.model, *task_functions(task))
@@ -125,7 +128,7 @@ def forgetting_records(trainer: LocalTrainer, task: IndexedTask) -> AbstractCont
 def make_guest(
     name: str, task: IndexedTask, has_test: bool, trainer: LocalTrainer, ledger_path: Path | None
 ) -> Guest:
-    """The guest that a job's privacy calls for."""
+    """Create the type of guest that the job's privacy settings require."""
     if trainer.job.privacy is None:
         return Guest(name, task, has_test, trainer)
     return PrivateGuest(name, task, has_test, trainer, ledger_path)

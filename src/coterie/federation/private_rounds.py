@@ -1,6 +1,6 @@
-"""Rounds that use only the sum of updates: with noise that hides guests, with masks, or both.
+"""Rounds that use only the sum of the updates: guest-level privacy, secure aggregation, or both.
 
-Legend: N shared values.
+Shape suffixes: N shared values.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from coterie.sync.privacy.mechanism import GRID, Floats, GuestMechanism, Integer
 if TYPE_CHECKING:
     from coterie.sync.privacy.secure_sum import SumServer
 
-NOISE_MARGIN = 8  # standard deviations by which the length of noise may exceed its mean
+NOISE_MARGIN = 8  # standard deviations by which the norm of the noise may exceed its mean
 MAX_MISSED_SHARE = 2 / 3  # of the expected updates
 MIN_JUDGED_ROUNDS, MIN_JUDGED_DRAWS = 3, 20  # so that chance rarely stops a run
 
 
 class GuestNoise:
-    """Guest-level privacy: the mechanism, and the ledger that is charged before each release."""
+    """The mechanism of guest-level privacy, and the ledger that is charged before each release."""
 
     def __init__(self, job: Job, ledger_path: Path | None, committed: Any) -> None:
         privacy, settings = job.privacy, job.federation
@@ -53,18 +53,18 @@ class GuestNoise:
         self.mechanism = GuestMechanism(privacy.clip, noise, rate, settings.num_guests)
         check_one_round(budget_of(privacy), self.mechanism.releases)
         self.ledger_file = LedgerFile(ledger_path, budget_of(privacy), committed)
-        # One question to the accountant instead of one a round.
+        # Check all remaining rounds at once, because the accountant is slow.
         num_left = max(1, num_rounds - self.ledger_file.ledger.num_releases)
         if privacy.noise is None:
             self.ledger_file.allows(Releases(noise, rate, num_left))
 
     def release(self, sum_N: Integers) -> Floats:
-        """The noisy mean."""
+        """Charge the ledger, and return the noisy mean."""
         self.ledger_file.charge(self.mechanism.releases)
         return self.mechanism.release(sum_N)
 
     def max_noise_norm(self, num_values: int) -> float:
-        """What the noise adds to the length of a mean of all guests, at most."""
+        """Return a bound on what the noise adds to the norm of a mean over all guests."""
         deviation = self.mechanism.noise * self.mechanism.clip / self.mechanism.num_guests
         return deviation * (math.sqrt(num_values) + NOISE_MARGIN)
 
@@ -95,7 +95,7 @@ class _SummedRounds(Rounds):
 
 
 class NoisyRounds(_SummedRounds):
-    """A secret cohort, and a noisy mean of whatever it has sent, even if that is nothing.
+    """Rounds that draw a secret cohort and release a noisy mean, even if no update has arrived.
 
     Every draw is released and charged. Skipping or extending a round that got few updates would
     raise the sampling rate, or let one guest decide whether others count. The budget is protected
@@ -154,9 +154,11 @@ class NoisyRounds(_SummedRounds):
 
 
 class Suspects:
-    """All members of a spoiled sum are suspects, and all of a good one are cleared.
+    """Finds a guest that corrupts secure sums, although its messages are masked.
 
-    Cohorts take as few suspects as they need; once enough are cleared, one at a time.
+    All guests in a corrupted sum become suspects, and all guests in a valid one are cleared.
+    Cohorts
+    take as few suspects as possible, and only one at a time once enough guests are cleared.
     """
 
     def __init__(self) -> None:
@@ -165,19 +167,19 @@ class Suspects:
         self._generator = random.Random(0)
 
     def admit(self, candidates: Collection[str], num_needed: int) -> set[str]:
-        """Those from whom the next cohort is drawn."""
+        """Return the candidates from whom the next cohort may be drawn."""
         cleared, suspects = set(candidates) - self._names, sorted(self._names & set(candidates))
-        # None after a spoiled sum, so that the run goes on at least at every second try.
+        # Admit no suspect after a corrupted sum, so that at least every second try succeeds.
         num = max(num_needed - len(cleared), 0 if self._was_spoiled else 1)
         return cleared.union(self._generator.sample(suspects, min(num, len(suspects))))
 
     def clear(self, members: Collection[str]) -> None:
-        """Their sum was good."""
+        """Record that the sum of these guests was valid."""
         self._names -= set(members)
         self._was_spoiled = False
 
     def accuse(self, members: Collection[str]) -> str | None:
-        """Their sum was spoiled; the only suspect among them, if there is just one."""
+        """Record a corrupted sum, and return the culprit if only one guest can have caused it."""
         suspects, is_again = self._names & set(members), self._was_spoiled
         self._was_spoiled = True
         if len(suspects) == 1 and not is_again:
@@ -187,7 +189,7 @@ class Suspects:
 
 
 class SecureRounds(_SummedRounds):
-    """A cohort learns, and those who are done in time add up their updates under masks."""
+    """Rounds in which the guests that finish in time sum their updates by secure aggregation."""
 
     @functools.cached_property
     def _suspects(self) -> Suspects:
@@ -231,7 +233,7 @@ class SecureRounds(_SummedRounds):
         def accept(name: str, step: SecureStep) -> None:
             try:
                 server.accept(name, step.payload)
-            except ProtocolError as error:  # a guest that cannot go on sends nothing
+            except ProtocolError as error:  # a guest that cannot continue sends nothing
                 raise Refusal(
                     error.field, error.expected, error.found, bool(step.payload)
                 ) from None
@@ -251,7 +253,7 @@ class SecureRounds(_SummedRounds):
         limit = summed_norm(self.job)
         if self._noise is None:
             mean_N = sum_N * (limit / GRID / len(server.survivors))
-        else:  # the test comes after the noise, or its outcome would be a release of its own
+        else:  # check after adding noise, or the outcome would leak information
             mean_N = self._noise.release(sum_N)
             limit += self._noise.max_noise_norm(len(sum_N))
         if (norm := float(np.linalg.norm(mean_N))) > limit * (1 + 1 / GRID):
@@ -271,7 +273,7 @@ def make_rounds(
     ledger_path: Path | None = None,
     committed: Any = None,
 ) -> Rounds:
-    """The rounds that a job's privacy calls for; `committed` is the ledger of a checkpoint."""
+    """Create the rounds that the job's privacy requires. `committed` is a checkpoint's ledger."""
     privacy = job.privacy
     if privacy is None or not privacy.hides_updates:
         return PlainRounds(job, aggregation, state, log)

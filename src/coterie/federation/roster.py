@@ -1,4 +1,4 @@
-"""Which guests are present, what each was asked, and what is held against it. No I/O, no clock."""
+"""The server's record of its guests: presence, open requests and strikes. It does no I/O."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ from coterie.federation.messages import (
     decode,
 )
 
-MAX_EVENTS = 20  # about one guest in a round, so that it cannot fill the disk
+MAX_EVENTS = 20  # per guest and round, so that no guest can fill the disk
 
 T = TypeVar("T")
 Log = Callable[..., object]  # takes the kind and fields of an event
 MAX_STRIKES = 3
 FORGIVEN_STRIKES = 0.25  # for each update that counts
-QUARANTINE_ROUNDS = 5  # the first time; each further one is twice as long
+QUARANTINE_ROUNDS = 5  # doubles with each further quarantine
 
 
 @dataclass(frozen=True)
 class Reputation:
-    """Three refusals lead to quarantine; after it, on probation, a single one does.
+    """A guest's strikes. Three lead to quarantine, and on probation after that, one does.
 
     >>> reputation = Reputation().refused().refused().refused()
     >>> reputation.rounds_left
@@ -40,50 +40,50 @@ class Reputation:
     """
 
     strikes: float = 0.0
-    rounds_left: int = 0  # of quarantine
+    rounds_left: int = 0  # in quarantine
     num_quarantines: int = 0
 
     def refused(self) -> Reputation:
-        """After a message that no honest guest sends."""
+        """Return the reputation after a message that no honest guest would send."""
         if self.strikes + 1 < MAX_STRIKES:
             return replace(self, strikes=self.strikes + 1)
         num_rounds = QUARANTINE_ROUNDS << self.num_quarantines
         return Reputation(MAX_STRIKES - 1, num_rounds, self.num_quarantines + 1)
 
     def counted(self) -> Reputation:
-        """After an update that passed all checks."""
+        """Return the reputation after an update that passed all checks."""
         return replace(self, strikes=max(0.0, self.strikes - FORGIVEN_STRIKES))
 
     def after_round(self) -> Reputation:
-        """After a round that it had to sit out."""
+        """Return the reputation after a round in quarantine."""
         return replace(self, rounds_left=self.rounds_left - 1)
 
 
 class Wait(NamedTuple):
-    """Deliver messages until something is true, or for so long."""
+    """An instruction to the link to deliver messages until a condition holds or the time is up."""
 
     is_over: Callable[[], bool]
     timeout_s: float
-    missing: Callable[[], Collection[str]]  # who is waited for
+    missing: Callable[[], Collection[str]]  # the guests that are still awaited
 
 
 Waits = Generator[Wait, None, T]
 
 
 class Expected(NamedTuple):
-    """The kind of an answer, and what takes it with its guest's name, or raises Refusal."""
+    """The expected type of a response, and the callback that accepts it or raises Refusal."""
 
     kind: type[FederationMessage]
     accept: Callable[[str, Any], None]
 
 
 class Roster:
-    """The guests of a run. A request is answered once at most, and by the guest that got it."""
+    """The guests of a run. Each request accepts one response, and only from its addressee."""
 
     def __init__(self, log: Log, reputations: dict[str, Reputation] | None) -> None:
-        """Without `reputations`, nobody is put in quarantine."""
+        """Create an empty roster. Without `reputations`, no guest is ever quarantined."""
         self.present: set[str] = set()
-        self.awaited: set[str] = set()  # of those who were asked last
+        self.awaited: set[str] = set()  # guests that owe a response to the latest requests
         self.out_of_budget: set[str] = set()
         self.outbox: deque[tuple[str, FederationMessage]] = deque()
         self.pending: dict[str, tuple[FederationMessage, Expected]] = {}
@@ -95,12 +95,12 @@ class Roster:
         self._withdrawn: dict[str, int] = {}  # tickets of requests that another has replaced
 
     def free(self) -> set[str]:
-        """Those who could learn now."""
+        """Return the guests that could start training now."""
         quarantined = {name for name, each in self._reputations.items() if each.rounds_left}
         return self.present - self.pending.keys() - quarantined - self.out_of_budget
 
     def join(self, name: str) -> None:
-        """A guest has connected; a request that it may have missed is repeated."""
+        """Mark a guest as present, and repeat any request that it may have missed."""
         if name not in self.present:
             self.present.add(name)
             self._log_about(name, "agent", state="ready")
@@ -108,19 +108,19 @@ class Roster:
             self._post(name, self.pending[name][0])
 
     def leave(self, name: str, state: str, reason: str = "") -> None:
-        """A guest has `left`, or is `lost`; nobody waits for it."""
+        """Stop waiting for a guest. `state` is "left" or "lost"."""
         if name in self.present:
             self.present.remove(name)
             self._settle(name)
             self._log_about(name, "agent", state=state, reason=reason)
 
     def send(self, requests: Mapping[str, FederationMessage], expected: Expected) -> None:
-        """Ask those who are present; they are awaited from now on."""
+        """Send the requests to the guests that are present, and await those guests."""
         self.awaited = self.present & requests.keys()
         for name in sorted(self.awaited):
             if name in self.pending:
                 self._withdrawn[name] = self.pending[name][0].ticket
-            # A counter would tell how many were drawn, and begin again after a restart.
+            # Tickets are random: a counter would reveal the cohort's size, and repeat on restart.
             request = requests[name].model_copy(update={"ticket": 1 + secrets.randbits(52)})
             self.pending[name] = request, expected
             self._post(name, request)
@@ -128,7 +128,7 @@ class Roster:
     def ask(
         self, requests: Mapping[str, FederationMessage], expected: Expected, timeout_s: float
     ) -> Waits[None]:
-        """Ask, and wait for all answers or the timeout; later ones are refused."""
+        """Send the requests and wait for all responses. Those after the timeout are refused."""
         self.send(requests, expected)
         yield Wait(lambda: not self.awaited, timeout_s, lambda: self.awaited)
 
@@ -139,7 +139,7 @@ class Roster:
             self.pending[name] = self.pending[name][0], Expected(expected.kind, refuse_late)
 
     def read(self, name: str, data: bytes) -> FederationMessage | None:
-        """A guest's message; None if it is none, which is refused."""
+        """Parse a guest's message. If it is malformed, refuse it and return None."""
         try:
             return decode(FROM_GUEST, data)
         except Refusal as refusal:
@@ -147,7 +147,7 @@ class Roster:
             return None
 
     def take(self, name: str, answer: FederationMessage) -> None:
-        """Pass an answer to whoever has asked for it."""
+        """Pass a response to the callback of its request."""
         self._bytes_up += len(answer.payload)
         if name not in self.pending or self.pending[name][0].ticket != answer.ticket:
             if answer.ticket != self._withdrawn.get(name):
@@ -168,12 +168,12 @@ class Roster:
             self.refuse(name, refusal)
 
     def refuse_answer(self, name: str, refusal: Refusal) -> None:
-        """Refuse what cannot be read; it stands for the guest's answer."""
+        """Refuse an unreadable message, and close the guest's open request."""
         self._settle(name)
         self.refuse(name, refusal)
 
     def refuse(self, name: str, refusal: Refusal) -> None:
-        """Log a refusal, tell the guest, and hold it against it."""
+        """Log a refusal, notify the guest, and count a strike if the refusal is one."""
         self.num_refusals, self.last_refusal = self.num_refusals + 1, f"{name}: {refusal}"
         details = {"field": refusal.field, "expected": refusal.expected, "found": refusal.found}
         if self._log_about(name, "offence", reason=str(refusal), **details):
@@ -185,12 +185,12 @@ class Roster:
                 self._announce(name, "quarantined", f"sits out {num} rounds, after {refusal}")
 
     def begin_round(self) -> set[str]:
-        """Those in quarantine, to be given to `end_round`."""
+        """Start a round, and return the quarantined guests for `end_round`."""
         self._num_events.clear()
         return {name for name, each in self._reputations.items() if each.rounds_left}
 
     def end_round(self, quarantined: Collection[str], counted: Collection[str]) -> None:
-        """Shorten quarantines, and forgive those whose updates have counted."""
+        """Shorten the quarantines, and reduce the strikes of guests whose updates counted."""
         for name, reputation in self._reputations.items():
             if name in quarantined:
                 self._reputations[name] = reputation.after_round()

@@ -1,4 +1,6 @@
-"""The rounds of a federation, as generators of waits: the same for simulated and real guests."""
+"""The rounds of a federation. They are generators of waits, so simulated and real guests share
+them.
+"""
 
 from __future__ import annotations
 
@@ -30,20 +32,20 @@ SLOW_BYTES_PER_S = 1.25e6  # 10 Mbit/s
 
 
 class RoundResult(NamedTuple):
-    """What may be said of a round that has moved the model."""
+    """The facts about a completed round that may be logged."""
 
     guests: Collection[str] = ()  # whose updates have counted
     num_samples: int = 0
     loss: float | None = None
     clipped: Collection[str] = ()
-    capped: Collection[str] = ()  # in their weight
+    capped: Collection[str] = ()  # guests whose weight was capped
     lr: float | None = None  # None without a scheduler
     bytes_up: int = 0  # payloads from guests since the previous round, including failed tries
     bytes_down: int = 0
 
 
 class Rounds(abc.ABC):
-    """What all kinds of rounds share: how they begin and end, and who is asked."""
+    """The base class of all kinds of round, which selects guests and sends them the model."""
 
     has_quarantine = reports_traffic = True
 
@@ -57,7 +59,7 @@ class Rounds(abc.ABC):
         self._uploads = Compression.of_uploads(job, aggregation.layout)
         self._downloads = Compression.of_downloads(job, aggregation.layout)
         self.guest_scores: dict[str, Mapping[str, float]] = {}
-        self.num_failures = 0  # tries of the present round
+        self.num_failures = 0  # failed tries of the current round
         self._known_scores = (*job.task.scores, TEST_LOSS) if shares_scores(job) else ()
 
     def gather(self) -> Waits[None]:
@@ -65,7 +67,7 @@ class Rounds(abc.ABC):
         yield self._presence(self.settings.start_with or self.settings.num_guests)
 
     def try_round(self) -> Waits[RoundResult | None]:
-        """One round; None if it got too few updates, and has to be tried again."""
+        """Run one round. Return None if it got too few updates and must be tried again."""
         lr = self._lr(self.state.round + 1)
         if lr == 0:  # no guest could change the model
             self.state.round += 1
@@ -81,7 +83,7 @@ class Rounds(abc.ABC):
         return result._replace(lr=lr, bytes_up=up, bytes_down=down)
 
     def hand_out_model(self, left_s: float = math.inf) -> Waits[None]:
-        """Send the final model to all who are present; `left_s` is left of the run's time limit."""
+        """Send the final model to all present guests. `left_s` is the run's remaining time."""
         payload = to_bytes(self.state.values_N)
         grace_s = HAND_OUT_S + len(payload) * len(self.roster.present) / SLOW_BYTES_PER_S
         timeout_s = min(self.settings.deadline_s, max(left_s, grace_s))
@@ -99,19 +101,19 @@ class Rounds(abc.ABC):
             self.log("warning", text=text)
 
     def stop_reason(self) -> str:
-        """Why there can be no further round; empty if there can."""
+        """Return the reason why there can be no further round, or "" if there can."""
         if self.job.privacy is None or not self.job.privacy.protects_records:
             return ""
         num_left = self.settings.num_guests - len(self.roster.out_of_budget)
         return "the guests' privacy budgets are spent" if num_left < self._num_needed() else ""
 
     def ledger(self) -> Ledger | None:
-        """What the coordinator has spent of a privacy budget, if it has one."""
+        """Return the server's privacy ledger, or None if the server adds no noise."""
         return None
 
     @abc.abstractmethod
     def _learn(self) -> Waits[RoundResult | None]:
-        """Have a cohort learn, and move the model."""
+        """Let a cohort train, and update the model."""
 
     def _lr(self, round_number: int) -> float | None:
         schedule = self.aggregation.schedule
@@ -128,7 +130,7 @@ class Rounds(abc.ABC):
         return Wait(lambda: len(present) >= num, math.inf, lambda: {*self.settings.names} - present)
 
     def _draw(self, candidates: Collection[str], num: int) -> list[str]:
-        """A cohort that depends on the seed, the round and the candidates only."""
+        """Draw a cohort that depends only on the seed, the round and the candidates."""
         if num >= len(candidates):
             return sorted(candidates)
         generator = random.Random(f"{self.job.seed} {self.state.round} {self.num_failures}")
@@ -152,16 +154,16 @@ class Rounds(abc.ABC):
 
 
 class PlainRounds(Rounds):
-    """Rounds in which each update is seen and checked: synchronous, or with a buffer."""
+    """Synchronous or buffered rounds in which the server sees and checks each update."""
 
     @functools.cached_property
     def _updates(self) -> dict[str, CheckedUpdate]:
-        """Those for the present round: one a guest at most."""
+        """The updates of the current round, at most one from each guest."""
         return {}
 
     def _learn(self) -> Waits[RoundResult | None]:
         roster, settings, updates = self.roster, self.settings, self._updates
-        # Those who have missed a deadline take nobody's place, and are not waited for again.
+        # Guests that missed a deadline hold no place in the cohort, and are not awaited again.
         at_work = set(roster.awaited)
         num_places = settings.cohort_size - len(updates) - len(at_work)
         cohort = self._draw(roster.free() - updates.keys(), num_places)
@@ -169,7 +171,7 @@ class PlainRounds(Rounds):
         roster.send(self._orders(cohort), Expected(Update, accept))
         roster.awaited |= at_work
         goal = settings.buffer or math.inf
-        if not self.state.round:  # else the fastest guest alone would say what is usual
+        if not self.state.round:  # otherwise the fastest guest alone would set the caps
             goal = max(goal, MIN_VOTES, settings.cohort_size // 2 + 1)
 
         def is_full() -> bool:
@@ -188,15 +190,15 @@ class PlainRounds(Rounds):
         if round_number < oldest:
             raise Refusal("round", f"{oldest} or later", round_number, is_strike=False)
         checked = check_update(update, round_number, self._uploads)
-        if not checked.norm:  # it would draw medians to zero
+        if not checked.norm:  # it would pull the medians towards zero
             raise Refusal("values", "a change", "an unchanged model", is_strike=False)
         self._take_scores(round_number - 1, name, update)
         self._updates[name] = checked
 
     def _screen(self) -> Caps:
-        """Refuse updates that are far longer than is usual; the caps for the others."""
+        """Refuse updates whose norm is far above the usual, and return the caps for the rest."""
         caps = Caps.among(self._usual_sizes(), self.settings)
-        if self.settings.rule == "fltrust":  # a majority of short updates must not oust the rest
+        if self.settings.rule == "fltrust":  # a majority of tiny updates must not set the cap
             trusted_P = self.aggregation.trusted_update(self.state)[
                 : self.aggregation.layout.num_parameters
             ]

@@ -1,6 +1,7 @@
-"""The values of a model that guests share, as one flat vector, and those that each keeps.
+"""The values of a model that guests share, as one flat vector, and their personal values.
 
-Legend: N shared values: trainable parameters, then running statistics of normalisation layers.
+Shape suffixes: N shared values, which are the trainable parameters followed by the running
+statistics of normalisation layers.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ VARIANCE, STATISTICS = "running_var", ("running_mean", "running_var")
 
 @dataclass(frozen=True)
 class SharedLayout:
-    """Where parameters and statistics stand in the shared vector."""
+    """The positions of the parameters and statistics in the shared vector."""
 
     whole: Layout
-    num_parameters: int  # values at its start
+    num_parameters: int  # the parameters come first
 
     @cached_property
     def size(self) -> int:
@@ -35,7 +36,7 @@ class SharedLayout:
 
     @cached_property
     def digest(self) -> str:
-        """Equal for models that can exchange vectors."""
+        """A hash that is equal for models that can exchange vectors."""
         return self.whole.digest
 
     @cached_property
@@ -46,7 +47,7 @@ class SharedLayout:
 
     @cached_property
     def variances(self) -> list[slice]:
-        """The parts that cannot be negative."""
+        """The slices of the running variances, which must not become negative."""
         return [part for name, part in self.whole.slices() if name.endswith(VARIANCE)]
 
 
@@ -82,17 +83,17 @@ class SharedValues:
         self._views = [*self.layout.whole.views(self._flat_N).values()]
 
     def read(self) -> Tensor:
-        """A copy of the shared values, on the CPU."""
+        """Return a copy of the shared values on the CPU."""
         foreach_copy_(self._views, self._shared)
         return self._flat_N.to("cpu", copy=True)
 
     def load(self, values_N: Tensor) -> None:
-        """Set the shared values."""
+        """Copy a vector into the model's shared values."""
         self._flat_N.copy_(values_N)
         foreach_copy_(self._shared, self._views)
 
     def like_parameters(self, values_N: Tensor) -> list[Tensor]:
-        """The start of a vector in the shapes of the shared parameters, on their device."""
+        """Split a vector into tensors with the shapes and devices of the shared parameters."""
         parts = values_N[: self.layout.num_parameters]
         pairs = zip(
             torch.split(parts, [p.numel() for p in self.parameters]), self.parameters, strict=True
@@ -100,22 +101,22 @@ class SharedValues:
         return [part.view_as(parameter).to(parameter) for part, parameter in pairs]
 
     def read_personal(self) -> dict[str, Tensor]:
-        """Copies of the personal values, on the CPU."""
+        """Return copies of the personal values on the CPU."""
         return {name: values.to("cpu", copy=True) for name, values in self._personal.items()}
 
     def load_personal(self, personal: Mapping[str, Tensor]) -> None:
-        """Set the personal values."""
+        """Copy personal values into the model."""
         for name, values in self._personal.items():
             values.copy_(personal[name])
 
 
 def to_bytes(values_N: Tensor) -> bytes:
-    """A vector as it travels: little-endian float32."""
+    """Serialise a vector as little-endian float32."""
     return values_N.numpy().astype("<f4", copy=False).tobytes()
 
 
 def from_bytes(data: bytes) -> Tensor:
-    """The vector in such bytes.
+    """Read a vector of little-endian float32 values.
 
     >>> from_bytes(to_bytes(torch.ones(2)))
     tensor([1., 1.])

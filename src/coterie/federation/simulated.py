@@ -1,4 +1,4 @@
-"""Guests in this process and in simulated time. They share one model, and take turns on it."""
+"""Simulated guests, which run in this process in simulated time and take turns on one model."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ from coterie.tasks.samples import resolve_dataset
 from coterie.training.state_guard import StateGuard, task_functions
 
 STEPS_PER_S = 100  # of a guest of speed 1
-STRENGTH = 10  # times the honest update: harmful, and too short to be refused
+STRENGTH = 10  # multiple of the honest update that does harm but is not refused
 
 
 def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[str, GuestData]:
-    """The data of each guest: as given, as the job's function returns them, or of task.train."""
+    """Return each guest's data from `given`, `simulation.data` or a split of `task.train`."""
     job, names, simulation = owner.job, owner.settings.names, owner.settings.simulation
     if given is None and simulation.data is not None:
         given = {name: instantiate(simulation.data, job.root, n) for n, name in enumerate(names)}
@@ -68,7 +68,7 @@ def simulated_data(owner: OwnerAgent, given: Mapping[str, Any] | None) -> dict[s
 
 
 class SimulatedLink:
-    """Carries requests to simulated guests, and their answers, as bytes, back."""
+    """Carries requests to simulated guests, and returns their responses as real bytes."""
 
     is_real = False
 
@@ -80,7 +80,7 @@ class SimulatedLink:
         self.now_s = 0.0
 
     def open(self, folder: Path | None, saved: Mapping[str, Any]) -> dict[str, Any]:
-        """Make the guests, with what they had kept; the fields of the run's first event."""
+        """Create the guests with their saved state, and return fields for the `run` event."""
         for name, (train, test) in self._data.items():
             task = on_data(self._owner.task, train, test)
             ledger = folder and folder / f"{name}.{LEDGER_FILE}"
@@ -92,12 +92,12 @@ class SimulatedLink:
         return {"simulated": True}
 
     def admit(self, roster: Roster) -> None:
-        """All guests are present from the start."""
+        """Mark all guests as present."""
         for name in self.guests:
             roster.join(name)
 
     def wait(self, roster: Roster, wait: Wait, should_stop: Callable[[], bool]) -> None:
-        """Let time pass, in which guests answer."""
+        """Advance the simulated time and deliver responses until the wait is over."""
         deadline_s = self.now_s + wait.timeout_s
         self._deliver(roster)
         while not wait.is_over() and not should_stop():
@@ -115,7 +115,7 @@ class SimulatedLink:
                 roster.take(name, answer)
 
     def answer_of(self, name: str, request: FederationMessage) -> bytes | None:
-        """What a guest sends; None for nothing."""
+        """Return a guest's serialised response, or None if it stays silent."""
         try:
             with self._isolation():
                 honest = self.guests[name].answer(request)
@@ -128,16 +128,16 @@ class SimulatedLink:
         return None if answer is None else encode(answer)
 
     def round_fields(self) -> dict[str, Any]:
-        """What the event of a round says of the guests' time."""
+        """Return the simulated time for the `round` event."""
         return {"simulated_s": self.now_s}
 
     def state(self, roster: Roster) -> dict[str, Any]:
-        """What `open` needs to go on."""
+        """Return what `open` needs to resume."""
         memories = {name: guest.memory for name, guest in self.guests.items() if guest.memory}
         return {"memories": memories, "now_s": self.now_s}
 
     def close(self, is_over: bool) -> None:
-        """Forget what was asked."""
+        """Drop the open requests."""
         self._at_work.clear()
 
     def _isolation(self) -> AbstractContextManager[object]:

@@ -1,4 +1,4 @@
-"""Splits a data set among simulated guests, and a guest's own into training and held-out data."""
+"""Splitting of a dataset among simulated guests, and into training and held-out data."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from torch.utils.data import Subset, TensorDataset
 from coterie.errors import JobError
 from coterie.tasks.samples import MapStyle
 
-GuestData = tuple[MapStyle, MapStyle | None]  # to train on, to score on
+GuestData = tuple[MapStyle, MapStyle | None]  # training data and held-out data
 
 
 def split_among(
     dataset: MapStyle, num_guests: int, dirichlet: float | None, seed: int
 ) -> list[MapStyle]:
-    """Each sample for one guest, and at least one for each: evenly, or unevenly by class.
+    """Partition a dataset evenly or by a Dirichlet split, with at least one sample for each guest.
 
     Hsu et al. 2019, Measuring the Effects of Non-Identical Data Distribution.
 
@@ -42,7 +42,7 @@ def split_among(
 
 
 def hold_out(dataset: MapStyle, fraction: float) -> GuestData:
-    """The samples in two parts, always the same; no second one if it would be empty.
+    """Split off a fixed fraction of a dataset. The held-out part is None if it would be empty.
 
     >>> [len(part) for part in hold_out(range(10), 0.2)]
     [8, 2]

@@ -1,6 +1,6 @@
-"""All that a federation carries from one round to the next.
+"""The state that a federation carries from one round to the next.
 
-Legend: N shared values, P the parameters among them.
+Shape suffixes: N shared values, P the parameters among them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from coterie.training.serialization import pack_state, unpack_state
 
 @dataclass
 class FederationState:
-    """The state after `round` rounds; a run that resumes from it goes on bit for bit.
+    """The state after `round` rounds, from which a run resumes bit for bit.
 
     >>> import torch
     >>> state = FederationState(torch.ones(1), reputations={"ann": Reputation(strikes=2)})
@@ -27,16 +27,16 @@ class FederationState:
     values_N: Tensor
     round: int = 0
     outer_memory: Any = None
-    control_P: Tensor | None = None  # of SCAFFOLD: the mean movement of guests in a local step
+    control_P: Tensor | None = None  # SCAFFOLD's mean change in one local step
     # By guest: its last round that counted, and the factor by which that update was clipped.
     counted: dict[str, tuple[int, float]] = field(default_factory=dict)
-    # By guest: the sizes of its newest update. Each has one vote on what is usual.
+    # By guest: the sizes of its newest update. The caps are medians of these.
     sizes: dict[str, tuple[float, int, float]] = field(default_factory=dict)
     size_lrs: dict[str, float] = field(default_factory=dict)  # the scheduled rates behind `sizes`
-    reputations: dict[str, Reputation] = field(default_factory=dict)  # of those ever refused
+    reputations: dict[str, Reputation] = field(default_factory=dict)  # only of refused guests
 
     def to_bytes(self) -> bytes:
-        """The state as a safetensors file."""
+        """Serialise the state in the safetensors format."""
         reputations = {name: astuple(each) for name, each in self.reputations.items()}
         return pack_state({**vars(self), "reputations": reputations})
 

@@ -1,4 +1,4 @@
-"""The terms of a federation: what a guest learns, which of its code runs, what it sends."""
+"""The terms of a federation: what a guest trains, which of its code runs, and what it sends."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ _FEDERATION_KEYS = {
 
 
 class Target(WireMessage):
-    """What the label of a sample is."""
+    """The type and shape of a sample's label."""
 
     is_integer: bool
     shape: Shape
 
 
 class Terms(WireMessage):
-    """All that a guest is told: neither the owner's data and paths, nor who else is invited."""
+    """Everything that a guest is told. It excludes the owner's data and paths, and other guests."""
 
     job: dict[str, Any]
     cohort_size: Count
@@ -48,7 +48,7 @@ class Terms(WireMessage):
 
     @classmethod
     def of(cls, job: Job) -> Terms:
-        """The terms as far as the job file says them."""
+        """Return the part of the terms that follows from the job file alone."""
         assert job.federation is not None
         data = job.model_dump(by_alias=True, mode="json", include=_JOB_KEYS)
         data["task"] = {
@@ -65,16 +65,16 @@ class Terms(WireMessage):
 
     @property
     def digest(self) -> str:
-        """Changes with anything that needs a new consent: not with more guests or rounds."""
+        """A hash of everything that needs new consent, which more guests or rounds do not."""
         return hashlib.sha256(self.to_bytes("cohort_size", "num_rounds")).hexdigest()
 
     def to_bytes(self, *left_out: str) -> bytes:
-        """The terms as JSON. If nothing is frozen, it equals that of earlier releases."""
+        """Serialise the terms as JSON. An empty `frozen` is omitted to keep older digests valid."""
         exclude = {*left_out} if self.frozen else {*left_out, "frozen"}
         return self.model_dump_json(exclude=exclude).encode()
 
     def job_at(self, root: str) -> Job:
-        """The job on a guest's machine; the model's name stands in for those of data sets."""
+        """Return the job for a guest's machine. The model's name stands in for the datasets."""
         try:
             data = {key: value for key, value in self.job.items() if key in _JOB_KEYS}
             data["task"] = {
@@ -95,26 +95,29 @@ class Terms(WireMessage):
 
 
 def shares_scores(job: Job) -> bool:
-    """Whether guests send their loss and their scores."""
+    """Return whether guests send their loss and metrics."""
     assert job.federation is not None
     return job.privacy is None and job.federation.share_scores is not False
 
 
 def summed_norm(job: Job) -> float:
-    """The length at which guests clip updates of which only the sum is used."""
+    """Return the norm at which guests clip their updates if only the sum is used."""
     assert job.federation is not None
     assert job.privacy is not None
     return job.privacy.clip if job.privacy.protects_guests else job.federation.masked_norm
 
 
 def num_clipped(job: Job, layout: SharedLayout) -> int:
-    """How many values at the start of an update `summed_norm` limits. The rest are statistics."""
+    """Return how many leading values of an update `summed_norm` limits. The rest are statistics."""
     assert job.privacy is not None
     return layout.size if job.privacy.protects_guests else layout.num_parameters
 
 
 def describe_terms(terms: Terms, job: Job, name: str) -> list[str]:
-    """What a guest agrees to. It is worded here, from the settings that this machine obeys."""
+    """Return the lines that a guest consents to.
+
+    They are composed on the guest's machine from the settings that it enforces, not by the server.
+    """
     assert job.federation is not None
     assert job.task is not None
     megabytes = terms.num_values * BYTES_PER_VALUE / 1e6

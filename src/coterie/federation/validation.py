@@ -1,6 +1,6 @@
-"""Checks an update before it counts: by itself, and then beside those of the other guests.
+"""Validation of an update, first on its own and then against the updates of the other guests.
 
-Legend: N shared values.
+Shape suffixes: N shared values.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from coterie.config.federation import Federation
 from coterie.federation.compression import Compression
 from coterie.federation.messages import Refusal, Update
 
-MAX_NORM = 1e12  # squares, and their sums, stay far within float32
+MAX_NORM = 1e12  # keeps sums of squares well within float32
 MAX_STATISTIC = 1e30
 MAX_MEDIAN_SPREAD = 10
-REFUSED_BEYOND_CLIP = 30  # a guest with much data takes long steps, and is only clipped
+REFUSED_BEYOND_CLIP = 30  # an honest guest with much data is only clipped
 
 
 class CheckedUpdate(NamedTuple):
     """An update that is finite and fits the model."""
 
-    round: int  # in which it was asked for
+    round: int  # the round that requested it
     values_N: Tensor
     norm: float  # of its parameters
     num_samples: int
@@ -36,7 +36,7 @@ class CheckedUpdate(NamedTuple):
 
     @property
     def sizes(self) -> tuple[float, int, float]:
-        """What is compared with other guests."""
+        """The figures that are compared with those of other guests."""
         return self.norm, self.num_samples, self.statistics_norm
 
 
@@ -58,14 +58,14 @@ def check_update(update: Update, round_number: int, uploads: Compression) -> Che
 
 
 def check_scores(scores: Mapping[str, float], known: Collection[str]) -> None:
-    """Raise Refusal for scores that the job does not ask for."""
+    """Raise Refusal for metrics that the job does not request."""
     if unknown := scores.keys() - known:
         raise Refusal("scores", ", ".join(known) or "none", min(unknown))
 
 
 @dataclass(frozen=True)
 class Caps:
-    """How much one guest may count, given what is usual among all.
+    """The limits on one guest's influence, derived from the medians over all guests.
 
     >>> Caps.among([(1.0, 100, 0.0), (2.0, 50, 0.0), (900.0, 10**9, 0.0)], Federation(guests=3))
     Caps(norm=6.0, num_samples=300.0, statistics_norm=0.0)
@@ -77,25 +77,25 @@ class Caps:
 
     @classmethod
     def among(cls, sizes: Collection[tuple[float, int, float]], settings: Federation) -> Caps:
-        """The caps for guests with these lengths of updates and numbers of samples."""
+        """Compute the caps from the `CheckedUpdate.sizes` of each guest."""
         norm, count, rest = map(_usual, zip(*sizes, strict=True))
         ratio = settings.max_norm_ratio
         return cls(ratio * norm, settings.max_weight_ratio * count, ratio * rest)
 
     def refusal(self, update: CheckedUpdate) -> Refusal | None:
-        """Why an update is too long to be honest; None if it is not."""
+        """Return a Refusal if an update's norm is too large to be honest, and otherwise None."""
         if update.norm <= (limit := REFUSED_BEYOND_CLIP * self.norm):
             return None
         expected = f"a norm of at most {limit:.3g}, judging by the other guests"
         return Refusal("values", expected, f"{update.norm:.3g}")
 
     def clip_factor(self, update: CheckedUpdate) -> float:
-        """What an update is multiplied by."""
+        """Return the factor that clips an update to the cap."""
         return 1.0 if update.norm <= self.norm else self.norm / update.norm
 
 
 def _usual(values: Collection[float]) -> float:
-    """The median; of two, the larger must not determine it."""
+    """Return the median, limited so that the larger of two middle values cannot dominate it."""
     return min(median(values), MAX_MEDIAN_SPREAD * median_low(values))
 
 

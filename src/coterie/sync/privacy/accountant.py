@@ -1,6 +1,6 @@
-"""The ε that noisy sums cost, by privacy loss distributions (PLD), and the noise that an ε needs.
+"""Privacy accounting by privacy loss distributions (PLD), and calibration of the noise.
 
-Neighbouring data sets differ in whether one unit, a guest or a record, contributes or counts as
+Neighbouring datasets differ in whether one unit, a guest or a record, contributes or counts as
 zero. Every ε is an upper bound.
 """
 
@@ -17,7 +17,7 @@ from coterie.config.privacy import MIN_NOISE, Privacy
 from coterie.errors import JobError
 
 _MAX_POINTS = 20_000  # of one release's distribution
-_NOISE_STEP = 1.005  # calibrated noise is at most so much above the least
+_NOISE_STEP = 1.005  # calibrated noise exceeds the minimum by at most this factor
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class Budget:
 
 @dataclass(frozen=True)
 class Releases:
-    """So many sums with Gaussian noise, each of a Poisson sample."""
+    """A number of sums with Gaussian noise, each over a Poisson sample with the given rate."""
 
     noise: float  # standard deviation over the clip norm
     rate: float
@@ -39,7 +39,7 @@ class Releases:
 
 @functools.lru_cache(maxsize=4096)
 def spent_epsilon(entries: tuple[Releases, ...], delta: float) -> float:
-    """The ε of all these releases together."""
+    """Compute the ε of all these releases together."""
     if not entries:
         return 0.0
     if all(entry.rate == 1 for entry in entries):  # then they equal a single release
@@ -53,7 +53,7 @@ def spent_epsilon(entries: tuple[Releases, ...], delta: float) -> float:
 
 @functools.lru_cache(maxsize=4096)
 def calibrate(budget: Budget, rate: float, count: int) -> float:
-    """The least noise with which `count` releases stay within the budget."""
+    """Find the least noise multiplier with which `count` releases stay within the budget."""
 
     def noise_at(step: int) -> float:
         return float(f"{MIN_NOISE * _NOISE_STEP**step:.4g}")
@@ -74,14 +74,14 @@ def calibrate(budget: Budget, rate: float, count: int) -> float:
 
 
 def budget_of(privacy: Privacy) -> Budget:
-    """The budget of a job's privacy section."""
+    """Return the budget of a job's `privacy` section."""
     if privacy.epsilon is None:
         raise JobError("`privacy.epsilon` is missing. Add it.")
     return Budget(privacy.epsilon, privacy.delta)
 
 
 def noise_of(privacy: Privacy, rate: float, count: int) -> float:
-    """The noise that a job states, or else the least for so many releases."""
+    """Return the job's noise multiplier, or calibrate one for `count` releases."""
     return privacy.noise or calibrate(budget_of(privacy), rate, count)
 
 
@@ -95,7 +95,7 @@ def check_one_round(budget: Budget, releases: Releases) -> None:
 
 
 def _interval(releases: Releases) -> float:
-    """A grid finer than the typical loss of one release, unless that takes too many points."""
+    """Choose a grid finer than the typical loss of one release, within the limit on points."""
     noise, rate = releases.noise, releases.rate
     greatest_loss = math.log1p(rate * math.expm1(10 / noise + 0.5 / noise**2))
     return max(min(0.1 * rate / noise, 0.01), greatest_loss / _MAX_POINTS)

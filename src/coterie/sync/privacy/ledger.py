@@ -19,12 +19,12 @@ LEDGER_FILE = "privacy.json"
 
 
 class BudgetSpent(CoterieError):
-    """A release would cost more than is left of the privacy budget."""
+    """A release would exceed the remaining privacy budget."""
 
 
 @dataclass(frozen=True)
 class Ledger:
-    """A budget, and all that was released under it.
+    """A privacy budget, and the releases that have been charged to it.
 
     >>> Ledger(Budget(8, 1e-5)).plus(Releases(2.0, 0.5)).plus(Releases(2.0, 0.5, 3)).entries
     (Releases(noise=2.0, rate=0.5, count=4),)
@@ -44,18 +44,18 @@ class Ledger:
         return sum(entry.count for entry in self.entries)
 
     def plus(self, releases: Releases) -> Ledger:
-        """The ledger after these releases."""
+        """Return the ledger with these releases added."""
         counts, kind = self._counts(), (releases.noise, releases.rate)
         counts[kind] = counts.get(kind, 0) + releases.count
         return Ledger(self.budget, tuple(Releases(*kind, num) for kind, num in counts.items()))
 
     def covers(self, other: Ledger) -> bool:
-        """Whether it has all releases of another."""
+        """Return whether this ledger contains all releases of another."""
         counts = self._counts()
         return all(num <= counts.get(kind, 0) for kind, num in other._counts().items())
 
     def as_json(self) -> dict[str, Any]:
-        """Plain values, for a file or a checkpoint."""
+        """Return the ledger as plain values, for a file or a checkpoint."""
         return {"budget": asdict(self.budget), "entries": [asdict(e) for e in self.entries]}
 
     def _counts(self) -> dict[tuple[float, float], int]:
@@ -66,16 +66,16 @@ _parse_ledger = TypeAdapter(Ledger).validate_python
 
 
 class LedgerFile:
-    """A ledger with one writer; without a path it is kept in memory.
+    """A ledger on disk with a single writer. Without a path, it is kept in memory.
 
-    `committed` is the copy in the checkpoint that a run resumes from. It cannot replace the file:
-    after damage that checkpoint may be older than the last published model.
+    `committed` is the copy in the checkpoint that a run resumes from. It cannot replace the file,
+    because after damage that checkpoint may be older than the last published model.
     """
 
     def __init__(self, path: Path | None, budget: Budget, committed: Any = None) -> None:
         self._path = path
         self.ledger = _read(path) if path is not None and path.exists() else Ledger(budget)
-        self._affordable = Ledger(budget)  # spares the accountant for whatever it covers
+        self._affordable = Ledger(budget)  # known to fit the budget, which saves accounting
         if (stored := self.ledger.budget) != budget:
             raise JobError(
                 f"The guests agreed to epsilon {stored.epsilon:g} and delta {stored.delta:g} "
@@ -86,14 +86,14 @@ class LedgerFile:
             raise _unusable(path, "is missing or older than the checkpoint")
 
     def allows(self, releases: Releases) -> bool:
-        """Whether the budget has room for these releases."""
+        """Return whether the budget has room for these releases."""
         after = self.ledger.plus(releases)
         if not self._affordable.covers(after) and after.epsilon <= after.budget.epsilon:
             self._affordable = after
         return self._affordable.covers(after)
 
     def charge(self, releases: Releases) -> None:
-        """Record releases, before they are made; raises BudgetSpent or CheckpointError."""
+        """Record releases before they are made, or raise BudgetSpent or CheckpointError."""
         after = self.ledger.plus(releases)
         if not self.allows(releases):
             raise BudgetSpent(

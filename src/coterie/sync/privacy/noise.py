@@ -1,7 +1,7 @@
-"""Gaussian noise that hides each member's contribution.
+"""The `Noise` transform, which hides each agent's contribution to a strategy.
 
-This is the mechanism only. The privacy spent by a run, its ε and δ over all rounds, is not
-computed. Legend of shape suffixes: N values of the update.
+This is only the mechanism. The ε and δ that a run spends are not computed.
+Shape suffixes: N values of the update.
 """
 
 from __future__ import annotations
@@ -21,17 +21,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, repr=False)
 class Noise(Transform):
-    """Add Gaussian noise of `multiplier` times the most that one member can change.
+    """Add Gaussian noise, scaled to the largest change that one agent can cause.
 
-    McMahan et al. 2018, Learning Differentially Private Recurrent Language Models (DP-FedAvg).
-    Before the exchange each member adds noise of z·C to its own update of norm at most C. After an
-    unweighted mean of n updates one member changes the result by at most C/n, so z·C/n suffices.
-    That assumes that a member that leaves sends zeros, and that n is public and the divisor of the
-    mean; after other aggregation rules the change is unknown.
+    Before the exchange, each agent adds noise of standard deviation z·C to its own update, where z
+    is the multiplier and C the clipping norm. After an unweighted mean of n updates, z·C/n
+    suffices. That assumes that an agent that leaves sends zeros, and that the divisor n is public.
+    Other aggregation rules have no known bound. See McMahan et al. 2018, Learning Differentially
+    Private Recurrent Language Models.
 
-    Only the strategy knows the clip norm C: it makes the memory by `initial_memory(norm, …)`. The
-    generator must be freshly seeded by the operating system, and its state known to nobody else.
-    Floating-point noise still leaks in its lowest bits (Mironov 2012).
+    The strategy passes C to `initial_memory`. The generator must be freshly seeded by the operating
+    system and kept secret. Floating-point noise still leaks in its lowest bits (Mironov 2012).
+
+    Args:
+        multiplier: The noise multiplier z.
+
+    Raises:
+        StrategyError: If the multiplier is not finite and positive.
 
     >>> import torch
     >>> Noise(1.1), Noise(2.0).noise_std(3.0), Noise(2.0).noise_std(3.0, num_members=4)
@@ -50,7 +55,7 @@ class Noise(Transform):
             )
 
     def noise_std(self, norm: float | None, num_members: int = 1) -> float:
-        """Standard deviation for one update of at most `norm`, or a mean of `num_members`.
+        """Return the standard deviation for one update, or for a mean of `num_members` updates.
 
         Raises StrategyError when the norm is unknown, or not finite and above zero.
         """
@@ -68,14 +73,14 @@ class Noise(Transform):
         return self.multiplier * cast("float", norm) / num_members
 
     def add_noise(self, delta_N: Tensor, std: float, generator: torch.Generator) -> Tensor:
-        """The update plus N draws of standard deviation `std`, as a new vector."""
+        """Return a new vector with Gaussian noise of standard deviation `std` added."""
         float64 = delta_N[:0].double().dtype  # its distribution has longer tails than float32
         noise_N = delta_N.new_empty(delta_N.shape, dtype=float64, device=generator.device)
         noise_N.normal_(0.0, std, generator=generator)
         return (noise_N.to(delta_N.device) + delta_N).to(delta_N.dtype)
 
     def initial_memory(self, norm: float | None, like: Tensor, *, of_mean: bool) -> Memory:
-        """The memory for `update`: the norm bound, and whether it is applied to a mean.
+        """Return the memory for `update`: the norm bound, and whether it applies to a mean.
 
         Raises StrategyError when the norm is unknown, or not finite and above zero.
         """
@@ -83,7 +88,7 @@ class Noise(Transform):
         return like.new_tensor([cast("float", norm), of_mean], dtype=like[:0].double().dtype)
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """The update with noise; StrategyError without a clip norm or without a generator."""
+        """Add the noise, or raise StrategyError if the norm bound or the generator is missing."""
         if memory is None or ctx.generator is None:
             missing = "clip norm in its memory" if memory is None else "generator"
             raise StrategyError(
@@ -95,5 +100,5 @@ class Noise(Transform):
         return self.add_noise(delta_N, std, ctx.generator), memory
 
     def bound(self, norm: float | None) -> None:
-        """Unknown: Gaussian noise has no largest value."""
+        """Return None, because Gaussian noise is unbounded."""
         return

@@ -1,8 +1,8 @@
-"""Secure aggregation: a server learns the sum of its clients' vectors, and no single one.
+"""Secure aggregation, in which a server learns the sum of its clients' vectors but no single one.
 
-Bonawitz et al. 2017, Practical Secure Aggregation for Privacy-Preserving Machine Learning, in the
-variant for a server that is curious but follows the protocol. Experimental: the primitives are
-reviewed libraries, their composition here is not reviewed. Needs the extra `privacy`.
+This follows Bonawitz et al. 2017, Practical Secure Aggregation for Privacy-Preserving Machine
+Learning, for an honest-but-curious server. It is experimental: the primitives come from reviewed
+libraries, but their composition here has not been reviewed. It needs the extra `privacy`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A client of one secure sum."""
+"""The client side of one secure sum."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from coterie.sync.privacy.secure_sum.wire import (
 
 
 class SumClient:
-    """Answers the four requests of one sum. After a wrong request it answers no new one.
+    """Responds to the four requests of one sum, and stops for good after an invalid request.
 
-    Its vector gets a mask of its own, and one with each other client that cancels in the sum.
-    The others hold shares of the seeds of both, and reveal one of the two only.
+    The vector gets a private mask, and a pairwise mask for each other client that cancels in the
+    sum. The other clients hold shares of both seeds, and reveal shares of only one of them.
     """
 
     def __init__(self, values_N: Integers) -> None:
@@ -38,7 +38,7 @@ class SumClient:
         next(self._phases)
 
     def answer(self, request: bytes) -> bytes:
-        """The reply, the same if the request is repeated; raises ProtocolError."""
+        """Return the response, or raise ProtocolError. A repeated request gets the same one."""
         if self._last is None or self._last[0] != request:
             try:
                 self._last = request, self._phases.send(request)

@@ -28,33 +28,33 @@ class SessionKeys:
     session: bytes
 
     def public_key(self, seed: bytes) -> bytes:
-        """The X25519 public key of a seed."""
+        """Return the X25519 public key of a seed."""
         return self._private_key(seed).public_key().public_bytes_raw()
 
     def agree(self, seed: bytes, public_key: bytes) -> bytes:
-        """The secret that the owners of a seed and of a public key have in common."""
+        """Compute the shared secret of a seed's owner and a public key's owner."""
         try:
             return self._private_key(seed).exchange(X25519PublicKey.from_public_bytes(public_key))
         except ValueError:
             raise ProtocolError("keys", "an X25519 public key", "a point of low order") from None
 
     def commit(self, secret: bytes) -> bytes:
-        """A hash by which a random secret is recognised later."""
+        """Return a hash commitment to a random secret."""
         return self._derive(secret, "commitment")
 
     def seal(self, secret: bytes, sender: int, receiver: int, data: bytes) -> bytes:
-        """Data that only the receiver can read, and nobody can change."""
+        """Encrypt and authenticate data for one receiver."""
         return self._cipher(secret, sender, receiver).encrypt(_NONCE, data, None)
 
     def unseal(self, secret: bytes, sender: int, receiver: int, data: bytes) -> bytes | None:
-        """What was sealed; None if it is not authentic."""
+        """Decrypt sealed data, or return None if it is not authentic."""
         try:
             return self._cipher(secret, sender, receiver).decrypt(_NONCE, data, None)
         except InvalidTag:
             return None
 
     def add_mask(self, values_N: Integers, secret: bytes, sign: int) -> None:
-        """Add a secret's AES-CTR key stream in place; with a negative sign, subtract it."""
+        """Add a secret's AES-CTR key stream in place, or subtract it if `sign` is negative."""
         cipher = Cipher(algorithms.AES(self._derive(secret, "mask")), modes.CTR(bytes(16)))
         stream, zeros = cipher.encryptor(), bytes(8 * _CHUNK_WORDS)
         apply = np.add if sign > 0 else np.subtract
@@ -74,10 +74,10 @@ class SessionKeys:
 
 
 def deal_shares(seed: bytes, num_needed: int, num_clients: int) -> dict[int, bytes]:
-    """Shamir shares of a seed, by the number of the client that holds each."""
+    """Split a seed into Shamir shares, keyed by the number of the client that holds each."""
     return dict(Shamir.split(num_needed, num_clients, seed, False))
 
 
 def combine_shares(shares: Mapping[int, bytes], num_needed: int) -> bytes:
-    """The seed of so many shares, or more."""
+    """Recover a seed from at least `num_needed` shares."""
     return Shamir.combine(sorted(shares.items())[:num_needed], False)

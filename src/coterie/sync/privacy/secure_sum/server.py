@@ -1,4 +1,4 @@
-"""The server of one secure sum. It neither sends nor waits: its caller ends each phase."""
+"""The server side of one secure sum. It does no I/O, and its caller ends each phase."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from coterie.sync.privacy.secure_sum.wire import (
 
 
 class RoundAbandoned(CoterieError):
-    """A secure sum cannot be completed. `culprit` is the client whose own secrets were false."""
+    """A secure sum cannot be completed. `culprit` names a client that sent false secrets."""
 
     def __init__(self, reason: str, culprit: str | None = None) -> None:
         super().__init__(reason)
@@ -48,7 +48,7 @@ class _Dealt(NamedTuple):
 
 
 class SumServer:
-    """For each phase: send `requests`, `accept` the replies that come, then `close_phase`.
+    """The server of one sum. In each phase, send `requests`, `accept` responses and `close_phase`.
 
     >>> from coterie.sync.privacy.secure_sum import SumClient
     >>> clients = {name: SumClient(np.array([1, -2])) for name in "abc"}
@@ -80,11 +80,11 @@ class SumServer:
         return [self._names[number] for number in sorted(self._survivors)]
 
     def requests(self) -> dict[str, bytes]:
-        """This phase's request to each client that has answered all before."""
+        """Return this phase's request for each client that responded in all earlier phases."""
         return {self._names[number]: self._request(number) for number in sorted(self._asked)}
 
     def accept(self, name: str, reply: bytes) -> None:
-        """Count a client's first good reply in this phase; a ProtocolError changes nothing."""
+        """Record a client's first valid response in this phase. A ProtocolError has no effect."""
         number = self._numbers.get(name)
         if number is None or number not in self._asked:
             raise ProtocolError("phase", "a reply to a request", "one that nobody asked for")
@@ -94,7 +94,7 @@ class SumServer:
             self._answered.add(number)
 
     def close_phase(self) -> None:
-        """Go on without those that have not answered; RoundAbandoned if too few are left."""
+        """Drop the clients that did not respond, or raise RoundAbandoned if too few remain."""
         phase = PHASES[self._phase]
         is_last = phase == PHASES[-1]
         needed = self._threshold if is_last else max(self._threshold, self._quorum)
@@ -107,7 +107,7 @@ class SumServer:
         self._phase += 1
 
     def unmask(self) -> Integers:
-        """The survivors' sum modulo 2^64, after the last phase; raises RoundAbandoned."""
+        """Return the survivors' sum modulo 2^64 after the last phase, or raise RoundAbandoned."""
         keys, sum_N = self._keys, self._masked_N.copy()
         for dealer in sorted(self._dealt):
             seed = self._recover_seed(dealer)
@@ -150,11 +150,11 @@ class SumServer:
         )
 
     def _recover_seed(self, dealer: int) -> bytes:
-        """The seed of a survivor's own mask, or of a dropout's masks with the others."""
+        """Recover the seed of a survivor's private mask, or of a dropout's pairwise masks."""
         name, announced = self._names[dealer], self._announced[dealer]
         shares = {n: rows[dealer] for n, rows in self._revealed.items() if self._holds(n, dealer)}
         if len(shares) < self._threshold:
-            # A few holders may lie about a dealer; more than may drop out are believed.
+            # A few holders may lie, so blame the dealer only if more complain than may drop out.
             is_blamed = len(self._revealed) - len(shares) > max(len(self._names) // 3, 1)
             raise RoundAbandoned(
                 f"only {len(shares)} shares of {name}'s seed are valid, but {self._threshold} are "
@@ -173,7 +173,7 @@ class SumServer:
         return seed
 
     def _holds(self, holder: int, dealer: int) -> bool:
-        """Whether a client has revealed the share that the dealer has committed to."""
+        """Return whether a client has revealed the share that the dealer committed to."""
         share, dealt = self._revealed[holder].get(dealer), self._dealt[dealer][holder]
         expected = dealt.own_hash if dealer in self._survivors else dealt.pair_hash
         return share is not None and self._keys.commit(share) == expected

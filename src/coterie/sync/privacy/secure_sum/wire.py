@@ -1,4 +1,4 @@
-"""The messages of a secure sum. Clients are numbered from 1; a table has a row for each of some.
+"""The messages of a secure sum. Clients are numbered from 1, and a table has one row per client.
 
 | phase  | request                              | reply                                         |
 |--------|--------------------------------------|-----------------------------------------------|
@@ -16,7 +16,7 @@ from coterie.errors import CoterieError
 
 PHASES = ("keys", "shares", "masked", "unmask")
 SESSION_BYTES = 16
-SEED_BYTES = 16  # and of a share; as strong as X25519
+SEED_BYTES = 16  # also the size of a share, and as strong as X25519
 KEY_BYTES = 32
 HASH_BYTES = 32
 SEALED_BYTES = 2 * SEED_BYTES + 16
@@ -24,7 +24,7 @@ WORD = "<i8"  # sums wrap around, modulo 2^64
 
 
 class ProtocolError(CoterieError):
-    """A message of a secure sum is malformed, or asks for what must stay secret."""
+    """A message of a secure sum is malformed, or requests something that must stay secret."""
 
     def __init__(self, field: str, expected: str, found: str) -> None:
         super().__init__(f"secure aggregation, {field}: expected {expected}, found {found}")
@@ -32,10 +32,10 @@ class ProtocolError(CoterieError):
 
 
 def threshold(num_clients: int) -> int:
-    """Clients that have to stay to the end.
+    """Return the number of clients that must stay until the end.
 
-    With more than two thirds, a server that tells each client of other dropouts still gets too few
-    shares to unmask one.
+    It exceeds two thirds, so a server that reports different dropouts to different clients still
+    gets too few shares to unmask one of them.
 
     >>> threshold(3), threshold(10)
     (3, 7)
@@ -44,21 +44,21 @@ def threshold(num_clients: int) -> int:
 
 
 def split(field: str, data: bytes, *sizes: int) -> list[bytes]:
-    """The parts of a message of exactly these sizes."""
+    """Split a message into parts of exactly these sizes, or raise ProtocolError."""
     if len(data) != sum(sizes):
         raise ProtocolError(field, f"{sum(sizes):,} bytes", f"{len(data):,}")
     return [data[sum(sizes[:i]) : sum(sizes[: i + 1])] for i in range(len(sizes))]
 
 
 def pack_table(rows: Mapping[int, bytes]) -> bytes:
-    """Rows of one size, each after its client's number."""
+    """Concatenate rows of equal size, each preceded by its client's number."""
     return b"".join(bytes([number]) + rows[number] for number in sorted(rows))
 
 
 def unpack_table(
     field: str, data: bytes, row_bytes: int, allowed: Collection[int], min_rows: int
 ) -> dict[int, bytes]:
-    """The rows of a table, of different clients among the allowed.
+    """Parse a table whose rows belong to distinct clients in `allowed`, or raise ProtocolError.
 
     >>> unpack_table("keys", pack_table({2: b"ab"}), 2, [1, 2], 1)
     {2: b'ab'}
