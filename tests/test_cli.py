@@ -614,11 +614,11 @@ class TestJoin:
     @pytest.mark.parametrize(
         ("endpoint", "name", "reason"),
         [
-            ("10.0.0.1", "pi", "expected HOST:PORT"),
-            ("10.0.0.1:http", "pi", "expected HOST:PORT"),
-            (":7000", "pi", "expected HOST:PORT"),
-            ("[::1]:7000", "pi", "cannot connect by IPv6"),
-            ("http://10.0.0.1:7000", "pi", "found the URL"),
+            ("10.0.0.1", "pi", "is not HOST:PORT"),
+            ("10.0.0.1:http", "pi", "is not HOST:PORT"),
+            (":7000", "pi", "is not HOST:PORT"),
+            ("[::1]:7000", "pi", "looks like an IPv6 address"),
+            ("http://10.0.0.1:7000", "pi", "is a URL"),
             ("10.0.0.1:7000", "x" * 300, "64 at most"),
             ("10.0.0.1:7000", "pi\udcff", "choose another with --name"),
             ("10.0.0.1:7000", "", "choose another with --name"),
@@ -648,7 +648,7 @@ class TestJoin:
     def test_refuses_an_invalid_duty_cycle(self, calls: list[Any]) -> None:
         result = coterie("join", "h:1", "--key", "k", "--beside", "0@0")
         assert result.exit_code == 2
-        assert result.stderr.startswith("coterie: expected a fraction of the time")
+        assert result.stderr.startswith("coterie: The fraction of time must be")
         assert calls == []
 
 
@@ -796,7 +796,7 @@ class TestDoctor:
     def test_an_invalid_address_is_refused(self) -> None:
         result = coterie("doctor", "--listen", "nowhere", "--json")
         assert result.exit_code == 2
-        assert "expected HOST:PORT" in last_json(result)["error"]
+        assert "is not HOST:PORT" in last_json(result)["error"]
 
 
 class TestExplain:

@@ -111,7 +111,7 @@ def test_no_step_of_a_walk_is_on_a_single_sample(num: int, batch: int) -> None:
 
 
 def test_a_checkpoint_of_another_dataset_is_refused() -> None:
-    with pytest.raises(CheckpointError, match=r"expected the 9 training samples.*found 10"):
+    with pytest.raises(CheckpointError, match=r"trained on 9 samples, but the dataset has 10"):
         epoch_progress({"num_train": 9, "num_epochs": 0, "free": {}}, 10)
 
 

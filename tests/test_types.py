@@ -23,7 +23,7 @@ def test_layout_of_a_model_names_its_trainable_parameters_in_order() -> None:
 
 
 def test_layout_refuses_a_model_with_nothing_to_train() -> None:
-    with pytest.raises(JobError, match="found none"):
+    with pytest.raises(JobError, match="no trainable parameters"):
         Layout.of(nn.Linear(2, 1).requires_grad_(False))
 
 
@@ -47,7 +47,7 @@ def test_views_have_the_parameters_shapes() -> None:
 
 
 def test_views_refuse_a_vector_of_another_length() -> None:
-    with pytest.raises(JobError, match="9 values, found 8"):
+    with pytest.raises(JobError, match="has 8 values, but the model has 9"):
         LAYOUT.views(torch.zeros(8))
 
 

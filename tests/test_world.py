@@ -16,7 +16,7 @@ def test_a_world_of_some_members_keeps_the_links_among_them() -> None:
 
 
 def test_an_unknown_device_is_refused_with_the_names_that_are_known() -> None:
-    with pytest.raises(JobError, match=r"\(a, b, c\), found 'z'"):
+    with pytest.raises(JobError, match=r"named 'z'\. Known devices: a, b, c"):
         WORLD.device("z")
 
 

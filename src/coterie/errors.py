@@ -1,4 +1,4 @@
-"""The exceptions. Each message says what was expected, what was found and what to do."""
+"""The exceptions that Coterie raises. Each message names the problem and the remedy."""
 
 from coterie.former_names import add_former_names
 
@@ -8,15 +8,15 @@ EXIT_TERMINATED = 143  # exit code of an agent that has received SIGTERM
 
 
 class CoterieError(Exception):
-    """Base class of all errors that Coterie raises on purpose; the message is for the user."""
+    """The base class of all errors that Coterie raises on purpose."""
 
 
 class JobError(CoterieError, ValueError):
-    """A job, an option or a file of the user is invalid."""
+    """A job, an option or an input file is invalid."""
 
 
 class UserCodeError(JobError):
-    """The user's own code raised an exception, which is the cause, or returned something wrong."""
+    """The user's code raised an exception, kept as `__cause__`, or returned an invalid value."""
 
 
 class StrategyError(JobError):
@@ -28,11 +28,11 @@ class CheckpointError(CoterieError):
 
 
 class TrainingError(CoterieError):
-    """The run cannot continue: the loss is not finite, or too few members are left."""
+    """The run cannot continue, for example because the loss is not finite."""
 
 
 class NonFiniteError(TrainingError):
-    """A member computed a non-finite value: its round is dropped, the other members continue."""
+    """An agent computed a non-finite value. Its round is dropped, and the others continue."""
 
 
 class JoinError(CoterieError):
@@ -40,7 +40,7 @@ class JoinError(CoterieError):
 
 
 class Aborted(CoterieError):
-    """A synchronisation was aborted because a member left; the contribution is kept and retried."""
+    """A synchronisation was aborted because an agent left. The contribution is kept and retried."""
 
 
 class KnowledgeUpdateError(CoterieError):
@@ -48,10 +48,10 @@ class KnowledgeUpdateError(CoterieError):
 
 
 def quoted(error: BaseException) -> str:
-    """An error in one line. Errors from outside Coterie are prefixed with their class.
+    """Return an error's message as one line, after its class name if it is not a CoterieError.
 
-    >>> quoted(JobError("expected a batch, found none")), quoted(ValueError("too\\n  small"))
-    ('expected a batch, found none', 'ValueError: too small')
+    >>> quoted(JobError("The batch is empty.")), quoted(ValueError("too\\n  small"))
+    ('The batch is empty.', 'ValueError: too small')
     """
     text = " ".join(str(error).split())
     return text if isinstance(error, CoterieError) else f"{type(error).__name__}: {text}"

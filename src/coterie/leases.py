@@ -23,7 +23,7 @@ K = TypeVar("K", str, int, PoolKey)
 
 
 def count_positions(spans: Sequence[Span]) -> int:
-    """The number of positions in the spans.
+    """Return the number of positions in the spans.
 
     >>> count_positions([(0, 3), (10, 12)])
     5
@@ -32,7 +32,7 @@ def count_positions(spans: Sequence[Span]) -> int:
 
 
 def split_spans(spans: Sequence[Span], num: int) -> tuple[tuple[Span, ...], tuple[Span, ...]]:
-    """Split spans after their first `num` positions: (taken, rest).
+    """Split spans after their first `num` positions, and return both parts.
 
     >>> split_spans([(0, 3), (10, 12)], 4)
     (((0, 3), (10, 11)), ((11, 12),))
@@ -50,7 +50,7 @@ def split_spans(spans: Sequence[Span], num: int) -> tuple[tuple[Span, ...], tupl
 
 
 def merge_spans(spans: Sequence[Span]) -> tuple[Span, ...]:
-    """The same positions in ascending order, in as few spans as possible.
+    """Sort spans, and join adjacent ones.
 
     >>> merge_spans([(4, 6), (0, 2), (2, 4)])
     ((0, 6),)
@@ -59,7 +59,7 @@ def merge_spans(spans: Sequence[Span]) -> tuple[Span, ...]:
 
 
 def subtract_spans(spans: Sequence[Span], removed: Sequence[Span]) -> tuple[Span, ...]:
-    """The positions of `spans` that are not in `removed`.
+    """Return the positions of `spans` that are not in `removed`.
 
     >>> subtract_spans([(0, 10)], [(2, 4), (8, 12)])
     ((0, 2), (4, 8))
@@ -90,7 +90,7 @@ def apportion(total: int, weights: Mapping[K, int]) -> dict[K, int]:
 
 
 def samples_per_member(total: int, shares: Mapping[str, int]) -> dict[str, int]:
-    """Each member's number of samples in a round, in proportion to the shares.
+    """Divide the samples of a round among members in proportion to their shares.
 
     A member with a larger share never gets a single sample, since batch normalisation needs two:
     the member with the most samples gives it one more, or takes the single one over.
@@ -125,9 +125,10 @@ def absorb_single_samples(shares: Mapping[str, int]) -> dict[str, int]:
 
 
 def num_to_take(num: int, total: int, batch: int, num_members: int = 1) -> int:
-    """Samples to take from `total` when `num` are due: fewer, if too few would remain.
+    """Return how many of `total` samples to take when `num` are due.
 
-    Two for each member should remain. A batch that cannot spare as many is taken whole.
+    Fewer are taken if less than two per member would remain, unless the batch is too small for
+    that.
 
     >>> num_to_take(64, 65, batch=64), num_to_take(64, 69, batch=64, num_members=4)
     (63, 61)
@@ -140,9 +141,9 @@ def num_to_take(num: int, total: int, batch: int, num_members: int = 1) -> int:
 
 
 def min_round_members(shares: Mapping[str, int], min_samples: int) -> int:
-    """The number of members that need samples in the last round of an epoch.
+    """Return the number of members that need samples in the last round of an epoch.
 
-    All, where the aggregation rule needs as many contributions as possible (`min_samples=1`).
+    With `min_samples=1`, the aggregation rule needs a contribution from every member.
 
     >>> [min_round_members({"a": 8, "b": 8}, num) for num in (MIN_MEMBER_SAMPLES, 1)]
     [1, 2]
@@ -162,7 +163,7 @@ class EpochPart:
 
 
 def have_distinct_owners(parts: Sequence[EpochPart]) -> bool:
-    """Whether parts differ in their owners. Only then is an epoch split into parts.
+    """Return whether the parts have different owners. Only then is an epoch split into parts.
 
     >>> have_distinct_owners([EpochPart(4, {"a": 1}), EpochPart(6, {"a": 2})])
     False
@@ -183,7 +184,6 @@ class Lease:
 
     @cached_property
     def num_samples(self) -> int:
-        """The number of samples in this lease."""
         return count_positions(self.spans)
 
     @cached_property
@@ -192,11 +192,11 @@ class Lease:
         return -(-self.num_samples // self.batch) if self.num_samples else 0
 
     def samples_in_step(self, step: int) -> int:
-        """Samples of a step, counted from 0; 0 after the last step."""
+        """Return the number of samples in a step, counted from 0, or 0 after the last step."""
         return self.samples_before_step(step + 1) - self.samples_before_step(step)
 
     def samples_before_step(self, step: int) -> int:
-        """Samples of all earlier steps."""
+        """Return the number of samples in all earlier steps."""
         due = min(step * self.batch, self.num_samples)
         return num_to_take(due, self.num_samples, self.batch)
 
@@ -266,7 +266,7 @@ def cut_block(
 
 
 def clip_spans(spans: Sequence[Span], start: int, stop: int) -> tuple[Span, ...]:
-    """The positions of `spans` within start..stop.
+    """Return the positions of `spans` from `start` up to `stop`.
 
     >>> clip_spans([(0, 3), (5, 9)], 2, 6)
     ((2, 3), (5, 6))
@@ -277,7 +277,7 @@ def clip_spans(spans: Sequence[Span], start: int, stop: int) -> tuple[Span, ...]
 def split_spans_evenly(
     spans: Sequence[Span], num: int, parts: Sequence[EpochPart]
 ) -> tuple[tuple[Span, ...], tuple[Span, ...]]:
-    """Take `num` positions, the same fraction of each part of the epoch: (taken, rest).
+    """Split off `num` positions, taking the same fraction from each part of the epoch.
 
     >>> split_spans_evenly([(0, 6), (8, 10)], 4, [EpochPart(8, {"a": 1}), EpochPart(10, {"b": 1})])
     (((0, 3), (8, 9)), ((3, 6), (9, 10)))
@@ -289,7 +289,6 @@ def split_spans_evenly(
 
 
 def _spans_by_part(spans: Sequence[Span], parts: Sequence[EpochPart]) -> list[tuple[Span, ...]]:
-    """The spans of each part."""
     starts = (0, *(part.stop for part in parts))
     return [clip_spans(spans, start, stop) for start, stop in pairwise(starts)]
 
@@ -297,7 +296,7 @@ def _spans_by_part(spans: Sequence[Span], parts: Sequence[EpochPart]) -> list[tu
 def _take_proportionally(
     pools: Mapping[K, tuple[Span, ...]], num: int
 ) -> tuple[dict[K, tuple[Span, ...]], dict[K, tuple[Span, ...]]]:
-    """Take `num` positions from all pools, in proportion to their sizes: (taken, rest)."""
+    """Split off `num` positions from the pools, in proportion to their sizes."""
     sizes = {key: count_positions(spans) for key, spans in pools.items() if spans}
     wanted = apportion(min(num, sum(sizes.values())), sizes) if sizes else {}
     cuts = {key: split_spans(pools[key], num) for key, num in wanted.items()}
@@ -312,7 +311,7 @@ def _cut_parts(
     batch: int | None,
     parts: Sequence[EpochPart],
 ) -> tuple[dict[str, Lease], ...]:
-    """Rounds in which each member trains on samples it owns."""
+    """Split a block into rounds in which each member trains on the samples that it owns."""
     part_stops = tuple(part.stop for part in parts)
     pools: dict[PoolKey, tuple[Span, ...]] = {}
     for number, (part, part_spans) in enumerate(
@@ -344,7 +343,7 @@ def _cut_parts(
 
 
 def _join_adjacent(spans: Sequence[Span]) -> tuple[Span, ...]:
-    """The same positions in the same order, in as few spans as possible."""
+    """Join adjacent spans, and keep their order."""
     joined: list[Span] = []
     for start, stop in spans:
         if joined and joined[-1][1] == start:
@@ -359,30 +358,30 @@ def check_batch(batch: int, num_train: int) -> None:
 
     >>> check_batch(64, num_train=48)
     Traceback (most recent call last):
-    coterie.errors.JobError: expected a batch of at most the 48 training samples, found 64; \
-lower batch or add data
+    coterie.errors.JobError: The batch size 64 is larger than the training set of 48 samples. \
+Lower `batch`, or add data.
     """
     if batch > num_train:
         raise JobError(
-            f"expected a batch of at most the {num_train:,} training samples, found {batch:,}; "
-            "lower batch or add data"
+            f"The batch size {batch:,} is larger than the training set of {num_train:,} samples. "
+            "Lower `batch`, or add data."
         )
 
 
 def epoch_progress(
     meta: Mapping[str, Any], num_train: int
 ) -> tuple[int, dict[int, tuple[Span, ...]]]:
-    """The number of complete epochs, and the remaining samples of incomplete ones.
+    """Read the number of complete epochs and the remaining samples from a checkpoint's metadata.
 
-    Read from a checkpoint's metadata. Raises CheckpointError if the dataset had another size.
+    Raises CheckpointError if the dataset had another size.
 
     >>> epoch_progress({"num_train": 9, "num_epochs": 2, "free": {"2": [[4, 9]]}}, 9)
     (2, {2: ((4, 9),)})
     """
     if meta["num_train"] != num_train:
         raise CheckpointError(
-            f"expected the {meta['num_train']} training samples of the checkpoint, found "
-            f"{num_train}; resume on the same dataset"
+            f"The checkpoint was trained on {meta['num_train']} samples, but the dataset has "
+            f"{num_train}. Resume with the same dataset."
         )
     remaining = {
         int(epoch): merge_spans([(a, b) for a, b in spans]) for epoch, spans in meta["free"].items()

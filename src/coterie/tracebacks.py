@@ -1,4 +1,4 @@
-"""Tracebacks of the user's own code: found behind an error, and without frames of this package."""
+"""Extracts the traceback of the user's code from an error, without Coterie's own frames."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _TRACEBACK_START = re.compile(
 
 
 def describe_error(error: BaseException) -> str:
-    """A traceback without the frames of this package, unless there are no others.
+    """Format a traceback without Coterie's frames, unless it has no others.
 
     >>> try:
     ...     {}["a"]
@@ -36,14 +36,15 @@ def describe_error(error: BaseException) -> str:
 
 
 def is_of_user_code(error: BaseException) -> bool:
-    """Whether the user's own code raised or caused an error."""
+    """Return whether the user's code raised or caused an error."""
     return isinstance(error, UserCodeError) or not isinstance(error, CoterieError)
 
 
 def traceback_of(error: BaseException) -> str:
-    """The traceback of the user's own code behind an error; empty if none of its lines took part.
+    """Return the traceback of the user's code behind an error, or "" if that code is not in it.
 
-    That is so where torch gets labels that do not fit: the message says all that there is.
+    For example, when torch rejects labels of the wrong shape, the message alone explains the
+    problem.
     """
     root = root_of(error)
     if isinstance(root, CoterieError):
@@ -54,12 +55,12 @@ def traceback_of(error: BaseException) -> str:
 
 
 def root_of(error: BaseException) -> BaseException:
-    """The exception of the user's own code behind an error, or that error."""
+    """Return the user's exception that caused an error, or else the error itself."""
     return (error.__cause__ or error) if isinstance(error, UserCodeError) else error
 
 
 def split_traceback(text: str) -> tuple[str, str]:
-    """A message in one line, and the traceback of the user's code that may follow it.
+    """Split text into a one-line message and the traceback that may follow it.
 
     >>> split_traceback("it failed;\\ncorrect it\\nTraceback (most recent call last):\\n  …")
     ('it failed; correct it', 'Traceback (most recent call last):\\n  …')

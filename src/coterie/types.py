@@ -39,16 +39,15 @@ class Layout:
 
     @classmethod
     def of(cls, model: nn.Module) -> Layout:
-        """The layout of a model's trainable parameters, in the order of `named_parameters`."""
+        """Return the layout of a model's trainable parameters, in their order."""
         return cls.of_parameters([(n, p) for n, p in model.named_parameters() if p.requires_grad])
 
     @classmethod
     def of_parameters(cls, named: Sequence[tuple[str, Tensor]]) -> Layout:
-        """The layout of these parameters; a complex value counts as two in a last dimension."""
+        """Return the layout of named parameters. Complex ones get a last dimension of size 2."""
         if not named:
             raise JobError(
-                "expected a model with trainable parameters, found none; "
-                "set requires_grad on at least one"
+                "The model has no trainable parameters. Set requires_grad on at least one."
             )
         shapes = (tuple(p.shape) + (2,) * p.is_complex() for _, p in named)
         return cls(tuple(name for name, _ in named), tuple(shapes))
@@ -60,11 +59,11 @@ class Layout:
 
     @property
     def digest(self) -> str:
-        """A short hash: two models with equal digests can exchange vectors."""
+        """A short hash of the layout. Models with equal digests can exchange vectors."""
         return hashlib.sha256(json.dumps([self.names, self.shapes]).encode()).hexdigest()[:16]
 
     def difference(self, other: Layout) -> str:
-        """The first parameter that differs, as the end of a message; empty if there is none.
+        """Describe the first differing parameter as the end of a message, or return "".
 
         >>> Layout(("w", "b"), ((2,), (4,))).difference(Layout(("w", "b"), ((2,), (3,))))
         ': b is (4,), elsewhere (3,)'
@@ -78,7 +77,7 @@ class Layout:
         return ""
 
     def slices(self) -> Iterator[tuple[str, slice]]:
-        """Each parameter's name and its slice of the flat vector."""
+        """Yield each parameter's name and its slice of the flat vector."""
         start = 0
         for name, shape in zip(self.names, self.shapes, strict=True):
             stop = start + math.prod(shape)
@@ -86,19 +85,21 @@ class Layout:
             start = stop
 
     def views(self, vector_N: Tensor) -> dict[str, Tensor]:
-        """Each parameter as a shaped view of the vector; writing to a view writes the vector."""
+        """Return a view of the flat vector for each parameter, in the parameter's shape."""
         if vector_N.numel() != self.size:
-            raise JobError(f"expected a vector of {self.size} values, found {vector_N.numel()}")
+            raise JobError(
+                f"The vector has {vector_N.numel()} values, but the model has {self.size}."
+            )
         shapes = dict(zip(self.names, self.shapes, strict=True))
         return {name: vector_N[part].view(shapes[name]) for name, part in self.slices()}
 
     def select(self, pattern: str) -> Layout:
-        """The part of this layout whose names match a shell pattern such as `trunk.*`."""
+        """Return the layout of the parameters that match a shell pattern such as `trunk.*`."""
         kept = [i for i, name in enumerate(self.names) if fnmatch.fnmatchcase(name, pattern)]
         if not kept:
             raise JobError(
-                f"expected a pattern that matches a parameter, found {pattern!r}; "
-                f"the names are {', '.join(self.names)}"
+                f"The pattern {pattern!r} matches no parameter. The parameters are "
+                f"{', '.join(self.names)}."
             )
         return Layout(tuple(self.names[i] for i in kept), tuple(self.shapes[i] for i in kept))
 
@@ -126,7 +127,7 @@ class StepContext:
 
 @dataclass(frozen=True)
 class Batch:
-    """Samples as the loader collated them, and their number."""
+    """A collated batch and its number of samples."""
 
     data: Any
     size: int

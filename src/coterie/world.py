@@ -33,17 +33,17 @@ class Device:
     cores: float = 1.0  # granted to the agent; with less than one, compressing takes longer
 
     def step_s(self, batch: int) -> float:
-        """Seconds of one optimizer step on `batch` samples; 0 without samples."""
+        """Return the duration of an optimizer step on `batch` samples, or 0 without samples."""
         return self.overhead_s + self.per_sample_s * batch if batch else 0.0
 
     def samples_per_s(self, batch: int) -> float:
-        """Throughput of this device alone at this batch size."""
+        """Return the throughput of this device alone at this batch size."""
         return batch / self.step_s(batch)
 
     def with_memory(
         self, available_bytes: float, model_bytes: float, sample_bytes: float
     ) -> Device:
-        """This device with its largest batch computed from its memory.
+        """Return a copy whose `max_batch` is computed from the available memory.
 
         >>> Device("laptop", 0.25, 0.125).with_memory(1_000, 600, 20).max_batch
         20
@@ -62,7 +62,7 @@ class Device:
         )
 
     def with_reserved_bytes(self, reserved_bytes: float) -> Device:
-        """This device with a smaller largest batch, since `reserved_bytes` are used otherwise.
+        """Return a copy whose `max_batch` leaves `reserved_bytes` of memory free.
 
         >>> laptop = Device("laptop", 0.25, 0.125).with_memory(1_000, 600, 20)
         >>> laptop.with_reserved_bytes(300).max_batch
@@ -84,7 +84,7 @@ class Link:
     bytes_per_s: float
 
     def joins(self, members: frozenset[str]) -> bool:
-        """Whether both ends are among `members`."""
+        """Return whether both ends of the link are in `members`."""
         return self.a in members and self.b in members
 
 
@@ -125,7 +125,7 @@ class World:
 
     @cached_property
     def min_spare_bytes(self) -> float:
-        """Memory that every device has free beside the model and its largest possible share."""
+        """The memory that every device has left with the model and its largest possible batch."""
         return min(
             (
                 device.spare_bytes * (1 - min(self.batch, device.max_batch) / device.max_batch)
@@ -136,29 +136,29 @@ class World:
         )
 
     def device(self, name: str) -> Device:
-        """The device called `name`."""
+        """Return the device with this name, or raise JobError."""
         for device in self.devices:
             if device.name == name:
                 return device
         known = ", ".join(device.name for device in self.devices) or "none"
-        raise JobError(f"expected a device of this world ({known}), found {name!r}")
+        raise JobError(f"There is no device named {name!r}. Known devices: {known}.")
 
     def is_cut_off(self, a: str, b: str) -> bool:
-        """Whether two devices cannot connect to each other."""
+        """Return whether two devices cannot connect to each other."""
         return (a, b) in self.cut_off or (b, a) in self.cut_off
 
     def with_device(self, device: Device) -> World:
-        """This world with one device replaced or added."""
+        """Return a copy with one device replaced or added."""
         others = tuple(d for d in self.devices if d.name != device.name)
         return replace(self, devices=tuple(sorted((*others, device), key=lambda d: d.name)))
 
     def with_links(self, links: tuple[Link, ...]) -> World:
-        """This world with links replaced or added."""
+        """Return a copy with these links replaced or added."""
         known = {frozenset((link.a, link.b)): link for link in (*self.links, *links)}
         return replace(self, links=tuple(sorted(known.values(), key=lambda k: (k.a, k.b))))
 
     def subset(self, members: tuple[str, ...]) -> World:
-        """This world reduced to `members` and the links among them."""
+        """Return a copy with only these members and the links among them."""
         kept = frozenset(members)
         if kept.issuperset(device.name for device in self.devices):
             return self  # called often, also with a thousand devices
@@ -186,12 +186,12 @@ class Option:
 
     @property
     def throughput_per_s(self) -> float:
-        """Predicted samples a second."""
+        """The predicted number of samples per second."""
         return self.samples_per_round / self.round_s
 
     @property
     def goodput_per_s(self) -> float:
-        """throughput × efficiency × survival; after AdaptDL's goodput (Qiao et al. 2021)."""
+        """The product of throughput, efficiency and survival, after Pollux (Qiao et al. 2021)."""
         return self.throughput_per_s * self.efficiency * self.survival
 
 

@@ -119,7 +119,7 @@ def test_only_proportions_of_weights_matter_and_zero_excludes_a_row(rule: Combin
     close(rule(rows, [2 * weight for weight in weight_M]), found_N, 1e-12)
     assert torch.equal(rule([*rows, torch.full((9,), math.nan)], [*weight_M, 0.0]), found_N)
     assert all(map(torch.equal, rows, before))
-    with pytest.raises(TrainingError, match="finite and at least zero"):
+    with pytest.raises(TrainingError, match="finite and at least 0"):
         rule(rows, [1.0, 1.0, 1.0, 1.0, math.nan])
 
 
@@ -263,5 +263,5 @@ def test_imtl_has_equal_projections_on_all_rows(seed: int) -> None:
 
 
 def test_a_negative_c_is_rejected() -> None:
-    with pytest.raises(TrainingError, match="c of at least zero, found -1"):
+    with pytest.raises(TrainingError, match="at least 0, but is -1"):
         cagrad(values([1.0]), [1.0], c=-1)

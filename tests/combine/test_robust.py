@@ -83,27 +83,27 @@ def test_influence_of_one_row_is_not_bounded() -> None:
 
 @pytest.mark.parametrize("weight", [math.nan, -1.0, math.inf, -math.inf])
 def test_invalid_weights_are_rejected(weight: float) -> None:
-    with pytest.raises(TrainingError, match="finite and at least zero"):
+    with pytest.raises(TrainingError, match="finite and at least 0"):
         mean(ROWS, [1.0, 1.0, weight, 1.0])
 
 
 def test_zero_weights_only_are_rejected() -> None:
-    with pytest.raises(TrainingError, match="only zeros"):
+    with pytest.raises(TrainingError, match="All weights are zero"):
         mean(ROWS, [0.0] * 4)
 
 
 def test_an_empty_list_of_rows_is_rejected() -> None:
-    with pytest.raises(TrainingError, match="found none"):
+    with pytest.raises(TrainingError, match="no rows to aggregate"):
         mean([], [])
 
 
 def test_a_missing_weight_is_rejected() -> None:
-    with pytest.raises(TrainingError, match="one weight for each of 4 rows, found 3"):
+    with pytest.raises(TrainingError, match="4 rows but 3 weights"):
         mean(ROWS, [1.0] * 3)
 
 
 def test_rows_of_different_lengths_are_rejected() -> None:
-    with pytest.raises(TrainingError, match="one shape"):
+    with pytest.raises(TrainingError, match="different shapes"):
         mean([torch.ones(3), torch.ones(1)], [1.0, 1.0])
 
 
@@ -282,14 +282,14 @@ def test_kin_without_similar_rows_is_the_mean(rows: list[torch.Tensor]) -> None:
 @pytest.mark.parametrize(
     ("rule", "message"),
     [
-        (lambda w: trimmed_mean(ROWS, w, 2), "at least 5 rows for a mean with trim=2, found 4"),
-        (lambda w: trimmed_mean(ROWS, [1, 1, 0, 0], 1), "at least 3 rows .* found 2"),
-        (lambda w: trimmed_mean(ROWS, w, -1), "at least zero"),
-        (lambda w: krum(ROWS, w, 1), "at least 5 rows for Krum with faulty=1, found 4"),
-        (lambda w: multi_krum(ROWS, w, 1), "at least 5 rows"),
+        (lambda w: trimmed_mean(ROWS, w, 2), "5 rows are needed for a mean with trim=2, but .* 4"),
+        (lambda w: trimmed_mean(ROWS, [1, 1, 0, 0], 1), "At least 3 rows .* there are 2"),
+        (lambda w: trimmed_mean(ROWS, w, -1), "negative"),
+        (lambda w: krum(ROWS, w, 1), "5 rows are needed for Krum with faulty=1, but .* 4"),
+        (lambda w: multi_krum(ROWS, w, 1), "At least 5 rows"),
         (lambda w: multi_krum(ROWS, w, 0, keep=5), "keep 1 to 4 rows"),
         (lambda w: multi_krum(ROWS, w, 0, keep=0), "keep 1 to 4 rows"),
-        (lambda w: centred_clip(ROWS, w, radius=0.0), "radius above zero"),
+        (lambda w: centred_clip(ROWS, w, radius=0.0), "positive radius"),
         (lambda w: centred_clip(ROWS, w, num_steps=0), "at least one step"),
     ],
 )
@@ -300,7 +300,7 @@ def test_too_few_rows_are_rejected(rule: Callable[[list[float]], object], messag
 
 @each(LAWS)
 def test_every_rule_rejects_invalid_weights(rule: Combine) -> None:
-    with pytest.raises(TrainingError, match="finite and at least zero"):
+    with pytest.raises(TrainingError, match="finite and at least 0"):
         rule(MANY, [1.0] * 6 + [math.nan])
-    with pytest.raises(TrainingError, match="found none"):
+    with pytest.raises(TrainingError, match="no rows to aggregate"):
         rule([], [])

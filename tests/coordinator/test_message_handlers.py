@@ -250,7 +250,9 @@ def test_a_batch_larger_than_the_data_ends_the_run(harness):
     h = harness(2)
     h.num_train = 31
     h.connect("a")
-    assert h.run.failure.startswith("expected a batch of at most the 31 training samples, found 32")
+    assert h.run.failure.startswith(
+        "The batch size 32 is larger than the training set of 31 samples"
+    )
 
 
 def test_a_machine_that_is_too_small_for_the_model_is_left_out(harness):

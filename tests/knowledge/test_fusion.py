@@ -78,7 +78,7 @@ def test_the_first_parameter_of_another_shape_is_named(make: Make) -> None:
     deep = make("deep", trunk=lambda: nn.Sequential(nn.Identity(), nn.Linear(NUM_INPUTS, 8)))
     with pytest.raises(KnowledgeUpdateError, match=r"trunk.0.weight is .*elsewhere missing"):
         ParameterFusion().check(ParameterFusion().teach(deep), ann)
-    with pytest.raises(KnowledgeUpdateError, match="expected a pattern that matches"):
+    with pytest.raises(KnowledgeUpdateError, match="matches no parameter"):
         ParameterFusion(part="body.*").teach(ann)
 
 

@@ -348,13 +348,13 @@ THREE = TensorDataset(samples(0).tensors[0], torch.arange(40) % 3)
                 "loss": nn.functional.mse_loss,
                 "metrics": {},
             },
-            "for each sample of ann, numbered below 2, found torch.float32 of (40, 1)",
+            "class indices below 2, but they are torch.float32 of shape (40, 1)",
         ),
         (
             {"model": lambda: nn.Sequential(net(), nn.Linear(2, 3)), "train": THREE, "test": THREE},
             "numbered below 2, found torch.int64 of (40,), from 0 to 2",
         ),
-        ({"model": UnusedHead}, "expected the model of ann to call its head, spare"),
+        ({"model": UnusedHead}, "The model of ann never calls its head, spare"),
     ],
 )
 def test_a_task_that_cannot_use_a_transfer_method_continues_without_it(

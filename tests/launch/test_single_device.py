@@ -214,7 +214,7 @@ def test_the_outcome_is_shown_although_nothing_was_predicted(tmp_path: Path) -> 
 
 
 def test_a_batch_that_is_larger_than_the_data_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(JobError, match="at most the 7 training samples, found 8; lower batch"):
+    with pytest.raises(JobError, match="batch size 8 is larger than the training set of 7 samples"):
         solo(tmp_path, {"epochs": 2.0}, setup(inputs=INPUTS[: BATCH - 1]))
 
 

@@ -11,19 +11,19 @@ from coterie.machine import addresses as local_address
 from coterie.machine.addresses import address_towards, parse_join_address, parse_listen_address
 
 INVALID = {
-    "no port": ("192.0.2.7", "expected HOST:PORT with a port of"),
-    "a word as port": ("lab:http", "expected HOST:PORT with a port of"),
-    "no host": (":7000", "expected HOST:PORT with a port of"),
-    "a port too high": ("lab:70000", "expected HOST:PORT with a port of"),
-    "digits of another script": ("lab:\u0667\u0660", "expected HOST:PORT with a port of"),
-    "a URL": ("http://lab:7000/", "found the URL 'http://lab:7000/'; leave out 'http://'"),
-    "IPv6": ("[::1]:7000", "agents cannot connect by IPv6"),
-    "IPv6 without brackets": ("fe80::1:7000", "agents cannot connect by IPv6"),
-    "a path": ("lab/box:7000", "expected HOST:PORT with a port of"),
-    "control characters": ("lab\x1b[2J:7000", "expected HOST:PORT with a port of"),
-    "bytes that are no text": ("lab\udcff:7000", "expected HOST:PORT with a port of"),
-    "nothing": ("", "expected HOST:PORT with a port of"),
-    "a long text": ("x" * 5000, "expected HOST:PORT with a port of"),
+    "no port": ("192.0.2.7", "is not HOST:PORT with a port from"),
+    "a word as port": ("lab:http", "is not HOST:PORT with a port from"),
+    "no host": (":7000", "is not HOST:PORT with a port from"),
+    "a port too high": ("lab:70000", "is not HOST:PORT with a port from"),
+    "digits of another script": ("lab:\u0667\u0660", "is not HOST:PORT with a port from"),
+    "a URL": ("http://lab:7000/", "is a URL, not HOST:PORT. Remove 'http://'"),
+    "IPv6": ("[::1]:7000", "looks like an IPv6 address"),
+    "IPv6 without brackets": ("fe80::1:7000", "looks like an IPv6 address"),
+    "a path": ("lab/box:7000", "is not HOST:PORT with a port from"),
+    "control characters": ("lab\x1b[2J:7000", "is not HOST:PORT with a port from"),
+    "bytes that are no text": ("lab\udcff:7000", "is not HOST:PORT with a port from"),
+    "nothing": ("", "is not HOST:PORT with a port from"),
+    "a long text": ("x" * 5000, "is not HOST:PORT with a port from"),
 }
 
 
@@ -40,7 +40,7 @@ def test_anything_else_is_refused_in_a_sentence(parse, address, reason):
 def test_nobody_can_connect_to_all_addresses_or_a_free_port():
     assert parse_listen_address("*:0") == ("", 0)
     for address in ("*:7000", "lab:0"):
-        with pytest.raises(JobError, match=r"a port of 1\.\.65535"):
+        with pytest.raises(JobError, match=r"a port from 1 to 65535"):
             parse_join_address(address)
 
 
@@ -49,10 +49,10 @@ def test_an_unknown_host_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         raise socket.gaierror(-2, "Name or service not known")
 
     monkeypatch.setattr(local_address, "local_address", fail)
-    with pytest.raises(JoinError, match="at lab:7000, found none: Name or service not known; use"):
+    with pytest.raises(JoinError, match=r"at lab:7000 \(Name or service not known\)\. Use"):
         address_towards("lab:7000")
 
 
 def test_an_address_without_a_port_is_refused() -> None:
-    with pytest.raises(JobError, match="expected HOST:PORT"):
+    with pytest.raises(JobError, match="is not HOST:PORT"):
         address_towards("lab")

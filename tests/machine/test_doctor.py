@@ -59,8 +59,8 @@ PROBLEMS: list[tuple[dict[str, Any], str, str, str]] = [
     ({"versions": versions(torch=None)}, "error", "not installed: torch", "'torch>=2.9'"),
     ({"versions": versions(torch="2.8.1+cu121")}, "error", "torch 2.8.1", "'torch>=2.9'"),
     ({"listen_refusal": "Address already in use"}, "error", "already in use", "free port"),
-    ({"runs_writable": False}, "error", "cannot be written in runs", "write"),
-    ({"disk_free_bytes": GIB - 1}, "warning", "disk free", "remove old checkpoints"),
+    ({"runs_writable": False}, "error", "runs, is not writable", "write"),
+    ({"disk_free_bytes": GIB - 1}, "warning", "disk space is free", "remove old checkpoints"),
     ({"disk_free_bytes": 0}, "error", "0.0 GiB of disk", "remove old checkpoints"),
     (
         {"machine": replace(BOX, memory_available_bytes=GIB - 1)},
@@ -80,7 +80,7 @@ PROBLEMS: list[tuple[dict[str, Any], str, str, str]] = [
         "0.25 cores",
         "OMP_NUM_THREADS=1",
     ),
-    ({"achieved_cores": 2.0}, "warning", "2.00 cores obtained", "neighbours"),
+    ({"achieved_cores": 2.0}, "warning", "obtained only 2.00 of the", "neighbours"),
     ({"has_nvidia_smi": True}, "warning", "lists no GPU", "nvidia-smi"),
     (
         {"machine": GPU_BOX, "has_nvidia_smi": True, "versions": versions(torch="2.13.0+cpu")},
@@ -88,7 +88,7 @@ PROBLEMS: list[tuple[dict[str, Any], str, str, str]] = [
         "NVIDIA T4 is not used",
         "CUDA build",
     ),
-    ({"shm_bytes": 64 * 1024**2}, "warning", "/dev/shm has 0.1 GiB", "--shm-size"),
+    ({"shm_bytes": 64 * 1024**2}, "warning", "/dev/shm has only 0.1 GiB", "--shm-size"),
     ({"can_throttle": False}, "note", "pause between steps", "root"),
 ]
 
@@ -179,12 +179,12 @@ class TestListening:
         "listen", ["", "8900", ":0", "localhost:", "localhost:http", "a:70000"]
     )
     def test_invalid_addresses_are_refused(self, listen: str) -> None:
-        with pytest.raises(JobError, match="expected HOST:PORT"):
+        with pytest.raises(JobError, match="is not HOST:PORT"):
             listen_refusal(listen)
 
     def test_ipv6_is_refused(self) -> None:
         """As in a job file: agents cannot connect by it."""
-        with pytest.raises(JobError, match="expected a host name or an IPv4 address"):
+        with pytest.raises(JobError, match="Use a host name or an IPv4 address"):
             listen_refusal("[::1]:0")
 
 

@@ -124,7 +124,7 @@ class TestDutyCycle:
 
     @pytest.mark.parametrize("fraction", [0.0, -0.5, 1.5, float("nan")])
     def test_invalid_fractions_are_refused(self, fraction: float) -> None:
-        with pytest.raises(JobError, match="expected a fraction"):
+        with pytest.raises(JobError, match="The fraction of time must be"):
             DutyCycle(fraction)
 
 
@@ -175,12 +175,12 @@ class TestMaking:
 
     def test_more_cores_than_granted_are_refused(self, tmp_path: Path) -> None:
         root = build(fake_v2(tmp_path), {"sys/fs/cgroup/user/cpu.max": "50000 100000"})
-        with pytest.raises(JobError, match=r"at most the 0\.5 cores.*found 0\.75"):
+        with pytest.raises(JobError, match=r"asks for 0\.75 cores.*only 0\.5"):
             CgroupThrottle("slow", 0.75, root=root)
 
     @pytest.mark.parametrize("name", ["", "a/b", "../up", "a\n"])
     def test_invalid_names_are_refused(self, name: str) -> None:
-        with pytest.raises(JobError, match="member's name"):
+        with pytest.raises(JobError, match="cannot name a control group"):
             CgroupThrottle(name, 0.5)
 
     def test_the_reason_is_reported_if_no_group_can_be_created(self, tmp_path: Path) -> None:
@@ -191,7 +191,7 @@ class TestMaking:
         assert not list(tmp_path.rglob("coterie-*"))
 
     def test_missing_control_groups_are_reported(self, tmp_path: Path) -> None:
-        with pytest.raises(CoterieError, match="found none"):
+        with pytest.raises(CoterieError, match="No CPU control group is writable"):
             CgroupThrottle("slow", 0.25, root=tmp_path)
 
 
@@ -225,7 +225,7 @@ class TestChoose:
 
     @real_groups
     def test_an_error_removes_the_other_groups(self) -> None:
-        with pytest.raises(JobError, match="at most"):
+        with pytest.raises(JobError, match="grants only"):
             make_throttles({"good": 0.25, "greedy": 1e6})
         assert not [g for p in _lineage() for g in p.glob(f"coterie-{os.getpid()}-good")]
 

@@ -193,13 +193,13 @@ def test_rows_of_weight_zero_change_nothing(exchange: Exchange, value: float) ->
 @pytest.mark.parametrize("weight", [math.nan, -1.0, math.inf])
 def test_invalid_weights_are_rejected(exchange: Exchange, weight: float) -> None:
     broken = dataclasses.replace(MESSAGES[0], weight=weight)
-    with pytest.raises(TrainingError, match="finite and at least zero"):
+    with pytest.raises(TrainingError, match="finite and at least 0"):
         exchange.combine([broken, *MESSAGES[1:]])
 
 
 @every_weighted
 def test_a_round_without_samples_is_rejected(exchange: Exchange) -> None:
-    with pytest.raises(TrainingError, match="at least one row"):
+    with pytest.raises(TrainingError, match="no rows to aggregate"):
         exchange.combine([dataclasses.replace(message, weight=0.0) for message in MESSAGES])
 
 

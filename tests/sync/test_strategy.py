@@ -254,7 +254,7 @@ def test_only_noise_needs_secret_draws() -> None:
 
 
 def test_a_pattern_that_matches_nothing_is_rejected_by_init() -> None:
-    with pytest.raises(JobError, match="the names are trunk"):
+    with pytest.raises(JobError, match="The parameters are trunk"):
         chain(Only("tronk.*"), Reduce()).init(LAYOUT, DELTA_N)
 
 

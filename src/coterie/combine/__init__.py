@@ -1,14 +1,17 @@
-"""Aggregation rules: they combine rows, of workers or of tasks, into one.
+"""Aggregation rules, which combine the update vectors of several agents or tasks into one.
 
-Every rule takes M rows of shape (N,), each with a weight, mostly its number of samples, and
-returns one new row. Rows of weight zero are ignored. Sums depend on their order in the last bit,
-so callers sort the rows first. Callers must also leave out rows that are not finite, since
-comparisons with NaN are false. All rules raise TrainingError when there are too few rows, or when
-a weight is not a finite number of at least zero.
+Every rule takes `rows`, a sequence of M tensors of shape (N,), and `weight_M`, their M weights,
+which
+are usually sample counts. It returns a new tensor of shape (N,). Rows with weight zero are ignored.
+A rule raises `TrainingError` if there are too few rows, or if a weight is negative or not finite.
+Callers must leave out rows that are not finite, and should sort the rows, because the last bit of a
+sum depends on their order.
 
-Weights are trusted: a member that claims more than half of all samples determines the median. Give
-equal weights where members could lie about them. Robust rules tolerate wrong rows; conflict rules
-reconcile correct rows with different goals, such as the gradients of several tasks.
+Robust rules tolerate faulty rows. Conflict rules reconcile correct rows with different goals, such
+as
+the gradients of several tasks. Weights are trusted: an agent that claims more than half of all
+samples
+determines the median. Use equal weights if agents could lie about them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Mean features of each class, and classification by the nearest one.
 
-Legend of shape suffixes: B samples, D features, C classes.
+Shape suffixes: B samples, D features, C classes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,9 @@ TEMPERATURE = 20.0  # for features of about unit size
 
 
 def class_means(features_BD: Tensor, targets_B: Tensor, num_classes: int) -> tuple[Tensor, Tensor]:
-    """The mean of each class's samples, (C, D), zero without samples, and their number, (C,).
+    """Return the mean features of each class, (C, D), and its number of samples, (C,).
+
+    The mean of a class without samples is zero.
 
     Snell et al. 2017, Prototypical Networks for Few-shot Learning.
 
@@ -33,7 +35,7 @@ def class_means(features_BD: Tensor, targets_B: Tensor, num_classes: int) -> tup
 
 
 def nearness(features_BD: Tensor, means_CD: Tensor, temperature: float = TEMPERATURE) -> Tensor:
-    """Logits (B, C) of samples for classes: minus the mean squared distance times T.
+    """Return logits, (B, C), as the negative mean squared distances times `temperature`.
 
     >>> import torch
     >>> nearness(torch.tensor([[0.0, 0.0]]), torch.tensor([[0.0, 0.0], [1.0, 1.0]]))

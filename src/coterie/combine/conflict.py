@@ -1,13 +1,14 @@
-"""Conflict rules, for correct rows with different goals, such as the gradients of several tasks.
+"""Rules that reconcile conflicting gradients, such as those of several tasks.
 
-Each result is a weighted sum of the rows. Its coefficients follow from the rows' inner products, so
-it takes two passes over the rows, three if they are almost dependent, and a problem of size M.
-Results have the scale of a mean, so that a learning rate tuned for the mean fits; multiply by M for
-that of a sum of losses. They are deterministic and depend on the order of rows in the last bits
-only. Equal rows give that row; orthogonal rows of equal length and weight give their mean. Both are
-longer by c with CAGrad.
+Each result is a weighted sum of the rows, whose coefficients depend only on their Gram matrix. A
+rule
+reads the rows twice, or three times if they are almost linearly dependent. Results have the scale
+of
+a mean, so a learning rate that was tuned for the mean still fits. Multiply by M to get the scale of
+summed losses. The rules are deterministic. Equal rows give that row, and orthogonal rows of equal
+length and weight give their mean. CAGrad lengthens both results by the fraction `c`.
 
-Legend of shape suffixes: N values of a row, M rows.
+Shape suffixes: N values of a row, M rows.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ RANK_TOLERANCE = 1e-12  # relative; smaller eigenvalues are rounding errors
 
 
 def pcgrad(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The mean of rows, each projected so that it no longer opposes the others.
+    """Apply PCGrad: project away the conflicts of each row with the others, then take the mean.
 
     Yu et al. 2020, Gradient Surgery for Multi-Task Learning. The paper projects in random order;
     here the most opposed row comes first, which is one of those orders and deterministic. Without
@@ -69,7 +70,7 @@ def pcgrad(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 
 
 def upgrad(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The mean of rows, each moved to the nearest vector that opposes no row.
+    """Apply UPGrad: project each row onto the dual cone of all rows, then take the mean.
 
     Quinton and Rey 2024, Jacobian Descent for Multi-Objective Optimization. The result opposes no
     row; without conflicts it is the mean.
@@ -90,7 +91,7 @@ def upgrad(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 
 
 def mgda(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The shortest of all weighted means of the rows.
+    """Apply MGDA: return the shortest vector in the convex hull of the rows.
 
     Désidéri 2012, Multiple-Gradient Descent Algorithm. Its product with every row is at least its
     own square. It is zero if some weighted mean is, for example if a row is zero. Weights only
@@ -105,7 +106,7 @@ def mgda(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 
 
 def cagrad(rows: Sequence[Tensor], weight_M: Sequence[float], c: float = 0.5) -> Tensor:
-    """The best vector for the worst-served row, within `c` times the mean's length of the mean.
+    """Apply CAGrad: maximise the worst task's improvement within `c` times the mean's norm of it.
 
     Liu et al. 2021, Conflict-Averse Gradient Descent for Multi-task Learning. With c = 0 it is the
     mean; from c = 1 on it opposes no row. The paper minimises bᵀw + r·‖Σ wᵢgᵢ‖ over shares w. For a
@@ -117,7 +118,9 @@ def cagrad(rows: Sequence[Tensor], weight_M: Sequence[float], c: float = 0.5) ->
     tensor([0.2500, 0.5000])
     """
     if not 0 <= c < np.inf:
-        raise TrainingError(f"expected a c of at least zero, found {c}; write for example c=0.5")
+        raise TrainingError(
+            f"CAGrad's `c` must be finite and at least 0, but is {c}. A usual value is c=0.5."
+        )
     rows, gram_MM, fraction_M = _prepare_rows(rows, weight_M)
     radius = c * _length_of_sum(fraction_M, gram_MM)
     if radius == 0:
@@ -139,7 +142,7 @@ def cagrad(rows: Sequence[Tensor], weight_M: Sequence[float], c: float = 0.5) ->
 
 
 def nash_mtl(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The Nash bargaining solution among tasks that each want to descend.
+    """Apply Nash-MTL: return the Nash bargaining solution among the tasks' gradients.
 
     Navon et al. 2022, Multi-Task Learning as a Bargaining Game: shares α with Gα = 1/α, or p/α
     for unequal weights. The lengths of rows do not change the direction. The paper fixes the
@@ -163,7 +166,7 @@ def nash_mtl(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 
 
 def aligned_mtl(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The mean of the nearest orthogonal rows, all as long as the rows' smallest singular value.
+    """Apply Aligned-MTL: orthogonalise the rows at their smallest singular value, and average them.
 
     Senushkin et al. 2023, Independent Component Alignment for Multi-Task Learning. Nearly
     parallel rows give a short result, because their smallest singular value is small.
@@ -182,7 +185,7 @@ def aligned_mtl(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 
 
 def imtl_g(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The sum of rows, with shares that add up to one, of equal projection on each of them.
+    """Apply IMTL-G: return the affine combination of the rows that projects equally on each.
 
     Liu et al. 2021, Towards Impartial Multi-task Learning. Shares may be negative. Zero if no other
     vector has equal projections, as between opposed rows. Weights only select the rows.
@@ -208,19 +211,19 @@ def imtl_g(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 def _prepare_rows(
     rows: Sequence[Tensor], weight_M: Sequence[float]
 ) -> tuple[Sequence[Tensor], Array, Array]:
-    """The rows of positive weight, their inner products, and weights that add up to one."""
+    """Return the rows of positive weight, their Gram matrix and their normalised weights."""
     rows, weights = drop_zero_weights(rows, weight_M)
     fraction_M = np.array(weights)
     return rows, gramian(rows), fraction_M / fraction_M.sum()
 
 
 def _length_of_sum(share_M: Array, gram_MM: Array) -> float:
-    """The length of a weighted sum of the rows."""
+    """Return the norm of a weighted sum of the rows."""
     return math.sqrt(max(0.0, float(share_M @ gram_MM @ share_M)))
 
 
 def _cosines(gram_MM: Array) -> tuple[Array, Array]:
-    """The cosines of all pairs of rows, and 1 / length of each; zero for rows of zeros."""
+    """Return the pairwise cosines and the inverse norms of the rows. Zero rows give zeros."""
     length_M = np.sqrt(gram_MM.diagonal())
     unit_M = np.divide(1.0, length_M, out=np.zeros_like(length_M), where=length_M > 0)
     return gram_MM * np.outer(unit_M, unit_M), unit_M

@@ -1,6 +1,6 @@
-"""Inner products of all pairs of rows, from which conflict rules are computed.
+"""Computes the Gram matrix of the rows, on which the conflict rules are based.
 
-Legend of shape suffixes: N values of a row, M rows, B columns of a block, C chunks of
+Shape suffixes: N values of a row, M rows, B columns of a block, C chunks of
 K columns.
 """
 
@@ -27,7 +27,7 @@ MIN_MEAN_SQUARE = 1e-30  # below it float32 loses digits
 
 
 def gramian(rows: Sequence[Tensor]) -> Array:
-    """The inner products of all pairs of rows, (M, M), in one or two passes over them.
+    """Return the inner products of all pairs of rows, of shape (M, M).
 
     Products of float32 rows are computed in float32, chunk by chunk, and summed in float64. Their
     error is about 1e-8 of the rows' lengths, and that of the length of any sum of independent rows
@@ -50,18 +50,18 @@ def gramian(rows: Sequence[Tensor]) -> Array:
 
 
 def _is_precision_reduced() -> bool:
-    """Whether torch is set to fewer digits on processors.
+    """Return whether torch is set to multiply float32 matrices at lower precision on the CPU.
 
-    Some of them keep all digits of a product then, which passes the probe, and sum less exactly.
+    Some CPUs then compute exact products, which pass the precision probe, but round their sums.
     """
     backends = sys.modules["torch"].backends  # loaded by whoever made the rows
     return backends.mkldnn.matmul.fp32_precision in ("bf16", "tf32")
 
 
 def _inner_products(rows: Sequence[Tensor], like: Tensor) -> Array:
-    """Inner products of rows, computed in the dtype of `like` and summed in float64.
+    """Compute inner products in the dtype of `like`, and sum them in float64.
 
-    NaN where torch is set to a lower precision, such as bfloat16 for float32 products.
+    The result is NaN if torch uses a lower precision, such as bfloat16 for float32 products.
     """
     num, size = len(rows), rows[0].numel()
     num_parts = max(1, -(-num * size * like.element_size() // CACHE_BYTES))
@@ -84,7 +84,7 @@ def _inner_products(rows: Sequence[Tensor], like: Tensor) -> Array:
 
 
 def _is_well_conditioned(gram_MM: Array, size: int) -> bool:
-    """Whether rounding errors are small relative to every row and every sum of rows."""
+    """Return whether rounding errors are small relative to every row and every sum of rows."""
     gram = gram_MM.tolist()
     square_M = [gram[i][i] for i in range(len(gram))]
     if not all(MIN_MEAN_SQUARE * size < square < math.inf for square in square_M):

@@ -1,7 +1,6 @@
-"""Small quadratic programs over M nonnegative numbers, solved exactly.
+"""Exact solvers for the small quadratic programs behind the conflict rules.
 
-They use the inner products of M rows only, so their size is the number of tasks.
-Legend of shape suffixes: M rows, K problems.
+The problems have one variable for each task. Shape suffixes: M variables, K problems.
 """
 
 from __future__ import annotations
@@ -22,12 +21,13 @@ NUM_GUESSING_STEPS = 30
 
 
 def solve_nonnegative_qp(quadratic_MM: Array, slope_KM: Array) -> Array:
-    """For each slope c the x ≥ 0 that minimises ½·xᵀQx + cᵀx: (K, M), by rows.
+    """Minimise ½·xᵀQx + cᵀx over x ≥ 0 for each row c of `slope_KM`, and return the rows x.
 
-    Q holds inner products, and each c is in its range. First all numbers that should leave zero or
-    return to it do so at once (Júdice and Pires 1994, block pivoting). If that does not converge in
-    a few steps, they change one by one (Lawson and Hanson 1974, Solving Least Squares Problems,
-    chapter 23): a number is freed while that descends, and fixed at zero before it gets negative.
+    Q is a Gram matrix, and each c lies in its range. Block pivoting (Júdice and Pires 1994) is
+    tried first.
+    If it does not converge in a few steps, the active-set method takes over (Lawson and Hanson
+    1974,
+    Solving Least Squares Problems, chapter 23).
 
     >>> solve_nonnegative_qp(np.eye(2), np.array([[-3.0, 1.0]]))
     array([[3., 0.]])
@@ -50,9 +50,9 @@ def solve_nonnegative_qp(quadratic_MM: Array, slope_KM: Array) -> Array:
 
 
 def _guess_free(quadratic_MM: Array, slope_KM: Array) -> Mask:
-    """The numbers that are above zero after some projected gradient steps with momentum.
+    """Guess which variables are positive by a few steps of FISTA (Beck and Teboulle 2009).
 
-    Beck and Teboulle 2009, FISTA. A step of all problems costs as much as solving a few of them.
+    One step on all problems costs about as much as solving a few of them.
     """
     largest = float(np.linalg.eigvalsh(quadratic_MM)[-1]) or 1.0
     descent_MM, shift_KM = np.eye(len(quadratic_MM)) - quadratic_MM / largest, slope_KM / largest
@@ -64,7 +64,7 @@ def _guess_free(quadratic_MM: Array, slope_KM: Array) -> Mask:
 
 
 def _minimize_over_free(quadratic_MM: Array, slope_KM: Array, free_KM: Mask) -> Array:
-    """The minimum of ½·xᵀQx + cᵀx with all numbers at zero that are not free."""
+    """Minimise ½·xᵀQx + cᵀx over the free variables, with all others fixed at zero."""
     if len(quadratic_MM) > MAX_STACKED_SIZE:
         x_KM = np.zeros(slope_KM.shape)
         for x_M, slope_M, free_M in zip(x_KM, slope_KM, free_KM, strict=True):
@@ -77,9 +77,9 @@ def _minimize_over_free(quadratic_MM: Array, slope_KM: Array, free_KM: Mask) -> 
 
 
 def solve_linear(matrix: Array, target: Array) -> Array:
-    """The x with Qx = b, for one problem or many; the least-squares one if Q is singular.
+    """Solve Qx = b for one or many problems, by least squares if Q is singular.
 
-    Elimination leaves a small residual for any Q, so only a long x is a sign of a singular Q.
+    Elimination leaves a small residual for any Q, so a singular Q is detected by the norm of x.
 
     >>> solve_linear(np.ones((2, 2)), np.array([1.0, 1.0]))
     array([0.5, 0.5])
@@ -118,7 +118,7 @@ def _active_set(quadratic_MM: Array, slope_M: Array, tolerance: float) -> Array:
 
 
 def min_norm_shares(gram_MM: Array) -> Array:
-    """Nonnegative shares of sum one that give the shortest sum of rows, from their products.
+    """Return the convex weights that give the shortest sum of rows, from their Gram matrix.
 
     This is the problem of MGDA. A penalty on 1 − Σx in place of the constraint gives the same
     proportions, since the square grows as (Σx)²; so `solve_nonnegative_qp` solves it.
@@ -138,7 +138,7 @@ def min_norm_shares(gram_MM: Array) -> Array:
 
 
 def nash_bargaining(gram_MM: Array, fraction_M: Array) -> Array:
-    """The α > 0 with (Gα)ᵢ = pᵢ/αᵢ, which minimises ½·αᵀGα − Σ pᵢ·log αᵢ, by damped Newton steps.
+    """Solve (Gα)ᵢ = pᵢ/αᵢ for α > 0 by damped Newton steps on ½·αᵀGα − Σ pᵢ·log αᵢ.
 
     The function is self-concordant, so steps damped by the Newton decrement always converge
     (Nesterov and Nemirovskii 1994). G must be positive definite.
@@ -158,7 +158,7 @@ def nash_bargaining(gram_MM: Array, fraction_M: Array) -> Array:
 
 
 def find_root(function: Callable[[float], float], lower: float, upper: float) -> float:
-    """The root of a function between two numbers where its signs differ.
+    """Find a root of a function between two points at which its signs differ.
 
     >>> round(find_root(lambda x: x * x - 2, 0.0, 2.0), 12)
     1.414213562373

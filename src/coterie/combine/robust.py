@@ -1,6 +1,6 @@
-"""Robust rules, which tolerate a few wrong rows, and a mean weighted by similarity.
+"""Byzantine-robust aggregation rules, and a mean that is weighted by similarity.
 
-Legend of shape suffixes: N values of a row, M rows, B columns of a block.
+Shape suffixes: N values of a row, M rows, B columns of a block.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ TINY = 2.0**-126  # smallest normal float32: dividing by it keeps zero at zero
 
 
 def median(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The weighted median of each value on its own, as a new tensor.
+    """Return the coordinate-wise weighted median.
 
     Half of the weight is at or below it and half at or above. If two values separate the weight
     into equal halves, it is their midpoint, so that equal weights give the plain median. Rows of
@@ -47,7 +47,7 @@ def median(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 
 
 def trimmed_mean(rows: Sequence[Tensor], weight_M: Sequence[float], trim: int) -> Tensor:
-    """The weighted mean of each value without its `trim` smallest and largest.
+    """Return the coordinate-wise weighted mean without the `trim` smallest and largest values.
 
     Yin et al. 2018, Byzantine-robust Distributed Learning. With up to `trim` arbitrary rows it
     stays within the range of the others. Needs more than 2·trim rows.
@@ -76,7 +76,8 @@ def trimmed_mean(rows: Sequence[Tensor], weight_M: Sequence[float], trim: int) -
 
 
 def krum(rows: Sequence[Tensor], weight_M: Sequence[float], faulty: int) -> Tensor:
-    """The row closest to its n − faulty − 2 nearest others, as a new tensor.
+    """Apply Krum: return a copy of the row that is closest to its n − faulty − 2 nearest
+    neighbours.
 
     Blanchard et al. 2017, Machine Learning with Adversaries. Weights only select the rows; of
     equally good ones the first is returned. Needs at least 2·faulty + 3 rows.
@@ -93,7 +94,7 @@ def krum(rows: Sequence[Tensor], weight_M: Sequence[float], faulty: int) -> Tens
 def multi_krum(
     rows: Sequence[Tensor], weight_M: Sequence[float], faulty: int, keep: int | None = None
 ) -> Tensor:
-    """The weighted mean of the `keep` best rows by Krum's score: by default n − faulty of them.
+    """Apply Multi-Krum: average the `keep` rows with the best Krum score, by default n − faulty.
 
     Blanchard et al. 2017, Machine Learning with Adversaries. Needs at least 2·faulty + 3 rows,
     and `keep` of them.
@@ -108,8 +109,8 @@ def multi_krum(
     keep = len(rows) - faulty if keep is None else keep
     if not 1 <= keep <= len(rows):
         raise TrainingError(
-            f"expected to keep 1 to {len(rows)} rows, as many as there are, found keep={keep}; "
-            "keep fewer, or wait for more members"
+            f"Multi-Krum can keep 1 to {len(rows)} rows, but keep={keep}. Keep fewer, or add "
+            "agents."
         )
     kept = sorted(best[:keep])  # the caller's order, so that keeping all is the mean to the bit
     return mean([rows[i] for i in kept], [weight_M[i] for i in kept])
@@ -121,7 +122,8 @@ def centred_clip(
     radius: float | None = None,
     num_steps: int = 3,
 ) -> Tensor:
-    """A centre moved `num_steps` times by the mean distance of the rows, each clipped at `radius`.
+    """Apply centred clipping: repeatedly move a centre by the rows' mean offset, clipped to
+    `radius`.
 
     Karimireddy et al. 2021, Learning from History for Byzantine Robust Optimization. The paper
     starts from the result of the previous round; this rule has no memory and starts at the weighted
@@ -135,8 +137,9 @@ def centred_clip(
     """
     if num_steps < 1 or (radius is not None and not radius > 0):
         raise TrainingError(
-            f"expected at least one step and a radius above zero, found num_steps={num_steps} and "
-            f"radius={radius}; leave them out for 3 steps and the median distance"
+            "Centred clipping needs at least one step and a positive radius, but got "
+            f"num_steps={num_steps} and radius={radius}. The defaults are 3 steps and the median "
+            "distance."
         )
     rows, weight_M = drop_zero_weights(rows, weight_M)
     total = math.fsum(weight_M)
@@ -157,7 +160,7 @@ def centred_clip(
 
 
 def fltrust(rows: Sequence[Tensor], weight_M: Sequence[float], trusted_N: Tensor) -> Tensor:
-    """The rows' mean direction, weighted by their cosine with a trusted row, at its length.
+    """Apply FLTrust: average the rows' directions by their cosine with a trusted row, at its norm.
 
     Cao et al. 2021, FLTrust. Weights only select the rows. Those that point away from the trusted
     row count for nothing; if all do, it is the result. It needs no honest majority. The paper
@@ -183,11 +186,12 @@ def fltrust(rows: Sequence[Tensor], weight_M: Sequence[float], trusted_N: Tensor
 
 
 def kin(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The mean with weights times each row's similarity to the others.
+    """Return a mean in which each row's weight is multiplied by its similarity to the other rows.
 
-    That is the mean cosine similarity with the other rows, or zero if negative; it is zero for a
-    row of zeros. If no row is similar to another, it is the weighted mean. It is no defence
-    against attacks: rows that copy each other are similar.
+    The similarity is the mean cosine with the other rows, clamped at zero. If no row is similar to
+    another, the result is the weighted mean. This is no defence against attacks, because colluding
+    rows
+    are similar.
 
     >>> import torch
     >>> rows = [torch.tensor([1.0, 0.0]), torch.tensor([3.0, 0.0]), torch.tensor([-9.0, 0.0])]
@@ -205,7 +209,7 @@ def kin(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 
 
 def _agreement(own_index: int, product_M: Sequence[float], length_M: Sequence[float]) -> float:
-    """Mean cosine similarity of a row with the others, from its inner products with all."""
+    """Return a row's mean cosine similarity with the others, from its inner products."""
     cosines = [
         product / (length_M[own_index] * length) if length_M[own_index] and length else 0.0
         for i, (product, length) in enumerate(zip(product_M, length_M, strict=True))
@@ -215,7 +219,7 @@ def _agreement(own_index: int, product_M: Sequence[float], length_M: Sequence[fl
 
 
 def _krum_order(rows: Sequence[Tensor], faulty: int) -> list[int]:
-    """The indices of the rows, by their sum of squared distances to the nearest others."""
+    """Sort the row indices by their summed squared distances to their nearest neighbours."""
     _check_num_rows(f"Krum with faulty={faulty}", faulty, 2 * faulty + 3, len(rows))
     square_MM = pairwise(rows, lambda many, one: (many - one).square().sum(1)).tolist()
     score_M = []
@@ -226,7 +230,7 @@ def _krum_order(rows: Sequence[Tensor], faulty: int) -> list[int]:
 
 
 def _distances(rows: Sequence[Tensor], centre_N: Tensor) -> list[float]:
-    """The L2 distance of each row from a centre."""
+    """Return the L2 distance of each row from a centre."""
     square_M = as_float64(centre_N, [0.0] * len(rows))
     for where, block_MB in column_blocks(rows):
         square_M += (block_MB.double() - centre_N[where]).square().sum(1)
@@ -236,9 +240,11 @@ def _distances(rows: Sequence[Tensor], centre_N: Tensor) -> list[float]:
 
 def _check_num_rows(rule: str, num_faulty: int, min_rows: int, num_rows: int) -> None:
     if num_faulty < 0:
-        raise TrainingError(f"expected a number of at least zero, found {rule}; write zero or more")
+        raise TrainingError(
+            f"Cannot compute {rule}, because the number is negative. Use 0 or more."
+        )
     if num_rows < min_rows:
         raise TrainingError(
-            f"expected at least {min_rows} rows for {rule}, found {num_rows}; "
-            "wait for more members, or expect fewer of them to be wrong"
+            f"At least {min_rows} rows are needed for {rule}, but there are {num_rows}. Add "
+            "agents, or tolerate fewer faulty ones."
         )

@@ -1,6 +1,6 @@
 """Weighted means and sums of rows, in blocks of columns that fit a cache, and their validation.
 
-Legend of shape suffixes: N values of a row, M rows, B columns of a block.
+Shape suffixes: N values of a row, M rows, B columns of a block.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ SUM_BLOCK_COLUMNS = 1 << 17  # of a sum and one row: fits a cache
 
 
 def mean(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-    """The weighted mean of M rows of shape (N,), as a new tensor.
+    """Return the weighted mean of M rows of shape (N,) as a new tensor.
 
     >>> import torch
     >>> mean([torch.tensor([1.0, 0.0]), torch.tensor([4.0, 3.0])], [2, 1])
@@ -32,7 +32,7 @@ def mean(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 
 
 def weighted_sum(rows: Sequence[Tensor], share_M: Sequence[float]) -> Tensor:
-    """The sum of rows, each times its share, as a new tensor; shares may be negative.
+    """Return a linear combination of the rows as a new tensor. Coefficients may be negative.
 
     >>> import torch
     >>> weighted_sum([torch.tensor([1.0, 0.0]), torch.tensor([4.0, 3.0])], [2.0, -0.5])
@@ -47,7 +47,7 @@ def weighted_sum(rows: Sequence[Tensor], share_M: Sequence[float]) -> Tensor:
 
 
 def column_blocks(rows: Sequence[Tensor]) -> Iterator[tuple[slice, Tensor]]:
-    """The rows as matrices (M, B) of some columns each, with the slices of these columns.
+    """Yield blocks of columns as pairs of a slice and a matrix of shape (M, B).
 
     >>> import torch
     >>> [block.shape for _, block in column_blocks([torch.zeros(40_000)] * 2)]
@@ -61,7 +61,7 @@ def column_blocks(rows: Sequence[Tensor]) -> Iterator[tuple[slice, Tensor]]:
 
 
 def pairwise(rows: Sequence[Tensor], measure: Callable[[Tensor, Tensor], Tensor]) -> Tensor:
-    """A symmetric measure, additive over columns, between all pairs of rows: float64, (M, M).
+    """Compute a symmetric measure that adds up over columns for all pairs of rows, in float64.
 
     >>> import torch
     >>> pairwise([torch.tensor([1.0]), torch.tensor([4.0])], lambda many, one: (many - one).sum(1))
@@ -77,7 +77,7 @@ def pairwise(rows: Sequence[Tensor], measure: Callable[[Tensor, Tensor], Tensor]
 
 
 def as_float64(like: Tensor, values: Sequence[float]) -> Tensor:
-    """Values as a float64 tensor, on the device of another tensor.
+    """Return the values as a float64 tensor on the device of `like`.
 
     >>> import torch
     >>> as_float64(torch.zeros(1), [1.0, 2.0])
@@ -89,7 +89,7 @@ def as_float64(like: Tensor, values: Sequence[float]) -> Tensor:
 def drop_zero_weights(
     rows: Sequence[Tensor], weight_M: Sequence[float]
 ) -> tuple[Sequence[Tensor], Sequence[float]]:
-    """The rows of positive weight, and their weights relative to the largest; validates all.
+    """Validate rows and weights, drop the rows of weight zero, and scale the largest weight to 1.
 
     >>> import torch
     >>> drop_zero_weights([torch.zeros(1), torch.ones(1), torch.ones(1)], [0, 4, 2])
@@ -102,7 +102,7 @@ def drop_zero_weights(
 
 
 def split_range(size: int, width: int) -> list[slice]:
-    """Consecutive slices of a range, each of at most this width.
+    """Split `range(size)` into consecutive slices of at most `width`.
 
     >>> split_range(5, 2)
     [slice(0, 2, None), slice(2, 4, None), slice(4, 5, None)]
@@ -112,25 +112,21 @@ def split_range(size: int, width: int) -> list[slice]:
 
 def _check(rows: Sequence[Tensor], weight_M: Sequence[float]) -> None:
     if not rows:
-        raise TrainingError("expected at least one row to average, found none; wait for a member")
+        raise TrainingError("There are no rows to aggregate. Pass at least one.")
     if len(rows) != len(weight_M):
         raise TrainingError(
-            f"expected one weight for each of {len(rows)} rows, found {len(weight_M)}; "
-            "pair each row with the samples behind it"
+            f"There are {len(rows)} rows but {len(weight_M)} weights. Pass one weight for each row."
         )
     sizes = {tuple(row.shape) for row in rows}
     if len(sizes) > 1:
         raise TrainingError(
-            f"expected rows of one shape, found {sorted(sizes)}; members must share one layout"
+            f"The rows have different shapes: {sorted(sizes)}. All agents must train the same "
+            "model."
         )
     for weight in weight_M:
         if not 0 <= weight < math.inf:
             raise TrainingError(
-                f"expected weights that are finite and at least zero, found {weight}; "
-                "leave out the row it belongs to"
+                f"Weights must be finite and at least 0, but one is {weight}. Leave out its row."
             )
     if not any(weight_M):
-        raise TrainingError(
-            "expected a positive weight among the rows, found only zeros; "
-            "skip a round in which no member learned from a sample"
-        )
+        raise TrainingError("All weights are zero. At least one row needs a positive weight.")

@@ -1,4 +1,4 @@
-"""Reaches a socket that a library owns, by its descriptor."""
+"""Gives temporary access to a socket that a library owns."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import contextmanager
 
 @contextmanager
 def borrowed_socket(descriptor: int) -> Iterator[socket.socket]:
-    """The socket, which stays open after the block; OSError if its owner has closed it."""
+    """Wrap a descriptor in a socket without closing it. Raises OSError if it is already closed."""
     connection = socket.socket(fileno=descriptor)
     try:
         yield connection

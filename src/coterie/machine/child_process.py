@@ -1,4 +1,4 @@
-"""One process: its exit codes, how it is watched and ended, how often it may be restarted."""
+"""Watches, kills and restarts child processes, and describes their exit codes."""
 
 from __future__ import annotations
 
@@ -23,23 +23,21 @@ LOG_TAIL_BYTES = 4096  # in which the last line of a log is looked for
 
 
 class AdoptedProcess:
-    """A process that another one started: it can be watched and killed, but not waited for."""
+    """A process with another parent. It can be watched and killed, but its exit code is unknown."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
 
     def poll(self) -> int | None:
-        """None while it runs, then `EXIT_UNKNOWN`."""
+        """Return None while the process runs, and `EXIT_UNKNOWN` afterwards."""
         return None if is_alive(self.pid) else EXIT_UNKNOWN
 
     def kill(self) -> None:
-        """Kill it with signal 9."""
         if is_alive(self.pid):
             with suppress(psutil.NoSuchProcess):
                 psutil.Process(self.pid).kill()
 
     def wait(self) -> None:
-        """Wait until it has ended."""
         while self.poll() is None:
             time.sleep(POLL_S)
 
@@ -48,9 +46,10 @@ ProcessHandle = subprocess.Popen[bytes] | AdoptedProcess
 
 
 def kill_and_wait(process: ProcessHandle) -> None:
-    """Kill a process with signal 9, and wait until it has ended.
+    """Kill a process with SIGKILL, and wait until it has ended.
 
-    Not by `Popen.wait`: a signal handler may have interrupted `poll`, which then holds its lock.
+    This avoids `Popen.wait`, because a signal handler may have interrupted `poll` while it held a
+    lock.
     """
     process.kill()
     AdoptedProcess(process.pid).wait()
@@ -58,7 +57,7 @@ def kill_and_wait(process: ProcessHandle) -> None:
 
 
 def describe_exit(exit_code: int) -> str:
-    """How a process ended, in words.
+    """Describe in words how a process ended.
 
     >>> describe_exit(-9), describe_exit(1), describe_exit(EXIT_UNKNOWN)
     ('killed by signal 9', 'ended with code 1', 'gone')
@@ -69,7 +68,7 @@ def describe_exit(exit_code: int) -> str:
 
 
 def last_log_line(path: Path) -> str:
-    """The last line of a log that is not blank; empty if there is none.
+    """Return the last non-blank line of a log, or "" if there is none.
 
     >>> last_log_line(Path("no/such.log"))
     ''
@@ -96,11 +95,10 @@ class RestartCounter:
     num_starts: int = 1  # in a row
 
     def record_exit(self, now_s: float) -> bool:
-        """Whether the process, which has ended, may be started again."""
+        """Record that the process has ended, and return whether it may be restarted."""
         if now_s - self.started_s > STABLE_AFTER_S:
             self.num_starts = 1
         return self.num_starts <= MAX_RESTARTS
 
     def record_start(self, now_s: float) -> None:
-        """The process was started again."""
         self.started_s, self.num_starts = now_s, self.num_starts + 1

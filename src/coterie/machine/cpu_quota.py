@@ -19,7 +19,7 @@ CPUFREQ_FOLDER = "sys/devices/system/cpu/cpufreq"
 
 @dataclass
 class CpuGrant:
-    """The CPU grant for a number of threads.
+    """Reads how many cores a process with `num_threads` threads can use at present.
 
     >>> 0 < CpuGrant(num_threads=1).cores() <= 1
     True
@@ -34,7 +34,7 @@ class CpuGrant:
         self._policies = sorted((self.root / CPUFREQ_FOLDER).glob("policy*"))
 
     def cores(self) -> float:
-        """The smallest of quota, affinity and threads, times the allowed fraction of clock rate.
+        """Return the smallest of quota, affinity and threads, scaled by the allowed clock rate.
 
         Limits that cannot be read are ignored.
         """
@@ -49,7 +49,7 @@ class CpuGrant:
         return self._cgroup
 
     def _clock_fraction(self) -> float:
-        """The allowed clock rate as a fraction of the highest, averaged over groups of cores."""
+        """Return the allowed clock rate as a fraction of the maximum, averaged over core groups."""
         fractions = [
             _read_hertz(policy / "scaling_max_freq") / _read_hertz(policy / "cpuinfo_max_freq")
             for policy in self._policies
@@ -59,7 +59,7 @@ class CpuGrant:
 
 
 def make_cores_reader(device: str) -> Callable[[], float | None]:
-    """A function that returns the cores currently granted; None for a GPU.
+    """Return a function that reads the granted cores. For a GPU, that function returns None.
 
     >>> make_cores_reader("cuda")() is None
     True

@@ -64,7 +64,7 @@ class HealthFinding:
 
 @dataclass(frozen=True)
 class MachineFacts:
-    """The examined facts."""
+    """The properties of a machine that the checks examine."""
 
     machine: MachineResources
     reported_cores: int  # by psutil, without quotas
@@ -99,11 +99,11 @@ class Diagnosis:
         return all(finding.severity != "error" for finding in self.findings)
 
     def as_dict(self) -> dict[str, Any]:
-        """Everything as plain values, for JSON."""
+        """Return the diagnosis as plain values for JSON."""
         return {"healthy": self.is_healthy, "cores": self.facts.machine.cores, **asdict(self)}
 
     def lines(self) -> list[str]:
-        """Everything as lines of text."""
+        """Return the diagnosis as lines of text."""
         lines = [f"{name:<10} {fact}" for name, fact in _describe(self.facts).items()]
         for finding in self.findings:
             lines += [f"{finding.severity}: {finding.found}", f"  to do: {finding.fix}"]
@@ -113,7 +113,7 @@ class Diagnosis:
 def examine(
     listen: str = "127.0.0.1:0", runs: Path = Path("runs"), spin_s: float = 0.3
 ) -> Diagnosis:
-    """Examine this machine; takes about `spin_s` and the start of Python.
+    """Examine this machine, including a CPU test that takes about `spin_s`.
 
     Raises JobError if `listen` is not HOST:PORT.
 
@@ -125,7 +125,7 @@ def examine(
 
 
 def gather_facts(listen: str, runs: Path, spin_s: float) -> MachineFacts:
-    """The current facts about this machine.
+    """Measure the properties of this machine that the checks need.
 
     >>> gather_facts("127.0.0.1:0", Path("runs"), spin_s=0.01).reported_cores > 0
     True
@@ -150,7 +150,7 @@ def gather_facts(listen: str, runs: Path, spin_s: float) -> MachineFacts:
 
 
 def diagnose(facts: MachineFacts) -> tuple[HealthFinding, ...]:
-    """The findings about some facts, the most severe first.
+    """Run all checks, and return their findings with the most severe first.
 
     >>> facts = gather_facts("127.0.0.1:0", Path("runs"), spin_s=0.01)
     >>> from dataclasses import replace
@@ -162,7 +162,7 @@ def diagnose(facts: MachineFacts) -> tuple[HealthFinding, ...]:
 
 
 def listen_refusal(listen: str) -> str:
-    """Why it is not possible to listen on HOST:PORT; empty if it is.
+    """Return why this machine cannot listen on HOST:PORT, or "" if it can.
 
     Raises JobError if `listen` is not HOST:PORT.
 
@@ -195,7 +195,7 @@ def _old_libraries(facts: MachineFacts) -> HealthFinding | None:
         return None
     found = ", ".join(f"{name} {version}" for name, version in old.items())
     wanted = " ".join(f"'{name}>={LOWEST_VERSIONS[name]}'" for name in old)
-    return HealthFinding("error", f"older than needed: {found}", f"pip install -U {wanted}")
+    return HealthFinding("error", f"too old: {found}", f"pip install -U {wanted}")
 
 
 def _listen_refused(facts: MachineFacts) -> HealthFinding | None:
@@ -212,7 +212,9 @@ def _runs_read_only(facts: MachineFacts) -> HealthFinding | None:
     if facts.runs_writable:
         return None
     return HealthFinding(
-        "error", f"runs cannot be written in {facts.runs}", "choose a folder that you can write to"
+        "error",
+        f"the folder for runs, {facts.runs}, is not writable",
+        "choose a folder that you can write to",
     )
 
 
@@ -221,7 +223,7 @@ def _disk_short(facts: MachineFacts) -> HealthFinding | None:
         return None
     return HealthFinding(
         "error" if facts.disk_free_bytes == 0 else "warning",
-        f"{_gib(facts.disk_free_bytes)} of disk free where runs are written ({facts.runs})",
+        f"only {_gib(facts.disk_free_bytes)} of disk space is free for runs ({facts.runs})",
         "remove old checkpoints, or keep runs on another disk",
     )
 
@@ -254,7 +256,7 @@ def _cores_not_achieved(facts: MachineFacts) -> HealthFinding | None:
 
 
 def check_cores(achieved: float, granted: float) -> HealthFinding | None:
-    """A warning if a short test obtained clearly fewer cores than are granted.
+    """Return a warning if a short test obtained clearly fewer cores than are granted.
 
     >>> check_cores(achieved=1.9, granted=2.0) is None
     True
@@ -263,7 +265,7 @@ def check_cores(achieved: float, granted: float) -> HealthFinding | None:
         return None
     return HealthFinding(
         "warning",
-        f"{achieved:.2f} cores obtained in a short test, of {granted:g} granted",
+        f"a short test obtained only {achieved:.2f} of the {granted:g} granted cores",
         "stop other programs; on a rented machine, neighbours may use the cores",
     )
 
@@ -294,7 +296,7 @@ def _shared_memory_small(facts: MachineFacts) -> HealthFinding | None:
         return None
     return HealthFinding(
         "warning",
-        f"/dev/shm has {_gib(facts.shm_bytes)}, through which data loaders with workers pass "
+        f"/dev/shm has only {_gib(facts.shm_bytes)}, and DataLoader workers need it to pass "
         "batches",
         "start the container with --shm-size=1g, or set num_workers=0",
     )
@@ -306,7 +308,7 @@ def _no_throttle(facts: MachineFacts) -> HealthFinding | None:
     return HealthFinding(
         "note",
         "control groups cannot be written, so throttled agents pause between steps instead",
-        "run as root to throttle them by the kernel",
+        "run as root to let the kernel throttle them",
     )
 
 
@@ -354,7 +356,7 @@ def _gib(num_bytes: int) -> str:
 
 
 def _nearest_folder(path: Path) -> Path:
-    """The folder, or its closest parent that exists."""
+    """Return the folder, or its closest parent that exists."""
     return next(p for p in (path.absolute(), *path.absolute().parents) if p.is_dir())
 
 
@@ -366,6 +368,6 @@ def _version(distribution: str) -> str | None:
 
 
 def _release(version: str) -> tuple[int, ...]:
-    """`2.13.0a0+git` -> (2, 13, 0) and `26` -> (26, 0, 0): enough to compare with a minimum."""
+    """Return the first three numbers of a version, such as (2, 13, 0) for `2.13.0a0+git`."""
     numbers = re.findall(r"\d+", version.partition("+")[0])
     return tuple(int(number) for number in [*numbers, 0, 0][:3])

@@ -1,4 +1,4 @@
-"""Has torch keep large tensors in huge pages, where Linux gives these only on request."""
+"""Makes torch allocate large tensors in huge pages, where Linux provides them only on request."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ TORCH_VARIABLE = "THP_MEM_ALLOC_ENABLE"
 
 
 def request_huge_pages(setting: Path = KERNEL_SETTING) -> None:
-    """Call before torch is loaded; processes that are started later inherit it.
+    """Enable huge pages for this process and its children. Call this before importing torch.
 
     The C library maps each tensor above 32 MiB anew, so a step of a language model touches hundreds
     of thousands of fresh pages of 4 KiB.

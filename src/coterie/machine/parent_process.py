@@ -1,4 +1,4 @@
-"""Ends this process when the process that started it dies, even if that was before it looked.
+"""Ends this process when its parent dies, even if that happened before it started watching.
 
 On Linux the kernel sends a signal; elsewhere a thread checks.
 """
@@ -24,7 +24,7 @@ _POLL_S = 0.5
 
 @dataclass
 class ProcessWatchdog:
-    """Ends this process `grace_s` after process `pid` has ended, and after the last contact."""
+    """Ends this process `grace_s` after process `pid` has ended and all contact has stopped."""
 
     pid: int
     grace_s: float = 5.0
@@ -47,7 +47,7 @@ class ProcessWatchdog:
 
 
 def is_alive(pid: int) -> bool:
-    """Whether a process is running; a zombie is not.
+    """Return whether a process is running. A zombie process does not count.
 
     >>> is_alive(os.getpid())
     True

@@ -45,7 +45,7 @@ print((time.process_time() - start_cpu_s) / (time.perf_counter() - start_s))
 
 @dataclass(frozen=True)
 class Gpu:
-    """A GPU; its memory is None if it shares that of the host.
+    """A GPU. `memory_bytes` is None if it shares the host's memory.
 
     >>> Gpu("NVIDIA T4", 16 * 1024**3).name
     'NVIDIA T4'
@@ -69,14 +69,14 @@ class Cgroup:
     top: Path
 
     def lineage(self) -> tuple[Path, ...]:
-        """The groups whose limits apply to this process: its own first, the top last."""
+        """Return the groups whose limits apply to this process, from its own up to the top."""
         upward = (self.own, *self.own.parents)
         return tuple(path for path in upward if path.is_relative_to(self.top))
 
 
 @dataclass(frozen=True)
 class MachineResources:
-    """What a machine grants to this process.
+    """The CPU, memory and GPUs that this process may use.
 
     >>> MachineResources("box", 0.5, 8, 2**31, 2**30, ()).cores
     0.5
@@ -91,12 +91,12 @@ class MachineResources:
 
     @property
     def cores(self) -> float:
-        """The largest possible CPU-seconds per second."""
+        """The number of usable cores, which may be a fraction."""
         return _least_cores(self.quota_cores, self.affinity_cores)
 
 
 def read_resources(root: Path = ROOT) -> MachineResources:
-    """The resources of this machine; takes milliseconds, or seconds if a GPU driver sleeps.
+    """Read this machine's resources. This can take seconds if a GPU driver has to wake up.
 
     >>> read_resources().cores > 0
     True
@@ -112,14 +112,14 @@ def read_resources(root: Path = ROOT) -> MachineResources:
 
 
 def machine_id(root: Path = ROOT) -> str:
-    """Eight characters that identify this machine until it reboots."""
+    """Return eight characters that identify this machine until it reboots."""
     with suppress(OSError):
         return (root / "proc/sys/kernel/random/boot_id").read_text()[:8]
     return f"{uuid.getnode():012x}"[-8:]
 
 
 def granted_cores(root: Path = ROOT) -> float:
-    """The largest possible CPU-seconds per second: the smaller of quota and affinity.
+    """Return the number of usable cores, which is the smaller of quota and affinity.
 
     >>> 0 < granted_cores() <= affinity_cores()
     True
@@ -128,7 +128,7 @@ def granted_cores(root: Path = ROOT) -> float:
 
 
 def cpu_quota_cores(root: Path = ROOT) -> float | None:
-    """The smallest CPU quota of this process's groups; None if there is no limit.
+    """Return the smallest CPU quota of this process's control groups, or None without one.
 
     >>> quota = cpu_quota_cores()
     >>> quota is None or quota > 0
@@ -138,13 +138,13 @@ def cpu_quota_cores(root: Path = ROOT) -> float | None:
 
 
 def cgroup_quota_cores(group: Cgroup | None) -> float | None:
-    """The smallest CPU quota of a group and those above it; None if there is no limit."""
+    """Return the smallest CPU quota of a group and its ancestors, or None without one."""
     quotas = [_read_quota_cores(path) for path in group.lineage()] if group else []
     return min((quota for quota in quotas if quota is not None), default=None)
 
 
 def affinity_cores(root: Path = ROOT) -> int:
-    """The number of cores on which the process may run, by affinity and cpusets.
+    """Return the number of cores that affinity and cpusets allow this process to run on.
 
     >>> affinity_cores() >= 1
     True
@@ -154,7 +154,7 @@ def affinity_cores(root: Path = ROOT) -> int:
 
 
 def memory_limit_bytes(root: Path = ROOT) -> int:
-    """The memory limit: the smallest of this process's groups, or all physical memory.
+    """Return the smallest memory limit of this process's groups, or the physical memory.
 
     >>> memory_limit_bytes() >= memory_available_bytes()
     True
@@ -164,7 +164,7 @@ def memory_limit_bytes(root: Path = ROOT) -> int:
 
 
 def memory_available_bytes(root: Path = ROOT) -> int:
-    """The memory that is still available, with file caches that the kernel can drop.
+    """Return the available memory, including file caches that the kernel can drop.
 
     >>> memory_available_bytes() > 0
     True
@@ -174,7 +174,7 @@ def memory_available_bytes(root: Path = ROOT) -> int:
 
 
 def gpus() -> tuple[Gpu, ...]:
-    """The GPUs that `nvidia-smi` lists.
+    """Return the GPUs that `nvidia-smi` lists.
 
     >>> all(gpu.name for gpu in gpus())
     True
@@ -193,7 +193,7 @@ def gpus() -> tuple[Gpu, ...]:
 
 
 def visible_gpus(environment: Mapping[str, str] = os.environ) -> tuple[str, ...]:
-    """CUDA's identifiers of the GPUs that processes started here may use.
+    """Return the CUDA identifiers of the GPUs that child processes may use.
 
     >>> visible_gpus({"CUDA_VISIBLE_DEVICES": "2,3"}), visible_gpus({"CUDA_VISIBLE_DEVICES": "-1"})
     (('2', '3'), ())
@@ -205,7 +205,7 @@ def visible_gpus(environment: Mapping[str, str] = os.environ) -> tuple[str, ...]
 
 
 def achieved_cores(seconds: float = 0.3) -> float:
-    """Measured CPU-seconds per second with a busy loop on every allowed core for `seconds`.
+    """Measure the usable cores by running a busy loop on each of them for `seconds`.
 
     The result includes the effects of quotas, other programs and stolen time. As quota periods
     take 100 ms by default, it is accurate to about a third for small quotas. Raises CoterieError
@@ -225,10 +225,10 @@ def achieved_cores(seconds: float = 0.3) -> float:
 
 
 def cgroup_of(controller: str, root: Path = ROOT) -> Cgroup | None:
-    """This process's control group for `controller` ("cpu", "memory"); None without cgroups.
+    """Return this process's control group for "cpu" or "memory", or None without cgroups.
 
-    Version 1 comes first: on a hybrid system a controller is in either version 1 or 2. Of several
-    mounts, that with most of the path is used.
+    On a hybrid system, a controller belongs to either version, so version 1 is tried first. Among
+    several mounts, the one that contains most of the group's path is used.
 
     >>> cgroup_of("cpu", root=Path("/nowhere")) is None
     True
@@ -254,10 +254,7 @@ class _CgroupMount:
     mount_point: Path
 
     def locate(self, path: str) -> Cgroup:
-        """The group at `path`, or the top if the mount does not contain it.
-
-        The latter happens with cgroup namespaces.
-        """
+        """Return the group at `path`, or the top group if a cgroup namespace hides it."""
         version = 2 if _UNIFIED in self.controllers else 1
         wanted = PurePosixPath(path)
         if ".." not in wanted.parts and wanted.is_relative_to(self.mount_root):
@@ -268,13 +265,13 @@ class _CgroupMount:
 
 
 def _own_paths(root: Path) -> dict[str, str]:
-    """This process's group by controller, from lines such as `4:cpu,cpuacct:/a/b`."""
+    """Parse this process's group for each controller from lines such as `4:cpu,cpuacct:/a/b`."""
     lines = (line.split(":", 2) for line in _read(root / "proc/self/cgroup").splitlines())
     return {name: path for _, names, path in lines for name in names.split(",")}
 
 
 def _mounts(root: Path) -> list[_CgroupMount]:
-    """The cgroup trees of /proc/self/mountinfo; see proc_pid_mountinfo(5)."""
+    """Parse the cgroup trees from /proc/self/mountinfo, as proc_pid_mountinfo(5) describes."""
     mounts = []
     for line in _read(root / "proc/self/mountinfo").splitlines():
         before, _, after = line.partition(" - ")
@@ -334,7 +331,7 @@ def _meminfo_bytes(root: Path, field: str) -> int:
 
 
 def _count_cpus(ranges: str) -> int:
-    """The number of cores in a list such as `0-3,8`."""
+    """Count the cores in a list such as `0-3,8`."""
     ends = (part.split("-") for part in ranges.split(","))
     return sum(int(end[-1]) - int(end[0]) + 1 for end in ends)
 
@@ -361,14 +358,14 @@ def _read_line(spinner: subprocess.Popen[str]) -> str:
     line = spinner.stdout.readline()
     if not line:
         raise CoterieError(
-            f"expected a test process to print its CPU time, found that it ended with code "
-            f"{spinner.wait()}; check that this machine lets {sys.executable} start processes"
+            f"A process that measures the CPU ended with code {spinner.wait()}. Check that "
+            f"{sys.executable} may start processes on this machine."
         )
     return line
 
 
 def _read(path: Path) -> str:
-    """The content of a file; empty if it cannot be read."""
+    """Return the content of a file, or "" if it cannot be read."""
     try:
         return path.read_text().strip()
     except OSError:

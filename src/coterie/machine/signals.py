@@ -1,4 +1,4 @@
-"""Signals: what stops a run early, and what wakes the coordinator."""
+"""Handles the signals that stop a run or wake the coordinator."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SAVING_TEXT = "saving…; press Ctrl-C again to stop without saving"
 
 @contextmanager
 def call_on_interrupt(on_interrupt: Callable[[], object]) -> Iterator[None]:
-    """Have Ctrl-C and SIGTERM call a function, and answer the first of them at once.
+    """Call a function on Ctrl-C and SIGTERM, and acknowledge the first signal immediately.
 
     A repeated SIGTERM is ignored: a scheduler and a wrapper script may each send one, and the
     second would stop the run without saving. Only the main thread can receive signals.
@@ -33,7 +33,7 @@ def call_on_interrupt(on_interrupt: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def _answered(*numbers: int) -> Iterator[None]:
-    """Print what happens once a signal arrives, while the main thread may be in a long call."""
+    """Print a notice when a signal arrives, even if the main thread is in a long call."""
     read_fd, write_fd = os.pipe()
     if os.name == "posix":
         os.set_blocking(write_fd, False)
@@ -78,7 +78,7 @@ def _handled(on_interrupt: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def wake_on_signals(on_stop_signal: Callable[[int], None]) -> Iterator[socket.socket]:
-    """A socket that becomes readable when a child process ends or a signal arrives.
+    """Yield a socket that becomes readable when a child process ends or a signal arrives.
 
     `GRACEFUL_STOP_SIGNAL` and SIGINT call `on_stop_signal` with their number.
     """

@@ -35,7 +35,7 @@ PERIOD_S = 0.005  # short, as a member may have to wait for a period when it syn
 
 @dataclass(frozen=True)
 class DutyCycle:
-    """Computing for a fraction of the time, with pauses in between; 1.0 has no pauses.
+    """The fraction of time that an agent computes. It pauses for the rest.
 
     >>> DutyCycle(0.25).rest_s(busy_s=2.0)
     6.0
@@ -46,12 +46,11 @@ class DutyCycle:
     def __post_init__(self) -> None:
         if not 0 < self.fraction <= 1:
             raise JobError(
-                f"expected a fraction of the time above 0 and at most 1, found {self.fraction}; "
-                "correct it"
+                f"The fraction of time must be above 0 and at most 1, but is {self.fraction}."
             )
 
     def rest_s(self, busy_s: float) -> float:
-        """The pause after `busy_s` seconds of computing."""
+        """Return how long to pause after computing for `busy_s`."""
         return busy_s * (1 - self.fraction) / self.fraction
 
 
@@ -77,7 +76,7 @@ class Throttle(Protocol):
 
 @dataclass(frozen=True)
 class RestThrottle:
-    """Throttling by pauses of the agent alone.
+    """A throttle that relies on the agent to pause between steps.
 
     >>> RestThrottle(DutyCycle(0.5)).duty.rest_s(1.0)
     1.0
@@ -114,14 +113,14 @@ class CgroupThrottle:
         granted = granted_cores(root)
         if cores > granted:
             raise JobError(
-                f"expected at most the {granted:g} cores that this machine grants, found {cores:g} "
-                f"for {name!r}; reduce it"
+                f"{name!r} asks for {cores:g} cores, but this machine grants only {granted:g}. "
+                "Reduce its share."
             )
         self.group = _make_group(f"coterie-{os.getpid()}-{name}", limit, root)
 
     @property
     def duty(self) -> DutyCycle:
-        """No pauses: the kernel slows the process down."""
+        """A duty cycle without pauses, because the kernel slows the process down."""
         return DutyCycle(1.0)
 
     def apply(self, pid: int) -> None:
@@ -130,7 +129,7 @@ class CgroupThrottle:
             (self.group / "cgroup.procs").write_text(str(pid))
 
     def num_throttled(self) -> int:
-        """The number of periods in which the group used up its quota."""
+        """Return the number of periods in which the group used up its quota."""
         stat = dict(line.split() for line in (self.group / "cpu.stat").read_text().splitlines())
         return int(stat["nr_throttled"])
 
@@ -143,9 +142,8 @@ class CgroupThrottle:
         while refusal := _remove(self.group):
             if refusal.errno != errno.EBUSY or time.monotonic() >= deadline_s:
                 raise CoterieError(
-                    f"expected {self.group} to be empty, found "
-                    f"{_describe_processes(self.group)} ({refusal.strerror}); end them, "
-                    "then close again"
+                    f"Cannot remove the control group {self.group} ({refusal.strerror}): there "
+                    f"are {_describe_processes(self.group)}. End them, then close it again."
                 ) from refusal
             time.sleep(CLOSE_POLL_S)
 
@@ -153,7 +151,7 @@ class CgroupThrottle:
 def make_throttles(
     cores_by_member: Mapping[str, float | None], root: Path = ROOT
 ) -> dict[str, Throttle | None]:
-    """A throttle for each member with a number of cores: control groups if possible, else pauses.
+    """Create a throttle for each limited agent, with control groups if possible, or else pauses.
 
     All are of the same kind, so that members stay comparable. A member with pauses is assumed to
     use one thread, so with one core or more it makes none. Groups of dead owners are removed first.
@@ -180,7 +178,7 @@ def make_throttles(
 
 
 def can_throttle(root: Path = ROOT) -> bool:
-    """Whether control groups can be created here, tested by creating one.
+    """Return whether control groups can be created here, by trying to create one.
 
     >>> can_throttle(root=Path("/nowhere"))
     False
@@ -193,7 +191,7 @@ def can_throttle(root: Path = ROOT) -> bool:
 
 
 def remove_orphan_groups(root: Path = ROOT) -> tuple[str, ...]:
-    """Remove empty groups whose owners have died; returns their names.
+    """Remove the empty groups of processes that have died, and return their names.
 
     >>> remove_orphan_groups(root=Path("/nowhere"))
     ()
@@ -210,7 +208,7 @@ def remove_orphan_groups(root: Path = ROOT) -> tuple[str, ...]:
 
 
 def bandwidth_us(cores: float, period_s: float) -> tuple[int, int]:
-    """(quota, period) in microseconds, such that quota / period is `cores`.
+    """Return a quota and a period in microseconds whose ratio is `cores`.
 
     The period is extended if the quota would be too small for the kernel. Raises JobError for
     values that the kernel does not support.
@@ -221,14 +219,13 @@ def bandwidth_us(cores: float, period_s: float) -> tuple[int, int]:
     shortest_s, longest_s = MIN_PERIOD_US / 1e6, MAX_PERIOD_US / 1e6
     if not shortest_s <= period_s <= longest_s:
         raise JobError(
-            f"expected a period from {shortest_s:g} to {longest_s:g} s, found {period_s:g}; "
-            "0.02 s suits most steps"
+            f"The throttling period must be from {shortest_s:g} to {longest_s:g} s, but is "
+            f"{period_s:g}. A period of 0.02 s suits most steps."
         )
     smallest = MIN_QUOTA_US / MAX_PERIOD_US
     if not smallest <= cores < math.inf:
         raise JobError(
-            f"expected at least {smallest:g} cores, found {cores:g}; "
-            "the kernel cannot throttle a process further"
+            f"The kernel cannot throttle a process to {cores:g} cores. Use at least {smallest:g}."
         )
     period_us = max(round(period_s * 1e6), math.ceil(MIN_QUOTA_US / cores))
     # Rounded down: version 1 refuses a child that is granted more than its parent.
@@ -238,13 +235,13 @@ def bandwidth_us(cores: float, period_s: float) -> tuple[int, int]:
 def _check_name(name: str) -> None:
     if not name or "/" in name or "\0" in name or "\n" in name:
         raise JobError(
-            f"expected a member's name that can name a folder, found {name!r}; "
-            "leave out slashes and line ends"
+            f"The agent name {name!r} cannot name a control group. Use a name without slashes or "
+            "line breaks."
         )
 
 
 def _make_group(name: str, limit_us: tuple[int, int], root: Path) -> Path:
-    """A group with its limit, as close to this process's own group as the kernel allows."""
+    """Create a limited group as close to this process's own group as the kernel allows."""
     cgroup = cgroup_of("cpu", root)
     if cgroup is None:
         raise _no_group("none")
@@ -259,7 +256,7 @@ def _make_group(name: str, limit_us: tuple[int, int], root: Path) -> Path:
 
 def _no_group(found: str) -> CoterieError:
     return CoterieError(
-        f"expected a cpu control group that can be written, found {found}; run as root"
+        f"No CPU control group is writable ({found}). Run as root to throttle agents."
     )
 
 
@@ -298,7 +295,7 @@ def _write_limit(group: Path, limit_us: tuple[int, int], version: int) -> None:
 
 
 def _remove(group: Path) -> OSError | None:
-    """Remove a group if it exists; returns the error if that fails."""
+    """Remove a group if it exists, and return the error if that fails."""
     try:
         group.rmdir()
     except FileNotFoundError:
@@ -310,7 +307,7 @@ def _remove(group: Path) -> OSError | None:
 
 def _describe_processes(group: Path) -> str:
     pids = (group / "cgroup.procs").read_text().split()
-    return f"processes {', '.join(pids)} in it" if pids else "no process in it"
+    return f"processes {', '.join(pids)} in it" if pids else "no processes in it"
 
 
 def _is_orphan(name: str) -> bool:

@@ -13,12 +13,12 @@ from coterie.machine.resources import memory_available_bytes
 
 
 def best_device() -> str:
-    """The GPU if there is one, else the CPU."""
+    """Return "cuda" if a GPU is available, and "cpu" otherwise."""
     return "cuda" if torch.cuda.is_available() else "cpu"
 
 
 def free_bytes(device: str) -> int:
-    """The free memory of a device.
+    """Return the free memory of a device.
 
     >>> free_bytes("cpu") > 0
     True
@@ -27,7 +27,7 @@ def free_bytes(device: str) -> int:
 
 
 def device_id(device: str) -> str:
-    """Identifies a device among those of a machine, as agents on different GPUs share no memory.
+    """Return a string that tells the devices of one machine apart.
 
     >>> device_id("cpu")
     'cpu'
@@ -36,9 +36,9 @@ def device_id(device: str) -> str:
 
 
 def device_time_s() -> float:
-    """The time in seconds, on a monotonic clock, once the device has finished its work.
+    """Wait for the GPU's current stream, then return the time of a monotonic clock.
 
-    A GPU computes in the background. What other streams do meanwhile, such as NCCL's, goes on.
+    Other streams, such as NCCL's, keep running.
 
     >>> device_time_s() <= device_time_s()
     True
@@ -49,7 +49,7 @@ def device_time_s() -> float:
 
 
 def fork_random_state() -> AbstractContextManager[None]:
-    """Draw and seed random numbers on the CPU and the GPU in use, without effect afterwards.
+    """Return a context that restores the random state of the CPU and the active GPU on exit.
 
     >>> with fork_random_state():
     ...     _ = torch.manual_seed(0)
@@ -67,7 +67,7 @@ _MESSAGES = re.compile(
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether an exception means that memory ran out, on the processor or on a GPU.
+    """Return whether an exception means that CPU or GPU memory ran out.
 
     >>> try:
     ...     torch.empty(1 << 60)

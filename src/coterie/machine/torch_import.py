@@ -8,10 +8,11 @@ import sys
 
 
 def import_torch(*users: str) -> None:
-    """Import torch and modules that use it, unless somebody has begun to.
+    """Import torch and the modules in `users` quickly, unless torch is already being imported.
 
-    Their objects last as long as the process. The collector would search them for garbage many
-    times meanwhile, in pauses during training, and for a second at the exit.
+    Their objects live as long as the process, so they are frozen. Otherwise the garbage collector
+    would
+    scan them during the import, during training and for about a second at exit.
     """
     if "torch" in sys.modules or not gc.isenabled():
         return

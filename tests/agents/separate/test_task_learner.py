@@ -100,7 +100,7 @@ def test_a_snapshot_and_its_files_resume_exactly() -> None:
 
 
 def test_files_of_another_are_refused() -> None:
-    with pytest.raises(CheckpointError, match="expected the model and the state of greek"):
+    with pytest.raises(CheckpointError, match="saved model or state of greek is missing"):
         student().resume(student("latin").files())
 
 
@@ -171,7 +171,7 @@ def test_a_head_may_be_called_by_keyword_or_not_at_all() -> None:
 
     learner = student(model=Spare)
     with pytest.raises(
-        KnowledgeUpdateError, match="expected the model of script to call its head, head,"
+        KnowledgeUpdateError, match="The model of script never calls its head, head"
     ):
         learner.features(torch.zeros(3, 4))
     learner.attend("labels", lambda student, batch: student.predictions(batch.inputs_B).sum() * 0)
@@ -180,9 +180,7 @@ def test_a_head_may_be_called_by_keyword_or_not_at_all() -> None:
 
 def test_other_kinds_of_tasks_and_samples_are_refused() -> None:
     task = Autoencoder("a", net, samples(), samples())
-    with pytest.raises(
-        JobError, match="expected a supervised task or one of prototypes, found Auto"
-    ):
+    with pytest.raises(JobError, match="type Autoencoder cannot be one of several"):
         TaskStudent(LearnerSetup(task, torch.optim.Adam), StudentSettings("a", "a", 8))
     named = [({"x": torch.zeros(4)}, 0)] * 4
 
@@ -192,7 +190,7 @@ def test_other_kinds_of_tasks_and_samples_are_refused() -> None:
     odd = Supervised("odd", net, named, named, predict=predict)
     learner = TaskStudent(LearnerSetup(odd, torch.optim.Adam), StudentSettings("odd", "odd", 2))
     learner.step()
-    with pytest.raises(TrainingError, match="expected samples of \\(input, target\\) tensors"):
+    with pytest.raises(TrainingError, match="needs samples of \\(input, target\\) tensors"):
         learner.examples()
 
 
@@ -278,7 +276,7 @@ def test_prototypes_teach_the_means_of_classes_that_others_have_too() -> None:
     assert {event.kind for event in studies[1].meet(store)} <= {"lesson_taken", "lesson_refused"}
     stranger = KnowledgeExchange(nearest("z"), [Means()])
     assert "expected a class that z has too" in stranger.meet(store)[0].reason
-    with pytest.raises(JobError, match="expected classes of z for its 3 labels, in their order"):
+    with pytest.raises(JobError, match="The task z has 3 labels, but `classes` names"):
         _ = nearest("z", class_names=("a", "b")).classes
 
 

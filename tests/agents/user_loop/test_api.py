@@ -110,7 +110,7 @@ def test_print_takes_what_python_s_own_takes(capsys: pytest.CaptureFixture[str])
 
 def test_clipping_is_asked_for_as_other_tools_do() -> None:
     me = coterie.join()
-    with pytest.raises(JobError, match=r"expected me.prepare before"):
+    with pytest.raises(JobError, match=r"Call me.prepare before"):
         me.clip_grad_norm_(0.5)
     model, optimizer, *_ = me.prepare(*things())
     me.clip_grad_norm_(model.parameters(), max_norm=0.5)
@@ -119,7 +119,7 @@ def test_clipping_is_asked_for_as_other_tools_do() -> None:
     norms = torch.stack([p.grad.norm() for p in model.parameters()])
     assert float(norms.norm()) == pytest.approx(0.5, rel=1e-5)
     for wrong in ((), (model.parameters(),), ([model.bias], 0.5)):
-        with pytest.raises(JobError, match=r"expected me.clip_grad_norm_\(max_norm\), or all"):
+        with pytest.raises(JobError, match=r"me.clip_grad_norm_ takes \(max_norm\) or"):
             me.clip_grad_norm_(*wrong)
 
 
@@ -200,17 +200,17 @@ def test_a_saved_state_is_loaded(tmp_path: Path) -> None:
 
 def test_a_file_of_another_model_and_wrong_use_are_refused(tmp_path: Path) -> None:
     me = coterie.join()
-    with pytest.raises(JobError, match=r"expected me.prepare before"):
+    with pytest.raises(JobError, match=r"Call me.prepare before"):
         me.save(tmp_path / "state")
-    with pytest.raises(JobError, match="accumulate of 1 or more"):
+    with pytest.raises(JobError, match="must be an integer of at least 1"):
         me.prepare(*things(), accumulate=0)
     me.prepare(*things())
-    with pytest.raises(JobError, match=r"expected one me.prepare in a script, found another"):
+    with pytest.raises(JobError, match=r"calls me.prepare more than once"):
         me.prepare(*things())
     (tmp_path / "state").write_bytes(b"no state")
     with pytest.raises(CheckpointError):
         me.load(tmp_path / "state")
-    with pytest.raises(CheckpointError, match=r"expected a file of me.save for this model at"):
+    with pytest.raises(CheckpointError, match=r"Pass a file that me.save wrote for this model"):
         me.load(tmp_path / "none")
 
 

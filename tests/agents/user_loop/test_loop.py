@@ -403,7 +403,7 @@ def test_a_loop_that_skips_all_batches_ends_the_run(env: Any) -> None:
     scripts = ScriptGroup(env, hopeless)
     scripts.learn(5)
     (failed,) = scripts.group.sent_by("a", messages.RunFailed)
-    assert failed.reason.startswith("a: expected a step on one of 20 batches, found that the loop")
+    assert failed.reason.startswith("a: The script skipped 20 batches in a row")
 
 
 def test_a_skipped_step_does_not_end_local_steps(env: Any) -> None:
@@ -442,7 +442,7 @@ def test_a_missing_step_is_an_error(env: Any) -> None:
     scripts = ScriptGroup(env, forgetful)
     scripts.offer_epoch(0)
     scripts.group.send(env.block(1, 1, 8))
-    with pytest.raises(TrainingError, match=r"expected optimizer.step\(\) after 1 of .*=K"):
+    with pytest.raises(TrainingError, match=r"optimizer.step\(\) was due after 1.*=K"):
         raise scripts.errors["a"]
     assert scripts.group.sent_by("a", messages.UserLoopEnded)
 

@@ -56,7 +56,7 @@ def test_other_states_and_shared_parameters_are_refused() -> None:
     model, parts = ends()
     with pytest.raises(ValueError, match="0 states for 2 optimizers"):
         Several(parts).load_state_dict({"parts": []})
-    with pytest.raises(JobError, match="found one that is in two of them"):
+    with pytest.raises(JobError, match="Two optimizers share a parameter"):
         Several([*parts, torch.optim.SGD(model.parameters())])
 
 
@@ -138,7 +138,7 @@ def test_a_loop_with_a_backward_pass_for_each_optimizer_is_refused(
     script: Callable[..., None],
 ) -> None:
     model, loop, (first, second) = prepared()
-    with pytest.raises(TrainingError, match=r"after one backward pass, .* as that of a GAN"):
+    with pytest.raises(TrainingError, match=r"as a GAN does.* after one backward pass"):
         script(model, first, second)
     assert not loop.submitted
 
@@ -154,7 +154,7 @@ def test_a_batch_skipped_between_two_optimizers_is_discarded() -> None:
 
 def test_closures_are_refused() -> None:
     _, _, (first, _) = prepared()
-    with pytest.raises(TrainingError, match="without closures where there are several"):
+    with pytest.raises(TrainingError, match="not supported with several optimizers"):
         first.step(lambda: 0.0)
 
 

@@ -110,7 +110,7 @@ def test_a_newcomer_takes_the_step_of_the_plateau_that_its_state_lacks() -> None
 def test_a_plateau_inside_a_pass_is_refused() -> None:
     loop, optimizer = looped()
     loop.is_in_epoch = True
-    with pytest.raises(JobError, match=r"ReduceLROnPlateau\.step\(loss\) after each pass"):
+    with pytest.raises(JobError, match=r"ReduceLROnPlateau\.step\(loss\) inside an epoch"):
         SharedScheduler(ReduceLROnPlateau(optimizer), loop).step_by_script(0.5)
 
 

@@ -226,11 +226,11 @@ me.agree(torch.ones(2))
     orders = Orders(
         MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), block(3, 1), offer_epoch(2), STOP
     )
-    assert "expected a plain value to agree on, found Tensor" in run(tmp_path, HEAD + body, orders)
+    assert "me.agree cannot share a Tensor" in run(tmp_path, HEAD + body, orders)
     assert list(orders.shared) == ["1.0", "1.1", "2.0", "2.1"]
     assert orders.kinds().count("2.5 {'best': [2, None]}") == 2
     early = Orders(MEMBERSHIP, offer_epoch(0), STOP)
-    assert "found it before" in run(tmp_path, HEAD + "me.agree(1)\n" + LOOP, early, "1")
+    assert "before the first epoch" in run(tmp_path, HEAD + "me.agree(1)\n" + LOOP, early, "1")
 
 
 def test_an_error_beside_a_script_that_has_ended_is_shown(tmp_path: Path) -> None:
@@ -328,7 +328,7 @@ def test_a_script_saves_and_loads_its_own_file_before_the_first_pass(tmp_path: P
     run(tmp_path, HEAD + load + LOOP, orders, "0")
     assert "{'number': 7}" in orders.kinds()
     orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), offer_epoch(1), STOP)
-    assert "expected me.load before the first epoch" in run(
+    assert "calls me.load after training has begun" in run(
         tmp_path, HEAD + LOOP + load, orders, "1"
     )
 
@@ -403,9 +403,9 @@ def test_a_script_that_runs_alone_keeps_its_best_weights(
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("import coterie", "expected a script that calls coterie.join"),
-        (HEAD, "reads the prepared loader"),
-        (HEAD + "me.prepare(model, optimizer, loader)", "expected one me.prepare"),
+        ("import coterie", "It must call coterie.join"),
+        (HEAD, "iterate over the prepared loader"),
+        (HEAD + "me.prepare(model, optimizer, loader)", "calls me.prepare more than once"),
     ],
 )
 def test_a_script_that_does_not_use_the_loader_is_refused(
@@ -421,7 +421,7 @@ def test_a_script_that_does_not_use_the_loader_is_refused(
 def test_a_script_that_misuses_its_loader_ends_the_run(tmp_path: Path) -> None:
     orders = Orders(MEMBERSHIP, offer_epoch(0), block(1), STOP)
     text = HEAD + "for x, y in loader: model(x).sum().backward()"
-    assert "expected optimizer.step() after 1" in run(tmp_path, text, orders)
+    assert "optimizer.step() was due after 1" in run(tmp_path, text, orders)
     assert isinstance(orders.sent[-1], messages.RunFailed)
 
 
@@ -485,7 +485,9 @@ def test_a_stream_without_workers_prints_a_note(tmp_path: Path) -> None:
     text = text.replace("batch_size=4", "batch_size=4, num_workers=2")
     orders = Orders()
     run(tmp_path, text, orders)
-    assert orders.sent[0].text == "each agent reads the stream itself: num_workers is not used"
+    assert (
+        orders.sent[0].text == "num_workers is ignored, because each agent reads the stream itself."
+    )
 
 
 def test_a_script_that_refuses_its_arguments_reports_its_output(tmp_path: Path) -> None:
@@ -687,7 +689,7 @@ def test_wrappers_and_optimizers_of_inputs_are_accepted(tmp_path: Path, step: st
 
 def test_a_script_that_never_steps_is_refused(tmp_path: Path) -> None:
     reason, _ = run_one_epoch(tmp_path, HEAD + LOOP.replace("optimizer.step()", "pass"))
-    assert "expected optimizer.step() after 1 of the loader's batches" in reason
+    assert "optimizer.step() was due after 1" in reason
 
 
 def test_a_dataset_whose_length_changes_is_refused(tmp_path: Path) -> None:

@@ -64,14 +64,17 @@ def looped() -> tuple[ScriptLoop, torch.optim.Optimizer]:
     ("loader", "words"),
     [
         (DataLoader(TensorDataset(torch.ones(0))), "to hold samples, found an empty dataset"),
-        (DataLoader(Numbered(Streamed()), shuffle=True), "found a stream that the loader shuffles"),
-        (DataLoader(Streamed(), batch_size=None), "batch_size and shuffle alone"),
+        (DataLoader(Numbered(Streamed()), shuffle=True), "A stream cannot be shuffled"),
+        (DataLoader(Streamed(), batch_size=None), "batch_size and shuffle only"),
         (DataLoader(PAIRS, sampler=WeightedRandomSampler([1.0] * 6, 6)), "WeightedRandomSampler"),
-        (DataLoader(PAIRS, sampler=RandomSampler(PAIRS, True)), "draws some twice"),
-        (DataLoader(PAIRS, sampler=RandomSampler(PAIRS, num_samples=3)), "leaves some out"),
+        (DataLoader(PAIRS, sampler=RandomSampler(PAIRS, True)), "skips or repeats samples"),
+        (
+            DataLoader(PAIRS, sampler=RandomSampler(PAIRS, num_samples=3)),
+            "skips or repeats samples",
+        ),
         (DataLoader(PAIRS, sampler=DistributedSampler(PAIRS, 2, 0)), "DistributedSampler"),
         (DataLoader(PAIRS, batch_sampler=[[0, 1], [2]]), "found list"),
-        (DataLoader(PAIRS, batch_size=None), "batch_size and shuffle alone"),
+        (DataLoader(PAIRS, batch_size=None), "batch_size and shuffle only"),
     ],
 )
 def test_data_that_agents_cannot_share_is_refused(loader: Any, words: str) -> None:
@@ -82,7 +85,7 @@ def test_data_that_agents_cannot_share_is_refused(loader: Any, words: str) -> No
 
 @pytest.mark.parametrize("extra", [nn.Linear(1, 1), torch.ones(1), DataLoader(PAIRS)])
 def test_two_models_or_loaders_and_other_objects_are_refused(extra: Any) -> None:
-    with pytest.raises(JobError, match=r"expected a model, its optimizers, .* found Linear, SGD"):
+    with pytest.raises(JobError, match=r"takes one model, its optimizers, .* got Linear, SGD"):
         PreparedObjects.of((*things(), extra))
 
 

@@ -59,7 +59,7 @@ def test_a_job_that_the_cluster_file_describes_is_planned_without_its_code(
 def test_a_strategy_that_names_parameters_is_planned_with_them(cluster: Cluster) -> None:
     named = job('strategy=chain(Only("0.*"), Reduce())')
     assert plan(named, cluster).decision.chosen.strategy == "chain(Only('0.*'), Reduce())"
-    with pytest.raises(JobError, match="a pattern that matches a parameter"):
+    with pytest.raises(JobError, match="matches no parameter"):
         plan(job('strategy=chain(Only("trunk.*"), Reduce())'), cluster)
 
 
@@ -74,7 +74,7 @@ def test_a_job_may_use_the_names_of_the_clusters_machines(cluster: Cluster) -> N
 
 
 def test_a_batch_that_is_larger_than_the_data_is_refused(cluster: Cluster) -> None:
-    with pytest.raises(JobError, match="at most the 1,347 training samples, found 2,000; lower"):
+    with pytest.raises(JobError, match="2,000 is larger than the training set of 1,347 samples"):
         plan(job("batch=2000"), cluster)
 
 

@@ -1,4 +1,4 @@
-"""Finds related tasks: a learner tests the models of all others on its own samples, once."""
+"""Finds related tasks by evaluating the other learners' models once on a learner's own samples."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class AffinityProbe:
     def advance(
         self, student: TaskStudent, store: UpdateStore, now_s: float
     ) -> AffinityReport | None:
-        """Publish and read if that is due; the result, once there is one. The store may raise."""
+        """Publish and read models if that is due, and return the affinities once they are known."""
         num_steps = student.num_steps
         if num_steps < self.start_steps or num_steps % self.every_steps:
             return None
@@ -85,7 +85,7 @@ class AffinityProbe:
 
 
 def can_teach(teacher: Student, student: Student, methods: Sequence[TransferMethod]) -> bool:
-    """Whether an update from one, by any of these transfer methods, fits the other."""
+    """Return whether any of these methods produces an update from `teacher` that fits `student`."""
     for method in methods:
         with suppress(Exception):  # of models and samples that it does not fit
             method.check(method.teach(teacher), student)

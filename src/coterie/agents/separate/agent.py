@@ -1,7 +1,7 @@
-"""An agent with separate tasks: it steps its learners in turn, and exchanges knowledge updates.
+"""An agent that trains separate tasks in turn, and exchanges knowledge updates between them.
 
-It never waits: it reads updates from the store when there are some, and goes on without the store
-or the coordinator while one of them is away.
+The agent never blocks. It reads updates when the store has some, and keeps training while the store
+or the coordinator is unreachable.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ T = TypeVar("T")
 
 
 class SeparateAgent:
-    """Steps the learners that the coordinator assigns to this agent.
+    """Trains the learners that the coordinator assigns to this agent.
 
     `configure_store` is called with the address of the update store, and the updates to exchange.
     """
@@ -102,7 +102,7 @@ class SeparateAgent:
         self._assembly = FileAssembler()
 
     def run_loop(self) -> effects.EffectGenerator[str]:
-        """Learn until told to stop; the reason why it stopped."""
+        """Train until the coordinator says to stop, and return its reason."""
         self._abilities = yield effects.Compute(self._measure_tasks, ())
         assert self._abilities is not None
         yield effects.SendMessage(self._abilities)
@@ -120,7 +120,7 @@ class SeparateAgent:
     def _isolate_errors(
         self, name: str, steps: effects.EffectGenerator[None]
     ) -> effects.EffectGenerator[None]:
-        """Steps of one learner: an error ends that learner alone."""
+        """Run a learner's effects, so that an error ends only that learner."""
         try:
             yield from steps
         except CoterieError as error:
@@ -130,7 +130,7 @@ class SeparateAgent:
             )
 
     def _next_slot(self) -> LearnerSlot | None:
-        """The learner that used the least time for its priority; None if all are done."""
+        """Return the unfinished learner that has used the least time for its priority."""
         active = [slot for slot in self.slots.values() if not slot.is_done]
         return min(active, key=attrgetter("weighted_time_s"), default=None)
 
@@ -179,7 +179,7 @@ class SeparateAgent:
         )
 
     def _update_routing(self) -> UpdateRouting:
-        """The updates to exchange: all of them while related tasks are still to be found."""
+        """Return which updates to exchange. All are needed until related tasks have been found."""
         duties = self._duties
         return (
             ALL_UPDATES
@@ -198,7 +198,7 @@ class SeparateAgent:
     # -- learners ---------------------------------------------------------------------------------
 
     def _make_slot(self, name: str, files: Mapping[str, bytes]) -> LearnerSlot:
-        """A learner that starts, or resumes from its files."""
+        """Create a learner, and resume it from `files` if there are any."""
         sharing = self.job.knowledge
         student = self._make_student(name, sharing)
         if files:
@@ -224,7 +224,7 @@ class SeparateAgent:
         return make_student(self.job, name, self._task_setup(self.spec.students[name]), sharing)
 
     def _make_peer(self, study: KnowledgeExchange, name: str) -> TaskStudent | None:
-        """Another learner, untrained, to load its model into; None if its updates do not fit."""
+        """Build an untrained copy of another learner, or return None if its updates do not fit."""
         peer = self._make_student(name, sharing=None)
         return peer if can_teach(peer, study.pupil, [*study.currencies.values()]) else None
 
@@ -245,7 +245,7 @@ class SeparateAgent:
         return self._setups[task]
 
     def _measure_tasks(self) -> TaskCapabilities:
-        """Which tasks this agent can learn, and how long a step takes."""
+        """Find out which tasks this agent can train, and how long a step of each takes."""
         step_s, failures = dict[str, float](), dict[str, str]()
         traceback = ""
         for task in self.spec.tasks:
@@ -268,7 +268,7 @@ class SeparateAgent:
         return (self._clock() - began_s) / NUM_TIMED_STEPS
 
     def _train_step(self, slot: LearnerSlot) -> effects.EffectGenerator[None]:
-        """One step of a learner, and what is due after it."""
+        """Take one step of a learner, then share knowledge and report progress if that is due."""
         began_s = yield effects.Now()
         seen_before = slot.student.num_samples_seen
         loss = yield _user_computation("a step", slot.student.step, self.job.batch)
@@ -287,7 +287,7 @@ class SeparateAgent:
         yield from self._report_progress(slot)
 
     def _share_knowledge(self, slot: LearnerSlot, now_s: float) -> Messages:
-        """Exchange knowledge updates if that is due; messages about their outcome."""
+        """Exchange knowledge updates if that is due, and return messages about the outcome."""
         sharing, student, study = self.job.knowledge, slot.student, slot.study
         if sharing is None or self._is_done(slot):
             return []  # judging an update may take steps
@@ -309,7 +309,7 @@ class SeparateAgent:
         ]
 
     def _can_afford_sharing(self, slot: LearnerSlot, sharing: KnowledgeSettings) -> bool:
-        """Whether `every: auto` leaves time for an update; an interval that a job sets is kept."""
+        """Return whether `every: auto` leaves time for an update. A fixed interval always does."""
         spent_s = slot.training_s + slot.sharing_s
         return sharing.every != "auto" or slot.sharing_s <= MAX_SHARING_FRACTION * spent_s
 
@@ -382,7 +382,7 @@ class SeparateAgent:
 
 
 def _user_computation(description: str, run: Callable[[], T], *batch_sizes: int) -> effects.Compute:
-    """A computation with the user's own code, whose errors become one line of text."""
+    """Wrap a call of the user's code, so that its exceptions become UserCodeError."""
 
     def guarded() -> T:
         try:

@@ -34,7 +34,7 @@ Messages = list[WireMessage]
 
 @dataclass
 class LearnerSlot:
-    """One learner, and the time that it has used."""
+    """A learner, with the time that it has used and the results that it has reported."""
 
     study: KnowledgeExchange
     student: TaskStudent
@@ -57,7 +57,7 @@ class LearnerSlot:
     best_weights: list[memoryview] = field(default_factory=list)  # not sent yet
 
     def note_scores(self, metrics: Mapping[str, float], best: BestMetric) -> None:
-        """Take in new scores, and copy the weights if they are its best."""
+        """Record new metrics, and copy the weights if they are the best so far."""
         self.metrics, self.scored_epoch = metrics, self.student.data_epoch
         score = BestScore.of(metrics, best, self.student.num_steps, self.student.num_epochs)
         if score.beats(self.best_value):
@@ -65,7 +65,6 @@ class LearnerSlot:
             self.best_weights = tensor_parts(self.student.weights(), score.to_metadata())
 
     def progress_message(self) -> LearnerProgress:
-        """Its progress."""
         student, loss = self.student, self.recent_loss.report()
         return LearnerProgress(
             pupil=student.name,
@@ -81,12 +80,12 @@ class LearnerSlot:
         )
 
     def warning_messages(self) -> Messages:
-        """New problems of its data or environments."""
+        """Return warnings about new problems in the learner's data or environments."""
         student = self.student
         return [DataWarning(text=f"{student.task}: {t}") for t in student.remarks.new_remarks()]
 
     def state_messages(self) -> Messages:
-        """Its state in chunks, and the message that it is complete."""
+        """Return the learner's state in chunks, followed by a message that it is complete."""
         student = self.student
         messages: Messages = []
         for file, data in student.files().items():
@@ -95,7 +94,7 @@ class LearnerSlot:
         return [*messages, *self.best_messages()]
 
     def best_messages(self) -> Messages:
-        """Its best weights in chunks, once."""
+        """Return the best weights in chunks, unless they have already been sent."""
         parts, self.best_weights = self.best_weights, []
         if not parts:
             return []
@@ -105,7 +104,7 @@ class LearnerSlot:
 def make_student(
     job: Job, name: str, setup: LearnerSetup, sharing: KnowledgeSettings | None
 ) -> TaskStudent:
-    """An untrained learner of a job, ready for the tests that `sharing` asks for."""
+    """Build an untrained learner, with the held-out data that its acceptance tests need."""
     assert isinstance(job.task, SeparateSpec)
     task = job.task.students[name]
     held_out = sharing.held_out if sharing and sharing.acceptance == "held-out" else 0.0

@@ -33,7 +33,7 @@ class UpdateStoreConnection:
 
     @property
     def update_store(self) -> RemoteUpdateStore | TopicUpdateStore:
-        """The store: a broker's topic if the job names one, else that of the parameter server."""
+        """The broker's topic if the job names one, and otherwise the server's store."""
         return self._topic_store or self._remote_store
 
     def configure(self, address: str, routing: UpdateRouting) -> None:
@@ -46,7 +46,6 @@ class UpdateStoreConnection:
             self._remote_store.connect(self._transport)
 
     def close(self) -> None:
-        """Disconnect."""
         if self._transport is not None:
             self._transport.close()
 
@@ -57,7 +56,7 @@ def run_separate_agent(
     connect: Callable[[str], ServerTransport],
     execute: AgentEffectExecutor,
 ) -> str:
-    """Learn until told to stop; the reason why it ended."""
+    """Train until the coordinator says to stop, and return its reason."""
     connection = UpdateStoreConnection(job.knowledge, connect, hello.name)
     try:
         agent = SeparateAgent(

@@ -1,6 +1,6 @@
-"""Adapts each kind of task to separate learning: held-out samples, features and class indices.
+"""Gives each kind of task the held-out samples, features and classes that transfer methods need.
 
-Legend of shape suffixes: B samples of a batch, S held-out samples, D features, C classes.
+Shape suffixes: B samples of a batch, S held-out samples, D features, C classes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ FeatureCallback = Callable[[Tensor], None]
 
 
 class TaskAdapter(Protocol):
-    """A task of one learner: some samples are for training, others for acceptance tests."""
+    """A learner's task, split into training samples and held-out samples for acceptance tests."""
 
     @property
     def task(self) -> IndexedTask:
@@ -41,50 +41,52 @@ class TaskAdapter(Protocol):
 
     @property
     def train_indices(self) -> Sequence[int]:
-        """The training samples of that task."""
+        """The indices of the training samples in `task`."""
 
     def head_name(self, model: nn.Module) -> str:
-        """The module after the trunk; empty where the whole model is the trunk."""
+        """Return the name of the module after the trunk, or "" if the whole model is the trunk."""
 
     def hook_features(self, model: nn.Module, on_features: FeatureCallback) -> Any:
         """Call a function with the trunk's outputs, until the returned handle is removed."""
 
     def split_batch(self, data: Any) -> tuple[Tensor, Tensor]:
-        """The inputs of a batch and their class indices."""
+        """Return the inputs of a batch and their class indices."""
 
     def examples(self, num: int) -> tuple[Tensor, Tensor]:
-        """The first training samples, as (inputs, class indices)."""
+        """Return the inputs and class indices of the first `num` training samples."""
 
     def logits(self, model: nn.Module, inputs_B: Tensor) -> Tensor:
-        """A model's logits, (B, C)."""
+        """Return a model's logits, of shape (B, C)."""
 
     def loss(self, model: nn.Module, inputs_B: Tensor, targets_B: Tensor) -> Tensor:
-        """The mean loss of a model on samples."""
+        """Return a model's mean loss on these samples."""
 
     def held_out_utility(self, model: nn.Module) -> Tensor:
-        """A model's utility on each held-out sample, (S,)."""
+        """Return a model's utility on each held-out sample, of shape (S,). Higher is better."""
 
     def class_names(
         self, model: nn.Module, task: str, given_names: tuple[str, ...] = ()
     ) -> tuple[str, ...]:
-        """The common names of its classes, in the order of logits; by default its own."""
+        """Return the class names in the order of the logits. By default they are unique to the
+        task.
+        """
 
 
 def adapter_for(task: IndexedTask, held_out_fraction: float, seed: int) -> TaskAdapter:
-    """The adapter of a task, with some samples held out; JobError for other kinds of task."""
+    """Return the adapter for a task, or raise JobError if its kind has none."""
     match task:
         case Supervised():
             return SupervisedAdapter(task, held_out_fraction, seed)
         case Prototypes():
             return PrototypeAdapter(task, held_out_fraction, seed)
     raise JobError(
-        f"expected a supervised task or one of prototypes, found {type(task).__name__}; learn it "
-        "alone, as the one task of a job"
+        f"A task of type {type(task).__name__} cannot be one of several separate tasks. Train it "
+        "as the only task of a job."
     )
 
 
 class SupervisedAdapter:
-    """A supervised task: the last layer with weights is the head, all before it the trunk.
+    """Adapts a supervised task. The last layer with weights is the head, and the rest is the trunk.
 
     >>> pairs = [(torch.zeros(2), torch.tensor(0))] * 10
     >>> task = Supervised("a", nn.Linear(2, 3), pairs, pairs)
@@ -100,42 +102,36 @@ class SupervisedAdapter:
         )
 
     def head_name(self, model: nn.Module) -> str:
-        """See `find_head_name`."""
         return find_head_name(model)
 
     def hook_features(self, model: nn.Module, on_features: FeatureCallback) -> Any:
-        """Call it with the inputs of the head."""
         head = model.get_submodule(self.head_name(model))
         return head.register_forward_pre_hook(
             lambda _, inputs, named: on_features([*inputs, *named.values()][0]), with_kwargs=True
         )
 
     def split_batch(self, data: Any) -> tuple[Tensor, Tensor]:
-        """The parts of the batch; TrainingError for other batches."""
         if isinstance(data, tuple | list) and len(data) == 2:
             inputs, targets = data
             if isinstance(inputs, Tensor) and isinstance(targets, Tensor):
                 return inputs, targets
         raise TrainingError(
-            f"expected samples of (input, target) tensors in {self.task.name} to teach by them, "
-            f"found batches of {type(data).__name__}; share parameters instead"
+            "This transfer method needs samples of (input, target) tensors, but the batches of "
+            f"{self.task.name} are of type {type(data).__name__}. Share parameters instead."
         )
 
     def examples(self, num: int) -> tuple[Tensor, Tensor]:
-        """The first training samples."""
         return self.split_batch(self.task.fetch(self.train_indices[:num]).data)
 
     def logits(self, model: nn.Module, inputs_B: Tensor) -> Tensor:
-        """The model's predictions."""
         logits_BC: Tensor = model(inputs_B.to(device_of(model)))
         return logits_BC
 
     def loss(self, model: nn.Module, inputs_B: Tensor, targets_B: Tensor) -> Tensor:
-        """The loss of the task."""
         return self.task.loss(model, Batch([inputs_B, targets_B], len(inputs_B)))
 
     def held_out_utility(self, model: nn.Module) -> Tensor:
-        """The calibrated log likelihood of classes; −loss for other targets."""
+        """Return the calibrated log likelihood for class targets, or else the negative loss."""
         if not self._held_out_indices:
             return torch.zeros(0)
         device = device_of(model)
@@ -154,7 +150,6 @@ class SupervisedAdapter:
     def class_names(
         self, model: nn.Module, task: str, given_names: tuple[str, ...] = ()
     ) -> tuple[str, ...]:
-        """By number, unless they are named."""
         if given_names:
             return given_names
         with eval_mode(model):
@@ -163,7 +158,7 @@ class SupervisedAdapter:
 
 
 class PrototypeAdapter:
-    """A task of prototypes: the nearest class mean is predicted, and the whole model is the trunk.
+    """Adapts a prototypical network, in which the whole model is the trunk.
 
     The same number of samples of each class is held out, and compared with the means of training
     samples.
@@ -188,39 +183,34 @@ class PrototypeAdapter:
 
     @cached_property
     def _reference_examples(self) -> tuple[Tensor, Tensor]:
-        """The samples whose class means logits compare with."""
+        """The samples from which the class means are computed."""
         return self.examples(MAX_EXAMPLES)
 
     def head_name(self, model: nn.Module) -> str:
-        """None: distances have no weights."""
         return ""
 
     def hook_features(self, model: nn.Module, on_features: FeatureCallback) -> Any:
-        """Call it with the outputs of the model."""
         return model.register_forward_hook(lambda _, inputs, outputs: on_features(outputs))
 
     def split_batch(self, data: Any) -> tuple[Tensor, Tensor]:
-        """Queries and the samples that they are compared with, and their class indices."""
+        """Return the query and support samples together, with their class indices."""
         inputs_B, (query_classes_B, support_classes_B) = data
         return inputs_B, torch.cat([query_classes_B, support_classes_B])
 
     def examples(self, num: int) -> tuple[Tensor, Tensor]:
-        """Training samples of all classes, in equal numbers as far as there are enough."""
+        """Return training samples of all classes, as evenly balanced as the data allows."""
         return self.task.examples(self.train_indices[: max(num, len(self.task.labels))])
 
     def logits(self, model: nn.Module, inputs_B: Tensor) -> Tensor:
-        """The nearness of inputs to class means, in the model's current features."""
         references_B, class_indices_B = to_device(self._reference_examples, device_of(model))
         means_CD = self.task.means(model, references_B, class_indices_B)
         features_BD = model(inputs_B.to(device_of(model))).flatten(1)
         return nearness(features_BD, means_CD, self.task.temperature)
 
     def loss(self, model: nn.Module, inputs_B: Tensor, targets_B: Tensor) -> Tensor:
-        """The cross-entropy over all classes."""
         return F.cross_entropy(self.logits(model, inputs_B), targets_B.to(device_of(model)))
 
     def held_out_utility(self, model: nn.Module) -> Tensor:
-        """The calibrated log likelihood of their classes."""
         if self._held_out_samples is None:
             return torch.zeros(0)
         inputs_S, class_indices_S = to_device(self._held_out_samples, device_of(model))
@@ -234,19 +224,18 @@ class PrototypeAdapter:
     def class_names(
         self, model: nn.Module, task: str, given_names: tuple[str, ...] = ()
     ) -> tuple[str, ...]:
-        """By label, unless they are named."""
         labels = self.task.labels
         if given_names and len(given_names) != len(labels):
             raise JobError(
-                f"expected classes of {task} for its {len(labels)} labels, in their order, found "
-                f"{len(given_names)}; name each once, or leave classes out"
+                f"The task {task} has {len(labels)} labels, but `classes` names "
+                f"{len(given_names)}. Name each label once, in order, or remove `classes`."
             )
         return given_names or tuple(f"{task}/{label}" for label in labels)
 
 
 @contextmanager
 def capture_features(adapter: TaskAdapter, model: nn.Module) -> Iterator[list[Tensor]]:
-    """The trunk's outputs of all forward passes meanwhile, as (B, D)."""
+    """Collect the trunk's outputs, of shape (B, D), from every forward pass in this context."""
     captured: list[Tensor] = []
 
     def capture(features: Tensor) -> None:
@@ -260,7 +249,7 @@ def capture_features(adapter: TaskAdapter, model: nn.Module) -> Iterator[list[Te
 
 
 def find_head_name(model: nn.Module) -> str:
-    """The module called head, or the last one with weights of its own.
+    """Return "head" if the model has that module, and otherwise the last module with weights.
 
     >>> find_head_name(nn.Sequential(nn.Linear(2, 2), nn.ReLU(), nn.Linear(2, 2), nn.Softmax(1)))
     '2'
@@ -276,9 +265,9 @@ def find_head_name(model: nn.Module) -> str:
 def split_held_out(
     class_indices: Sequence[int], held_out_fraction: float, seed: int, min_per_class: int
 ) -> tuple[list[int], list[int]]:
-    """Held-out and training samples; at least `min_per_class` of each class are for training.
+    """Return held-out and training indices, with `min_per_class` of each class kept for training.
 
-    Both begin with one sample of each class, then a second one of each, and so on.
+    Both lists cycle through the classes, so that any prefix is balanced.
 
     >>> [len(each) for each in split_held_out([0] * 10, 0.2, seed=0, min_per_class=1)]
     [2, 8]
@@ -304,7 +293,7 @@ def split_held_out(
 
 
 def _interleave(rows: Sequence[Sequence[int]]) -> list[int]:
-    """The first of each, then the second of each.
+    """Take the first element of each row, then the second of each, and so on.
 
     >>> _interleave([[1, 2, 3], [4]])
     [1, 4, 2, 3]
@@ -314,7 +303,7 @@ def _interleave(rows: Sequence[Sequence[int]]) -> list[int]:
 
 
 def are_class_indices(targets: Any, num_classes: int) -> bool:
-    """Whether targets are class indices, one for each sample.
+    """Return whether the targets hold one valid class index for each sample.
 
     >>> targets = [0, 2], [], [0, 3], [-100, 0], [0.0, 1.0], 1
     >>> [are_class_indices(torch.tensor(each), 3) for each in targets]

@@ -1,10 +1,9 @@
-"""One learner of a separate task: it trains on its own samples, and takes knowledge updates.
+"""The learner of a separate task, which trains on its own samples and accepts knowledge updates.
 
-It implements the `Student` of `coterie.knowledge`. The part before the last layer is its trunk,
-which knowledge updates call `trunk.*`, whatever the model's own names are.
+It implements `coterie.knowledge.Student`. Knowledge updates call the parameters before the last
+layer `trunk.*`, whatever their names in the model are.
 
-Legend of shape suffixes: N parameters, B samples of a batch, S held-out samples, D features,
-C classes.
+Shape suffixes: N parameters, B samples of a batch, S held-out samples, D features, C classes.
 """
 
 from __future__ import annotations
@@ -65,7 +64,7 @@ class StudentSettings:
 
 
 class TaskStudent:
-    """A model that learns one task, and exchanges knowledge with other learners."""
+    """Trains a model on one task, and exchanges knowledge with other learners."""
 
     def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
         name_seed = zlib.crc32(settings.student.encode())
@@ -88,37 +87,35 @@ class TaskStudent:
 
     @property
     def name(self) -> str:
-        """Its name in knowledge updates."""
+        """The learner's name in knowledge updates."""
         return self.settings.student
 
     @property
     def task(self) -> str:
-        """The name of its task."""
+        """The name of the learner's task."""
         return self.settings.task
 
     @property
     def num_steps(self) -> int:
-        """Optimizer steps so far."""
         return self._learner.num_steps
 
     @property
     def num_samples(self) -> int:
-        """Its own training samples, by which its updates are weighted."""
+        """The number of training samples, which weights this learner's updates."""
         return len(self._train_indices)
 
     @property
     def num_epochs(self) -> float:
-        """Epochs so far, with the fraction of the current one."""
+        """The number of epochs so far, including the fraction of the current one."""
         return self.data_epoch + self.position / len(self._train_indices)
 
     @property
     def model(self) -> nn.Module:
-        """Its model."""
         return self._learner.model
 
     @cached_property
     def layout(self) -> Layout:
-        """The layout of its trainable parameters; those before the last layer are `trunk.*`."""
+        """The layout of the trainable parameters, named `trunk.*` and `head.*`."""
         own = self._learner.layout
         return Layout(tuple(self._shared_name(name) for name in own.names), own.shapes)
 
@@ -130,11 +127,11 @@ class TaskStudent:
 
     @cached_property
     def classes(self) -> tuple[str, ...]:
-        """The common names of its classes, in the order of predictions."""
+        """The class names that learners share, in the order of the logits."""
         return self._adapter.class_names(self.model, self.task, self.settings.class_names)
 
     def vector(self) -> Tensor:
-        """A copy of the parameters, (N,), on the CPU."""
+        """Return a flat copy of the parameters on the CPU."""
         return self._learner.vector()
 
     def place(self, vector_N: Tensor) -> None:
@@ -142,7 +139,7 @@ class TaskStudent:
         self._learner.load_vector(vector_N)
 
     def features(self, inputs_B: Tensor) -> Tensor:
-        """The trunk's outputs, (B, D), with a gradient unless torch's are off.
+        """Return the trunk's outputs, of shape (B, D).
 
         Raises KnowledgeUpdateError where the model does not call its head.
         """
@@ -150,44 +147,44 @@ class TaskStudent:
             self.model(inputs_B.to(device_of(self.model)))
         if not captured:
             raise KnowledgeUpdateError(
-                f"expected the model of {self.task} to call its head, "
-                f"{self._adapter.head_name(self.model)}, found that it does not; name the module "
-                f"that predicts {HEAD}"
+                f"The model of {self.task} never calls its head, "
+                f"{self._adapter.head_name(self.model)}. Give the module that makes the "
+                f"predictions the name `{HEAD}`."
             )
         return captured[-1]
 
     def predictions(self, inputs_B: Tensor) -> Tensor:
-        """Logits, (B, C), with a gradient unless torch's are off."""
+        """Return the logits, of shape (B, C)."""
         with self._eval_without_grad():
             return self._adapter.logits(self.model, inputs_B)
 
     def examples(self) -> tuple[Tensor, Tensor]:
-        """Its training inputs and their class indices, on the model's device.
+        """Return training inputs and their class indices, on the model's device.
 
         Raises KnowledgeUpdateError if they have no classes.
         """
         inputs_B, class_indices_B = self._adapter.examples(MAX_EXAMPLES)
         if not are_class_indices(class_indices_B, len(self.classes)):
             raise KnowledgeUpdateError(
-                f"expected a class for each sample of {self.task}, numbered below "
-                f"{len(self.classes)}, found {class_indices_B.dtype} of "
-                f"{tuple(class_indices_B.shape)}, from {class_indices_B.min():g} to "
-                f"{class_indices_B.max():g}; name all classes, or share parameters"
+                f"The targets of {self.task} must be class indices below {len(self.classes)}, but "
+                f"they are {class_indices_B.dtype} of shape {tuple(class_indices_B.shape)}, from "
+                f"{class_indices_B.min():g} to {class_indices_B.max():g}. Name all classes, or "
+                "share parameters."
             )
         device = device_of(self.model)
         return inputs_B.to(device), class_indices_B.to(device)
 
     def loss(self, inputs_B: Tensor, targets_B: Tensor) -> Tensor:
-        """Its mean loss on samples, with a gradient unless torch's are off."""
+        """Return the mean loss on these samples."""
         with self._eval_without_grad():
             return self._adapter.loss(self.model, inputs_B, targets_B)
 
     def held_out(self) -> Tensor:
-        """Its utility on each of its held-out samples, (S,), as its kind of task defines it."""
+        """Return the model's utility on each held-out sample, of shape (S,)."""
         return self._adapter.held_out_utility(self.model)
 
     def step(self) -> float:
-        """One optimizer step on a batch of its own, with all auxiliary losses; the loss."""
+        """Take one optimizer step, with all auxiliary losses, and return the task's loss."""
         if self._epoch_order is None or self._epoch_order[0] != self.data_epoch:
             # The cache of orders is too small for many learners that take turns.
             self._epoch_order = self.data_epoch, self._sample_order.order(self.data_epoch)
@@ -201,23 +198,23 @@ class TaskStudent:
         return loss
 
     def attend(self, key: str, term: AuxiliaryLoss | None) -> None:
-        """Set the auxiliary loss under this key for all later steps; None removes it."""
+        """Set the auxiliary loss under this key for later steps, or remove it with None."""
         self._learner.auxiliary_losses.pop(key, None)
         if term is not None:
             self._learner.auxiliary_losses[key] = term
 
     def score(self) -> dict[str, float]:
-        """Metrics on the task's test set."""
+        """Evaluate the model on the task's test set."""
         return self._learner.score()
 
     # -- state ------------------------------------------------------------------------------------
 
     def weights(self) -> dict[str, Tensor]:
-        """Copies of its parameters and buffers by name."""
+        """Return copies of the parameters and buffers by name."""
         return self._learner.weights()
 
     def snapshot(self) -> object:
-        """A copy of all that `step` changes."""
+        """Return a copy of everything that `step` changes."""
         return self._state(), dict(self._learner.auxiliary_losses)
 
     def restore(self, kept: object) -> None:
@@ -228,9 +225,10 @@ class TaskStudent:
         self._learner.auxiliary_losses = dict(auxiliary_losses)
 
     def files(self) -> dict[str, bytes]:
-        """The model as a plain safetensors file, and all else that is needed to resume.
+        """Return the model as a safetensors file, and the remaining state that resuming needs.
 
-        Auxiliary losses and trust in teachers are left out: the other agent reads updates again.
+        Auxiliary losses and trust in teachers are left out, because a resumed learner reads updates
+        again.
         """
         state = self._state()
         weights = state.pop("weights")
@@ -240,14 +238,14 @@ class TaskStudent:
         }
 
     def resume(self, files: Mapping[str, bytes]) -> None:
-        """Resume from another agent's files; CheckpointError for another model's state."""
+        """Load the result of `files`, or raise CheckpointError if it belongs to another model."""
         try:
             weights = safetensors.torch.load(files[f"{self.name}/{MODEL_FILE}"])
             state = unpack_state(files[f"{self.name}/{STATE_FILE}"])
         except (LookupError, SafetensorError) as error:
             raise CheckpointError(
-                f"expected the model and the state of {self.name}, found others ({error!r}); "
-                "start this learner from the beginning"
+                f"The saved model or state of {self.name} is missing or damaged ({error!r}). "
+                "Train this task from the beginning."
             ) from error
         self._load_state({**state, "weights": weights})
 
@@ -270,7 +268,7 @@ class TaskStudent:
         self.received_bytes = dict(state["heard_bytes"])
 
     def _eval_without_grad(self) -> AbstractContextManager[None]:
-        """Evaluation mode where torch's gradients are off, so that nothing changes."""
+        """Use evaluation mode if gradients are disabled, so that buffers do not change."""
         return nullcontext() if torch.is_grad_enabled() else eval_mode(self.model)
 
 
@@ -284,11 +282,11 @@ class _StudentLearner(ModelLearner):
         self._adapter: TaskAdapter
 
     def set_student(self, student: TaskStudent, adapter: TaskAdapter) -> None:
-        """Set what auxiliary losses are called with."""
+        """Set the student and the adapter that auxiliary losses use."""
         self._student, self._adapter = student, adapter
 
     def update(self, batch: Batch) -> None:
-        """Step the optimizer on a batch that counts as none of the learner's steps."""
+        """Take an optimizer step that is not counted in `num_steps`."""
         self._compute_gradient(batch)
         self._finish_gradient()
         self.optimizer.step()

@@ -36,7 +36,7 @@ CODECS: Mapping[str, Callable[[], Codec]] = {
 
 
 def make_transfer_methods(sharing: KnowledgeSettings, root: str) -> list[TransferMethod]:
-    """Transfer methods, in the order in which updates are applied.
+    """Build the job's transfer methods, in the order in which their updates are applied.
 
     >>> sharing = KnowledgeSettings(method=["prototypes", "parameters"])
     >>> [each.name for each in make_transfer_methods(sharing, ".")]
@@ -85,7 +85,7 @@ def _load_pool(sharing: KnowledgeSettings, root: str) -> SharedInputs:
 
 
 def make_exchange_rules(sharing: KnowledgeSettings) -> ExchangeSettings:
-    """The acceptance test of updates, and their compression.
+    """Build the acceptance test and the compression of knowledge updates.
 
     >>> make_exchange_rules(KnowledgeSettings(codec="fp16")).packing.name
     'Fp16()'
@@ -100,9 +100,9 @@ def make_exchange_rules(sharing: KnowledgeSettings) -> ExchangeSettings:
 
 
 class MeteredUpdateStore:
-    """The update store of one learner: counts published bytes, and skips outdated updates.
+    """Wraps the update store for one learner, counts published bytes and skips outdated updates.
 
-    It also skips updates by the method `ignored_method`.
+    It also skips the updates of the transfer method `ignored_method`.
 
     >>> from coterie.knowledge import Evidence, KnowledgeUpdate, MemoryUpdateStore
     >>> metered = MeteredUpdateStore(MemoryUpdateStore(), counts := {})
@@ -128,7 +128,7 @@ class MeteredUpdateStore:
         self._published_bytes[transfer_method] = num_bytes
 
     def since(self, cursor: int) -> ReceivedUpdates:
-        """What was published since a cursor: the newest of each teacher by each transfer method."""
+        """Return the newest update after a cursor for each teacher and transfer method."""
         cursor, updates = self._store.since(cursor)
         newest = {topic_of(data) or ("", str(n)): data for n, data in enumerate(updates)}
         wanted = (

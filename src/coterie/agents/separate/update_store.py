@@ -1,7 +1,7 @@
-"""The store of knowledge updates: the central one in the server's process, and each agent's copy.
+"""The central store of knowledge updates in the server process, and each agent's copy of it.
 
-An agent reads each update once for all its learners, and none of its own. It never waits for an
-answer, and reads a store that was restarted from the beginning.
+An agent reads each update once for all of its learners, and does not read its own. It never waits
+for a response. If the store restarts, the agent reads it from the beginning.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _LENGTH = struct.Struct("!I")
 
 @dataclass(frozen=True)
 class UpdateRouting:
-    """The teachers whose updates an agent has to receive, and to send; None: all.
+    """The teachers whose updates an agent receives and sends. None stands for all teachers.
 
     Updates between learners of one agent are neither sent nor received.
 
@@ -48,7 +48,7 @@ class UpdateRouting:
 
     @classmethod
     def of(cls, local_learners: Collection[str], groups: Sequence[Sequence[str]]) -> UpdateRouting:
-        """The routing where learners exchange updates within these groups."""
+        """Return the routing for learners that exchange updates within these groups."""
         shared_groups = [
             group
             for group in groups
@@ -58,7 +58,7 @@ class UpdateRouting:
         return cls(members.difference(local_learners), members.intersection(local_learners))
 
     def is_outgoing(self, data: bytes) -> bool:
-        """Whether a learner of another agent needs this update."""
+        """Return whether a learner on another agent needs this update."""
         topic = topic_of(data)
         return self.outgoing is None or topic is None or topic[0] in self.outgoing
 
@@ -89,7 +89,7 @@ class CentralUpdateStore:
         self._last_number = self._kept_bytes = 0
 
     def handle_request(self, origin: str, data: bytes) -> bytes:
-        """Handle one message of an agent; the answer, or empty bytes if there is none."""
+        """Handle an agent's message, and return the response, which may be empty."""
         if data[:1] == PUBLISH:
             self._store(origin, data[1:])
             self._expire()
@@ -141,7 +141,7 @@ class CentralUpdateStore:
 
 
 def serve_update_store(hello: Hello, store: CentralUpdateStore) -> effects.EffectGenerator[str]:
-    """Run the central store until told to stop; the reason why it stopped."""
+    """Run the central store until the coordinator says to stop, and return its reason."""
     while True:
         message = yield effects.ReceiveAny(STORE_CHANNEL)
         if isinstance(message, tuple):
@@ -156,7 +156,7 @@ def serve_update_store(hello: Hello, store: CentralUpdateStore) -> effects.Effec
 
 
 def topic_of(data: bytes) -> tuple[str, str] | None:
-    """The teacher and the transfer method in an update's header; None for other bytes.
+    """Return the teacher and transfer method from an update's header, or None if it is invalid.
 
     >>> topic_of(b"no update")
     """
@@ -169,7 +169,7 @@ def topic_of(data: bytes) -> tuple[str, str] | None:
 
 
 class StoreMailbox(Protocol):
-    """What a store needs of `transport.data.relay_mailbox.Mailbox`."""
+    """The methods of the relay's `Mailbox` that a store uses."""
 
     lost_reason: str
 
@@ -177,17 +177,16 @@ class StoreMailbox(Protocol):
         """Queue a message."""
 
     def receive_message(self, channel: str) -> tuple[str, bytes]:
-        """The next complete message, and its sender."""
+        """Return the sender and the data of the next complete message."""
 
-    def has_message(self, channel: str) -> bool:
-        """Whether a complete message has arrived."""
+    def has_message(self, channel: str) -> bool: ...
 
     def discard(self, prefix: str) -> None:
         """Drop messages in both directions whose channel has this prefix."""
 
 
 class RemoteUpdateStore:
-    """An agent's copy of the central store: it reads by itself, and never waits."""
+    """An agent's copy of the central store, which polls for updates without blocking."""
 
     def __init__(
         self,
@@ -204,15 +203,15 @@ class RemoteUpdateStore:
         self.sent_bytes = self.received_bytes = 0  # of updates, over the network
 
     def connect(self, mailbox: StoreMailbox) -> None:
-        """Use another connection, to a store that replaces a lost one."""
+        """Switch to the connection of a store that replaces a lost one."""
         self._mailbox, self._requested_at_s, self._answered_at_s = mailbox, None, self._clock()
 
     def set_routing(self, routing: UpdateRouting) -> None:
-        """Exchange only these updates from now on; earlier ones are not sent later."""
+        """Exchange only these updates from now on. Withheld updates are not sent later."""
         self._routing = routing
 
     def publish(self, data: bytes) -> None:
-        """Publish an update; JoinError where the store has not answered for long."""
+        """Publish an update, or raise JoinError if the store has been silent for too long."""
         self._local_copy.publish(data)
         if not self._routing.is_outgoing(data):
             return
@@ -220,7 +219,7 @@ class RemoteUpdateStore:
         self.sent_bytes += len(data)
 
     def since(self, cursor: int) -> ReceivedUpdates:
-        """Updates since a cursor, this agent's own included."""
+        """Return the updates after a cursor, including this agent's own."""
         self._poll()
         return self._local_copy.since(cursor)
 
@@ -247,7 +246,7 @@ class RemoteUpdateStore:
         self._requested_at_s, self._answered_at_s = None, self._clock()
         if len(answer) < _ANSWER_HEAD.size:
             raise KnowledgeUpdateError(
-                f"expected an answer of the update store, found {len(answer)} bytes"
+                f"The response of the update store is too short: {len(answer)} bytes."
             )
         session_id, start_cursor, cursor = _ANSWER_HEAD.unpack_from(answer)
         if start_cursor != (self._cursor if session_id == self._session_id else 0):
@@ -258,7 +257,7 @@ class RemoteUpdateStore:
             self._local_copy.publish(data)
 
     def _connected_mailbox(self) -> StoreMailbox:
-        """The connection to the store; JoinError where it does not answer."""
+        """Return the connection to the store, or raise JoinError if the store does not respond."""
         if self._mailbox is None:
             raise JoinError("there is no update store yet")
         silent_s = self._clock() - self._answered_at_s
@@ -280,7 +279,7 @@ class BrokerTopic(Protocol):
         """Send without waiting."""
 
     def read(self) -> list[bytes]:
-        """What others sent since the last call, without waiting."""
+        """Return what other agents have sent since the last call, without waiting."""
 
 
 class TopicUpdateStore:
@@ -292,17 +291,16 @@ class TopicUpdateStore:
         self._routing = ALL_UPDATES
 
     def set_routing(self, routing: UpdateRouting) -> None:
-        """Send only these updates from now on; the whole topic is still read."""
+        """Send only these updates from now on. The whole topic is still read."""
         self._routing = routing
 
     def publish(self, data: bytes) -> None:
-        """Publish an update."""
         self._local_copy.publish(data)
         if self._routing.is_outgoing(data):
             self._topic.send(data)
 
     def since(self, cursor: int) -> ReceivedUpdates:
-        """Updates since a cursor, this agent's own included."""
+        """Return the updates after a cursor, including this agent's own."""
         for data in self._topic.read():
             self._local_copy.publish(data)
         return self._local_copy.since(cursor)
@@ -312,8 +310,6 @@ def _split_updates(packed_updates: memoryview) -> Iterator[bytes]:
     while packed_updates:
         length = int.from_bytes(packed_updates[: _LENGTH.size], "big")
         if len(packed_updates) < _LENGTH.size + length:
-            raise KnowledgeUpdateError(
-                "expected complete updates from the update store, found a part of one"
-            )
+            raise KnowledgeUpdateError("The update store sent an incomplete update.")
         yield bytes(packed_updates[_LENGTH.size : _LENGTH.size + length])
         packed_updates = packed_updates[_LENGTH.size + length :]

@@ -1,7 +1,6 @@
-"""`coterie.join()`: a script's view of the agent that it runs on.
+"""`coterie.join()` and the object that it returns to a training script.
 
-Started by `coterie run`, a script is one of several agents. Started by Python it runs alone, and
-`prepare` returns its objects unchanged.
+Under `coterie run`, a script is one of several agents. Started with plain Python, it trains alone.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ current_agent: ContextVar[Callable[[], ScriptAgent]] = ContextVar("current_agent
 
 @with_former_attributes
 class ScriptAgent(ABC):
-    """One agent, as its script uses it."""
+    """Connects a training script to its run. Call `coterie.join()` to get one."""
 
     name: str
     things: PreparedObjects | None = None
@@ -55,49 +54,72 @@ class ScriptAgent(ABC):
     @property
     @abstractmethod
     def is_first(self) -> bool:
-        """Whether this agent evaluates, prints and saves for all."""
+        """Whether this is the one agent that should evaluate, print and save."""
 
     @property
     @abstractmethod
     def should_stop(self) -> bool:
-        """Whether the run has ended, so that the script should end, too."""
+        """Whether the run has ended, in which case the script should leave its loop."""
 
     @abstractmethod
     def report_loss(self, loss: Tensor | float) -> None:
-        """Report the loss of the current batch for the run's screen; this is optional."""
+        """Report the loss of the current batch for the screen and for trackers.
+
+        This is optional. By default, Coterie reports the tensor on which `backward()` was called.
+
+        Args:
+            loss: A number, or a tensor with one element.
+        """
 
     @abstractmethod
     def weigh(self, weight: float) -> None:
-        """Say what the loss of the current batch is a mean of, if not of its samples.
+        """Set the weight of the current batch if its loss is not a mean over samples.
 
-        Such as its number of tokens, or the sum of its class weights; before `loss.backward()`.
-        Hugging Face's losses of tokens need no such call.
+        Call this before `loss.backward()`. The token losses of Hugging Face models do not need it.
+
+        Args:
+            weight: The number that the loss was divided by, such as the number of tokens or the sum
+                of the class weights.
+
+        Raises:
+            TrainingError: If the backward pass has already run.
         """
 
     @abstractmethod
     def agree(self, value: T) -> T:
-        """The value that the first agent passed, on every agent, as for stopping early.
+        """Broadcast a value from the first agent, for example to stop early.
 
-        Every agent calls it equally often, in the same places of its epochs, and waits for the
-        first agent's call. The value consists of numbers, strings, booleans, None, lists and dicts
-        with strings as keys.
+        Every agent must make the same calls in each epoch, and waits for the first agent::
 
-            stop = me.agree(me.is_first and evaluate(model) > 0.99)
-            if stop:
+            if me.agree(me.is_first and evaluate(model) > 0.99):
                 break
+
+        Args:
+            value: A number, string, boolean or None, or a list or string-keyed dict of these.
+
+        Returns:
+            The value that the first agent passed.
+
+        Raises:
+            JobError: If the value has another type, or the first epoch has not begun.
         """
 
     def clip_grad_norm_(self, *given: Any, max_norm: float | None = None) -> None:
-        """Clip the agreed gradient to this norm in every step from now on.
+        """Clip the norm of the combined gradient in every step from now on.
 
-        As `(max_norm)`, or `(model.parameters(), max_norm)`. Raises JobError for a part of them.
+        Args:
+            given: Either `max_norm` alone, or `model.parameters()` and `max_norm`.
+            max_norm: The largest norm, if it is not passed by position.
+
+        Raises:
+            JobError: If only some of the model's trainable parameters are passed.
         """
         model = self._require_prepared().uncompiled_model
         self._set_max_norm(parse_max_norm(given if max_norm is None else (*given, max_norm), model))
 
     @abstractmethod
     def _track(self, trackers: str | Sequence[str]) -> None:
-        """Have the run sent to these experiment trackers."""
+        """Send the run to these experiment trackers."""
 
     @abstractmethod
     def _set_max_norm(self, max_norm: float) -> None:
@@ -105,11 +127,11 @@ class ScriptAgent(ABC):
 
     @abstractmethod
     def _wrap(self, prepared: PreparedObjects, accumulate: int) -> dict[int, Any]:
-        """The replacement of each prepared object, by id."""
+        """Return the replacement of each prepared object, keyed by its `id`."""
 
     @abstractmethod
     def has_begun(self) -> bool:
-        """Whether training with other agents has begun."""
+        """Return whether training with other agents has begun."""
 
     def prepare(
         self,
@@ -118,7 +140,7 @@ class ScriptAgent(ABC):
         reduction: Reduction = "auto",
         check_data: bool = True,
     ) -> tuple[Any, ...]:
-        """Share a model, optimizers, a DataLoader and perhaps schedulers among the agents.
+        """Share a model, its optimizers, a DataLoader and any schedulers among the agents.
 
         Args:
             things: The model, its optimizers, the training loader and any schedulers.
@@ -136,9 +158,11 @@ class ScriptAgent(ABC):
         if reduction not in get_args(Reduction):
             raise JobError(f'Unknown reduction {reduction!r}. Use "auto", "mean" or "sum".')
         if self.things is not None:
-            raise JobError("expected one me.prepare in a script, found another; leave one out")
+            raise JobError(
+                "The script calls me.prepare more than once. Pass all objects in one call."
+            )
         if not isinstance(accumulate, int) or accumulate < 1:
-            raise JobError(f"expected accumulate of 1 or more batches, found {accumulate!r}")
+            raise JobError(f"`accumulate` must be an integer of at least 1, but is {accumulate!r}.")
         prepared = PreparedObjects.of(things)
         self.things = replace(prepared, reduction=reduction, checks_data=check_data)
         self.things.model.to(self.device)
@@ -150,33 +174,64 @@ class ScriptAgent(ABC):
 
     @abstractmethod
     def say(self, text: str, end: str = "\n") -> None:
-        """Print a line on the run's screen; `end` counts where a script runs alone."""
+        """Print a line from this agent on the run's screen.
+
+        Args:
+            text: The line to print.
+            end: The line ending, which is used only if the script runs alone.
+        """
 
     @abstractmethod
     def epochs(self, num: int) -> Iterator[int]:
-        """The numbers of `num` epochs, from the current one of the other agents."""
+        """Iterate over epoch numbers, like `range(num)`.
+
+        An agent that joins late or resumes starts at the epoch that the run has reached.
+
+        Args:
+            num: The total number of epochs.
+
+        Returns:
+            An iterator that also stops when the run has ended.
+        """
 
     def rollouts(
         self, model: nn.Module, optimizer: Optimizer, num: int, num_steps: int
     ) -> Iterator[tuple[int, int]]:
-        """In place of `prepare`: the number of each rollout, and this agent's part of its steps.
+        """Share the rollouts of a reinforcement learning script. Call this instead of `prepare`.
 
-        The script takes these steps in its environments, and learns from them with its own
-        optimizer. Between two rollouts, the agents' parameters are averaged.
+        The script takes its share of the steps in its own environments, and trains on them with its
+        own
+        optimizer. The agents average their parameters between rollouts.
+
+        Args:
+            model: The networks whose parameters are averaged.
+            optimizer: The optimizer that the script steps.
+            num: The number of rollouts.
+            num_steps: The number of environment steps in a rollout, over all agents.
+
+        Returns:
+            An iterator over pairs of the rollout's number and this agent's number of steps.
         """
         self.things = PreparedObjects.of((model, optimizer, step_loader(num_steps)))
         return ((number, num_steps) for number in range(num))
 
     def print(self, *words: object, sep: str = " ", end: str = "\n", flush: bool = True) -> None:
-        """Print a line on one agent alone; it is always flushed."""
+        """Print like the built-in `print`, but only on the first agent, and always flush."""
         if self.is_first:
             self.say(sep.join(map(str, words)), end)
 
     def score(self, **metrics: Any) -> None:
-        """Report held-out scores, as in `me.score(accuracy=0.9)`, of the model as it is now.
+        """Report evaluation metrics of the current model, as in `me.score(accuracy=0.9)`.
 
-        The best weights by the first metric are kept in the run's folder as `best.safetensors`,
-        whichever agents die meanwhile. Only the first agent's call counts.
+        The weights with the best value of the first metric are saved as `best.safetensors` in the
+        run's
+        folder, even if agents fail. Only the first agent's call counts.
+
+        Args:
+            metrics: Numbers, or tensors with one element.
+
+        Raises:
+            JobError: If there is no metric, or a value is not a number.
         """
         model = self._require_prepared().uncompiled_model
         if self.is_first:
@@ -187,7 +242,12 @@ class ScriptAgent(ABC):
         """Log scores, and keep the weights if they are the best."""
 
     def save(self, path: str | Path, **extras: Any) -> None:
-        """Save model, optimizer, schedulers and plain values to a file, on one agent alone."""
+        """Save the model, the optimizer and the schedulers. Only the first agent writes the file.
+
+        Args:
+            path: The file to write.
+            extras: Further plain values to save, which `load` returns.
+        """
         prepared = self._require_prepared()
         if not self.is_first:
             return
@@ -204,12 +264,22 @@ class ScriptAgent(ABC):
         os.replace(partial_path, path)
 
     def load(self, path: str | Path) -> dict[str, Any]:
-        """Load a file of `save` on every agent, before the first epoch; its plain values."""
+        """Load a file that `save` wrote. Call this on every agent before the first epoch.
+
+        Args:
+            path: The file to read.
+
+        Returns:
+            The extra values that were passed to `save`.
+
+        Raises:
+            CheckpointError: If the file does not fit the model, or training has already begun.
+        """
         prepared = self._require_prepared()
         if self.has_begun():
             raise CheckpointError(
-                "expected me.load before the first epoch, found it after; the agents hold the same "
-                "parameters already, so load first"
+                "The script calls me.load after training has begun, when the agents already "
+                "share their parameters. Call it before the first epoch."
             )
         try:
             state = unpack_state(Path(path).read_bytes())
@@ -221,21 +291,20 @@ class ScriptAgent(ABC):
                 scheduler.load_state_dict(values)
         except (OSError, LookupError, RuntimeError, ValueError) as error:
             raise CheckpointError(
-                f"expected a file of me.save for this model at {path}, found: {error}"
+                f"Cannot load {path} ({error}). Pass a file that me.save wrote for this model."
             ) from error
         return dict(state["extras"])
 
     def _require_prepared(self) -> PreparedObjects:
         if self.things is None:
             raise JobError(
-                "expected me.prepare before me.score, me.save, me.load and me.clip_grad_norm_, "
-                "found none; move it up"
+                "Call me.prepare before me.score, me.save, me.load and me.clip_grad_norm_."
             )
         return self.things
 
 
 class SingleAgent(ScriptAgent):
-    """The only agent: a script started by Python.
+    """The agent of a script that was started with plain Python.
 
     >>> import torch
     >>> me = SingleAgent()
@@ -254,7 +323,6 @@ class SingleAgent(ScriptAgent):
     _trackers: Sequence[str] = ()
 
     def report_loss(self, loss: Tensor | float) -> None:
-        """There is no screen to report to, but there may be trackers."""
         if isinstance(self._scores, TrackedScript):
             self._scores.report_loss(loss)
 
@@ -262,20 +330,16 @@ class SingleAgent(ScriptAgent):
         self._trackers = installed_trackers(trackers)
 
     def weigh(self, weight: float) -> None:
-        """It matters where several batches make one step."""
         if self._weights is not None:
             self._weights.state(weight)
 
     def agree(self, value: T) -> T:
-        """Its own."""
         return value
 
     def say(self, text: str, end: str = "\n") -> None:
-        """Print it."""
         print(text, end=end, flush=True)
 
     def epochs(self, num: int) -> Iterator[int]:
-        """All epochs."""
         return iter(range(num))
 
     def _report_scores(self, model: nn.Module, metrics: dict[str, float]) -> None:
@@ -309,12 +373,11 @@ class SingleAgent(ScriptAgent):
         return {id(loader): wrapped_loader} if needs_wrapping else {}
 
     def has_begun(self) -> bool:
-        """Never: there are no others."""
         return False
 
 
 def parse_max_norm(given: Sequence[Any], model: nn.Module) -> float:
-    """The norm to clip to, given alone or after the parameters of the model.
+    """Return `max_norm` from the arguments of `clip_grad_norm_`.
 
     >>> model = nn.Linear(2, 1)
     >>> parse_max_norm([1.0], model), parse_max_norm([model.parameters(), 1], model)
@@ -328,14 +391,24 @@ def parse_max_norm(given: Sequence[Any], model: nn.Module) -> float:
         }:
             return float(max_norm)
     raise JobError(
-        "expected me.clip_grad_norm_(max_norm), or all parameters of the prepared model before it, "
-        f"found {', '.join(type(value).__name__ for value in given) or 'nothing'}; to clip a part, "
-        "use torch.nn.utils.clip_grad_norm_ in every step"
+        "me.clip_grad_norm_ takes (max_norm) or (model.parameters(), max_norm), but got "
+        f"{', '.join(type(value).__name__ for value in given) or 'nothing'}. To clip only some "
+        "parameters, call torch.nn.utils.clip_grad_norm_ in every step."
     )
 
 
 def join(track: str | Sequence[str] = ()) -> ScriptAgent:
-    """This agent: one of several, or the only one. `track` names experiment trackers.
+    """Connect a training script to the run that started it.
+
+    The script also works with plain Python, and then trains alone. With other agents, Coterie
+    replaces
+    `Tensor.backward`, `torch.save` and torch's gradient clipping functions for the whole process.
+
+    Args:
+        track: The experiment trackers that receive the run, such as "tensorboard" or "mlflow".
+
+    Returns:
+        The agent, which scripts usually call `me`.
 
     >>> join().is_first
     True

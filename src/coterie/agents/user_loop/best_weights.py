@@ -24,7 +24,7 @@ from coterie.transport.control.messages import Scores
 
 
 def as_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
-    """The metrics of `me.score` as plain numbers; JobError for anything else.
+    """Convert the metrics of `me.score` to floats, or raise JobError.
 
     >>> from torch import Tensor
     >>> as_numbers({"accuracy": Tensor([0.5])})
@@ -34,15 +34,16 @@ def as_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
         numbers = {name: float(value) for name, value in metrics.items()}  # type: ignore[arg-type]
     except (TypeError, ValueError, RuntimeError) as error:
         raise JobError(
-            f"expected numbers in me.score, such as me.score(accuracy=0.9), found others ({error})"
+            "me.score takes numbers, as in me.score(accuracy=0.9), but got another value "
+            f"({error})."
         ) from error
     if not numbers:
-        raise JobError("expected a metric in me.score, such as me.score(accuracy=0.9), found none")
+        raise JobError("me.score needs at least one metric, as in me.score(accuracy=0.9).")
     return numbers
 
 
 class GroupScores:
-    """Reports the scores of one of several agents; the run keeps the best weights of them all."""
+    """Sends an agent's metrics and its best weights to the coordinator."""
 
     def __init__(
         self, best: BestMetric | None, execute: Callable[[effects.Effect], object]
@@ -54,7 +55,10 @@ class GroupScores:
     def report(
         self, model: nn.Module, metrics: Mapping[str, float], counts: tuple[int, int, int]
     ) -> None:
-        """Send scores after so many rounds, steps and epochs, and weights that may be the best."""
+        """Send the metrics, and the weights if they are this agent's best so far.
+
+        `counts` holds the number of rounds, steps and epochs.
+        """
         round_number, num_steps, num_epochs = counts
         best = best_metric_of(self._best, [*metrics])
         score = BestScore.of(metrics, best, num_steps, num_epochs)

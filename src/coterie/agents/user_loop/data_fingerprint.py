@@ -44,7 +44,7 @@ def take_fingerprint(samples: MapStyle) -> DataFingerprint:
 
 
 def _selection_checksum(dataset: object) -> int:
-    """A checksum of the indices that `random_split` and other subsets have chosen."""
+    """Return a checksum of the indices that `random_split` and other subsets have chosen."""
     if isinstance(dataset, Subset):
         indices = np.asarray(dataset.indices).astype(np.int64).tobytes()
         return zlib.crc32(indices, _selection_checksum(dataset.dataset))
@@ -62,7 +62,7 @@ def _read(samples: Any, index: int) -> dict[str, float]:
 
 
 def _fields(value: Any, name: str = "") -> Iterator[tuple[str, float]]:
-    """A number for each array, number and text in a sample, by its place."""
+    """Yield a name and a summary number for each array, number and string in a sample."""
     is_sequence = isinstance(value, list | tuple)
     if isinstance(value, Mapping):
         for key, part in value.items():
@@ -82,7 +82,7 @@ def _fields(value: Any, name: str = "") -> Iterator[tuple[str, float]]:
 
 
 def _project(array: np.ndarray[Any, Any]) -> float:
-    """A weighted sum that depends on the order of the values, and hardly on their rounding."""
+    """Return a weighted sum that depends on the order of the values but tolerates rounding."""
     values = np.nan_to_num(array.astype(np.float64).ravel(), posinf=0.0, neginf=0.0)
     weights = 1.0 + np.arange(values.size) * 0.6180339887 % 1.0
     total = float((np.abs(values) + values / 2) @ weights)

@@ -1,7 +1,7 @@
-"""A task that imitates a script's loop on a copy of its model, to measure speed and memory.
+"""Imitates a script's loop on a copy of its model, to measure speed and memory.
 
-The script's own code cannot run on a copy. So the loader's batches go through the model, with a
-made-up loss of its outputs; the times of the real loop replace these soon after.
+The script's own code cannot run on a copy, so the loader's batches go through the model with a
+dummy loss. Timings of the real loop soon replace these measurements.
 """
 
 from __future__ import annotations
@@ -29,36 +29,31 @@ from coterie.types import Batch
 
 
 class DryRunTask:
-    """A task of a script's model and loader, with a made-up loss and nothing to score."""
+    """A task made of a script's model and loader, with a dummy loss and no metrics."""
 
     def __init__(self, name: str, prepared: PreparedObjects) -> None:
         self.name, self._prepared = name, prepared
 
     @property
     def train(self) -> MapStyle:
-        """The training samples."""
         return self._prepared.samples
 
     @property
     def num_train(self) -> int:
-        """How many training samples there are."""
         return len(self.train)
 
     def build(self) -> nn.Module:
-        """A copy of the model as it is now."""
         return copy.deepcopy(self._prepared.uncompiled_model)
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """The training samples at `indices`, collated in that order."""
         return Batch(fetch_batch(self._prepared.loader, indices, self.train), len(indices))
 
     def sample(self, model: nn.Module, rng: torch.Generator, size: int) -> Batch:
-        """`size` training samples drawn with replacement."""
         drawn_B: list[int] = torch.randint(self.num_train, (size,), generator=rng).tolist()
         return self.fetch(drawn_B)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """A loss that takes about as long as the script's own, and is always finite."""
+        """Return a finite dummy loss that takes about as long as the script's own."""
         parameters = [p for p in model.parameters() if p.requires_grad]
         try:
             outputs = tensors_in(outputs_of(model, to_device(batch.data, parameters[0].device)))
@@ -71,12 +66,12 @@ class DryRunTask:
         return total.nan_to_num().tanh()
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """No metrics: the script computes its own."""
+        """Return no metrics, because the script computes its own."""
         return {}
 
 
 def outputs_of(model: nn.Module, data: Any) -> Any:
-    """A model's outputs for a batch: for the inputs of a pair, or all of a mapping by name.
+    """Call a model on the first element of a batch, or on a mapping as keyword arguments.
 
     >>> outputs_of(nn.Identity(), [torch.ones(1), torch.zeros(1)])
     tensor([1.])
@@ -89,7 +84,7 @@ def outputs_of(model: nn.Module, data: Any) -> Any:
 def similar_optimizer(
     optimizer: Optimizer, originals: Sequence[Tensor], copies: Sequence[nn.Parameter]
 ) -> Optimizer:
-    """An optimizer of the same kind for copied parameters; SGD if it cannot be built.
+    """Build an optimizer of the same class for copied parameters, or SGD if that fails.
 
     Each of several optimizers gets the copies of its own parameters, since some take matrices only.
     """
@@ -112,7 +107,7 @@ def similar_optimizer(
 def setup_from_script(
     name: str, prepared: PreparedObjects, user_loop: UserLoop, seed: int
 ) -> LearnerSetup:
-    """The setup for a learner with a script's loop, and for the copies that are measured."""
+    """Return the setup of the learner that follows a script, and of its profiled copies."""
     originals = [p for p in prepared.uncompiled_model.parameters() if p.requires_grad]
     is_placed = isinstance(prepared.optimizer, SteppedByScript)  # with tensors of the script
     return LearnerSetup(

@@ -1,6 +1,7 @@
-"""Accumulates several batches to a step in a script that runs alone: early steps are skipped.
+"""Gradient accumulation for a script that runs alone.
 
-So it learns what several agents learn, whether its loop steps on each batch or counts them itself.
+Optimizer steps are skipped until enough batches have been read. The script then trains as it does
+on several agents, whether it calls `step()` after every batch or counts the batches itself.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from coterie.training.parameter_vector import named_parameters
 
 
 class AccumulatingLoader(LoaderProxy):
-    """Counts a loader's batches: a step is due after `num_per_step`, and after an epoch's last."""
+    """Counts batches. A step is due every `num_per_step` batches and at the end of an epoch."""
 
     _own_attributes = ("weights", "clips", "is_gradient_used", "summed_losses")
 
@@ -87,7 +88,7 @@ class AccumulatingLoader(LoaderProxy):
         return self._last_size() if self._is_last else self._size
 
     def _last_size(self) -> int:
-        """The samples of an epoch's last batch; as many as in others where that is unknown."""
+        """Return the size of an epoch's last batch, or the usual size if it is unknown."""
         if self._loader.batch_size is None or self._loader.drop_last:
             return self._size
         try:
@@ -96,7 +97,7 @@ class AccumulatingLoader(LoaderProxy):
             return self._size
 
     def finish_gradient(self) -> None:
-        """Turn the sum of a step's gradients into their mean, and clip that, not a part of it."""
+        """Turn the accumulated gradient into a mean, then apply the deferred clipping."""
         self.weights.finish()
         for clip in self.clips:
             clip()
@@ -107,7 +108,7 @@ class AccumulatingLoader(LoaderProxy):
 
 
 class AccumulatingOptimizer(OptimizerProxy):
-    """An optimizer that skips steps until one is due, as among several agents."""
+    """Wraps an optimizer, and skips its steps until one is due."""
 
     def __init__(self, inner: Optimizer, batches: AccumulatingLoader) -> None:
         super().__init__(inner)
@@ -116,7 +117,7 @@ class AccumulatingOptimizer(OptimizerProxy):
         self._has_stepped = True  # in that call
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step if that is due; the closure's value."""
+        """Take a step if one is due, and return the closure's value."""
         is_due, loss = self._batches.is_due, None
         if is_due:
             self._batches.is_gradient_used = True
@@ -150,7 +151,7 @@ class AccumulatingOptimizer(OptimizerProxy):
 
 
 class AccumulatingScheduler:
-    """A scheduler that skips the same steps."""
+    """Wraps a scheduler, and skips the steps that its optimizer skips."""
 
     def __init__(self, inner: LRScheduler, batches: AccumulatingLoader) -> None:
         self._inner, self._batches = inner, batches
@@ -167,7 +168,7 @@ class AccumulatingScheduler:
 def wrap_for_accumulation(
     prepared: PreparedObjects, loader: Any, num_per_step: int
 ) -> tuple[dict[int, Any], MicroBatchWeights]:
-    """The replacement of each prepared object, by id, and what batches count."""
+    """Return the wrapper of each prepared object, keyed by its `id`, and the batch weights."""
     named = named_parameters(prepared.uncompiled_model, prepared.optimizer)
     weights = MicroBatchWeights(
         lambda: [p.grad for _, p in named if p.grad is not None], num_per_step

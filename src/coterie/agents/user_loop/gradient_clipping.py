@@ -1,8 +1,8 @@
-"""Clips the gradient of all agents where a script clips that of its own samples.
+"""Defers a script's gradient clipping until the agents have combined their gradients.
 
-Between `backward()` and `step()`, an agent has the gradient of its own samples only. In a script
-that shares a model, torch's clipping functions therefore leave it as it is, and pass the call on to
-the loop, which repeats it once the whole gradient is known.
+Between `backward()` and `step()`, an agent has only the gradient of its own samples. Torch's
+clipping functions are therefore replaced by ones that record the call, and the loop repeats it on
+the combined gradient.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ clip_norm = nn.utils.clip_grad_norm_  # torch's own
 
 
 def take_over_clipping(take_over: Callable[[Clip, list[Tensor]], bool]) -> None:
-    """From now on, pass this thread's calls of torch's clipping functions on."""
+    """Pass this thread's calls of torch's clipping functions to `take_over` from now on."""
     _take_over.set(take_over)
     for name, passes_on in PASSING_ON.items():
         setattr(nn.utils, name, passes_on)
@@ -31,7 +31,7 @@ def take_over_clipping(take_over: Callable[[Clip, list[Tensor]], bool]) -> None:
 
 
 def _pass_on(clip: Callable[..., Any], own_result: Callable[..., Any]) -> Callable[..., Any]:
-    """A clipping function that passes its calls on, if a loop takes them over."""
+    """Wrap a clipping function, so that a loop can defer its calls."""
 
     @functools.wraps(clip)
     def passes_on(parameters: Tensor | Iterable[Tensor], *args: Any, **options: Any) -> Any:
@@ -51,7 +51,7 @@ def _own_norm(
     error_if_nonfinite: bool = False,
     foreach: bool | None = None,
 ) -> Tensor:
-    """The norm of this agent's gradient."""
+    """Return the norm of this agent's own gradient."""
     gradients = [p.grad for p in parameters if p.grad is not None]
     return nn.utils.get_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
 

@@ -11,7 +11,7 @@ from typing import Any
 
 @dataclass(frozen=True)
 class StepRequest:
-    """Compute the gradient on these micro-batches, then step; answered by the loss."""
+    """Asks the script for the gradient on these micro-batches. The response is the loss."""
 
     data_epoch: int
     micro_batches: tuple[Sequence[int], ...]
@@ -19,14 +19,14 @@ class StepRequest:
 
 @dataclass(frozen=True)
 class EpochRequest:
-    """End all earlier epochs; answered by whether the loop begins this one."""
+    """Asks the script to end all earlier epochs. The response is whether it begins this one."""
 
     data_epoch: int
 
 
 @dataclass(frozen=True)
 class EndRequest:
-    """No further requests will come; the error, if the worker failed."""
+    """Tells the script that no further requests will come. `error` is set if the worker failed."""
 
     error: BaseException | None = None
     is_abrupt: bool = False  # the worker has left without handing over the final weights
@@ -37,7 +37,7 @@ StartWorker = Callable[[], LoopRequest]
 
 
 class ThreadHandoff:
-    """Passes requests from the worker's thread to the user's, and answers back.
+    """Passes requests from the worker's thread to the script's thread, and responses back.
 
     >>> handoff, answers = ThreadHandoff(), []
     >>> handoff.start_worker(lambda: answers.append(handoff.ask(EpochRequest(0))))
@@ -52,7 +52,7 @@ class ThreadHandoff:
         self.is_finished = False  # whether the worker has ended
 
     def ask(self, request: LoopRequest) -> Any:
-        """In the worker: the loop's answer; an answer that is an error is raised."""
+        """Send a request from the worker, and return the response or raise it if it is an error."""
         self._requests.put(request)
         answer = self._answers.get()
         if isinstance(answer, Exception):
@@ -60,7 +60,7 @@ class ThreadHandoff:
         return answer
 
     def start_worker(self, run_loop: Callable[[], object]) -> LoopRequest:
-        """Start the worker in a thread; its first request."""
+        """Start the worker in a thread, and return its first request."""
 
         def run() -> None:
             error: BaseException | None = None
@@ -75,6 +75,6 @@ class ThreadHandoff:
         return self._requests.get()
 
     def answer(self, answer: Any) -> LoopRequest:
-        """In the user's thread: answer a request, and wait for the next."""
+        """Respond from the script's thread, and wait for the next request."""
         self._answers.put(answer)
         return self._requests.get()

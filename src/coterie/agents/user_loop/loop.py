@@ -1,7 +1,7 @@
-"""The user's own loop, and the worker beside it: one of the two runs at a time.
+"""Connects a script's training loop to the worker thread.
 
-The worker requests gradients (`UserLoop`); the prepared loader and optimizer answer it from the
-user's script. As each sees the other stand still, neither has to lock what both use.
+The worker requests gradients (see `UserLoop`), and the prepared loader and optimizer respond from
+the script. Only one of the two threads runs at a time, so they need no locks.
 """
 
 from __future__ import annotations
@@ -49,10 +49,9 @@ NO_STEP_ERROR = (
 
 
 class ScriptLoop:
-    """The user's own loop on one agent.
+    """The state of a script's training loop on one agent.
 
-    A batch of the loader has `batch_size` samples of all agents together; a step takes
-    `accumulate` batches.
+    A batch has `batch_size` samples over all agents, and a step takes `accumulate` batches.
     """
 
     def __init__(
@@ -105,22 +104,22 @@ class ScriptLoop:
         return self.accumulate == 1
 
     def compute_gradient(self, indices: Sequence[int], data_epoch: int) -> float:
-        """Leave the mean gradient on these samples in the model; the loss, NaN if not reported."""
+        """Compute the mean gradient on these samples, and return the loss, or NaN if unknown."""
         return float(self.handoff.ask(StepRequest(data_epoch, self._split_batch(indices))))
 
     def request_epoch(self, data_epoch: int) -> bool:
-        """End all earlier epochs; whether the loop begins this one."""
+        """End all earlier epochs, and return whether the script begins this one."""
         return bool(self.handoff.ask(EpochRequest(data_epoch)))
 
     def finish_gradient(self) -> None:
-        """Clip the agreed gradient as the script has asked for, perhaps on an earlier batch."""
+        """Apply the clipping that the script requested to the combined gradient."""
         for clip in self._clips:
             clip()
         if math.isfinite(self.max_norm):
             clip_norm(self.model.parameters(), self.max_norm)
 
     def end(self) -> None:
-        """End the loop, and return once its script has come to its end."""
+        """End the loop, and wait until the script has finished."""
         self.handoff.ask(EndRequest())
 
     # -- called by the user's script --------------------------------------------------------------
@@ -137,7 +136,7 @@ class ScriptLoop:
 
     @property
     def is_behind(self) -> bool:
-        """Whether other agents have ended, without this loop, the epoch that it began last."""
+        """Whether the other agents have already finished the epoch that this script began last."""
         match self._request:
             case EpochRequest(data_epoch):
                 return data_epoch > self.num_epochs
@@ -152,30 +151,33 @@ class ScriptLoop:
 
     @property
     def has_begun(self) -> bool:
-        """Whether the first epoch was begun."""
+        """Whether the first epoch has begun."""
         return self._request is not None
 
     def start_worker(self, start_worker: StartWorker) -> int:
-        """Start the worker if needed; how many epochs the other agents have finished."""
+        """Start the worker if needed, and return the number of epochs that the run has finished."""
         if self._request is None:
             self._request = start_worker()
         self._end_script_if_stopped()
         return 0 if isinstance(self._request, EndRequest) else self._request.data_epoch
 
     def likely_next_batch(self, indices: Sequence[int]) -> Sequence[int]:
-        """The batch that probably follows this one; empty if unknown."""
+        """Return the batch that probably follows this one, or an empty sequence."""
         parts = [part for step in self.upcoming_batches() for part in self._split_batch(step)]
         return next((next_batch for part, next_batch in pairwise(parts) if part == indices), ())
 
     def enter_epoch(self, start_worker: StartWorker) -> None:
-        """Begin an epoch, or continue one of which the script has only looked at a batch."""
+        """Begin an epoch, or continue one in which the script has only peeked at a batch."""
         self.end_peek()
         self.num_epochs += 1
         if not self.has_stepped and self._is_untouched():  # the batch is given again
             self._num_given = 0
         self._num_late_epochs += self.is_over
         if self._num_late_epochs > MAX_LATE_EPOCHS:
-            print("coterie: the run has ended, and so does this loop, which ignores me.should_stop")
+            print(
+                "coterie: the run has ended. Stopping this script, which does not check "
+                "me.should_stop."
+            )
             raise SystemExit
         self.is_in_epoch, self.has_stepped, self._is_epoch_undone = True, False, False
         self._parameters = [p for _, p in named_parameters(self.model, self.optimizer)]
@@ -188,7 +190,7 @@ class ScriptLoop:
 
     @property
     def is_only_reading(self) -> bool:
-        """Whether the script, which asks for more after its first batches, does not train.
+        """Whether the script requests further batches without training on them.
 
         A script that discards a gradient, or whose gradient is not finite, only skips this step.
         """
@@ -200,7 +202,7 @@ class ScriptLoop:
         return bool(gradients) and all(bool(g.isfinite().all()) for g in gradients)
 
     def undo_epoch(self) -> None:
-        """Take back the start of an epoch; its first batch is given again in the next one."""
+        """Undo the start of an epoch, so that the next iteration yields its first batch again."""
         self.has_missed_step = self.is_in_step and self.has_run_backward
         self.end_peek()
         self._num_given = 0
@@ -216,7 +218,7 @@ class ScriptLoop:
         self._discarded.close()
 
     def pass_over_batch(self) -> None:
-        """Leave out the current batch, without counting it as one that the script has skipped."""
+        """Drop the current batch without counting it toward the limit of skipped batches."""
         self._num_dropped -= 1
 
     def raise_if_step_was_missed(self) -> None:
@@ -225,7 +227,7 @@ class ScriptLoop:
             raise self._missed_step_error()
 
     def next_batch(self) -> Sequence[int] | None:
-        """The samples of the next batch, or None at the end of the epoch.
+        """Return the sample indices of the next batch, or None at the end of the epoch.
 
         Raises TrainingError where a step is due and the loop has not taken it.
         """
@@ -250,16 +252,16 @@ class ScriptLoop:
 
     @property
     def weight(self) -> float | None:
-        """What the losses of the current step are a mean of, if the script has stated it."""
+        """The total weight of the current step's batches, if it is not their number of samples."""
         return self.weights.stated
 
     def weigh(self, weight: float, is_inferred: bool = False) -> None:
-        """State what the loss of the current batch is a mean of; TrainingError after its pass."""
+        """Set the weight of the current batch, or raise TrainingError after its backward pass."""
         if self._is_discarding or not self._num_given:
             return
         if not self._is_untouched():
             raise TrainingError(
-                "expected me.weigh before loss.backward(), found it after; move it up"
+                "The script calls me.weigh after loss.backward(). Call it before the backward pass."
             )
         self.weights.state(weight)
         self._is_weight_stated = not is_inferred
@@ -267,7 +269,9 @@ class ScriptLoop:
 
     @contextmanager
     def backward(self, loss: Tensor) -> Iterator[None]:
-        """Let the script's backward pass on a summed loss yield its part of the whole gradient."""
+        """Scale a loss's summed terms, so that the agents' mean equals the gradient of the
+        sum.
+        """
         request = self._request
         if not isinstance(request, StepRequest) or not self._num_given or self._is_weight_stated:
             yield
@@ -282,12 +286,12 @@ class ScriptLoop:
             yield
 
     def _weigh_by_samples(self, num_samples: int) -> None:
-        """Take back the weight that was inferred from a batch, before its first backward pass."""
+        """Replace the batch's inferred weight by its size, before its backward pass."""
         if self._is_untouched():
             self.weigh(num_samples, is_inferred=True)
 
     def take_over_clip(self, clip: Clip, parameters: Sequence[Tensor]) -> bool:
-        """Clip the agreed gradient later, unless these are parameters that agents do not share."""
+        """Defer clipping until the gradients are combined. Return False for unshared parameters."""
         own_ids = {id(p) for p in self._parameters}
         is_shared = any(id(p) in own_ids for p in parameters)
         if is_shared and not self._is_discarding:
@@ -296,7 +300,7 @@ class ScriptLoop:
 
     @contextmanager
     def discarding(self) -> Iterator[None]:
-        """Discard what the loop computes on a batch meanwhile, or until `end_peek`.
+        """Discard whatever the script computes inside this context, or until `end_peek`.
 
         A script may keep an iterator that it has read one batch from, which then never finishes.
         """
@@ -328,8 +332,8 @@ class ScriptLoop:
             return
         if not isinstance(self._request, StepRequest) or not self._num_given:
             raise TrainingError(
-                "expected optimizer.step() after a batch of the prepared loader, found none since "
-                "the last step; step once for each batch, inside the loop over the loader"
+                "The script calls optimizer.step() without a new batch from the prepared loader. "
+                "Call it once for each batch, inside the loop over the loader."
             )
         self.num_epochs, self._is_epoch_undone = self.num_epochs + self._is_epoch_undone, False
         if self._num_given < len(self._request.micro_batches):
@@ -342,7 +346,7 @@ class ScriptLoop:
         self._end_script_if_stopped()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear gradients; a batch whose gradient is cleared before the step is skipped."""
+        """Clear the gradients. A batch whose gradient is cleared before the step is skipped."""
         if isinstance(self._request, StepRequest) and self._num_given and self._gradients():
             num_learned = self._num_given - self._is_untouched()
             if 0 < num_learned < len(self._request.micro_batches):
@@ -356,7 +360,7 @@ class ScriptLoop:
         return isinstance(self._request, StepRequest) and self._num_given > 0
 
     def end_by(self, error: Exception, is_certain_elsewhere: bool) -> None:
-        """End the loop by an exception of the script; returns once the worker has ended."""
+        """Report an exception of the script, and wait until the worker has ended."""
         self._request = self.handoff.answer(ScriptRaised(error, is_certain_elsewhere))
         self._refuse_requests()
 
@@ -416,25 +420,25 @@ class ScriptLoop:
 
     def _missed_step_error(self) -> TrainingError:
         return TrainingError(
-            f"expected optimizer.step() after {self.accumulate} of the loader's batches, found "
-            "another one asked for first; step after each, or say how many make a step with "
-            "me.prepare(..., accumulate=K)"
+            "The script requested another batch although optimizer.step() was due after "
+            f"{self.accumulate}. Call it after every batch, or pass the number of batches per "
+            "step as me.prepare(..., accumulate=K)."
         )
 
     def _dropped_error(self) -> NonFiniteError:
-        """For a batch that was skipped: an error only where the loop skips all."""
+        """Return the error for a skipped batch, which is fatal only after many in a row."""
         if self._num_dropped <= MAX_DROPPED_BATCHES:
             return StepSkipped("the loop skipped a batch")
         if not self.has_run_backward:
             return NonFiniteError(NO_STEP_ERROR)
         return NonFiniteError(
-            f"expected a step on one of {MAX_DROPPED_BATCHES} batches, found that the loop skipped "
-            "all; lower the learning rate, or look for broken samples. To compute gradients "
-            "without training, use a DataLoader that was not prepared"
+            f"The script skipped {MAX_DROPPED_BATCHES} batches in a row without an optimizer "
+            "step. Lower the learning rate, or look for broken samples. To compute gradients "
+            "without training, use a DataLoader that was not prepared."
         )
 
     def _is_untouched(self) -> bool:
-        """Whether there was no backward pass since the last batch was given."""
+        """Return whether no backward pass has run since the last batch was yielded."""
         return gradient_versions(self._parameters) == self._versions_when_given
 
     def _gradients(self) -> list[Tensor]:
@@ -442,14 +446,14 @@ class ScriptLoop:
 
 
 class SharedOptimizer(OptimizerProxy):
-    """The script's optimizer: it steps on the gradient of all agents."""
+    """Wraps the script's optimizer, so that it steps on the combined gradient of all agents."""
 
     def __init__(self, inner: Optimizer, loop: ScriptLoop) -> None:
         super().__init__(inner)
         self._loop = loop
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Submit the gradient, and return after the common step; the closure's value."""
+        """Submit the gradient, wait for the common step, and return the closure's value."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -458,5 +462,4 @@ class SharedOptimizer(OptimizerProxy):
         return loss
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear all gradients."""
         self._loop.zero_grad(set_to_none)

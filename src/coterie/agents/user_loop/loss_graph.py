@@ -57,7 +57,7 @@ class LossTerms:
 
 
 def find_terms(loss: Tensor, num_samples: int) -> LossTerms:
-    """Split a loss into its terms; `num_samples` is the size of its batch.
+    """Split a loss into its terms. `num_samples` is the size of its batch.
 
     >>> layer = torch.nn.Linear(3, 1)
     >>> loss = layer(torch.ones(5, 3)).square().sum() / 4 + layer.weight.square().sum()
@@ -116,7 +116,7 @@ def _input_shape(node: Any) -> tuple[int, ...]:
 
 
 def _reduces_batch(node: Any, num_samples: int) -> bool:
-    """Whether a sum or mean removes the batch axis, which may be flattened or masked."""
+    """Return whether a sum or mean removes the batch axis, which may be flattened or masked."""
     shape = _input_shape(node)
     if _kind(next(iter(_children(node)), None)) == "Stack" and len(shape) == 1:
         return shape[0] == num_samples  # the losses of single samples, or a few whole terms
@@ -133,7 +133,7 @@ def _reduces_batch(node: Any, num_samples: int) -> bool:
 
 
 def _elementwise_chain(node: Any) -> Iterator[Any]:
-    """The first inputs below a node, down to one that is not an elementwise operation."""
+    """Follow the first inputs of a node, down to the first that is not elementwise."""
     while children := _children(node):
         node = children[0]
         yield node
@@ -142,7 +142,7 @@ def _elementwise_chain(node: Any) -> Iterator[Any]:
 
 
 def _is_scaling(node: Any) -> bool:
-    """Whether a node multiplies or divides its input by something that is not trained."""
+    """Return whether a node multiplies or divides its input by a constant."""
     if _kind(node) == "Div":
         return all(child is None for child, _ in node.next_functions[1:])
     return _kind(node) == "Mul" and len(_children(node)) == 1
@@ -169,7 +169,7 @@ def _scaled(term: SummedTerm, node: Any) -> SummedTerm:
 
 
 def _may_be_counts(divisors: Tensor, shape: tuple[int, ...]) -> bool:
-    """Whether divisors may turn the sum of each column into its mean, as counts of labels do.
+    """Return whether the divisors could be label counts that turn column sums into means.
 
     `shape` is that of the values that are divided before they are summed, or empty after the sum.
     """
@@ -199,7 +199,7 @@ def _are_normalised(weights: Any, shape: tuple[int, ...]) -> bool:
 
 
 def _depends_on_samples(node: Any) -> bool:
-    """Whether a term is computed from samples, unlike a penalty on the parameters alone."""
+    """Return whether a term depends on samples, unlike a penalty on the parameters."""
     waiting, seen = _children(node), set[Any]()
     num_parameters, num_constants, has_products = 0, 0, False
     while waiting:

@@ -1,4 +1,4 @@
-"""The batches that make one step: each counts by its samples, or by what the script states."""
+"""Splits a step into micro-batches, and weights them by their samples or by `me.weigh`."""
 
 from __future__ import annotations
 
@@ -15,9 +15,10 @@ MIN_WEIGHT = 1e-9  # of a batch that its loss has nothing of
 def split_batch(
     indices: Sequence[int], num: int, min_samples: int = 1
 ) -> tuple[Sequence[int], ...]:
-    """The samples of a step in `num` micro-batches of about equal size.
+    """Split the samples of a step into `num` micro-batches of about equal size.
 
-    Where some would have fewer than `min_samples`, each has all: the mean gradient is the same.
+    If one would have fewer than `min_samples`, each gets all samples, which gives the same mean
+    gradient.
 
     >>> split_batch([7, 8, 9], 2), split_batch([7], 2), split_batch([7, 8, 9], 2, min_samples=2)
     (([7, 8], [9]), ([7], [7]), ([7, 8, 9], [7, 8, 9]))
@@ -30,7 +31,7 @@ def split_batch(
 
 
 class MicroBatchWeights:
-    """Weighs the gradients of micro-batches, which torch adds up, by scaling their sum in between.
+    """Weights accumulated gradients by rescaling their sum between backward passes.
 
     The script divides its loss by `num_per_step`. The result is the mean over the whole step.
 
@@ -55,13 +56,13 @@ class MicroBatchWeights:
         self._weights, self.stated = [], None
 
     def begin(self, num_samples: int) -> None:
-        """The next batch begins."""
+        """Begin the next micro-batch."""
         if self._weights:
             self._scale(self._weights[-1] / num_samples)
         self._weights.append(num_samples)
 
     def state(self, weight: float) -> None:
-        """The current batch, before its backward pass, counts by this instead of its samples."""
+        """Set the weight of the current micro-batch, before its backward pass."""
         weight = max(MIN_WEIGHT, weight)
         if len(self._weights) > 1:
             self._scale(self._weights[-1] / weight)

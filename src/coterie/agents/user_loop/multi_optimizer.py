@@ -1,7 +1,7 @@
-"""Several optimizers that share one backward pass, such as one for matrices and one for the rest.
+"""Supports several optimizers that share one backward pass, such as Muon with AdamW.
 
-The learner sees one optimizer. The script holds each of them, and the common step is taken once it
-has called `step` on all. A backward pass between two calls is an error, since none has stepped yet.
+The learner sees one optimizer. The common step is taken once the script has called `step` on all of
+them. A backward pass between these calls is an error, because none has stepped yet.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from coterie.errors import JobError, TrainingError
 
 
 class Several(Optimizer):
-    """Optimizers of different parameters as one optimizer.
+    """Presents optimizers of disjoint parameters as one optimizer.
 
     Checkpoints store this class name.
 
@@ -40,49 +40,43 @@ class Several(Optimizer):
         for one, other in combinations(self.parts, 2):
             if {id(p) for p in _parameters(one)} & {id(p) for p in _parameters(other)}:
                 raise JobError(
-                    "expected optimizers of different parameters, found one that is in two of "
-                    "them; give each its own"
+                    "Two optimizers share a parameter. Give each parameter to one optimizer only."
                 )
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]
-        """The groups of all optimizers."""
         return [group for part in self.parts for group in part.param_groups]
 
     @property
     def defaults(self) -> dict[str, Any]:  # type: ignore[override]
-        """Empty: the optimizers share none."""
         return {}
 
     @property
     def state(self) -> Any:  # type: ignore[override]
-        """The states of all optimizers, by parameter."""
         return _JoinedState(*(part.state for part in self.parts))
 
     def __repr__(self) -> str:
         return f"Several({', '.join(map(repr, self.parts))})"
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step each; the closure's value."""
         loss = closure() if closure is not None else None
         for part in self.parts:
             part.step()
         return loss
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear all gradients."""
         for part in self.parts:
             part.zero_grad(set_to_none)
 
     def state_dict(self) -> dict[str, Any]:
-        """The state of each, in order."""
         return {"parts": [part.state_dict() for part in self.parts]}
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load the state of each; ValueError for another number of optimizers."""
         states = state_dict.get("parts", [])
         if len(states) != len(self.parts):
-            raise ValueError(f"{len(states)} states for {len(self.parts)} optimizers")
+            raise ValueError(
+                f"The state is for {len(states)} optimizers, but there are {len(self.parts)}."
+            )
         for part, state in zip(self.parts, states, strict=True):
             part.load_state_dict(state)
 
@@ -94,7 +88,7 @@ class _JoinedState(ChainMap[Any, Any]):
 
 
 class JointStep:
-    """Takes the common step once all of several optimizers were told to step."""
+    """Takes the common step once the script has called `step` on all of its optimizers."""
 
     def __init__(self, model: nn.Module, loop: ScriptLoop, num_parts: int) -> None:
         self._model, self._loop, self._num_parts = model, loop, num_parts
@@ -104,16 +98,16 @@ class JointStep:
         self._deferred_resets: list[Callable[[], None]] = []
 
     def step(self, part: Optimizer) -> None:
-        """Note a call of one optimizer's `step`; the last one submits the gradient."""
+        """Record one optimizer's call of `step`, and submit the gradient after the last call."""
         if self._loop.request is not self._request:  # the batch was skipped in between
             self._request = self._loop.request
             self.stepped.clear()
         versions = gradient_versions(self._model.parameters())
         if id(part) in self.stepped or (self.stepped and versions != self._gradient_versions):
             raise TrainingError(
-                "expected all optimizers to step after one backward pass, found gradients that "
-                "changed between their steps; a loop that alternates, as that of a GAN, needs each "
-                "step before the next backward pass, so use one optimizer and loss, or one device"
+                "The gradients changed between the steps of two optimizers. Coterie does not "
+                "support loops that alternate between optimizers, as a GAN does. Step all "
+                "optimizers after one backward pass, or train on one device."
             )
         self._gradient_versions = versions
         self.stepped.add(id(part))
@@ -130,23 +124,22 @@ class JointStep:
 
 
 class SharedOptimizerPart(OptimizerProxy):
-    """One of a script's several optimizers."""
+    """Wraps one of a script's several optimizers."""
 
     def __init__(self, inner: Optimizer, joint_step: JointStep) -> None:
         super().__init__(inner)
         self._joint_step = joint_step
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Step once the others are called, too."""
         if closure is not None:
             raise TrainingError(
-                "expected optimizers without closures where there are several, found one; compute "
-                "the gradient first, then call step on each"
+                "Closures are not supported with several optimizers. Compute the gradient first, "
+                "then call step() on each optimizer."
             )
         self._joint_step.step(self._inner)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear the gradients of its own parameters, after the common step if that is due."""
+        """Clear this optimizer's gradients, but only after a pending common step."""
         if id(self._inner) in self._joint_step.stepped:
             self._joint_step.defer_reset(lambda: self._inner.zero_grad(set_to_none))
         else:
@@ -154,7 +147,7 @@ class SharedOptimizerPart(OptimizerProxy):
 
 
 def optimizers_of(optimizer: Optimizer) -> tuple[Optimizer, ...]:
-    """Each of several optimizers, or the one that there is.
+    """Return the individual optimizers behind an optimizer that may be a `Several`.
 
     >>> import torch
     >>> sgd = torch.optim.SGD(nn.Linear(1, 1).parameters())

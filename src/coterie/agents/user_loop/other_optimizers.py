@@ -46,7 +46,7 @@ class OtherOptimizers:
 
     @contextmanager
     def watched(self) -> Iterator[None]:
-        """Check the steps of all optimizers meanwhile."""
+        """Check the steps of all optimizers inside this context."""
         with (
             register_optimizer_step_pre_hook(self._before_step),
             register_optimizer_step_post_hook(self._after_step),

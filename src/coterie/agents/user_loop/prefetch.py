@@ -1,7 +1,7 @@
-"""Fetches a loader's samples in as many processes as it has workers.
+"""Fetches a script's batches with the loader's worker processes.
 
-Only the next batch or two are known, since shares change. So the workers each fetch a part of one
-batch, and not a batch each; those of the next batch while the loop computes on this one.
+Shares can change, so only the next batch or two are known. Each DataLoader worker therefore fetches
+a part of the next batch while the script trains on the current one.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ MIN_SAMPLE_FETCH_S = 1e-3  # of a sample: receiving it from a worker takes up to
 def fetch_batch(
     loader: DataLoader[Any], indices: Sequence[int], samples: MapStyle | None = None
 ) -> Any:
-    """These samples of a loader's dataset or stream, collated as its own batches are.
+    """Fetch these samples, and collate them with the loader's `collate_fn`.
 
     >>> fetch_batch(DataLoader([1, 2, 3]), [2, 0])
     tensor([3, 1])
@@ -56,7 +56,7 @@ PackedSamples = tuple[Any, dict[torch.dtype, Tensor]]
 
 
 def pack_samples(samples: list[Any]) -> PackedSamples:
-    """Samples with their tensors joined by dtype, since each tensor sent takes an open file.
+    """Concatenate the samples' tensors by dtype, because each shared tensor needs an open file.
 
     >>> pack_samples([(torch.ones(2), "a"), (torch.zeros(1), "b")])[1]
     {torch.float32: tensor([1., 1., 0.])}
@@ -75,7 +75,7 @@ def pack_samples(samples: list[Any]) -> PackedSamples:
 
 
 def unpack_samples(packed_samples: PackedSamples) -> list[Any]:
-    """The samples that were packed.
+    """Restore the samples that `pack_samples` packed.
 
     >>> unpack_samples(pack_samples([(torch.ones(2), "a"), (torch.zeros(1), "b")]))
     [(tensor([1., 1.]), 'a'), (tensor([0.]), 'b')]
@@ -124,7 +124,7 @@ class BatchFetcher:
             self._requested.clear()
 
     def fetch(self, indices: Sequence[int]) -> Any:
-        """These samples, in their order, as the loader collates them."""
+        """Return these samples as one collated batch."""
         if self._workers is None and self._has_slow_samples:
             self._start_workers()
         if self._workers is None:
@@ -152,7 +152,7 @@ class BatchFetcher:
         self._workers = start_workers(self._loader, self._samples, self._requested, self._seeds)
 
     def _request(self, indices: Sequence[int]) -> None:
-        """Let the workers start on these samples, in place of earlier ones."""
+        """Have the workers fetch these samples instead of the ones requested earlier."""
         assert self._workers is not None
         size = max(1, -(-len(indices) // self._loader.num_workers))
         self._requested[:] = [list(indices[at : at + size]) for at in range(0, len(indices), size)]

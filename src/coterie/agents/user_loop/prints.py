@@ -1,4 +1,4 @@
-"""Shows what the first agent's script prints on the run's screen; its log has all of it."""
+"""Forwards the first agent's printed lines to the run's screen, at a limited rate."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ MAX_HELD_LINES = 100
 
 
 class ScriptPrints:
-    """Lines that a script prints, passed on once it has prepared its objects.
+    """Buffers a script's output, and forwards it once the script has called `me.prepare`.
 
     A script that ends before that reports its output by itself.
 
@@ -35,7 +35,7 @@ class ScriptPrints:
         self._second_began_s, self._num_in_second = clock(), 0
 
     def write(self, text: str) -> None:
-        """Take in some text, which may be a part of a line."""
+        """Add text, which may end in the middle of a line."""
         *lines, self._rest = (self._rest + text).split("\n")
         self._held = [*self._held, *lines][-MAX_HELD_LINES:]
         if self._held and self._is_prepared():

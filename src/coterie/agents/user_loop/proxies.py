@@ -14,12 +14,12 @@ GradientVersions = list[tuple[int, int]]  # of each gradient: its identity, how 
 
 
 def gradient_versions(parameters: Iterable[Tensor]) -> GradientVersions:
-    """Equal as long as no gradient changes."""
+    """Return a value that stays equal as long as no gradient changes."""
     return [(id(p.grad), write_count(p.grad)) for p in parameters if p.grad is not None]
 
 
 class OptimizerProxy(NeedsUnscaledGradients, Optimizer):
-    """Looks like the optimizer behind it to schedulers, gradient scalers and progress bars."""
+    """Imitates the wrapped optimizer for schedulers, gradient scalers and progress bars."""
 
     def __init__(self, inner: Optimizer) -> None:
         self._inner = inner  # which has all state: the base class is not initialized
@@ -31,11 +31,9 @@ class OptimizerProxy(NeedsUnscaledGradients, Optimizer):
         return repr(self._inner)
 
     def state_dict(self) -> dict[str, Any]:
-        """That of the optimizer."""
         return self._inner.state_dict()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        """Load it into the optimizer."""
         self._inner.load_state_dict(state_dict)
 
 

@@ -1,7 +1,7 @@
-"""Shares the steps of a script that collects its own samples, as in reinforcement learning.
+"""Supports scripts that collect their own samples, as in reinforcement learning.
 
-To the worker, a rollout is a pass of one batch, and all that the script does with it is one local
-step. So leases, shares, failures and checkpoints are those of any other loop.
+The worker treats a rollout as an epoch with one batch, and all training on it as one local step.
+Leases, shares, failures and checkpoints therefore work as for any other script.
 """
 
 from __future__ import annotations
@@ -19,20 +19,19 @@ class SteppedByScript(OptimizerProxy):
     """An optimizer that the script steps itself, as often as it likes, while the worker waits."""
 
     def step(self, closure: Callable[[], Any]) -> Any:  # type: ignore[override]
-        """Let the script run. As the closure is required, only local steps are planned."""
+        """Let the script run. Because a closure is required, the planner chooses local steps."""
         return closure()
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Clear all gradients."""
         self._inner.zero_grad(set_to_none)
 
 
 def step_loader(num_steps: int) -> DataLoader[int]:
-    """A loader whose one batch has the numbers of a rollout's steps.
+    """Return a loader whose only batch holds the step numbers of a rollout.
 
     >>> [len(batch) for batch in step_loader(128)]
     [128]
     """
     if not isinstance(num_steps, int) or num_steps < 1:
-        raise JobError(f"expected rollouts of 1 or more steps, found {num_steps!r}")
+        raise JobError(f"A rollout needs at least 1 step, but num_steps is {num_steps!r}.")
     return DataLoader(cast("Any", range(num_steps)), batch_size=num_steps)

@@ -1,6 +1,6 @@
-"""Schedules of the learning rate in a script, which move alike on all agents.
+"""Keeps a script's learning-rate schedulers in step on all agents.
 
-The script need not prepare its schedulers: those of its optimizers are found.
+Schedulers that were not passed to `me.prepare` are found through their optimizers.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ Agree = Callable[[str, Any], Any]  # the first agent's value under a key, given 
 def find_schedulers(
     optimizers: Iterable[Optimizer], known: Collection[LRScheduler] = ()
 ) -> list[LRScheduler]:
-    """The schedulers of these optimizers in the order in which they were made, without known ones.
+    """Return the schedulers of these optimizers in order of creation.
 
-    Parts of others are left out.
+    Known schedulers and those nested in another scheduler are left out.
 
     >>> from torch import nn, optim
     >>> sgd = optim.SGD(nn.Linear(1, 1).parameters())
@@ -45,22 +45,23 @@ def find_schedulers(
 
 
 def _parts_of(scheduler: LRScheduler) -> Iterable[object]:
-    """What a scheduler holds: it steps the schedulers among these itself."""
+    """Yield a scheduler's attribute values, which include any schedulers nested in it."""
     for value in vars(scheduler).values():
         yield from value if isinstance(value, list | tuple) else (value,)
 
 
 def has_schedule_ended(scheduler: LRScheduler) -> bool:
-    """Whether it is at its last step, if it has one: a run may take more steps than planned."""
+    """Return whether a scheduler has reached its `total_steps`, which a run may exceed."""
     return bool(scheduler.last_epoch + 1 >= getattr(scheduler, "total_steps", math.inf))
 
 
 class SharedScheduler:
-    """A scheduler that moves by common steps, or by epochs.
+    """A scheduler that advances with the run's common steps, or with its epochs.
 
-    The script's first call says which: inside an epoch, it is called after every step. The learner
-    calls `step` after each of its own steps. A value that the script passes, such as a test loss or
-    a fraction of an epoch, is the first agent's.
+    If the script first calls it inside an epoch, it advances with every step, and otherwise with
+    every
+    epoch. When the script passes a value, such as a validation loss, the first agent's value is
+    used.
     """
 
     def __init__(
@@ -78,15 +79,15 @@ class SharedScheduler:
         self._start: float | None = None  # of a position that the script states after each step
 
     def step(self) -> None:
-        """Called by the learner after each step."""
+        """Count a step of the learner, and advance if the schedule is per step."""
         self._num_steps += 1
         if self._every == "step":
             self._advance(self._position())
 
     def begin(self, data_epoch: int) -> None:
-        """Begin with this epoch, in a state that may lack the script's call after the one before.
+        """Start at this epoch, and make up for the script's call after the previous epoch.
 
-        The state is then from the end of that epoch, before the script of its member went on.
+        A state that was saved at the end of an epoch does not include that call yet.
         """
         if not self._every and self._num_steps > 1:
             self._every = "pass"  # else the script would have called after the first step
@@ -94,7 +95,7 @@ class SharedScheduler:
             self._end_epoch(data_epoch, None)
 
     def step_by_script(self, value: Any = None) -> None:
-        """Called by the script: the first time, it catches up on steps; by epochs, it moves."""
+        """Handle the script's call of `step`. The first call decides between steps and epochs."""
         if not self._every:
             self._every = "step" if self._loop.is_in_epoch else "pass"
             if self._every == "step":
@@ -105,8 +106,8 @@ class SharedScheduler:
     def _catch_up(self, value: Any) -> None:
         if self._takes_value:
             raise JobError(
-                f"expected {type(self.inner).__name__}.step(loss) after each pass, found it inside "
-                "one, whose batches differ by agent; move it behind the loop over the loader"
+                f"The script calls {type(self.inner).__name__}.step(loss) inside an epoch, where "
+                "each agent sees different batches. Call it after the loop over the loader."
             )
         if value is not None:
             start = float(value) - self._num_steps / self._steps_per_epoch
@@ -117,7 +118,7 @@ class SharedScheduler:
             self._advance()
 
     def _position(self) -> float | None:
-        """Where the script would say that the schedule is, in epochs."""
+        """Return the fractional epoch that the script would pass to `step`, if it passes one."""
         if self._start is None:
             return None
         return max(0.0, self._start + self._num_steps / self._steps_per_epoch)
@@ -136,7 +137,7 @@ class SharedScheduler:
             self._step_inner()
 
     def take_over(self) -> None:
-        """Have the scheduler itself call this one: the script has not prepared it, and steps it."""
+        """Redirect the `step` method of an unprepared scheduler to this object."""
         kind, step_by_script = type(self.inner), self.step_by_script
 
         def step(_: LRScheduler, *args: Any, **kwargs: Any) -> None:
@@ -145,13 +146,12 @@ class SharedScheduler:
         self.inner.__class__ = type(kind.__name__, (kind,), {"step": step})
 
     def state_dict(self) -> dict[str, Any]:
-        """That of the scheduler, and whether it moves by steps or by epochs."""
+        """Return the scheduler's state, and whether it advances per step or per epoch."""
         counts = {"num_steps": self._num_steps, "num_passes": self._num_epochs}
         values = {"takes_value": self._takes_value, "start": self._start}
         return {"inner": self.inner.state_dict(), "every": self._every, **counts, **values}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from another member's state."""
         self.inner.load_state_dict(state["inner"])
         self._every = state["every"]
         self._num_steps, self._num_epochs = state["num_steps"], state["num_passes"]
@@ -160,13 +160,12 @@ class SharedScheduler:
 
 
 class SchedulerProxy:
-    """The script's view of its scheduler."""
+    """The object that the script holds in place of its scheduler."""
 
     def __init__(self, shared_scheduler: SharedScheduler) -> None:
         self._shared_scheduler = shared_scheduler
 
     def step(self, value: Any = None) -> None:
-        """Count a step or an epoch, whichever the script calls this for."""
         self._shared_scheduler.step_by_script(value)
 
     def __getattr__(self, name: str) -> Any:
@@ -174,27 +173,24 @@ class SchedulerProxy:
 
 
 class SharedSchedules:
-    """All schedulers of a script, as the one of its learner."""
+    """Presents all schedulers of a script to the learner as one scheduler."""
 
     def __init__(self) -> None:
         self.parts: list[SharedScheduler] = []
 
     def step(self) -> None:
-        """Called by the learner after each step."""
         for part in self.parts:
             part.step()
 
     def begin(self, data_epoch: int) -> None:
-        """Begin with this epoch."""
         for part in self.parts:
             part.begin(data_epoch)
 
     def state_dict(self) -> dict[str, Any]:
-        """That of the first, with those of the others in it."""
+        """Return the first scheduler's state, with the other states under "others"."""
         first, *others = [part.state_dict() for part in self.parts]
         return {**first, "others": others}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from another member's state."""
         for part, values in zip(self.parts, (state, *state.get("others", ())), strict=False):
             part.load_state_dict(values)

@@ -1,4 +1,4 @@
-"""Runs a user's script as one of several agents, with a worker in a thread beside it."""
+"""Runs a user's script as one of several agents, with the worker in a second thread."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ DEFAULT_FIRST_AGENT = "agent-0"  # prints for all before there is a membership
 
 @dataclass(frozen=True)
 class ScriptContext:
-    """What a script needs to take part in a run."""
+    """The job and the connection that a script needs to take part in a run."""
 
     hello: Hello
     job: Job
@@ -91,7 +91,7 @@ class ScriptContext:
 
 
 class GroupAgent(ScriptAgent):
-    """One of several agents, with a worker beside it."""
+    """The agent of a script that `coterie run` started."""
 
     def __init__(self, context: ScriptContext) -> None:
         self._context = context
@@ -134,7 +134,7 @@ class GroupAgent(ScriptAgent):
 
     @property
     def status(self) -> ScriptStatus:
-        """Whether the script's weights are those of the epoch where it stands."""
+        """Describes whether the script's weights match the epoch that it has reached."""
         if self._loop is None or self._worker is None:
             return ScriptStatus.CURRENT
         if self._loop.is_stopped:
@@ -144,9 +144,11 @@ class GroupAgent(ScriptAgent):
         return ScriptStatus.BEHIND if self._loop.is_behind else ScriptStatus.CURRENT
 
     def _file_status(self) -> ScriptStatus:
-        """A member without samples has the weights, but no moving average of them, for example.
+        """Return the status that decides whether the script may write files.
 
-        The first agent always writes, since a script may save on that agent only.
+        An agent without samples has the current weights, but lacks state such as a moving average.
+        The
+        first agent always writes, because a script may save on that agent only.
         """
         is_idle = self._loop is not None and self._loop.is_idle and not self.is_first
         status = self.status
@@ -165,7 +167,10 @@ class GroupAgent(ScriptAgent):
 
     def agree(self, value: T) -> T:
         if self._loop is None or not self._loop.has_begun:
-            raise JobError("expected me.agree after the first epoch began, found it before")
+            raise JobError(
+                "The script calls me.agree before the first epoch. Call it during or after an "
+                "epoch."
+            )
         epoch = self._loop.num_epochs
         self._num_agreed = {epoch: self._num_agreed.get(epoch, -1) + 1}
         return self._agree_on(f"{epoch}.{self._num_agreed[epoch]}", value)
@@ -175,15 +180,15 @@ class GroupAgent(ScriptAgent):
             text = json.dumps(value.item() if hasattr(value, "item") else value)
         except (TypeError, ValueError, RuntimeError) as error:
             raise JobError(
-                f"expected a plain value to agree on, found {type(value).__name__} ({error}); "
-                "pass numbers, strings, lists or dicts"
+                f"me.agree cannot share a {type(value).__name__} ({error}). Pass numbers, "
+                "strings, lists or dicts."
             ) from error
         agreed: T = json.loads(self._context.execute(effects.ShareValue(key, text)))
         return agreed
 
     def epochs(self, num: int) -> Iterator[int]:
         if self._loop is None:
-            raise JobError("expected me.prepare before me.epochs, found none; move it up")
+            raise JobError("Call me.prepare before me.epochs.")
         self._loop.end_peek()
         self._loop.num_epochs = self._loop.start_worker(self._start_worker)
         for number in range(self._loop.num_epochs, num):
@@ -224,11 +229,11 @@ class GroupAgent(ScriptAgent):
         self._loop.max_norm = max_norm
 
     def end(self) -> None:
-        """End the script's part; returns once the run no longer needs this agent."""
+        """After the script has returned, wait until the run no longer needs this agent."""
         if self._loop is None or not self._loop.has_begun:
             raise JobError(
-                "expected a script that calls coterie.join() and me.prepare(...), and reads the "
-                "prepared loader, found one that ended without; add what is missing"
+                "The script ended without training. It must call coterie.join() and "
+                "me.prepare(...), and iterate over the prepared loader."
             )
         if self._loop.num_step_calls == self._loop.num_ignored_steps:
             self._loop.raise_if_step_was_missed()
@@ -245,7 +250,7 @@ class GroupAgent(ScriptAgent):
         return self.has_had_batch() and not self.should_stop and not self._worker.learner.num_steps
 
     def _has_unshared_steps(self) -> bool:
-        """Whether the script has left its loop between two synchronisations of local steps."""
+        """Return whether the script left its loop between two synchronisations of local steps."""
         assert self._loop is not None
         assert self._worker is not None
         has_others = len(self._worker.membership.members) > 1
@@ -253,18 +258,17 @@ class GroupAgent(ScriptAgent):
         return has_others and is_in_round and not self._worker.has_global_params()
 
     def has_begun(self) -> bool:
-        """Whether the first epoch was begun."""
         return self._loop is not None and self._loop.has_begun
 
     def has_had_batch(self) -> bool:
-        """Whether the loop was ever given a batch."""
         return self._loop is not None and self._loop.has_had_batch
 
     def end_by(self, error: Exception) -> bool:
-        """End by an exception, once the run does not need this agent; false if it has ended.
+        """Report the script's exception and wait to be released. Return False if no run is active.
 
-        While others wait for a gradient of this agent, they get its samples, and raise the same if
-        the script is at fault. What it raises at other times they may meet much later.
+        If the exception occurs during a step, other agents take over the samples, and raise it too
+        if the
+        script is at fault. An exception between steps may reach them much later.
         """
         if self._loop is None or not self._loop.has_begun or self._loop.is_over:
             return False
@@ -275,7 +279,7 @@ class GroupAgent(ScriptAgent):
     def _wrap(self, prepared: PreparedObjects, accumulate: int) -> dict[int, Any]:
         prepared.validated()
         if prepared.loader.num_workers and prepared.is_stream:
-            self.print("each agent reads the stream itself: num_workers is not used")
+            self.print("num_workers is ignored, because each agent reads the stream itself.")
         assert prepared.loader.batch_size is not None
         self._loop = loop = ScriptLoop(
             prepared.uncompiled_model, prepared.optimizer, prepared.loader.batch_size, accumulate
@@ -310,7 +314,7 @@ class GroupAgent(ScriptAgent):
         return shared
 
     def _start_worker(self) -> LoopRequest:
-        """Start the worker when the first epoch begins; its first request."""
+        """Start the worker at the first epoch, and return its first request."""
         loop, context = self._loop, self._context
         assert loop is not None
         assert self.things is not None
@@ -348,10 +352,11 @@ class GroupAgent(ScriptAgent):
 
 
 def run_script(context: ScriptContext) -> str:
-    """Run the script of a job as an agent; the reason why it ended.
+    """Run a job's script as an agent, and return the reason why it ended.
 
-    The coordinator learns of exceptions, and decides whether others go on. Raises AgentFailed where
-    they do without this agent.
+    Exceptions are reported to the coordinator, which decides whether the other agents continue. If
+    they
+    do, this function raises AgentFailed.
     """
     agent, output = GroupAgent(context), deque[str](maxlen=MAX_OUTPUT_CHARS)
     prints = ScriptPrints(
@@ -380,7 +385,7 @@ def run_script(context: ScriptContext) -> str:
 
 
 def is_machine_error(error: Exception) -> bool:
-    """Whether an exception may concern one machine alone, such as its memory or its disk."""
+    """Return whether an exception may concern only this machine, such as its memory or disk."""
     is_local = isinstance(error, OSError | torch.AcceleratorError)
     return is_out_of_memory(error) or (is_local and not isinstance(error, PATH_ERRORS))
 
@@ -388,7 +393,7 @@ def is_machine_error(error: Exception) -> bool:
 def _handle_exit(
     context: ScriptContext, agent: GroupAgent, code: str | int | None, output: str
 ) -> str:
-    """A script ended itself: on purpose where there is no exit code, as after --help."""
+    """Report a call of `sys.exit`. Without an exit code it is not an error, as after --help."""
     if code:
         last_line = f": {output.splitlines()[-1]}" if output and isinstance(code, int) else ""
         reason = f"the script ended by itself with {code!r}{last_line}"
@@ -428,7 +433,7 @@ def _execute_script(job: Job, agent: ScriptAgent) -> None:
 
 
 class _TeeStream:
-    """A stream that also passes on what is written to it."""
+    """A stream that also passes its text to callbacks."""
 
     def __init__(self, stream: Any, *receivers: Callable[[str], None]) -> None:
         self._stream, self._receivers = stream, receivers
@@ -444,7 +449,7 @@ class _TeeStream:
 
 @contextmanager
 def _capture_output(captured: deque[str], show: Callable[[str], None]) -> Iterator[None]:
-    """Record what is printed, while it is still printed, and show what goes to stdout."""
+    """Record stdout and stderr without suppressing them, and pass stdout to `show`."""
     out = _TeeStream(sys.stdout, captured.append, show)
     err = _TeeStream(sys.stderr, captured.append)
     with redirect_stdout(cast(Any, out)), redirect_stderr(cast(Any, err)):

@@ -1,7 +1,6 @@
-"""Follows what a script does with plain torch: which loss it minimises.
+"""Observes the losses of a script by wrapping `Tensor.backward` and `GradScaler.scale`.
 
-The functions are torch's own. In the thread of a script with other agents beside it, they also tell
-the loop the loss of each batch.
+The wrappers call torch's own functions, and report losses only in the script's thread.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _backward, _scale = Tensor.backward, torch.amp.GradScaler.scale
 
 
 class SeenLoss:
-    """What a script minimises in one step: the sum over its backward passes.
+    """The loss of one step, summed over its backward passes.
 
     >>> seen = SeenLoss()
     >>> seen.note(torch.tensor(0.5), is_next_scaled=True)
@@ -40,28 +39,27 @@ class SeenLoss:
         return bool(self._losses)
 
     def note(self, loss: Tensor, is_next_scaled: bool) -> None:
-        """Add a loss; `is_next_scaled` if it comes again, multiplied."""
+        """Add a loss. Set `is_next_scaled` if a gradient scaler will pass the same loss again."""
         if not self._is_scaled:
             self._losses.append(loss)
         self._is_scaled = is_next_scaled
 
     def total(self) -> float:
-        """The loss of the step; NaN if none was seen."""
+        """Return the loss of the step, or NaN if none was seen."""
         return math.fsum(map(float, self._losses)) if self._losses else math.nan
 
     def clear(self) -> None:
-        """Begin another step."""
         self._losses = []
 
 
 def wrap_backward(around_backward: AroundBackward) -> None:
-    """From now on, run this thread's backward passes on a loss inside a context made for it."""
+    """Run this thread's backward passes inside `around_backward(loss)` from now on."""
     _around_backward.set(around_backward)
     Tensor.backward = _backward_and_note  # type: ignore[method-assign]
 
 
 def follow_script(note_loss: Callable[[Tensor, bool], None]) -> None:
-    """From now on, pass on the losses of this thread, with whether they are scaled."""
+    """Pass this thread's losses to `note_loss` from now on."""
     _note_loss.set(note_loss)
     Tensor.backward = _backward_and_note  # type: ignore[method-assign]
     torch.amp.GradScaler.scale = _noting_scale  # type: ignore[method-assign]
@@ -79,7 +77,7 @@ def _backward_and_note(self: Tensor, *args: Any, **options: Any) -> Any:
 
 @functools.wraps(_scale)
 def _noting_scale(self: Any, outputs: Any) -> Any:
-    """Pass the loss on before it is multiplied."""
+    """Report the loss before the gradient scaler multiplies it."""
     note_loss = _note_loss.get(None)
     if note_loss is not None and isinstance(outputs, Tensor) and outputs.numel() == 1:
         note_loss(outputs.detach(), True)

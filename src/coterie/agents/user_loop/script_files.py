@@ -38,7 +38,7 @@ class ScriptFiles:
         self._own_times_ns: dict[Path, int] = {}
 
     def write(self, target: str | os.PathLike[str], save: Callable[[Path], object]) -> None:
-        """Have `save` write a file beside the target, and rename it."""
+        """Call `save` with a temporary path, then rename that file to the target."""
         path = Path(os.path.realpath(target))  # a link stays one
         if path.exists() and not path.is_file():
             save(path)

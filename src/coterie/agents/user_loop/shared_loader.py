@@ -47,10 +47,10 @@ class _Iteration:
 
 
 class SharedLoader(LoaderProxy):
-    """This agent's batches of a loader: each sample once in an epoch, over all agents.
+    """Yields this agent's part of each batch, so that all agents together see each sample once.
 
-    An epoch whose samples all went to others has one small batch that does not count, since
-    scripts print its loss, or divide by the number of batches.
+    If other agents received all samples of an epoch, it yields one small batch whose gradient is
+    discarded, because scripts often print the last loss or divide by the number of batches.
     """
 
     _loader: DataLoader[Any]
@@ -87,7 +87,7 @@ class SharedLoader(LoaderProxy):
     def _train(
         self, num_skipped: int = 0, may_only_read: bool = False
     ) -> Generator[Any, None, list[Sequence[int]] | None]:
-        """Yield the batches of an epoch; if the script only reads, those that it has seen."""
+        """Yield the batches of an epoch. If the script only reads, return those it has seen."""
         loop, seen = self._loop, list[Sequence[int]]()
         self._check_sizes()
         was_in_epoch, num_calls = loop.is_in_epoch, loop.num_step_calls
@@ -181,7 +181,7 @@ class SharedLoader(LoaderProxy):
         return to_device(self._fetcher.fetch(indices), self._device)
 
     def _check_sizes(self) -> None:
-        """Refuse what the coordinator, which leases samples by number, would ignore."""
+        """Raise JobError if the dataset or the batch has been resized since the first epoch."""
         batch_size = getattr(self._loader.batch_sampler, "batch_size", self._batch_size)
         sizes = {"length of the dataset": len(self._samples), "batch size": batch_size}
         self._first_sizes = self._first_sizes or {**sizes, "batch size": self._batch_size}
@@ -195,5 +195,5 @@ class SharedLoader(LoaderProxy):
         return self._loader.batch_size
 
     def __len__(self) -> int:
-        """Batches of an epoch over all agents together, which is its number of steps."""
+        """Return the number of batches in an epoch, as on one machine."""
         return math.ceil(len(self._samples) / self._batch_size)

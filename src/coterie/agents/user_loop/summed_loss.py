@@ -52,7 +52,7 @@ class LoaderSizes:
 
     @property
     def constants(self) -> set[int]:
-        """These numbers, and those that follow from them."""
+        """These sizes and the numbers that are derived from them."""
         num_batches = math.ceil(self.num_train / self.batch_size)
         step_size = self.batch_size * self.accumulate
         return {1, 2, self.accumulate, self.batch_size, step_size, self.num_train, num_batches}
@@ -91,7 +91,7 @@ def _judge_divisor(value: float, term: SummedTerm, num_samples: int, sizes: Load
 
 
 def _judge_factor(value: float, term: SummedTerm, num_samples: int, sizes: LoaderSizes) -> Verdict:
-    """A factor is the weight of its term, unless it looks like one over a count."""
+    """Treat a factor as the weight of its term, unless it looks like the inverse of a count."""
     if not _is_round(value) and _is_round(value * num_samples) and not _is_whole(value):
         return "mean"  # such as 0.3 / len(x)
     if value == 0.5 and num_samples == 2:
@@ -105,7 +105,7 @@ def _judge_factor(value: float, term: SummedTerm, num_samples: int, sizes: Loade
 
 
 def _is_round(value: float) -> bool:
-    """Whether a number has at most two significant digits, as people write a weight."""
+    """Return whether a number has at most two significant digits, as loss weights usually do."""
     return math.isclose(value, float(f"{value:.2g}"), rel_tol=1e-6)
 
 
@@ -122,7 +122,7 @@ class _Judged:
     num_samples: int
 
     def revised(self, term: SummedTerm, num_samples: int) -> Verdict:
-        """The verdict on a later batch: a sum whose scale follows the batch is a mean after all."""
+        """Return the verdict for a later batch. A sum whose scale follows the batch is a mean."""
         if self.verdict != "sum":
             return self.verdict
         before, now = math.prod(self.term.factors), math.prod(term.factors)

@@ -1,6 +1,6 @@
-"""The objects that a script prepares, their checks, and what the script holds in their place.
+"""Validates the objects that a script passes to `me.prepare`, and wraps them.
 
-These objects look like the originals. The model is the user's own, unwrapped.
+The wrappers behave like the originals. The model is not wrapped.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class PreparedObjects:
 
     @classmethod
     def of(cls, given: tuple[object, ...]) -> PreparedObjects:
-        """The objects that a script prepares, in any order. Raises JobError for others.
+        """Sort the arguments of `me.prepare` by type, or raise JobError for unsupported ones.
 
         >>> model = nn.Linear(2, 1)
         >>> sgd, loader = torch.optim.SGD(model.parameters()), DataLoader([0.5, 1.5])
@@ -64,20 +64,20 @@ class PreparedObjects:
         if not are_single or not optimizers or num_known < len(given):
             names = ", ".join(type(thing).__name__ for thing in given) or "nothing"
             raise JobError(
-                "expected a model, its optimizers, a DataLoader and perhaps schedulers in "
-                f"me.prepare, found {names}; leave out what is only evaluated on"
+                "me.prepare takes one model, its optimizers, one DataLoader and any schedulers, "
+                f"but got {names}. Leave out the loaders that are only used for evaluation."
             )
         optimizer = optimizers[0] if len(optimizers) == 1 else Several(optimizers)
         return cls(models[0], optimizer, loaders[0], tuple(schedulers))
 
     @property
     def uncompiled_model(self) -> nn.Module:
-        """The model without the wrapper of `torch.compile`; both share parameters."""
+        """The model without the wrapper of `torch.compile`. Both share their parameters."""
         return uncompiled(self.model)
 
     @cached_property
     def samples(self) -> MapStyle:
-        """The loader's samples by number; a stream is counted first."""
+        """The loader's samples as a map-style dataset. A stream is counted first."""
         return as_map_style("the loader's dataset", self.loader.dataset)
 
     @property
@@ -86,39 +86,38 @@ class PreparedObjects:
         return isinstance(self.samples, Streamed)
 
     def with_own_schedulers(self, held_optimizers: Iterable[Optimizer]) -> PreparedObjects:
-        """The same objects with the schedulers that the script made beside them.
+        """Return a copy that includes the schedulers that the script did not pass to `me.prepare`.
 
-        `held_optimizers` are the optimizers as the script holds them by now.
+        `held_optimizers` are the wrappers that the script now uses as its optimizers.
         """
         held = [*optimizers_of(self.optimizer), *held_optimizers]
         found = find_schedulers(held, self.schedulers)
         return replace(self, schedulers=(*self.schedulers, *found))
 
     def validated(self) -> PreparedObjects:
-        """The same objects; JobError for what several agents cannot share."""
+        """Return these objects, or raise JobError if agents cannot share the loader."""
         sampler = self.loader.sampler
-        found = ""
         if self.is_stream and self.loader.batch_size is not None:
-            is_shuffled = isinstance(sampler, RandomSampler)
-            found = "a stream that the loader shuffles" if is_shuffled else ""
-            expected = "shuffle=False, since a stream has an order of its own"
+            if isinstance(sampler, RandomSampler):
+                raise JobError("A stream cannot be shuffled by the loader. Use shuffle=False.")
         elif self.loader.batch_size is None or not isinstance(sampler, SUPPORTED_SAMPLERS):
-            found = type(sampler if self.loader.batch_size else self.loader.batch_sampler).__name__
-            expected = (
-                "a DataLoader with batch_size and shuffle alone, since agents share its samples"
+            name = type(sampler if self.loader.batch_size else self.loader.batch_sampler).__name__
+            raise JobError(
+                f"Agents cannot share a DataLoader that samples with {name}. Create it with "
+                "batch_size and shuffle only."
             )
         elif getattr(sampler, "replacement", False) or len(sampler) != len(self.samples):
-            found = "a sampler that leaves some out or draws some twice"
-            expected = "a loader that reads each sample once in an epoch, as by shuffle=True"
-        if found:
-            raise JobError(f"expected {expected}, found {found}; change that in the script")
+            raise JobError(
+                "The loader's sampler skips or repeats samples, but agents train on each sample "
+                "once per epoch. Use shuffle=True instead."
+            )
         return self
 
 
 class DeviceLoader(LoaderProxy):
-    """A loader that moves batches to a device, and tells its dataset the number of each epoch.
+    """Moves batches to a device, and calls the dataset's `set_epoch` before each epoch.
 
-    Of its workers, one alone reads a `Streamed` dataset.
+    A `Streamed` dataset is read by only one DataLoader worker.
     """
 
     def __init__(self, loader: DataLoader[Any], device: str) -> None:
@@ -131,7 +130,7 @@ class DeviceLoader(LoaderProxy):
 
     @classmethod
     def is_needed(cls, loader: DataLoader[Any], device: str) -> bool:
-        """Whether a loader needs either of these."""
+        """Return whether the batches must be moved or the dataset has `set_epoch`."""
         return device != "cpu" or callable(getattr(loader.dataset, "set_epoch", None))
 
     def __iter__(self) -> Iterator[Any]:
@@ -146,7 +145,7 @@ class DeviceLoader(LoaderProxy):
 
 
 def wrap_optimizers(prepared: PreparedObjects, loop: ScriptLoop) -> dict[int, Optimizer]:
-    """The replacement of each of a script's optimizers, by id."""
+    """Return the wrapper of each of a script's optimizers, keyed by its `id`."""
     if not isinstance(prepared.optimizer, Several):
         return {id(prepared.optimizer): SharedOptimizer(prepared.optimizer, loop)}
     parts = prepared.optimizer.parts

@@ -1,1 +1,1 @@
-"""Learners of separate tasks that act in environments, and what each kind can share."""
+"""Learners for separate reinforcement learning tasks, and the knowledge that each can share."""

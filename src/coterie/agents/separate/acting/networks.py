@@ -1,7 +1,6 @@
-"""Learners that act by a network, which share their policy and, with a replay, their transitions.
+"""Learners with a policy network. They share their policy and, if off-policy, their transitions.
 
-Legend of shape suffixes: K observations, B a batch of them, A choices or numbers of an action,
-T transitions.
+Shape suffixes: K observations, B a batch of observations, A action dimensions, T transitions.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ COLUMNS = ("observations", "actions", "rewards", "next_observations", "goes_on",
 
 
 class NetworkStudent(ActingStudent):
-    """Of PPO without memory, DQN and SAC."""
+    """A learner for DQN, SAC and PPO without a recurrent policy."""
 
     def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
         super().__init__(setup, settings)
@@ -52,7 +51,7 @@ class NetworkStudent(ActingStudent):
         size = 1 + MAX_DEMONSTRATIONS // min(num_episodes, task.num_environments)
 
         def act(observations_B: Tensor, action_mask: Tensor | None = None) -> Tensor:
-            """Act, and keep a uniform sample of the steps."""
+            """Choose actions, and keep a uniform sample of the observations in a reservoir."""
             nonlocal num_calls
             num_calls += 1
             is_full = len(seen) >= size
@@ -79,7 +78,7 @@ class NetworkStudent(ActingStudent):
         return episodes
 
     def demonstrations(self) -> Mapping[str, Tensor]:
-        """Observations of a test, with the probabilities of its choices or with its numbers."""
+        """Return observations from test episodes, with action probabilities or actions."""
         self.held_out()
         with eval_mode(self.model):
             outputs_KA = self._outputs(self._seen_K)
@@ -91,7 +90,7 @@ class NetworkStudent(ActingStudent):
         return {"observations": self._seen_K, "actions": outputs_KA.cpu()}
 
     def imitate(self, demonstrations: Mapping[str, Tensor]) -> Tensor:
-        """The parameters that it would have after learning these; it stays as it is."""
+        """Return the parameters after training on demonstrations, and leave the model unchanged."""
         seen_K, wanted_KA = demonstrations["observations"], demonstrations["actions"]
         criterion = F.cross_entropy if self._task.spaces.is_discrete else F.mse_loss
         weights, random = self.weights(), torch.Generator().manual_seed(self.num_steps)
@@ -113,7 +112,7 @@ class NetworkStudent(ActingStudent):
 
 
 class OffPolicyStudent(NetworkStudent):
-    """Of DQN and SAC; transitions enter the replay only when they have passed their test."""
+    """A learner for DQN and SAC. Only accepted transitions enter its replay buffer."""
 
     def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
         super().__init__(setup, settings)
@@ -132,7 +131,7 @@ class OffPolicyStudent(NetworkStudent):
         return super().step()
 
     def transitions(self) -> Mapping[str, Tensor]:
-        """Its own recent steps, with the size of their errors."""
+        """Return recent transitions, with their absolute TD errors as priorities."""
         if not self._transitions:
             num = min(self.settings.num_recent, self.num_samples_seen - self._own_since)
             columns = [torch.from_numpy(column) for column in self._replay.newest(num)]
@@ -144,10 +143,12 @@ class OffPolicyStudent(NetworkStudent):
         return self._transitions
 
     def absorb(self, transitions: Mapping[str, Tensor]) -> None:
-        """Keep them for the replay; before a test, learn from them beside its own."""
+        """Queue transitions for the replay buffer, and train on them if they are to be tested."""
         actions_T, num_choices = transitions["actions"], self._task.spaces.num_actions
         if num_choices and ((actions_T < 0) | (actions_T >= num_choices)).any():
-            raise KnowledgeUpdateError(f"expected choices below {num_choices}, found others")
+            raise KnowledgeUpdateError(
+                f"The transitions contain actions outside 0 to {num_choices - 1}."
+            )
         columns = [transitions[name] for name in COLUMNS if name in transitions]
         kept = self.snapshot()
         try:

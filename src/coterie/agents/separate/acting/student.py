@@ -1,6 +1,6 @@
-"""A learner that acts: knowledge updates are tested on the returns of episodes.
+"""A reinforcement learning learner, which tests knowledge updates on episode returns.
 
-Legend of shape suffixes: E test episodes.
+Shape suffixes: E test episodes.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ FIRST_EPISODE_STEPS = 200  # a guess, until a test has been played
 
 
 class _StepsAdapter:
-    """A task with numbered steps in place of samples; the whole model is its trunk."""
+    """Adapts a task that has environment steps instead of samples. The whole model is the trunk."""
 
     def __init__(self, task: IndexedTask) -> None:
         self.task, self.train_indices = task, range(task.num_train)
@@ -35,8 +35,8 @@ class _StepsAdapter:
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         raise KnowledgeUpdateError(
-            f"expected a task with samples, found {self.task.name}, which acts; share "
-            "transitions, tables, policies or parameters"
+            f"The reinforcement learning task {self.task.name} has no samples. Share transitions, "
+            "tables, policies or parameters instead."
         )
 
     hook_features = split_batch = examples = logits = loss = _refuse
@@ -44,7 +44,7 @@ class _StepsAdapter:
 
 
 class ActingStudent(TaskStudent):
-    """Learns in its own environments; any algorithm can share its parameters."""
+    """Trains in its own environments. With any algorithm, it can share its parameters."""
 
     def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
         own_limits = {k.removeprefix(f"{settings.task}/"): v for k, v in setup.until.items()}
@@ -62,7 +62,7 @@ class ActingStudent(TaskStudent):
 
     @property
     def basis(self) -> str:
-        """What its teachers need to have in common with it."""
+        """A description of the observation and action spaces, which teachers must share."""
         spaces = self._task.spaces
         actions = "choices" if spaces.is_discrete else "numbers as an action"
         num = spaces.num_actions or spaces.action_size
@@ -73,7 +73,7 @@ class ActingStudent(TaskStudent):
         return super().step()
 
     def held_out(self) -> Tensor:
-        """The returns of test episodes, (E,), which begin alike until its next step."""
+        """Return the returns of test episodes, of shape (E,). Their seed changes with each step."""
         if not self.settings.plays_tests:
             return torch.zeros(0)
         if not self._returns:
@@ -90,19 +90,19 @@ class ActingStudent(TaskStudent):
         return self._returns[key]
 
     def _policy_values(self) -> Tensor:
-        """All that decides how it acts in a test, of what updates may change."""
+        """Return the values that determine the policy and that an update can change."""
         return self.vector()
 
     def _play(self, num_episodes: int, seed: int) -> Episodes:
         return self._task.play(self.model, num_episodes, seed)
 
     def score(self) -> dict[str, float]:
-        """Those of the task, and what the tests of updates have cost."""
+        """Return the task's metrics, and the environment steps that acceptance tests have used."""
         cost = {"test_steps": float(self.num_test_steps)} if self.settings.plays_tests else {}
         return {**super().score(), **cost}
 
     def snapshot(self) -> object:
-        """All that an update changes: it is tested without a step, so episodes just go on."""
+        """Return the parameters, which is all that an update changes before the next step."""
         return self.vector()
 
     def restore(self, kept: Any) -> None:

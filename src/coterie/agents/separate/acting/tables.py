@@ -26,7 +26,7 @@ from coterie.training.learner import LearnerSetup
 
 
 class TabularStudent(ActingStudent):
-    """Of Q-learning and SARSA."""
+    """A learner for Q-learning and SARSA."""
 
     def __init__(self, setup: LearnerSetup, settings: StudentSettings) -> None:
         super().__init__(setup, settings)
@@ -39,26 +39,26 @@ class TabularStudent(ActingStudent):
         return super().step()
 
     def transitions(self) -> Mapping[str, Tensor]:
-        """Its own recent steps, with the size of their errors."""
+        """Return recent transitions, with their absolute TD errors as priorities."""
         if not self._transitions:
             steps, shape = self._collector.recent, self._collector.visits_SA.shape
             self._transitions = rows_of(steps, self._collector.errors(steps), shape)
         return self._transitions
 
     def absorb(self, transitions: Mapping[str, Tensor]) -> None:
-        """Learn from them as from its own."""
+        """Update the Q-table with another learner's transitions."""
         self._collector.learn(steps_of(transitions, self._collector.visits_SA.shape))
 
     def visits(self) -> Tensor:
-        """The number of steps behind each value, (E,)."""
+        """Return the visit count of each table entry, of shape (E,)."""
         return torch.from_numpy(self._collector.visits_SA.flatten())
 
     def place_visits(self, visits_E: Tensor) -> None:
-        """Set these numbers."""
+        """Set the visit counts."""
         self._collector.visits_SA.ravel()[:] = visits_E.numpy()
 
     def surprises(self) -> Tensor:
-        """The errors of each value in its own recent steps, (E,)."""
+        """Return the summed absolute TD error of each entry in recent transitions."""
         steps, sums_SA = self._collector.recent, np.zeros(self._collector.visits_SA.shape)
         for step, error in zip(steps, self._collector.errors(steps), strict=True):
             sums_SA[step[:2]] += abs(error)
@@ -84,7 +84,7 @@ def rows_of(
     table_shape: tuple[int, ...],
     max_repeats: int = MAX_REPEATS,
 ) -> dict[str, Tensor]:
-    """Equal steps share a row, whose priority is the sum of the sizes of their errors."""
+    """Encode transitions as rows. Equal ones share a row, and their absolute errors are summed."""
     sizes_by_step: dict[Step, list[float]] = {}
     for step, error in zip(steps, errors, strict=True):
         sizes_by_step.setdefault(step, []).append(abs(error))
@@ -104,15 +104,15 @@ def rows_of(
 
 
 def steps_of(rows: Mapping[str, Tensor], table_shape: tuple[int, ...]) -> Iterator[Step]:
-    """The steps that rows stand for; KnowledgeUpdateError for those of a larger table.
+    """Decode rows to transitions, or raise KnowledgeUpdateError if they are for a larger table.
 
-    Repeats are spread evenly: one after the other, they would make a table forget the other
-    outcomes of their choice.
+    Repeats are spread evenly. In a row, they would make the table forget an action's other
+    outcomes.
     """
     moves_K, repeats_K = rows[MOVES].numpy(), rows[REPEATS].long().numpy()
     shape = _move_shape(table_shape)
     if ((moves_K < 0) | (moves_K >= math.prod(shape))).any():
-        raise KnowledgeUpdateError(f"expected moves among {shape[0]:,} states, found others")
+        raise KnowledgeUpdateError(f"The transitions do not fit a table of {shape[0]:,} states.")
     states_K, choices_K, reached_K, is_over_K = np.unravel_index(moves_K, shape)
     columns = (states_K, choices_K, rows[REWARDS].numpy(), reached_K, is_over_K == 1)
     steps = list(zip(*(column_K.tolist() for column_K in columns), strict=True))
