@@ -367,7 +367,13 @@ def test_the_tasks_of_the_page_are_learned_and_teach_one_another(tmp_path, monke
     path.write_text(blocks(DOCS / "guides/knowledge-transfer.md", "yaml")[0])
     job = load_job(path, ["until.steps=60", "knowledge.groups=all"])
     agents = [f"agent-{number}" for number in range(3)]
-    run = SeparateTasksEngine(job, agents, lambda kind, **fields: kinds.append(kind)).run().run
+    run = (
+        SeparateTasksEngine(
+            job, agents, lambda outbox: kinds.extend(kind for kind, _ in outbox.events)
+        )
+        .run()
+        .run
+    )
     assert "lesson_taken" in kinds
     assert run.metrics["accuracy"] > 0.5
 

@@ -34,7 +34,7 @@ from coterie.config.job import parse_job
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.federation.splits import split_among
-from coterie.launch.federation_server import run_federation
+from coterie.launch.federate import run_federation
 from coterie.runs import checkpoint, event_log
 from coterie.tasks import Supervised, digits
 

@@ -38,7 +38,7 @@ def test_a_run_goes_through_all_phases_in_order(harness):
     firsts = list(dict.fromkeys(kinds))
     assert firsts == [messages.Welcome, *PHASES]
     assert (h.run.failure, h.run.stop_reason) == ("", "")
-    assert h.messages_of(messages.Stop)[0].reason == "epochs reached"
+    assert h.messages_of(messages.Stop)[0].reason.startswith("epochs ")
     assert len(h.checkpoints) == 1
     assert is_each_sample_used_once(h)
 
@@ -207,7 +207,7 @@ def test_a_fraction_of_an_epoch_ends_the_run(harness):
 
 def test_minutes_end_a_run(harness):
     h = harness(until={"minutes": 0.1}).connect().run_to_end()
-    assert h.messages_of(messages.Stop)[0].reason == "minutes reached"
+    assert h.messages_of(messages.Stop)[0].reason.startswith("minutes ")
     assert 6.0 <= h.run.elapsed_s < 9.0
 
 

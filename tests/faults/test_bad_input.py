@@ -280,7 +280,7 @@ def test_a_non_finite_loss_ends_the_run_and_keeps_the_last_checkpoint(desk: Any)
         assert finished.code == 1
         message = finished.err.splitlines()[-1]
         assert "expected a finite loss, found nan" in message
-        assert f"the last good checkpoint is {saved[-1]}" in message
+        assert f"The last good checkpoint is {saved[-1]}" in message
         assert Path(saved[-1], "meta.json").exists()
         assert "Traceback" not in finished.err
     assert not desk.await_empty()
@@ -294,7 +294,7 @@ def test_an_exception_that_repeats_ends_the_run_with_its_traceback(desk: Any) ->
     assert finished.code == 1
     message, *traceback = finished.err[finished.err.index("coterie: ") :].splitlines()
     assert "agent-0 and agent-1: KeyError: 'no label'; correct it, then resume" in message
-    assert "the last good checkpoint is" in message
+    assert "The last good checkpoint is" in message
     assert any('raise KeyError("no label")' in line for line in traceback)
     assert traceback[-1] == "KeyError: 'no label'"
     assert "to resume: coterie train" in finished.err
@@ -339,7 +339,7 @@ def test_a_full_disk_is_reported_and_keeps_earlier_checkpoints(
     finished = desk.finish(process)
     assert finished.code == 1
     assert "No space left" in finished.err.splitlines()[-1]
-    assert "the last good checkpoint is" in finished.err.splitlines()[-1]
+    assert "The last good checkpoint is" in finished.err.splitlines()[-1]
     assert "Traceback" not in finished.err
     assert Path(saved["path"]).parent.is_dir()
     assert not desk.await_empty()

@@ -109,9 +109,9 @@ def test_a_run_continues_by_itself_when_all_members_die(desk: Any) -> None:
         for name in ("agent-0", "agent-1"):
             desk.agent(name).send_signal(signal.SIGKILL)
         warning = desk.await_event(
-            lambda e, at=before: e["seq"] > at and "continuing from" in e.get("text", "")
+            lambda e, at=before: e["seq"] > at and "continues from" in e.get("text", "")
         )
-        assert f"continuing from {origin}" in warning["text"]
+        assert f"continues from {origin}" in warning["text"]
         guest.send_signal(signal.SIGCONT)
         found = desk.await_event(lambda e, at=before: e["kind"] == "run" and e["seq"] > at)
         desk.await_event(

@@ -39,7 +39,7 @@ class Door:
         self.connections = AgentConnections(
             self.server,  # type: ignore[arg-type]
             self.h.run,
-            lambda kind, **fields: self.events.append({"kind": kind, **fields}),
+            lambda event: self.events.append({"kind": event.kind, **event.fields()}),
         )
 
     def hello(self, name: str, **fields: Any) -> Hello:
@@ -93,7 +93,7 @@ def test_what_a_stranger_sends_is_refused_and_logged_a_few_times(door: Door) -> 
     assert door.server.sent == [(b"1", "expected Coterie 0.1, found 0.3")] * len(door.server.sent)
     assert len(door.server.sent) == MAX_LOGGED_REFUSALS + 5
     assert len(door.events) == MAX_LOGGED_REFUSALS
-    assert door.events[0]["text"] == "an agent was refused: expected Coterie 0.1, found 0.3"
+    assert door.events[0]["text"] == "An agent was refused: expected Coterie 0.1, found 0.3"
 
 
 def test_what_a_member_sends_is_passed_on(door: Door) -> None:

@@ -18,9 +18,11 @@ from coterie.engines.simulation.faults import Fault
 from coterie.launch.separate_tasks import (
     ComputeCost,
     SeparateTasksEngine,
+    train_separate_tasks,
 )
 from coterie.runs.audit import audit
 from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.recorder import RunRecorder
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 
@@ -73,9 +75,11 @@ class LoggedEvents:
 
     def __init__(self) -> None:
         self.events: list[dict[str, Any]] = []
+        self.checkpoints: list[Any] = []
 
-    def __call__(self, kind: str, **fields: Any) -> None:
-        self.events.append({"kind": kind, **fields})
+    def __call__(self, outbox: Any) -> None:
+        self.events += [{"kind": kind, **fields} for kind, fields in outbox.events]
+        self.checkpoints += outbox.checkpoints
 
     def of(self, kind: str) -> list[dict[str, Any]]:
         return [event for event in self.events if event["kind"] == kind]
@@ -99,9 +103,8 @@ class Run:
     ) -> None:
         self.log = LoggedEvents()
         setups = setups or {n: setup(n, samples(i)) for i, n in enumerate(NAMES)}
-        self.points: list[Any] = []
+        self.points = self.log.checkpoints
         self.together = SeparateTasksEngine(what, agents, self.log, setups, costs, resume, faults)
-        self.together.with_checkpoint_handler(self.points.append)
         self.school = self.together.run()
 
     @property
@@ -118,7 +121,7 @@ def test_all_tasks_finish_and_all_agents_are_used() -> None:
     assert run.steps == dict.fromkeys(NAMES, 60)
     homes = run.log.of("homes")[0]["homes"]
     assert set(homes.values()) == {"one", "two"}
-    assert run.school.run.summary()["accuracy"] > 0.8
+    assert run.school.run.summary().fields()["accuracy"] > 0.8
     assert set(run.files) == {
         f"{name}/{file}.safetensors" for name in NAMES for file in ("model", "state")
     }
@@ -138,7 +141,7 @@ def test_tasks_of_a_killed_agent_continue_on_another_with_the_same_result() -> N
 def test_every_learner_is_audited_whatever_failed() -> None:
     faults = [Fault("one", 2.0, 0.5), Fault("", 2.8, recover_after_s=0.5, kind="coordinator")]
     run = Run(job(**knowledge()), faults=faults)
-    audited = audit([*run.log.events, {"kind": "summary", **run.school.run.summary()}])
+    audited = audit([*run.log.events, {"kind": "summary", **run.school.run.summary().fields()}])
     assert [learner.learner for learner in audited.learner_audits] == list(NAMES)
     assert all(learner.num_epochs > 5 for learner in audited.learner_audits)
     assert audited.is_exact
@@ -180,7 +183,7 @@ def test_training_continues_while_the_store_is_unavailable() -> None:
 
 def test_every_update_is_logged_with_its_bytes() -> None:
     run = Run(job(**knowledge()))
-    summary = run.school.run.summary()
+    summary = run.school.run.summary().fields()
     assert summary["lessons_taken"] == len(run.log.of("lesson_taken")) > 0
     board = run.together.update_store
     assert sum(summary["published_bytes"].values()) == board.written_bytes
@@ -188,11 +191,13 @@ def test_every_update_is_logged_with_its_bytes() -> None:
 
 def test_a_codec_makes_updates_smaller() -> None:
     wide = {name: setup(name, samples(i), lambda: net(200)) for i, name in enumerate(NAMES)}
-    plain = Run(job(until={"steps": 20}, **knowledge()), wide).school.run.summary()[
-        "published_bytes"
-    ]
+    plain = (
+        Run(job(until={"steps": 20}, **knowledge()), wide)
+        .school.run.summary()
+        .fields()["published_bytes"]
+    )
     packed = Run(job(until={"steps": 20}, **knowledge(codec="int8")), wide)
-    small = packed.school.run.summary()
+    small = packed.school.run.summary().fields()
     assert 0 < small["published_bytes"]["parameters"] < plain["parameters"] / 2
     assert small["lessons_taken"] > 0
 
@@ -256,7 +261,7 @@ def test_the_acceptance_test_holds_out_samples_and_rejects_harmful_updates() -> 
     sharing = knowledge(gate="held-out", share="all", after=40)
     run = Run(job(("ann", "eve"), until={"steps": 80}, **sharing), setups)
     assert {event["reason"][:16] for event in run.log.of("lesson_refused")} >= {"held-out utility"}
-    assert run.school.run.summary()["lessons_refused"] > 0
+    assert run.school.run.summary().fields()["lessons_refused"] > 0
 
 
 def test_models_of_other_shapes_reject_parameters_and_continue() -> None:
@@ -272,7 +277,7 @@ def test_models_of_other_widths_share_prototypes() -> None:
     setups = {"ann": setup("ann", samples(1)), "bob": setup("bob", samples(2), lambda: net(9))}
     run = Run(job(("ann", "bob"), **knowledge(currency="prototypes")), setups)
     assert run.log.of("lesson_taken")
-    assert set(run.school.run.summary()["published_bytes"]) == {"prototypes"}
+    assert set(run.school.run.summary().fields()["published_bytes"]) == {"prototypes"}
 
 
 def test_a_task_that_diverges_is_reported_and_the_others_continue() -> None:
@@ -295,7 +300,7 @@ def odd(**changes: Any) -> Mapping[str, LearnerSetup]:
     return {"ann": ann, **{name: setup(name, samples(i)) for i, name in enumerate(("bob", "eve"))}}
 
 
-def late(predictions: torch.Tensor, targets: torch.Tensor, seen: list[int] = []) -> float:  # noqa: B006
+def late(predictions: torch.Tensor, targets: torch.Tensor, seen: list[int] = []) -> float:
     seen.append(1)
     if len(seen) > 1:
         raise ValueError("the metric broke")
@@ -531,4 +536,15 @@ def test_a_metric_ends_the_run_which_can_be_resumed() -> None:
         resume=ResumeState(point.files, point.meta),
     )
     assert min(second.steps.values()) >= min(point.meta["steps"].values()) > 0
-    assert second.school.run.summary()["handed_over"] == 0
+    assert second.school.run.summary().fields()["handed_over"] == 0
+
+
+def test_a_store_that_a_single_agent_does_not_use_is_a_warning(tmp_path) -> None:
+    events: list[dict[str, Any]] = []
+    store = "kafka://127.0.0.1:9/lessons"
+    what = job(("ann",), until={"steps": 2}, agents=1, **knowledge(store=store))
+    with RunRecorder(tmp_path, what, events.append) as run:
+        end = train_separate_tasks(what, run, ("one",), {"ann": setup("ann", samples(1))})
+    [warning] = [event["text"] for event in events if event["kind"] == "warning"]
+    assert end.exit_code == 0
+    assert f"does not use {store}. Remove `knowledge.store`" in warning

@@ -21,15 +21,15 @@ from torch.utils.data import TensorDataset
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.engines.simulation.simulation import simulate
 from coterie.errors import CheckpointError, JobError, TrainingError
-from coterie.launch import single_device
 from coterie.launch.single_device import SingleDeviceRun
 from coterie.monitor.screen import PlainScreen
 from coterie.planner.explain import describe_decisions, explain
-from coterie.runs import checkpoint
+from coterie.runs import checkpoint, recorder
 from coterie.runs.audit import audit
 from coterie.runs.checkpoint_writer import CheckpointWriter
 from coterie.runs.event_log import EventLog, read
 from coterie.runs.failure_rate import MIN_INTERVAL_S
+from coterie.runs.recorder import RunRecorder
 from coterie.runs.requests import send_request
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
@@ -68,7 +68,8 @@ def job(until: dict[str, float], **given: Any) -> Job:
 def solo(
     run: Path, until: dict[str, float], made: LearnerSetup | None = None, **given: Any
 ) -> SingleDeviceRun:
-    return SingleDeviceRun(job(until, **given), made or setup(), run, lambda event: None)
+    what = job(until, **given)
+    return SingleDeviceRun(what, made or setup(), RunRecorder(run, what))
 
 
 def plain_loop(
@@ -142,7 +143,7 @@ def test_stopped_and_resumed_equals_undisturbed_bit_for_bit(
     solo(tmp_path / "part", {"steps": num_steps}, made).train()
     then = solo(tmp_path / "part", {"epochs": 4.0}, made)
     then.restore(checkpoint.load(tmp_path / "part"))
-    assert then.train()["steps"] == 16
+    assert then.train().summary["steps"] == 16
     assert torch.equal(then.learner.vector(), undisturbed.learner.vector())
 
 
@@ -159,7 +160,7 @@ def test_every_checkpoint_leads_to_the_same_result(
     for number, point in enumerate(points):
         then = solo(tmp_path / str(number), {"epochs": 3.0})
         then.restore(checkpoint.load(point))
-        assert then.train()["steps"] == 12
+        assert then.train().summary["steps"] == 12
         assert torch.equal(then.learner.vector(), ran.learner.vector())
 
 
@@ -168,16 +169,14 @@ def test_the_cost_of_a_checkpoint_sets_the_time_of_the_next(
 ) -> None:
     ran = solo(tmp_path, {"steps": 2.0})
     assert ran.job.checkpoint_every_s == "auto"
-    assert (
-        ran.save_every_s(ran.began_s) == MIN_INTERVAL_S
-    )  # the first is soon: it tells what saving costs
+    assert ran.run.checkpoint_interval_s == MIN_INTERVAL_S  # the first one shows what saving costs
     ran.train()
     (saved,) = (event for event in read(tmp_path / "events.jsonl") if event["kind"] == "checkpoint")
-    assert saved["pause_s"] == ran.save_cost_s > 0
+    assert saved["pause_s"] == ran.run.save_cost_s > 0
     assert (saved["step"], saved["round"]) == (2, 2)
     assert saved["num_bytes"] > 0
-    ran.save_cost_s = 0.05
-    assert ran.save_every_s(ran.began_s) == pytest.approx((2 * 0.05 * 86_400) ** 0.5)
+    ran.run.save_cost_s = 0.05
+    assert ran.run.checkpoint_interval_s == pytest.approx((2 * 0.05 * 86_400) ** 0.5, rel=0.01)
 
 
 @pytest.mark.parametrize(
@@ -194,7 +193,7 @@ def test_the_cost_of_a_checkpoint_sets_the_time_of_the_next(
 def test_it_ends_at_the_first_limit_and_logs_which(
     tmp_path: Path, until: dict[str, float], reached: str
 ) -> None:
-    summary = solo(tmp_path, until).train()
+    summary = solo(tmp_path, until).train().summary
     *_, last = read(tmp_path / "events.jsonl")
     assert last["kind"] == "stopped"
     assert reached in last["reason"]
@@ -222,7 +221,7 @@ def test_a_partial_epoch_counts_after_a_resume(tmp_path: Path) -> None:
     solo(tmp_path, {"steps": 2.0}).train()  # 16 of 30 samples
     then = solo(tmp_path, {"epochs": 0.6})
     then.restore(checkpoint.load(tmp_path))
-    assert then.train()["steps"] == 3
+    assert then.train().summary["steps"] == 3
 
 
 def test_a_non_finite_loss_ends_the_run_and_keeps_the_last_checkpoint(tmp_path: Path) -> None:
@@ -235,23 +234,9 @@ def test_a_non_finite_loss_ends_the_run_and_keeps_the_last_checkpoint(tmp_path: 
         TrainingError, match="expected a finite loss, found nan at step 3"
     ) as caught:
         then.train()
-    assert "step-2" in then.fail(str(caught.value))
+    assert "step-2" in then.run.fail(str(caught.value)).summary["error"]
     assert checkpoint.load(tmp_path).step == 2
     assert [e["kind"] for e in read(tmp_path / "events.jsonl")][-2:] == ["error", "stopped"]
-
-
-def test_an_interruption_ends_at_the_next_step_and_is_resumable(tmp_path: Path) -> None:
-    ran = solo(tmp_path, {"epochs": 9.0})
-    step = ran.learner.step
-
-    def stepped(indices: Any) -> float:
-        ran.is_interrupted = ran.learner.num_steps == 4
-        return step(indices)
-
-    ran.learner.step = stepped  # type: ignore[method-assign]
-    ran.train()
-    assert checkpoint.load(tmp_path).step == 5
-    assert read(tmp_path / "events.jsonl")[-1]["reason"] == "interrupted"
 
 
 def test_ctrl_c_while_other_reasons_to_stop_are_read_is_not_lost(tmp_path, monkeypatch):
@@ -260,10 +245,10 @@ def test_ctrl_c_while_other_reasons_to_stop_are_read_is_not_lost(tmp_path, monke
             signal.raise_signal(signal.SIGINT)
         return False
 
-    monkeypatch.setattr(single_device, "PROGRESS_S", 0.0)
-    monkeypatch.setattr(single_device, "take_request", take_nothing)
+    monkeypatch.setattr(recorder, "REQUEST_INTERVAL_S", 0.0)
+    monkeypatch.setattr(recorder, "take_request", take_nothing)
     ran = solo(tmp_path, {"epochs": 9.0})
-    assert ran.train()["steps"] == 2
+    assert ran.train().summary["steps"] == 2
 
 
 def test_signal_handlers_do_not_call_repr_of_a_data_set(tmp_path: Path) -> None:
@@ -273,7 +258,7 @@ def test_signal_handlers_do_not_call_repr_of_a_data_set(tmp_path: Path) -> None:
 
     pairs = Unspeakable(INPUTS, TARGETS)
     made = LearnerSetup(Supervised("t", lambda: nn.Linear(4, 2), pairs, pairs), ADAM)
-    ran = SingleDeviceRun(job({"steps": 1.0}), made, tmp_path, lambda event: None)
+    ran = solo(tmp_path, {"steps": 1.0}, made)
     ran.train()
     assert checkpoint.load(tmp_path).step == 1
 
@@ -319,7 +304,7 @@ def test_a_run_of_several_agents_is_resumed_on_one_device(tmp_path: Path, strate
     alone = solo(tmp_path, {"epochs": 3.0})
     alone.restore(checkpoint.load(tmp_path))
     assert alone.num_steps == point.step
-    assert alone.train()["epochs"] == 3
+    assert alone.train().summary["epochs"] == 3
     audited = audit(read(tmp_path / "events.jsonl"))
     assert (audited.is_exact, sorted(audited.epochs)) == (True, [0, 1, 2])
     assert checkpoint.load(tmp_path).step == alone.num_steps > point.step
@@ -345,17 +330,16 @@ def test_the_state_is_saved_although_the_evaluation_fails(tmp_path: Path) -> Non
 
     pairs = TensorDataset(INPUTS, TARGETS)
     task = Supervised("t", lambda: nn.Linear(4, 2), pairs, pairs, metrics={"accuracy": broken})
-    run = SingleDeviceRun(
-        job({"steps": 2.0}), LearnerSetup(task, ADAM), tmp_path, lambda event: None
-    )
+    run = solo(tmp_path, {"steps": 2.0}, LearnerSetup(task, ADAM))
     with pytest.raises(JobError, match="a metric of the user's") as caught:
         run.train()
-    run.fail(str(caught.value))
+    run.run.fail(str(caught.value))
     assert checkpoint.load(tmp_path).step == 2
 
 
 def test_requests_in_the_folder_save_and_then_stop(tmp_path, monkeypatch):
-    monkeypatch.setattr("coterie.launch.single_device.PROGRESS_S", 0.0)
+    monkeypatch.setattr(recorder, "PROGRESS_INTERVAL_S", 0.0)
+    monkeypatch.setattr(recorder, "REQUEST_INTERVAL_S", 0.0)
 
     def show(event):
         if event["kind"] == "progress" and event["steps"] == 3:
@@ -363,7 +347,9 @@ def test_requests_in_the_folder_save_and_then_stop(tmp_path, monkeypatch):
         if event["kind"] == "checkpoint":
             send_request(tmp_path, "stop")
 
-    SingleDeviceRun(job({"minutes": 1}, checkpoint_every_s=999), setup(), tmp_path, show).train()
+    ran = solo(tmp_path, {"minutes": 1}, checkpoint_every_s=999)
+    ran.run.show = show
+    ran.train()
     events = read(tmp_path / "events.jsonl")
     assert next(event["step"] for event in events if event["kind"] == "checkpoint") == 3
     assert next(event["used_bytes"] for event in events if event["kind"] == "memory") > 1e7

@@ -59,7 +59,7 @@ def test_each_failure_is_printed_once(path: Path, capsys: pytest.CaptureFixture[
         log.write("held")
     printed = capsys.readouterr().err
     assert printed.startswith(
-        f"warning: events cannot be appended to {path}: No space left on device"
+        f"warning: Events cannot be appended to {path}: No space left on device"
     )
     assert printed.count("\n") == 1
     disk.room_bytes = 10**6

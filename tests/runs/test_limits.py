@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.runs.limits import RecentLoss, RecentSpeed, TimeLeft
+from coterie.runs.limits import Limits, RecentLoss, RecentSpeed
 
 
 def test_a_late_agent_completes_the_mean_loss_of_its_step():
@@ -36,6 +36,6 @@ def test_the_speed_is_measured_anew_after_training_went_back():
     ],
 )
 def test_the_time_left_is_that_until_the_first_limit(until, left_s):
-    time_left = TimeLeft(until)
-    time_left.update(0.0, {"steps": 1000, "minutes": 0.0})
-    assert time_left.update(10.0, {"steps": 1100, "minutes": 10 / 60}) == pytest.approx(left_s)
+    limits = Limits(until)
+    limits.time_left_s(0.0, {"steps": 1000, "minutes": 0.0})
+    assert limits.time_left_s(10.0, {"steps": 1100, "minutes": 10 / 60}) == pytest.approx(left_s)

@@ -26,12 +26,12 @@ from coterie.coordinator.waits import WaitMonitor
 from coterie.errors import CoterieError
 from coterie.runs import events
 from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.limits import PROGRESS_INTERVAL_S
 from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import HEARTBEAT_S, SERVER
 
 ABORT_GRACE_S = 1.0  # for a loss to be noticed, before an aborted round is retried
-PROGRESS_INTERVAL_S = 0.5
 ONCE_PER_AGENT = (messages.TaskReady, messages.JobRefused)
 REMINDER_INTERVAL_S = 60.0  # between reminders that a script still runs after the training
 
@@ -133,7 +133,7 @@ class Coordinator:
             membership.is_aborted, membership.abort_reported_at_s = True, None
         if run.has_begun and now_s > self._last_progress_s + PROGRESS_INTERVAL_S:
             self._last_progress_s = now_s
-            run.outbox.log(events.Progress(**progress_report(run)))
+            run.outbox.log(progress_report(run))
         self._remind_of_scripts()
         self._advance()
         if not run.is_done:

@@ -339,7 +339,7 @@ def finish(run: Run) -> Steps:
     log_decision_outcome(run)
     run.progress.ledger.finalize()
     log_final(run)
-    run.outbox.log(events.Progress(**progress_report(run)))
+    run.outbox.log(progress_report(run))
     if run.final_failure:
         run.failure = run.final_failure
         run.outbox.log(events.Error(text=run.failure, traceback=run.failure_traceback))

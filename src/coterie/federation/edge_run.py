@@ -14,6 +14,7 @@ from coterie.federation.guest import Guest
 from coterie.federation.guest_run import GuestRun
 from coterie.federation.messages import FederationMessage, FinalModel, Train
 from coterie.federation.offline import OfflineGuest, why_not_alone
+from coterie.runs import events
 from coterie.runs.event_text import format_number
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.snapshot import state_file
@@ -70,12 +71,13 @@ class EdgeRun(GuestRun):
             is_used = guest.change_N is not None
             outcome = "is added to its updates" if is_used else "would not improve the newer model"
             text = f"what {self._name} has learned alone {outcome}"
-            self._log.write("reconciled", member=self._name, used=is_used, text=text)
+            self._run.log(events.Reconciled(member=self._name, used=is_used, text=text))
             self._say(text)
         self._is_alone, self._num_without_gain, self._next_round_s = False, 0, -math.inf
         return answer
 
     def _while_waiting(self, is_connected: bool) -> None:
+        self._stop_if_requested()
         is_due = not is_connected and time.monotonic() >= self._next_round_s
         if is_due and isinstance(self._guest, OfflineGuest) and isinstance(self._newest, Train):
             self._learn_alone(self._guest, self._newest)
@@ -87,7 +89,9 @@ class EdgeRun(GuestRun):
             self._is_unsaved, self._num_without_gain = True, 0
             number, loss = guest.num_rounds_alone, guest.held_out_loss
             text = f"round {number} alone: held-out loss {format_number(loss)}"
-            self._log.write("alone", member=self._name, round=number, test_loss=loss, text=text)
+            self._run.log(
+                events.TrainedOffline(member=self._name, round=number, test_loss=loss, text=text)
+            )
             self._say(text)
             return
         self._num_without_gain += 1

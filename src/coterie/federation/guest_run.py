@@ -9,7 +9,7 @@ from typing import Any
 from coterie.config.fields import CallableRef
 from coterie.config.job import dump_job
 from coterie.config.named_code import THIS_PROCESS
-from coterie.errors import JobError, quoted
+from coterie.errors import CheckpointError, JobError
 from coterie.federation.connection import FederationConnection
 from coterie.federation.frozen_weights import differing
 from coterie.federation.guest import Guest
@@ -17,11 +17,12 @@ from coterie.federation.local_training import LocalTrainer
 from coterie.federation.messages import BudgetUsed, FederationMessage, FinalModel, Train
 from coterie.federation.own_data import OwnData
 from coterie.federation.private_guest import PrivateGuest, forgetting_records, make_guest
-from coterie.runs import checkpoint
-from coterie.runs.event_log import BufferedEventLog
+from coterie.runs import checkpoint, events
+from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.event_text import format_number
+from coterie.runs.limits import INTERRUPTED
+from coterie.runs.recorder import RunRecorder
 from coterie.runs.run_lock import exclusive_use
-from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.allowed_calls import check_calls
 from coterie.tasks.kinds import from_spec_on
@@ -77,26 +78,32 @@ class GuestRun:
             raise JobError(
                 f"expected to write {self._folder}, found {error.strerror}; set --runs"
             ) from None
-        with (
-            exclusive_use(self._folder),
-            BufferedEventLog(self._folder / "events.jsonl") as self._log,
-        ):
+        with exclusive_use(self._folder), RunRecorder(self._folder) as self._run:
             self._begin()
-            reason, is_done = "interrupted", False
             try:
-                connection.join(self._data.terms)
-                self._say("Joined. Rounds begin when enough guests are present.")
-                with repeatable(self._data.job.deterministic):
-                    self._answer_all(connection)
-                reason, is_done = "the federation has ended", True
-            except Exception as error:
-                reason = quoted(error)
+                self._respond_until_end(connection)
+            except KeyboardInterrupt:
+                self._run.finish(INTERRUPTED)
                 raise
-            finally:
-                if self._newest is not None:
-                    self._say(f"The {'final' if is_done else 'newest'} model is {self._save()}")
-                    self._say(f"Use it with: coterie predict {self._folder} FILE --step latest")
-                self._log.write("stopped", reason=reason, ok=is_done, resumable=False)
+            self._run.finish("the federation has ended")
+
+    def _respond_until_end(self, connection: FederationConnection) -> None:
+        which = "newest"
+        try:
+            connection.join(self._data.terms)
+            self._say("Joined. Rounds begin when enough guests are present.")
+            with repeatable(self._data.job.deterministic):
+                self._answer_all(connection)
+            which = "final"
+        finally:
+            if self._newest is not None:
+                self._say(f"The {which} model is {self._save()}")
+                self._say(f"Use it with: coterie predict {self._folder} FILE --step latest")
+
+    def _stop_if_requested(self) -> None:
+        self._run.poll_requests()
+        if self._run.is_interrupted:
+            raise KeyboardInterrupt
 
     def _begin(self) -> None:
         job, file = self._data.job, self._data.file
@@ -114,8 +121,8 @@ class GuestRun:
         )
         task = job.task.model_copy(update={"train": named, "test": named})
         (self._folder / "job.yaml").write_text(dump_job(job.model_copy(update={"task": task})))
-        self._log.write("run", name=self._folder.name, folder=self._folder, batch=job.batch)
-        self._log.write(SIGNATURE_EVENT, **self._data.terms.signature.model_dump())
+        self._run.start(events.Run(batch=job.batch))
+        self._run.log(events.ModelSignature(**self._data.terms.signature.model_dump()))
 
     def _make_guest(self) -> Guest:
         ledger = self._folder / LEDGER_FILE
@@ -132,8 +139,10 @@ class GuestRun:
         while (request := self._next_request(connection)) is not None:
             if answer is None or answer.ticket != request.ticket:  # else the same bytes again
                 answer = self._answer(request)
-            self._log.write("sent", message=answer.model_dump(), num_bytes=len(answer.payload))
+            self._run.log(events.Sent(message=answer.model_dump(), num_bytes=len(answer.payload)))
             connection.send(answer)
+            if not isinstance(request, FinalModel):
+                self._stop_if_requested()
 
     def _answer(self, request: FederationMessage) -> FederationMessage:
         guest = self._guest
@@ -145,7 +154,7 @@ class GuestRun:
         answer = guest.answer(request)
         figures = [f"{name} {format_number(value)}" for name, value in guest.scores.items()]
         if figures:
-            self._log.write("scores", member=self._name, metrics=guest.scores)
+            self._run.log(events.Scores(member=self._name, metrics=guest.scores))
             self._say(f"On your held-out samples: {', '.join(figures)}")
         if isinstance(request, Train):
             self._say(f"round {request.round}: {self._describe(answer)}")
@@ -164,7 +173,10 @@ class GuestRun:
         assert self._newest is not None
         self._num_saves += 1
         files = self._files(self._newest)
-        return checkpoint.save(self._folder, self._num_saves, files, {}, keep=2) / MODEL_FILE
+        self._run.save(CheckpointData(self._num_saves, files, {}), is_logged=False)
+        if self._run.write_error or (saved := self._run.newest_checkpoint()) is None:
+            raise CheckpointError(self._run.write_error)
+        return saved / MODEL_FILE
 
     def _files(self, request: Train | FinalModel) -> dict[str, bytes]:
         self._load_model(request)

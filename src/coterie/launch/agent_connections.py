@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 from coterie.coordinator.admission import IdentityQueries
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.failure_detector import Liveness
-from coterie.runs.memory_events import MemoryEvents
+from coterie.runs import events
+from coterie.runs.recorder import MemoryEvents
 from coterie.transport.control.channel import ControlServer, name_of_agent
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import (
@@ -27,14 +28,12 @@ MAX_LOGGED_REFUSALS = 100  # of a run: strangers must not fill its event log
 class AgentConnections:
     """Registers agents that introduce themselves, and asks unknown ones who they are."""
 
-    def __init__(
-        self, control_server: ControlServer, run: BaseRun, log_event: Callable[..., object]
-    ) -> None:
-        self._control_server, self._run, self._log_event = control_server, run, log_event
+    def __init__(self, control_server: ControlServer, run: BaseRun, log: events.Log) -> None:
+        self._control_server, self._run, self._log = control_server, run, log
         self._identities: dict[str, bytes] = {}  # of connections, by agent
         self._names: dict[bytes, str] = {}  # the reverse
         self._identity_queries = IdentityQueries()
-        self._memory = MemoryEvents(log_event)
+        self._memory = MemoryEvents(log)
         self._num_refused = 0
 
     def receive(self) -> Iterator[tuple[str, Any]]:
@@ -115,4 +114,4 @@ class AgentConnections:
         self._control_server.refuse(identity, reason)
         self._num_refused += 1
         if self._num_refused <= MAX_LOGGED_REFUSALS:
-            self._log_event("warning", text=f"an agent was refused: {reason}")
+            self._log(events.RunWarning(text=f"An agent was refused: {reason}"))

@@ -21,14 +21,13 @@ from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
 from coterie.launch.coordinator_supervisor import supervise_run
 from coterie.launch.result import RunResult
-from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.machine.resources import visible_gpus
-from coterie.machine.signals import call_on_interrupt
 from coterie.machine.torch_import import import_torch
 from coterie.planner.deterministic import check_deterministic
 from coterie.runs import checkpoint
 from coterie.runs.event_text import EventCallback
 from coterie.runs.manifest import read_meta
+from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.runs.run_folder import ResumePoint, RunRefused, find_resume_point, open_run_folder
 from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.sync.parser import parse
@@ -65,9 +64,9 @@ def launch(
         if not is_in_process(job):
             return supervise_run(run_folder, resume, trackers.watching(show))
         import_torch()
-        if isinstance(job.task, SeparateSpec):
-            return _run_separate_tasks(job, run_folder, resume_point, show, setups)
-        return _run_single_device(job, run_folder, resume_point, show, setups)
+        train = _run_separate_tasks if isinstance(job.task, SeparateSpec) else _run_single_device
+        with RunRecorder(run_folder, job, show) as run:
+            return RunResult(run_folder, *train(job, run, resume_point, setups))
 
 
 def is_in_process(job: Job) -> bool:
@@ -127,71 +126,50 @@ def _resolve_auto_values(job: Job) -> Job:
 
 
 def _run_single_device(
-    job: Job,
-    run_folder: Path,
-    resume_point: ResumePoint | None,
-    show: EventCallback,
-    setups: Setups | None,
-) -> RunResult:
+    job: Job, run: RunRecorder, resume_point: ResumePoint | None, setups: Setups | None
+) -> RunEnd:
     from coterie.launch.single_device import SingleDeviceRun
     from coterie.machine.torch_device import best_device
     from coterie.training.job_setup import setup_from_job
 
     try:
-        saved = checkpoint.load(resume_point.checkpoint_folder) if resume_point else None
         (setup,) = setups.values() if setups else (setup_from_job(job, best_device()),)
-        device_run = SingleDeviceRun(job, setup, run_folder, show)
-        if saved is not None and resume_point is not None:
-            device_run.restore(saved, resume_point.skipped_warning)
+        device_run = SingleDeviceRun(job, setup, run)
+        if resume_point is not None:
+            device_run.restore(checkpoint.load(resume_point.checkpoint_folder))
     except CoterieError as error:
         raise RunRefused(f"{error}\n{traceback_of(error)}".strip()) from None
     try:
-        summary = device_run.train()
+        return device_run.train(resume_point.skipped_warning if resume_point else "")
     except Exception as error:
-        return _fail(device_run, run_folder, error, shows_exceptions=bool(setups))
-    exit_code = EXIT_INTERRUPTED if device_run.is_interrupted else EXIT_DONE
-    return RunResult(run_folder, exit_code, summary)
+        return _fail(device_run, error, reraises=bool(setups))
 
 
-def _fail(
-    device_run: SingleDeviceRun, run_folder: Path, error: Exception, shows_exceptions: bool
-) -> RunResult:
-    """Save what was learned, and say why the run failed. Python itself `shows_exceptions`."""
+def _fail(device_run: SingleDeviceRun, error: Exception, reraises: bool) -> RunEnd:
+    """End a run that an exception has interrupted.
+
+    With `reraises`, an exception of the user's own code is raised again for the Python caller.
+    """
     if not is_of_user_code(error):
-        return RunResult(run_folder, EXIT_FAILED, {"error": device_run.fail(str(error))})
-    reason = device_run.fail_by(error)
-    if shows_exceptions and not isinstance(error, CoterieError):
+        return device_run.run.fail(str(error))
+    reason = device_run.fail_by(error).summary["error"]
+    if reraises and not isinstance(error, CoterieError):
         error.add_note(reason)
-        if argument := RunResult(run_folder, EXIT_FAILED, {}).resume_argument:
+        if argument := RunResult(device_run.run.folder, EXIT_FAILED, {}).resume_argument:
             error.add_note(f"to resume: coterie.train(..., {argument})")
         raise error
     text = f"{reason}\n{traceback_of(error)}"
     if not device_run.num_steps:
         raise RunRefused(text) from None
-    return RunResult(run_folder, EXIT_FAILED, {"error": text})
+    return RunEnd(EXIT_FAILED, {"error": text})
 
 
 def _run_separate_tasks(
-    job: Job,
-    run_folder: Path,
-    resume_point: ResumePoint | None,
-    show: EventCallback,
-    setups: Setups | None,
-) -> RunResult:
-    from coterie.launch.separate_tasks_run import SeparateTasksRun
+    job: Job, run: RunRecorder, resume_point: ResumePoint | None, setups: Setups | None
+) -> RunEnd:
+    from coterie.launch.separate_tasks import train_separate_tasks
 
-    try:
-        checkpoint_folder = resume_point.checkpoint_folder if resume_point is not None else None
-        tasks_run = SeparateTasksRun(
-            job, run_folder, show, local_agent_names(job), setups, checkpoint_folder
-        )
-    except CoterieError as error:
-        raise RunRefused(str(error)) from None
-    with call_on_interrupt(tasks_run.stop):
-        summary, failure = tasks_run.run_to_end()
-    if failure:
-        return RunResult(run_folder, EXIT_FAILED, {**summary, "error": failure})
-    return RunResult(run_folder, EXIT_INTERRUPTED if tasks_run.stop_reason else EXIT_DONE, summary)
+    return train_separate_tasks(job, run, local_agent_names(job), setups, resume_point)
 
 
 def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:

@@ -11,11 +11,12 @@ import random
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
 from coterie.config import user_code as code
 from coterie.config.best_metric import best_metric_of
@@ -32,7 +33,6 @@ from coterie.errors import EXIT_FAILED, EXIT_REFUSED, CoterieError
 from coterie.launch.agent_connections import AgentConnections
 from coterie.launch.run_keys import load_or_make_keys, remove_keys
 from coterie.machine.child_process import (
-    EXIT_DONE,
     EXIT_INTERRUPTED,
     EXIT_MODEL_LOST,
     describe_exit,
@@ -41,17 +41,18 @@ from coterie.machine.parent_process import ProcessWatchdog, die_with_parent
 from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.machine.signals import GRACEFUL_STOP_SIGNAL, drain, wake_on_signals
 from coterie.monitor.knowledge_report import save_graph
-from coterie.runs import checkpoint
+from coterie.runs import checkpoint, events
 from coterie.runs.audit import audit
 from coterie.runs.best_weights import known_value
 from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.checkpoint_writer import CheckpointWriter, ResumeState
-from coterie.runs.event_log import BufferedEventLog, StoredEvents
+from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.event_log import StoredEvents
 from coterie.runs.event_text import Event, printable
+from coterie.runs.find_run import EVENTS_FILE
+from coterie.runs.limits import INTERRUPTED
 from coterie.runs.liveness import mark_alive
-from coterie.runs.load_code import weights_summary
 from coterie.runs.process_logs import trim_logs
-from coterie.runs.requests import take_request
+from coterie.runs.recorder import RunRecorder
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import ControlServer
 from coterie.transport.control.encoding import BadMessage
@@ -78,9 +79,10 @@ class CoordinatorProcess:
         own_names = local_agent_names(self.job) if self.job.engine.kind == "local" else ()
         self._control_server = _open_control_server(self.job, run_folder, past_events, own_names)
         endpoint = self._control_server.endpoint
-        self._log = BufferedEventLog(run_folder / "events.jsonl")
-        self._writer = CheckpointWriter(run_folder, self.job.keep_checkpoints)
-        self._agents = create_agents(self.job, run_folder, endpoint, launcher_pid, self._log.write)
+        self._recorder = RunRecorder(run_folder, self.job)
+        self._agents = create_agents(
+            self.job, run_folder, endpoint, launcher_pid, self._recorder.log
+        )
         resume_state = ResumeState(resume.files, resume.meta) if resume else None
         self.coordinator = create_coordinator(self.job, run_folder, resume_state, self._past_events)
         self.coordinator.run.is_auto_resumed = after_model_loss
@@ -92,18 +94,16 @@ class CoordinatorProcess:
         self._will_restart = False  # as another process, to which remote agents reconnect
         self._parameter_server = ServerProcess(run_folder, endpoint, launcher_pid)
         self._connections = AgentConnections(
-            self._control_server, self.coordinator.run, self._log.write
+            self._control_server, self.coordinator.run, self._recorder.log
         )
         self._kill_at_s: float | None = None
-        self._write_error = ""  # why the newest checkpoint could not be written
-        self._is_stop_requested = False
         self._next_heartbeat_s = self._last_chunk_s = 0.0  # a chunk is a part of a checkpoint
         self._resume = resume
         self.skipped_warning = ""  # why a newer checkpoint was skipped
 
     def serve(self) -> int:
         """Run until the end; the exit code."""
-        try:
+        with self._recorder, closing(self):
             with wake_on_signals(self._on_signal) as wakeup_socket:
                 if self._past_events:
                     self._take_over()
@@ -121,30 +121,33 @@ class CoordinatorProcess:
                     self._send_heartbeats()
                     self._flush()
             return self._finish()
-        finally:
-            self._close()
 
     def _start_run(self) -> None:
-        self._log_run_start()
-        if self.skipped_warning:
-            self._log.write("warning", text=self.skipped_warning)
+        start = _start_event(
+            self.coordinator.run,
+            self._run_folder,
+            self._control_server.endpoint,
+            self._resume is not None,
+        )
+        self._recorder.start(start, self._resume, self.skipped_warning)
         self._agents.start()
 
     def _take_over(self) -> None:
         """Continue for a coordinator that died: the processes that it started still run."""
-        self._log.write("coordinator", state="returned", pid=os.getpid())
-        events = [e for e in self._past_events if "pid" in e or e["kind"] == "fault"]
-        self._agents.adopt({e["member"]: e["pid"] for e in events if e["kind"] == "agent"})
-        if server_pids := [e["pid"] for e in events if e["kind"] == "server"]:
+        self._recorder.log(events.CoordinatorReturned(state="returned", pid=os.getpid()))
+        past = [e for e in self._past_events if "pid" in e or e["kind"] == "fault"]
+        self._agents.adopt({e["member"]: e["pid"] for e in past if e["kind"] == "agent"})
+        if server_pids := [e["pid"] for e in past if e["kind"] == "server"]:
             self._parameter_server.adopt(server_pids[-1])
-        if any(event["kind"] == "fault" for event in events):
+        if any(event["kind"] == "fault" for event in past):
             self._kill_at_s = float("inf")  # the drill took place already
 
     def _on_signal(self, number: int) -> None:
         if number == GRACEFUL_STOP_SIGNAL:
-            self._is_stop_requested = True  # the signal may have interrupted a decision
+            self._recorder.is_interrupted = True  # the signal may have arrived during a decision
             return
-        self._close()  # stop at once, without saving the state
+        self.close()  # stop at once, without saving the state
+        self._recorder.close()
         os._exit(EXIT_INTERRUPTED)
 
     def watch_launcher(self, launcher_pid: int) -> None:
@@ -154,21 +157,22 @@ class CoordinatorProcess:
 
     def _last_saving_s(self) -> float:
         """When a checkpoint was last received or written."""
-        return time.monotonic() if self._writer.is_busy else self._last_chunk_s
+        return time.monotonic() if self._recorder.is_saving else self._last_chunk_s
 
     def _handle_requests(self) -> None:
-        """Save or stop at the end of the round, if a signal or a request asked for it."""
-        self.coordinator.run.is_save_requested |= take_request(self._run_folder, "save")
-        if self._is_stop_requested or take_request(self._run_folder, "stop"):
-            self._is_stop_requested = False
-            self.coordinator.stop("interrupted")
+        """Pass on a request to save or to stop, which takes effect at the end of the round."""
+        recorder, run = self._recorder, self.coordinator.run
+        recorder.poll_requests()
+        if recorder.is_save_requested:
+            run.is_save_requested, recorder.is_save_requested = True, False
+        if recorder.is_interrupted and not run.stop_reason:
+            self.coordinator.stop(INTERRUPTED)
 
-    def _close(self) -> None:
+    def close(self) -> None:
+        """End the processes that this one has started, and close its sockets."""
         self._agents.close()
         self._parameter_server.close()
         self._control_server.close()
-        self._writer.close()
-        self._log.close()
         if not self._will_restart:
             remove_keys(self._run_folder)
 
@@ -220,7 +224,7 @@ class CoordinatorProcess:
             self._kill_at_s = now_s + random.Random(self.job.seed).random()
         if self._kill_at_s is not None and now_s >= self._kill_at_s:
             self._kill_at_s = float("inf")
-            self._log.write("fault", member=drill.kill, action="kill -9")
+            self._recorder.log(events.FaultInjected(member=drill.kill, action="kill -9"))
             self._agents.kill(drill.kill)
 
     def _send_heartbeats(self) -> None:
@@ -239,8 +243,8 @@ class CoordinatorProcess:
     def _flush(self) -> None:
         """Write the coordinator's events and checkpoints, and send its messages."""
         run = self.coordinator.run
+        self._recorder.record(run.outbox)
         for kind, fields in run.outbox.events:
-            self._log.write(kind, **fields)
             if kind == "agent" and fields["state"] == "ready":
                 self._agents.apply_throttle(fields["member"])
         if run.has_begun and not run.membership.missing and not run.is_ending:
@@ -251,68 +255,41 @@ class CoordinatorProcess:
             )
         for name, message in run.outbox.messages:
             self._connections.send(name, message)
-        for new_checkpoint in run.outbox.checkpoints:
-            self._writer.add(new_checkpoint)
-        for name, data in run.outbox.best_weights:
-            self._writer.add_best(name, data)
-        self._log_checkpoints()
         for name in run.outbox.evicted:
             self._connections.forget(name)
             if name == SERVER:
                 self._parameter_server.kill()
             else:
                 self._agents.kill(name)
-        self._log.flush()
         run.outbox.clear()
 
-    def _log_run_start(self) -> None:
-        endpoint, run = self._control_server.endpoint, self.coordinator.run
-        self._log.write("run", **run_fields(run, self._run_folder, endpoint, self._resume))
-
-    def _log_checkpoints(self, wait: bool = False) -> None:
-        """Log checkpoints that were written or failed; training continues on a full disk."""
-        for written in self._writer.take_finished(wait):
-            self._write_error = written.error
-            if written.error:
-                self._log.write("warning", text=written.error)
-            else:
-                self._log.write("checkpoint", **written.event_fields())
-        for kind, fields in self._writer.take_best_events(wait):
-            self._log.write(kind, **fields)
-
     def _finish(self) -> int:
-        run = self.coordinator.run
+        run, recorder = self.coordinator.run, self._recorder
         self._flush()
-        self._log_checkpoints(wait=True)
-        failure = run.failure or self._write_error
-        has_begun = run.has_begun or run.is_auto_resumed or self._past_events
-        exit_code = EXIT_FAILED if failure and has_begun else EXIT_REFUSED if failure else EXIT_DONE
-        if not failure and run.stop_reason:
-            exit_code = EXIT_INTERRUPTED
-        saved = checkpoint.newest_checkpoint(self._run_folder)
+        saved = recorder.newest_checkpoint()
         if run.is_model_lost and run.has_begun and not run.stop_reason:
             origin = saved.name if saved else "its start"
-            self._log.write("warning", text=f"{failure}; continuing from {origin}")
+            recorder.warn(f"{run.failure.removesuffix('.')}. The run continues from {origin}.")
             self._will_restart = True
             return EXIT_MODEL_LOST
-        if exit_code != EXIT_REFUSED:
-            unwritten = self._log.pending_events()
-            self._log.write(
-                "summary", **final_summary(self.coordinator, self._run_folder, unwritten, saved)
-            )
-        reason = failure or run.stop_reason or run.reached_limit()
-        self._log.write("stopped", reason=reason, ok=exit_code == EXIT_DONE, resumable=bool(saved))
-        if unwritten_reason := self._log.flush():
-            failure, exit_code = (
-                failure or f"{len(self._log.pending_events()):,} {unwritten_reason}",
-                EXIT_FAILED,
-            )
-        if failure:
-            checkpoint_note = f"; the last good checkpoint is {saved}" if saved else ""
-            print(f"{printable(failure)}{checkpoint_note}", file=sys.stderr)
+        has_begun = run.has_begun or run.is_auto_resumed or self._past_events
+        is_refused = bool(run.failure) and not has_begun
+        results = None if is_refused else self._summary()
+        end = recorder.finish(run.stop_reason or run.reached_limit(), results, run.failure)
+        if end.exit_code == EXIT_FAILED:
+            print(printable(end.summary["error"]), file=sys.stderr)
             if run.failure_traceback:
                 print(run.failure_traceback, file=sys.stderr)
-        return exit_code
+        return EXIT_REFUSED if is_refused else end.exit_code
+
+    def _summary(self) -> events.Summary:
+        if isinstance(self.coordinator, SeparateCoordinator):
+            save_graph(self._run_folder)
+            return self.coordinator.run.summary()
+        stored = StoredEvents(self._run_folder / EVENTS_FILE)
+        counts = audit(chain(stored, self._recorder.unwritten_events()))
+        results = summary(self.coordinator.run)
+        return replace(results, samples_lost=counts.num_lost, samples_repeated=counts.num_repeated)
 
 
 def _open_control_server(
@@ -356,11 +333,11 @@ def create_coordinator(
 
 
 def create_agents(
-    job: Job, run_folder: Path, endpoint: str, launcher_pid: int, log_event: Callable[..., object]
+    job: Job, run_folder: Path, endpoint: str, launcher_pid: int, log: events.Log
 ) -> AgentSupervisor:
     """The agents of a job, on this machine or on a Ray cluster."""
     if job.engine.kind == "ray":
-        return RayAgents(run_folder, endpoint, log_event)
+        return RayAgents(run_folder, endpoint, log)
     return LocalAgents(job, run_folder, endpoint, launcher_pid)
 
 
@@ -373,53 +350,20 @@ def name_script_logs(job: Job, run_folder: Path) -> str:
     return f"prints of other agents than the first are in {run_folder / logs}"
 
 
-def run_fields(
-    run: BaseRun, run_folder: Path, endpoint: str, resume: LoadedCheckpoint | None
-) -> dict[str, Any]:
-    """What the log says when a run begins or resumes."""
-    fields: dict[str, Any] = {
-        "name": run_folder.name,
-        "folder": str(run_folder),
-        "agents": run.num_agents,
-        "batch": run.job.batch if run.job.script is None else None,  # its loader chooses it
-        "strategy": run.job.strategy,
-        "until": run.job.until,
-        "endpoint": endpoint,
-        "cores": granted_cores(),
-        "memory_bytes": memory_available_bytes(),
-        "logs": name_script_logs(run.job, run_folder),
-    }
-    if resume is not None:
-        origin, first_round = f"step {resume.step}", resume.meta["round"]
-    elif run.is_auto_resumed:
-        origin, first_round = "its start", 0
-    else:
-        return fields
-    return {**fields, "resumed_from": origin, "resumed_round": first_round}
-
-
-def final_summary(
-    coordinator: Coordinator | SeparateCoordinator,
-    run_folder: Path,
-    unwritten_events: Sequence[Event],
-    saved: Path | None,
-) -> dict[str, Any]:
-    """The summary of a run with its last checkpoint; `unwritten_events` follow those in its log."""
-    run = coordinator.run
-    files = {
-        "checkpoint": str(saved) if saved else None,
-        "folder": str(run_folder),
-        **weights_summary(run.job, run_folder, saved),
-    }
-    if isinstance(coordinator, SeparateCoordinator):
-        save_graph(run_folder)
-        return {**coordinator.run.summary(), **files}
-    sample_audit = audit(chain(StoredEvents(run_folder / "events.jsonl"), unwritten_events))
-    audit_fields = {
-        "samples_lost": sample_audit.num_lost,
-        "samples_repeated": sample_audit.num_repeated,
-    }
-    return {**summary(coordinator.run), **audit_fields, **files}
+def _start_event(run: BaseRun, run_folder: Path, endpoint: str, has_checkpoint: bool) -> events.Run:
+    event = events.Run(
+        agents=run.num_agents,
+        batch=run.job.batch if run.job.script is None else None,  # its loader chooses it
+        strategy=run.job.strategy,
+        until=run.job.until,
+        endpoint=endpoint,
+        cores=granted_cores(),
+        memory_bytes=memory_available_bytes(),
+        logs=name_script_logs(run.job, run_folder),
+    )
+    if run.is_auto_resumed and not has_checkpoint:
+        event.resumed_from, event.resumed_round = "its start", 0
+    return event
 
 
 def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str = "") -> int:
@@ -434,7 +378,7 @@ def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str
         start_checkpoint, skipped_warning = (
             checkpoint.load_resumable(Path(resume)) if resume else (None, "")
         )
-        past_events = StoredEvents(Path(run_folder) / "events.jsonl") if restart_mode else ()
+        past_events = StoredEvents(Path(run_folder) / EVENTS_FILE) if restart_mode else ()
         process = CoordinatorProcess(
             Path(run_folder),
             int(launcher_pid),

@@ -9,18 +9,23 @@ from typing import Any, TypedDict, Unpack
 
 from rich.console import Console
 
+from coterie.config.installed import installed_trackers
 from coterie.config.job import Job, parse_job
-from coterie.errors import JobError
+from coterie.errors import CoterieError, JobError
 from coterie.federation.networked import NetworkLink
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.schedule import MakeScheduler
+from coterie.federation.server import FederatedRun, GuestLink
 from coterie.federation.simulated import SimulatedLink, simulated_data
-from coterie.launch.federation_server import GuestLink, run_federation
 from coterie.launch.result import RunResult
 from coterie.launch.train import MakeOptimizer, describe_job, reference_to
 from coterie.monitor.error_lines import print_error
 from coterie.monitor.screen import choose_screen
+from coterie.runs import checkpoint
 from coterie.runs.event_text import EventCallback
+from coterie.runs.recorder import RunRecorder
+from coterie.runs.run_folder import RunRefused, open_run_folder
+from coterie.runs.tracker_processes import TrackerProcesses
 from coterie.serving.raw_tables import federated_task, transform_of, with_transformed_tables
 from coterie.tasks.base import NamedTask
 from coterie.tasks.kinds import validate_task
@@ -107,3 +112,26 @@ def launch_federation(
         else NetworkLink(owner.terms(), owner.settings.names, job.listen, job.given_keys)
     )
     return run_federation(owner, link, runs, resume, show)
+
+
+def run_federation(
+    owner: OwnerAgent, link: GuestLink, runs: Path, resume: Path | None, show: EventCallback
+) -> RunResult:
+    """Run a federation in a new folder under `runs`, or resume one. Bad input raises an error."""
+    job, trackers = owner.job, installed_trackers(owner.job.track)
+    if owner.personal and not owner.has_train_data:
+        raise JobError(
+            "With `federation.personal`, the owner needs training data to fit its own personal "
+            "parameters, but the job has only test data. Add `task.train`."
+        )
+    saved, warning = checkpoint.load_resumable(resume) if resume else (None, "")
+    with (
+        open_run_folder(job, runs, resume) as folder,
+        closing(TrackerProcesses(folder, trackers)),
+        RunRecorder(folder, job, show) as run,
+    ):
+        try:
+            federation = FederatedRun(owner, link, run, saved)
+        except CoterieError as error:
+            raise RunRefused(str(error)) from None
+        return RunResult(folder, *federation.train(warning))

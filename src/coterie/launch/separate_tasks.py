@@ -18,25 +18,67 @@ from coterie.agents.separate.agent import SeparateAgent
 from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
+from coterie.coordinator.state.outbox import Outbox
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import CoterieError, JoinError
 from coterie.knowledge.update_store import MemoryUpdateStore, ReceivedUpdates
 from coterie.machine.resources import granted_cores, memory_available_bytes
+from coterie.machine.signals import call_on_interrupt
 from coterie.machine.torch_device import best_device, device_time_s
+from coterie.monitor.knowledge_report import save_graph
+from coterie.runs import checkpoint, events
 from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
-from coterie.runs.file_data import FileData
+from coterie.runs.limits import INTERRUPTED
+from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.runs.run_folder import ResumePoint, RunRefused
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control.messages import SERVER, Heartbeat, Hello, WhoAreYou
 
 TICK_S = 0.25
 IN_MEMORY = "memory:0"  # the address of a store in this process
-LogEvent = Callable[..., Any]  # takes an event's kind and its fields
 ComputeCost = Callable[[str, Sequence[int]], float | None]  # seconds of an agent's batch sizes
 
 
 def measured_cost(agent: str, batches: Sequence[int]) -> float | None:
     """None: computations take the time that is measured."""
     return None
+
+
+def train_separate_tasks(
+    job: Job,
+    run: RunRecorder,
+    agent_names: Sequence[str],
+    setups: Mapping[str, LearnerSetup] | None = None,
+    resume_point: ResumePoint | None = None,
+) -> RunEnd:
+    """Train a job's separate tasks in this process until the run ends."""
+
+    def record(outbox: Outbox) -> None:
+        run.record(outbox)
+        run.poll_requests()
+        if run.is_interrupted:
+            engine.stop(INTERRUPTED)
+
+    try:
+        saved = checkpoint.load(resume_point.checkpoint_folder) if resume_point else None
+        resume = ResumeState(saved.files, saved.meta) if saved else None
+        engine = SeparateTasksEngine(job, agent_names, record, setups, resume=resume)
+    except CoterieError as error:
+        raise RunRefused(str(error)) from None
+    with call_on_interrupt(run.interrupt):
+        start = events.Run(agents=len(agent_names), batch=job.batch, until=job.until)
+        run.start(start, saved, resume_point.skipped_warning if resume_point else "")
+        if job.knowledge is not None and job.knowledge.store:
+            run.warn(
+                "A single agent shares knowledge within its own process and does not use "
+                f"{job.knowledge.store}. Remove `knowledge.store` from the job, or use two agents."
+            )
+        state = engine.run().run
+        end = run.finish(state.stop_reason or state.reached_limit(), state.summary(), state.failure)
+    save_graph(run.folder)
+    if state.failure and state.failure_traceback:
+        end.summary["error"] += f"\n{state.failure_traceback}"
+    return end
 
 
 @dataclass
@@ -85,19 +127,17 @@ class SeparateTasksEngine:
         self,
         job: Job,
         agent_names: Sequence[str],
-        log_event: LogEvent,
+        record: Callable[[Outbox], object],
         setups: Mapping[str, LearnerSetup] | None = None,
         compute_cost: ComputeCost = measured_cost,
         resume: ResumeState | None = None,
         faults: Sequence[Fault] = (),
     ) -> None:
-        self.job, self._log_event = job, log_event
+        self.job, self._record = job, record
         self._setups, self._compute_cost = setups, compute_cost
-        self._save_checkpoint: Callable[[CheckpointData], None] = lambda checkpoint: None
-        self._save_best: Callable[[str, FileData], None] = lambda name, data: None
         self.now_s = self._last_tick_s = 0.0
-        self.events: list[dict[str, Any]] = []  # from which a coordinator is replaced
-        self.keeps_events = True
+        self.events: list[dict[str, Any]] = []  # to restore a coordinator after a fault
+        self._has_faults = bool(faults)
         self._newest_checkpoint: CheckpointData | None = None
         self._stop_reason = ""  # until the coordinator has it
         self.coordinator: SeparateCoordinator | None = SeparateCoordinator(
@@ -116,15 +156,6 @@ class SeparateTasksEngine:
         """The store of knowledge updates."""
         return self._update_store.store
 
-    def with_checkpoint_handler(
-        self,
-        save_checkpoint: Callable[[CheckpointData], None],
-        save_best: Callable[[str, FileData], None] = lambda name, data: None,
-    ) -> SeparateTasksEngine:
-        """This engine, which passes on checkpoints, and weights that may be the best."""
-        self._save_checkpoint, self._save_best = save_checkpoint, save_best
-        return self
-
     def stop(self, reason: str) -> None:
         """Stop early, before the next computation; the run can be resumed.
 
@@ -136,9 +167,7 @@ class SeparateTasksEngine:
         """Run until the end; the coordinator in its last state."""
         assert self.coordinator is not None
         self.coordinator.start(0.0)
-        self._send_to_coordinator(
-            self.coordinator, SERVER, Hello(**_hello_fields(SERVER, IN_MEMORY))
-        )
+        self.coordinator.receive(SERVER, Hello(**_hello_fields(SERVER, IN_MEMORY)), self.now_s)
         for name in self._agent_names:
             self._add_agent(name)
         while self.coordinator is None or not self.coordinator.run.is_done:
@@ -173,7 +202,7 @@ class SeparateTasksEngine:
         )
         self._agents[name] = _ClockedAgent(name, separate_agent.run_loop(), self.now_s)
         if self.coordinator is not None:
-            self._send_to_coordinator(self.coordinator, name, hello)
+            self.coordinator.receive(name, hello, self.now_s)
 
     def _probe_clock(self, name: str) -> Callable[[], float]:
         """The clock for trial steps: the real one, unless computation times are given."""
@@ -207,7 +236,7 @@ class SeparateTasksEngine:
                 return agent.clock_s
             case effects.SendMessage(message):
                 if self.coordinator is not None:
-                    self._send_to_coordinator(self.coordinator, agent.name, message)
+                    self.coordinator.receive(agent.name, message, self.now_s)
                 return None
             case effects.ReceiveMessage() | effects.PollMessage():
                 return agent.inbox.popleft() if agent.inbox else None
@@ -224,35 +253,18 @@ class SeparateTasksEngine:
 
     # -- the coordinator --------------------------------------------------------------------------
 
-    def _send_to_coordinator(
-        self, coordinator: SeparateCoordinator, name: str, message: Any
-    ) -> None:
-        coordinator.receive(name, message, self.now_s)
-
     def _flush(self) -> None:
         if self.coordinator is None:
             return
-        run = self.coordinator.run
-        for kind, fields in run.outbox.events:
-            if self.keeps_events:
-                self.events.append({"kind": kind, **fields})
-            self._log_event(kind, **fields)
-        for name, message in run.outbox.messages:
+        outbox = self.coordinator.run.outbox
+        self._record(outbox)
+        if self._has_faults:
+            self.events += [{"kind": kind, **fields} for kind, fields in outbox.events]
+            self._newest_checkpoint = [self._newest_checkpoint, *outbox.checkpoints][-1]
+        for name, message in outbox.messages:
             if name in self._agents:
                 self._agents[name].inbox.append(message)
-        for checkpoint in run.outbox.checkpoints:
-            self._save_checkpoint(checkpoint)
-            self._newest_checkpoint = checkpoint
-        for name, data in run.outbox.best_weights:
-            self._save_best(name, data)
-        for output in (
-            run.outbox.events,
-            run.outbox.messages,
-            run.outbox.checkpoints,
-            run.outbox.best_weights,
-            run.outbox.evicted,
-        ):
-            output.clear()
+        outbox.clear()
 
     # -- faults -----------------------------------------------------------------------------------
 
@@ -289,9 +301,7 @@ class SeparateTasksEngine:
             self.job, len(self._agent_names), resume, self.events
         )
         self.coordinator.start(self.now_s)
-        self._send_to_coordinator(
-            self.coordinator, SERVER, Hello(**_hello_fields(SERVER, IN_MEMORY))
-        )
+        self.coordinator.receive(SERVER, Hello(**_hello_fields(SERVER, IN_MEMORY)), self.now_s)
         for agent in self._agents.values():
             agent.inbox.append(WhoAreYou())
 

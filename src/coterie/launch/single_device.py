@@ -5,18 +5,15 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass, field
-from pathlib import Path
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import psutil
 import torch
 
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
-from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
 from coterie.coordinator.user_errors import failure_text
-from coterie.errors import CheckpointError, CoterieError
 from coterie.leases import (
     Lease,
     Span,
@@ -28,19 +25,12 @@ from coterie.leases import (
 )
 from coterie.machine.signals import call_on_interrupt
 from coterie.monitor.keras_callbacks import KerasCallbacks
-from coterie.runs import checkpoint
-from coterie.runs.best_weights import BEST_FILE, BestScore, known_value
+from coterie.runs import checkpoint, events
 from coterie.runs.checkpoint import LoadedCheckpoint
-from coterie.runs.checkpoint_writer import CheckpointData, CheckpointWriter
-from coterie.runs.event_log import BufferedEventLog
-from coterie.runs.event_text import EventCallback
-from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
+from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.file_data import copy_parts
-from coterie.runs.limits import RecentLoss, RecentSpeed, TimeLeft, done_fraction
-from coterie.runs.load_code import weights_summary
-from coterie.runs.memory_events import MemoryEvents
-from coterie.runs.requests import take_request
-from coterie.runs.signature import SIGNATURE_EVENT
+from coterie.runs.limits import INTERRUPTED, Limits, RecentLoss, RecentSpeed
+from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
 from coterie.tasks.data_signature import describe_data
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
 from coterie.training.optimizer_state import followed_by
@@ -51,7 +41,6 @@ from coterie.training.snapshot import Snapshot
 
 AGENT_NAME = "agent-0"
 STRATEGY_TEXT = "plain torch loop"
-PROGRESS_S = 0.5  # between two progress events
 
 
 @dataclass
@@ -60,9 +49,7 @@ class SingleDeviceRun:
 
     job: Job
     setup: LearnerSetup
-    run_folder: Path
-    show: EventCallback
-    is_interrupted: bool = False
+    run: RunRecorder
     metrics: dict[str, float] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
@@ -73,29 +60,18 @@ class SingleDeviceRun:
         self.unlearned_spans: dict[int, tuple[Span, ...]] = {}  # of each epoch that has begun
         self._data_warnings = Remarks(self.learner)
         self._stream = sample_order_of(self.learner.task, self.job.seed)
-        self._log = BufferedEventLog(self.run_folder / "events.jsonl")
-        self._writer = CheckpointWriter(self.run_folder, self.job.keep_checkpoints)
-        self._last_checkpoint, self._write_error = self.run_folder, ""
-        self._memory = MemoryEvents(self._log_event)
+        self._memory = MemoryEvents(self.run.log)
         self._num_samples = 0
+        self._resumed: LoadedCheckpoint | None = None
         self._recent_loss, self._speed = RecentLoss(), RecentSpeed()
-        self._time_left = TimeLeft(self.job.until)
-        self._steps_of_others = 0  # of a resumed run's other members
-        self._resume_fields: dict[str, Any] = {}
-        self.save_cost_s = 0.0
+        self._limits = Limits(self.job.until)
+        self._steps_of_others = 0  # of the other agents of a resumed run
         self._last_scored_epoch, self._last_scored_step, self._last_saved_step = 0, -1, 0
-        assert self.job.task is not None
-        self._best = best_metric_of(self.job.best, self.job.task.scores)
-        self._best_value = known_value(self.run_folder, self._best)
-        self._callbacks = self.show if isinstance(self.show, KerasCallbacks) else KerasCallbacks([])
-        self._start_clocks()
+        show = self.run.show
+        self._callbacks = show if isinstance(show, KerasCallbacks) else KerasCallbacks([])
 
-    def _start_clocks(self) -> None:
-        self.began_s = self._last_save_s = self._last_progress_s = time.monotonic()
-        self._began_cpu_s = time.process_time()
-
-    def restore(self, saved_checkpoint: LoadedCheckpoint, skipped_warning: str = "") -> None:
-        """Resume from a checkpoint of one or several devices; `skipped_warning` is logged."""
+    def restore(self, saved_checkpoint: LoadedCheckpoint) -> None:
+        """Resume from a checkpoint that one or several agents have written."""
         checkpoint.check_layout(self.learner.layout, saved_checkpoint.meta)
         snapshot = Snapshot.from_files(saved_checkpoint.files, AGENT_NAME)
         self.learner.restore(snapshot.weights, snapshot.private)
@@ -103,46 +79,43 @@ class SingleDeviceRun:
         self.num_epochs, self.unlearned_spans = epoch_progress(meta, self.num_train)
         self._last_scored_epoch = self.num_epochs
         self._steps_of_others = meta["num_steps"] - self.learner.num_steps
-        self._resume_fields = {
-            "resumed_from": f"step {saved_checkpoint.step}",
-            "resumed_round": meta["round"],
-        }
-        if skipped_warning:
-            self._log_event("warning", text=skipped_warning)
+        self._resumed = replace(saved_checkpoint, files={})  # the files would only take memory
 
     @property
     def num_steps(self) -> int:
         """Steps of the whole run, by which its checkpoints are numbered."""
         return self.learner.num_steps + self._steps_of_others
 
-    def train(self) -> dict[str, Any]:
-        """Train until a limit of the job is reached; the summary. TrainingError if it fails."""
-        self._start_clocks()
-        self._speed.update(self.began_s, self._num_samples)
-        self._time_left.update(self.began_s, self._limit_values())
+    def train(self, warning: str = "") -> RunEnd:
+        """Train until a limit is reached. The caller handles exceptions with `fail_by`."""
+        run, began_cpu_s = self.run, time.process_time()
+        run.start_clock()
+        self._speed.update(0.0, self._num_samples)
+        self._limits.time_left_s(0.0, self._done())
         self._callbacks.begin_training(
             getattr(self.learner.model, "keras", None),
             self.learner.optimizer,
             num_steps=math.ceil(self.num_train / self.job.batch),
         )
-        self._log_start()
-        with call_on_interrupt(self._on_interrupt), repeatable(self.job.deterministic):
+        self._log_start(warning)
+        with call_on_interrupt(run.interrupt), repeatable(self.job.deterministic):
             while not self._stop_reason(self.metrics):
                 self._train_epoch()
-        is_scored = self._last_scored_step == self.num_steps or self.is_interrupted
+        is_scored = self._last_scored_step == self.num_steps or run.is_interrupted
         if self._end_callbacks() or not is_scored:
             self._evaluate()
         self._save()
-        if not self.is_interrupted:
+        if not run.is_interrupted:
             self.learner.hooks.finish()
-        checkpoint_path = self._log_checkpoints()
-        if self._write_error:
-            raise CheckpointError(self._write_error)
-        return self._summarise(checkpoint_path)
+        run.log_written(wait=True)
+        self._log_progress()
+        summary = self._summary(time.process_time() - began_cpu_s)
+        run.log(events.Outcome(decision=1, achieved_per_s=summary.per_s))
+        return run.finish(self._stop_reason(self.metrics), summary)
 
     def _end_callbacks(self) -> bool:
         """Whether callbacks have changed the weights at the end, as to the best ones."""
-        if self._callbacks is not self.show:  # there are none, and a copy costs memory
+        if self._callbacks is not self.run.show:  # there are none, and a copy costs memory
             return False
         params_N = self.learner.vector()
         self._callbacks.end_training()
@@ -175,7 +148,7 @@ class SingleDeviceRun:
             del self.unlearned_spans[data_epoch]
             self.num_epochs += 1
             epoch_loss = loss_sum / max(1, num_done)
-            self._log_event("epoch", data_epoch=data_epoch, loss=epoch_loss, steps=self.num_steps)
+            self.run.log(events.Epoch(data_epoch=data_epoch, loss=epoch_loss, steps=self.num_steps))
             is_due = self.num_epochs - self._last_scored_epoch >= self.job.score_every
             if is_due or followed_by(learner.scheduler) == "scores":
                 self._evaluate()
@@ -191,52 +164,38 @@ class SingleDeviceRun:
         unlearned = self.unlearned_spans[data_epoch]
         learned = subtract_spans(self._unlogged_spans, unlearned)
         self._unlogged_spans = unlearned
-        fields = {"data_epoch": data_epoch, "leases": {AGENT_NAME: learned}}
-        self._log_event("committed", last_round=self.num_steps, **fields)
+        leases = {AGENT_NAME: learned}
+        self.run.log(
+            events.Committed(last_round=self.num_steps, data_epoch=data_epoch, leases=leases)
+        )
 
     def _between_steps(self, data_epoch: int) -> None:
-        now_s = time.monotonic()
-        if now_s - self._last_progress_s >= PROGRESS_S:
-            self._last_progress_s = now_s
-            self._log_event("progress", **self._progress_fields(now_s))
+        run = self.run
+        if run.is_progress_due():
+            self._log_progress()
             self._log_data_warnings()
-            self._log_checkpoints(wait=False)
+            run.log_written()
             self._memory.record(AGENT_NAME, psutil.Process().memory_info().rss)
-            if take_request(self.run_folder, "stop"):  # `|=` could undo a signal handler's change
-                self.is_interrupted = True
-            if take_request(self.run_folder, "save"):
-                self._last_save_s = -math.inf
-        if now_s - self._last_save_s >= self.save_every_s(now_s) and not self._writer.is_busy:
-            self._log_checkpoints()
+        run.poll_requests()
+        if run.is_checkpoint_due():
+            run.log_written()
             self._log_learned(data_epoch)
             self._save()
 
-    def save_every_s(self, now_s: float) -> float:
-        """Seconds between checkpoints, chosen from the time that the last one took."""
-        if self.job.checkpoint_every_s != "auto":
-            return self.job.checkpoint_every_s
-        rate_per_s = failures_per_s(0, now_s - self.began_s)
-        return checkpoint_interval_s(self.save_cost_s, 1, rate_per_s)
+    def _done(self) -> dict[str, float]:
+        minutes = self.run.elapsed_s / 60
+        return {"epochs": self._epochs_done(), "steps": self.num_steps, "minutes": minutes}
 
-    def _limit_values(self) -> dict[str, float]:
-        minutes = (time.monotonic() - self.began_s) / 60
-        steps = float(self.num_steps)
-        return {"epochs": self._epochs_done(), "steps": steps, "minutes": minutes}
-
-    def _stop_reason(self, metrics: dict[str, float]) -> str:
+    def _stop_reason(self, metrics: Mapping[str, float]) -> str:
         if self._callbacks.has_stopped:
-            self.is_interrupted = True
-        if self.is_interrupted:
-            return "interrupted"
-        current = {**self._limit_values(), **metrics}
-        for key, limit in self.job.until.items():
-            if key in current and current[key] >= limit:
-                return f"{key} {current[key]:.4g} reached {limit:g}"
-        return ""
+            self.run.is_interrupted = True
+        if self.run.is_interrupted:
+            return INTERRUPTED
+        return self._limits.reached(self._done(), metrics)
 
     def _log_data_warnings(self) -> None:
         for text in self._data_warnings.new_remarks():
-            self._log_event("warning", text=text)
+            self.run.warn(text)
 
     def _evaluate(self) -> None:
         self._log_data_warnings()
@@ -246,19 +205,19 @@ class SingleDeviceRun:
         except BaseException:  # a faulty metric, or Ctrl-C: what was learned is not lost
             self._save()
             raise
-        score_fields = {
-            "metrics": self.metrics,
-            "seconds": time.monotonic() - began_s,
-            "epochs": self.num_epochs,
-            "steps": self.num_steps,
-        }
-        self._log_event("scores", round=self.num_steps, member=AGENT_NAME, **score_fields)
+        scores = events.Scores(
+            round=self.num_steps,
+            member=AGENT_NAME,
+            metrics=self.metrics,
+            seconds=time.monotonic() - began_s,
+            epochs=self.num_epochs,
+            steps=self.num_steps,
+        )
+        self.run.log(scores)
         self._last_scored_epoch, self._last_scored_step = self.num_epochs, self.num_steps
-        score = BestScore.of(self.metrics, self._best, self.num_steps, self._epochs_done())
-        if score.beats(self._best_value):
-            self._best_value = score.value
-            parts = tensor_parts(self.learner.weight_views(), score.to_metadata())
-            self._writer.add_best(BEST_FILE, copy_parts(parts))
+        if best := self.run.new_best(self.metrics, self.num_steps, self._epochs_done()):
+            parts = tensor_parts(self.learner.weight_views(), best.to_metadata())
+            self.run.save_best(copy_parts(parts))
 
     def _save(self) -> None:
         """Copy the learner's state; a thread writes it while training continues."""
@@ -284,112 +243,65 @@ class SingleDeviceRun:
             "job": self.job.model_dump(by_alias=True, mode="json"),
         }
         files = snapshot.files(AGENT_NAME)
-        self._last_save_s = time.monotonic()
-        self.save_cost_s = pause_s = self._last_save_s - began_s  # training waited for the copy
-        self._writer.add(CheckpointData(self.num_steps, files, meta, pause_s))
-
-    def _log_checkpoints(self, wait: bool = True) -> Path:
-        """Log checkpoints and best weights once they are written; the last one's folder."""
-        for written in self._writer.take_finished(wait):
-            self._write_error = written.error  # fails the run only if it is the last one's
-            if written.error:
-                self._log_event("warning", text=written.error)
-            else:
-                self._log_event("checkpoint", **written.event_fields())
-                self._last_checkpoint = written.path
-        for kind, fields in self._writer.take_best_events(wait):
-            self._log_event(kind, **fields)
-        return self._last_checkpoint
+        self.run.save(CheckpointData(self.num_steps, files, meta, time.monotonic() - began_s))
 
     # -- events -----------------------------------------------------------------------------------
 
-    def _log_event(self, kind: str, **fields: Any) -> dict[str, Any]:
-        event = self._log.write(kind, **fields)
-        self.show(event)
-        return event
-
-    def _log_start(self) -> None:
-        self._log_event(
-            "run",
-            name=self.run_folder.name,
-            folder=str(self.run_folder),
+    def _log_start(self, warning: str) -> None:
+        run, job = self.run, self.job
+        start = events.Run(
             agents=1,
-            batch=self.job.batch,
+            batch=job.batch,
             num_train=self.num_train,
             strategy=STRATEGY_TEXT,
-            until=self.job.until,
-            **self._resume_fields,
+            until=job.until,
         )
-        self._log_event("agent", member=AGENT_NAME, state="ready")
-        self._log_event(SIGNATURE_EVENT, **describe_data(self.learner.task).model_dump())
+        run.start(start, self._resumed, warning)
+        run.log(events.Agent(member=AGENT_NAME, state="ready"))
+        run.log(events.ModelSignature(**describe_data(self.learner.task).model_dump()))
         self._log_data_warnings()
         reason = "One device needs no synchronisation."
-        chosen = {"strategy": STRATEGY_TEXT, "shares": {AGENT_NAME: self.job.batch}}
-        self._log_event("decision", number=1, cause="one agent", chosen=chosen, reasons=[reason])
+        chosen = {"strategy": STRATEGY_TEXT, "shares": {AGENT_NAME: job.batch}}
+        run.log(events.Decision(number=1, cause="one agent", chosen=chosen, reasons=[reason]))
 
-    def _progress_fields(self, now_s: float) -> dict[str, Any]:
-        done = self._limit_values()
-        return {
-            "round": self.num_steps,
-            "steps": self.num_steps,
-            "data_epoch": self.num_epochs,
-            "epochs": done["epochs"],
-            "loss": self._recent_loss.report(),
-            "samples": self._num_samples,
-            "per_s": self._speed.update(now_s, self._num_samples),
-            "elapsed_s": now_s - self.began_s,
-            "eta_s": self._time_left.update(now_s, done),
-            "fraction": done_fraction(self.job.until, done),
-            "metrics": self.metrics,
-        }
+    def _log_progress(self) -> None:
+        done, elapsed_s = self._done(), self.run.elapsed_s
+        progress = events.Progress(
+            round=self.num_steps,
+            steps=self.num_steps,
+            data_epoch=self.num_epochs,
+            epochs=done["epochs"],
+            loss=self._recent_loss.report(),
+            samples=self._num_samples,
+            per_s=self._speed.update(elapsed_s, self._num_samples),
+            elapsed_s=elapsed_s,
+            eta_s=self._limits.time_left_s(elapsed_s, done),
+            fraction=self._limits.fraction(done),
+            metrics=self.metrics,
+        )
+        self.run.log(progress)
 
-    def _summarise(self, checkpoint_path: Path) -> dict[str, Any]:
-        seconds = time.monotonic() - self.began_s
-        self._log_event("progress", **self._progress_fields(time.monotonic()))
-        summary = {
-            "accuracy": self.metrics.get("accuracy"),
-            "metrics": self.metrics,
-            "agents": 1,
-            "shares": {AGENT_NAME: self.job.batch},
-            "strategy": STRATEGY_TEXT,
-            "per_s": self._num_samples / seconds,
-            "steps_per_cpu_s": self._num_samples / (time.process_time() - self._began_cpu_s),
-            "memory_bytes": psutil.Process().memory_info().rss,
-            "steps": self.num_steps,
-            "epochs": self.num_epochs,
-            "seconds": seconds,
-            "checkpoint": str(checkpoint_path),
-            "folder": str(self.run_folder),
-            **weights_summary(self.job, self.run_folder, checkpoint_path),
-        }
-        self._log_event("outcome", decision=1, achieved_per_s=summary["per_s"])
-        event = self._log_event("summary", **summary)
-        reason = self._stop_reason(self.metrics)
-        self._log_event("stopped", reason=reason, ok=not self.is_interrupted, resumable=True)
-        if unwritten_reason := self._log.flush():
-            raise CoterieError(f"{len(self._log.pending_events()):,} {unwritten_reason}")
-        return event
+    def _summary(self, cpu_s: float) -> events.Summary:
+        seconds = self.run.elapsed_s
+        return events.Summary(
+            accuracy=self.metrics.get("accuracy"),
+            metrics=self.metrics,
+            agents=1,
+            shares={AGENT_NAME: self.job.batch},
+            strategy=STRATEGY_TEXT,
+            per_s=self._num_samples / seconds,
+            steps_per_cpu_s=self._num_samples / cpu_s,
+            memory_bytes=psutil.Process().memory_info().rss,
+            steps=self.num_steps,
+            epochs=self.num_epochs,
+            seconds=seconds,
+        )
 
-    def fail(self, reason: str) -> str:
-        """Log that the run cannot continue; the reason with the last good checkpoint."""
-        self._log_checkpoints()
-        saved = checkpoint.newest_checkpoint(self.run_folder)
-        checkpoint_note = f"; the last good checkpoint is {saved}" if saved else ""
-        self._log_event("error", text=reason + checkpoint_note)
-        self._log_event("stopped", reason=reason, ok=False, resumable=bool(saved))
-        return reason + checkpoint_note
-
-    def fail_by(self, error: Exception) -> str:
+    def fail_by(self, error: Exception) -> RunEnd:
         """Save what was learned before the user's own code raised an exception; the reason."""
         if self.num_steps > self._last_saved_step:
             if self.unlearned_spans:
                 self._log_learned(min(self.unlearned_spans))
             self._save()
         raised = with_fitting_batch(describe_raised(error), error, self.learner, self.job.batch)
-        return self.fail(failure_text(self.job, AGENT_NAME, raised))
-
-    def _on_interrupt(self) -> None:
-        """Stop after the current step; the second time at once."""
-        if self.is_interrupted:
-            raise KeyboardInterrupt
-        self.is_interrupted = True
+        return self.run.fail(failure_text(self.job, AGENT_NAME, raised))

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CheckpointError
-from coterie.runs import best_weights, checkpoint
+from coterie.runs import best_weights, checkpoint, events
 from coterie.runs.file_data import FileData, blocks_of
 
 
@@ -47,16 +47,16 @@ class WrittenCheckpoint:
     seconds: float
     error: str = ""
 
-    def event_fields(self) -> dict[str, Any]:
-        """The fields of its event."""
-        return {
-            "path": str(self.path),
-            "step": self.checkpoint.step,
-            "num_bytes": sum(map(len, self.checkpoint.files.values())),
-            "seconds": self.seconds,
-            "round": self.checkpoint.meta["round"],
-            "pause_s": self.checkpoint.pause_s,
-        }
+    def event(self) -> events.Checkpoint:
+        """Return the event that reports this checkpoint."""
+        return events.Checkpoint(
+            path=str(self.path),
+            step=self.checkpoint.step,
+            num_bytes=sum(map(len, self.checkpoint.files.values())),
+            seconds=self.seconds,
+            round=self.checkpoint.meta["round"],
+            pause_s=self.checkpoint.pause_s,
+        )
 
 
 class CheckpointWriter:
@@ -70,11 +70,13 @@ class CheckpointWriter:
     [('step-20', '')]
     """
 
-    def __init__(self, run_folder: Path, num_kept: int) -> None:
-        self._run_folder, self._num_kept = run_folder, num_kept
+    def __init__(
+        self, run_folder: Path, num_kept: int, clock: Callable[[], float] = time.perf_counter
+    ) -> None:
+        self._run_folder, self._num_kept, self._clock = run_folder, num_kept, clock
         self._thread = ThreadPoolExecutor(1, "checkpoints")
         self._pending: deque[Future[WrittenCheckpoint]] = deque()
-        self._pending_best: deque[Future[list[tuple[str, dict[str, Any]]]]] = deque()
+        self._pending_best: deque[Future[list[events.Record]]] = deque()
 
     @property
     def is_busy(self) -> bool:
@@ -100,12 +102,12 @@ class CheckpointWriter:
         """Write a file of best weights, unless the run has better ones."""
         self._pending_best.append(self._submit(self._write_best, name, data))
 
-    def take_best_events(self, wait: bool = False) -> list[tuple[str, dict[str, Any]]]:
+    def take_best_events(self, wait: bool = False) -> list[events.Record]:
         """Kind and fields of an event for each file of best weights that was written, or failed."""
-        events: list[tuple[str, dict[str, Any]]] = []
+        taken: list[events.Record] = []
         while self._pending_best and (wait or self._pending_best[0].done()):
-            events += self._pending_best.popleft().result()
-        return events
+            taken += self._pending_best.popleft().result()
+        return taken
 
     def close(self) -> list[WrittenCheckpoint]:
         """Wait for all checkpoints, and end the thread."""
@@ -121,16 +123,16 @@ class CheckpointWriter:
             self._thread.shutdown(wait=False)
             raise
 
-    def _write_best(self, name: str, data: FileData) -> list[tuple[str, dict[str, Any]]]:
+    def _write_best(self, name: str, data: FileData) -> list[events.Record]:
         try:
             score = best_weights.keep_if_better(self._run_folder, name, data)
         except CheckpointError as failure:
-            return [("warning", {"text": str(failure)})]
+            return [events.RunWarning(text=str(failure))]
         path = self._run_folder / name
-        return [] if score is None else [("best", best_weights.event_fields(path, score))]
+        return [] if score is None else [events.Best(**best_weights.event_fields(path, score))]
 
     def _write(self, new_checkpoint: CheckpointData) -> WrittenCheckpoint:
-        began_s, path, error = time.perf_counter(), self._run_folder, ""
+        began_s, path, error = self._clock(), self._run_folder, ""
         try:
             path = checkpoint.save(
                 self._run_folder,
@@ -141,4 +143,4 @@ class CheckpointWriter:
             )
         except CheckpointError as failure:
             error = str(failure)
-        return WrittenCheckpoint(new_checkpoint, path, time.perf_counter() - began_s, error)
+        return WrittenCheckpoint(new_checkpoint, path, self._clock() - began_s, error)

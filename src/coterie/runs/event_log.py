@@ -251,7 +251,7 @@ class BufferedEventLog(EventLog):
                 self._pending.popleft()
         except CoterieError as error:
             found = getattr(error.__cause__, "strerror", None) or error
-            return f"events cannot be appended to {self._path}: {found}"
+            return f"Events cannot be appended to {self._path}: {found}."
         self._has_warned = False
         return ""
 
@@ -266,10 +266,10 @@ class BufferedEventLog(EventLog):
         problem = self.flush()
         if len(self._pending) > MAX_PENDING:
             raise CoterieError(
-                f"{problem}, and {MAX_PENDING:,} are in memory, which is the limit; free "
-                "space there, then resume the run"
+                f"{problem} {MAX_PENDING:,} events are waiting in memory, which is the limit. Free "
+                "some disk space, then resume the run."
             )
         if problem and not self._has_warned:
             self._has_warned = True
-            text = f"{WARNING_PREFIX}{problem}; they are kept in memory: free space there"
+            text = f"{WARNING_PREFIX}{problem} They are kept in memory. Free some disk space."
             print(text, file=sys.stderr, flush=True)

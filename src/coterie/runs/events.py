@@ -44,7 +44,7 @@ Log = Callable[[Record], object]  # writes an event
 class Run(Record, kind="run"):
     """A run starts or resumes."""
 
-    name: str
+    name: str = OPTIONAL
     """The name of the run folder."""
     folder: str | Path = OPTIONAL
     """The path of the run folder."""

@@ -1,4 +1,4 @@
-"""Computes the loss, speed and time left that every kind of run logs in its `progress` events."""
+"""The stop conditions of a run, and the figures of its progress: loss, speed and time left."""
 
 from __future__ import annotations
 
@@ -6,9 +6,71 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from coterie.config.federation import FEDERATED_BUDGETS
+from coterie.config.task_specs import BUDGETS
+
+BUDGET_KEYS = frozenset({*BUDGETS, *FEDERATED_BUDGETS})  # all other keys of `until` are metrics
+INTERRUPTED = "interrupted"  # the reason of a run that the user has stopped
+PROGRESS_INTERVAL_S = 0.5
 SPEED_WINDOW_S = 10.0
 # The time left is estimated after this much of the remaining work, or after this long.
 MIN_OBSERVED_FRACTION, MIN_OBSERVED_S = 0.02, 10.0
+
+
+@dataclass
+class Limits:
+    """The stop conditions in a job's `until`. The first one that is reached ends the run.
+
+    The methods take what is `done`: the steps, epochs, rounds and minutes so far. After a resume,
+    steps, epochs and rounds include the earlier ones. Minutes restart, except for separate tasks.
+
+    >>> limits = Limits({"steps": 400, "accuracy": 0.9})
+    >>> limits.reached({"steps": 200}), limits.reached({"steps": 200}, {"accuracy": 0.95})
+    ('', 'accuracy 0.95 reached 0.9')
+    >>> limits.fraction({"steps": 200})
+    0.5
+    >>> limits.time_left_s(0.0, {"steps": 200}), limits.time_left_s(5.0, {"steps": 250})
+    (None, 15.0)
+    """
+
+    until: Mapping[str, float]
+    _start: tuple[float, Mapping[str, float]] | None = None
+
+    @property
+    def has_goals(self) -> bool:
+        """Whether a metric can end the run."""
+        return not self.until.keys() <= BUDGET_KEYS
+
+    def reached(self, done: Mapping[str, float], metrics: Mapping[str, float] | None = None) -> str:
+        """Describe the first limit that is reached, or return "" if there is none."""
+        for key, limit in self.until.items():
+            value = done.get(key, metrics.get(key) if metrics else None)
+            if value is not None and value >= limit:
+                return f"{key} {value:{'.4g' if abs(value) < 1e4 else '.0f'}} reached {limit:g}"
+        return ""
+
+    def fraction(self, done: Mapping[str, float]) -> float | None:
+        """Return how much of the nearest limit is done, or None if only metrics end the run."""
+        parts = (min(1.0, done[key] / limit) for key, limit in self.until.items() if key in done)
+        return max(parts, default=None)
+
+    def time_left_s(self, now_s: float, done: Mapping[str, float]) -> float | None:
+        """Estimate the time until the first limit, or return None if it is not known yet.
+
+        The speed is measured from the first call, so work before a resume does not inflate it.
+        """
+        start_s, at_start = self._start = self._start or (now_s, dict(done))
+        spent_s, estimates_s = now_s - start_s, []
+        for key in self.until.keys() & done.keys():
+            left, gained = self.until[key] - done[key], done[key] - at_start[key]
+            is_observed = gained > MIN_OBSERVED_FRACTION * left or spent_s >= MIN_OBSERVED_S
+            if left <= 0:
+                return 0.0
+            if key == "minutes":
+                estimates_s.append(60.0 * left)
+            elif gained > 0 and spent_s > 0 and is_observed:
+                estimates_s.append(spent_s * left / gained)
+        return min(estimates_s, default=None)
 
 
 @dataclass
@@ -68,44 +130,3 @@ class RecentSpeed:
             counts.popleft()
         first_s, first_samples = counts[0]
         return (num_samples - first_samples) / (last_s - first_s) if last_s > first_s else None
-
-
-@dataclass
-class TimeLeft:
-    """Estimates the time until the first limit of a job, from the speed since the first update.
-
-    Work that was done before the first update, as in a resumed run, does not count as speed.
-
-    >>> left = TimeLeft({"steps": 400})
-    >>> left.update(0.0, {"steps": 200}), left.update(5.0, {"steps": 250})
-    (None, 15.0)
-    """
-
-    until: Mapping[str, float]
-    _start: tuple[float, Mapping[str, float]] | None = None
-
-    def update(self, now_s: float, done: Mapping[str, float]) -> float | None:
-        """Record the steps, epochs and minutes that are done; return the seconds left if known."""
-        start_s, at_start = self._start = self._start or (now_s, dict(done))
-        spent_s, estimates_s = now_s - start_s, []
-        for key in self.until.keys() & done.keys():
-            left, gained = self.until[key] - done[key], done[key] - at_start[key]
-            is_observed = gained > MIN_OBSERVED_FRACTION * left or spent_s >= MIN_OBSERVED_S
-            if left <= 0:
-                return 0.0
-            if key == "minutes":
-                estimates_s.append(60.0 * left)
-            elif gained > 0 and spent_s > 0 and is_observed:
-                estimates_s.append(spent_s * left / gained)
-        return min(estimates_s, default=None)
-
-
-def done_fraction(until: Mapping[str, float], done: Mapping[str, float]) -> float | None:
-    """Return how much of its nearest limit a run has reached; None if its end is not known.
-
-    >>> done = {"steps": 50.0, "epochs": 1.0}
-    >>> done_fraction({"steps": 100, "epochs": 4}, done), done_fraction({"accuracy": 0.9}, done)
-    (0.5, None)
-    """
-    fractions = (min(1.0, done[key] / limit) for key, limit in until.items() if key in done)
-    return max(fractions, default=None)

@@ -8,14 +8,14 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
-from coterie.runs.event_log import EventLog
 from coterie.runs.folders import reserve_folder
+from coterie.runs.recorder import RunRecorder
 from coterie.runs.requests import drop_requests, take_request
 from coterie.runs.run_lock import exclusive_use, find_user
 from coterie.serving.figures import FiguresReport, ServingFigures
@@ -32,7 +32,7 @@ Replicas = Callable[[], Mapping[str, Mapping[str, Any]]]  # figures by name
 class ServingLog:
     """An event log that several threads may write; a full disk does not end the server."""
 
-    _log: EventLog | None  # None where nothing can be written
+    _log: RunRecorder | None  # None where nothing can be written
     folder: Path | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -46,12 +46,14 @@ class ServingLog:
                 folder = _free_folder(runs, FOLDER_PREFIX + model)
                 stack.enter_context(exclusive_use(folder))
                 drop_requests(folder)
-                opened = cls(stack.enter_context(EventLog(folder / "events.jsonl")), folder)
+                opened = cls(stack.enter_context(RunRecorder(folder)), folder)
                 stack.enter_context(_repeating(lambda _: _end_if_asked(folder)))
             except (OSError, CoterieError) as error:
                 _LOGGER.warning("the server's figures are not kept: %s", error)
             yield opened
-            opened.write("stopped", reason="the server has ended", ok=True)
+            if opened._log is not None:
+                with opened._lock, suppress(CoterieError):
+                    opened._log.finish("the server has ended")
 
     def write(self, kind: str, **fields: Any) -> None:
         """Append an event."""

@@ -48,4 +48,4 @@ def test_an_exception_is_logged(monkeypatch):
     monkeypatch.setattr(sys, "last_value", KeyError("x"), raising=False)
     tracked_script.open_run.close()
     *_, error, stopped = read(FOLDER / "events.jsonl")
-    assert (error["text"], stopped["ok"]) == ("the script raised KeyError: 'x'", False)
+    assert (error["text"], stopped["ok"]) == ("The script raised KeyError: 'x'", False)

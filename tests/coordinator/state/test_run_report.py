@@ -24,7 +24,7 @@ def finished(harness):
 
 
 def test_a_summary_agrees_with_the_events(finished):
-    figures = summary(finished.run)
+    figures = summary(finished.run).fields()
     assert (figures["kills_survived"], figures["rejoined"]) == (1, 1)
     assert (figures["epochs"], figures["steps"]) == (60, finished.run.progress.ledger.num_steps)
     assert figures["accuracy"] == finished.events_of("scores")[-1]["metrics"]["accuracy"]
@@ -38,7 +38,7 @@ def test_a_summary_agrees_with_the_events(finished):
 
 
 def test_the_summary_contains_the_comparisons(finished):
-    figures, arms = summary(finished.run), finished.run.measurements.throughput.by_arm
+    figures, arms = summary(finished.run).fields(), finished.run.measurements.throughput.by_arm
     assert figures["vs_equal"] == pytest.approx(
         arms["ours"].training_samples_per_s / arms["equal"].samples_per_s
     )
@@ -50,7 +50,7 @@ def test_a_run_that_never_began_has_a_summary_too(harness):
     h = harness(2)
     h.connect("a")
     h.stop()
-    figures = summary(h.run_to_end().run)
+    figures = summary(h.run_to_end().run).fields()
     assert figures["shares"] == figures["metrics"] == {}
     assert figures["strategy"] is figures["vs_equal"] is figures["ideal_fraction"] is None
 
@@ -58,7 +58,7 @@ def test_a_run_that_never_began_has_a_summary_too(harness):
 def test_every_event_is_valid_json(finished):
     for event in finished.events:
         json.dumps(event, allow_nan=False)
-    json.dumps(summary(finished.run), allow_nan=False)
+    json.dumps(summary(finished.run).fields(), allow_nan=False)
 
 
 def test_progress_reaches_one(finished):
@@ -70,9 +70,9 @@ def test_progress_reaches_one(finished):
 
 def test_the_remaining_time_is_reported_once_it_can_be_estimated(harness):
     h = harness(until={"steps": 1000.0}).run_until_training()
-    assert progress_report(h.run)["eta_s"] is None
+    assert progress_report(h.run).fields()["eta_s"] is None
     h.run_until(lambda: h.run.fraction() >= 0.25)
-    figures = progress_report(h.run)
+    figures = progress_report(h.run).fields()
     began_s = h.now_s
     h.run_until(lambda: h.run.fraction() >= 1.0)
     assert figures["eta_s"] == pytest.approx(h.now_s - began_s, rel=0.1)
@@ -80,17 +80,17 @@ def test_the_remaining_time_is_reported_once_it_can_be_estimated(harness):
 
 def test_the_ideal_speed_is_that_of_connected_members(harness):
     h = harness(until={"epochs": 1e4}).run_until_training()
-    before = progress_report(h.run)["ideal_per_s"]
+    before = progress_report(h.run).fields()["ideal_per_s"]
     h.kill("c")
     h.run_until_sent(messages.Block)
-    assert progress_report(h.run)["ideal_per_s"] == pytest.approx(before * 2 / 3)
+    assert progress_report(h.run).fields()["ideal_per_s"] == pytest.approx(before * 2 / 3)
 
 
 def test_equal_shares_are_predicted_where_they_were_not_measured(harness):
     h = harness(2, until={"epochs": 1e4})
     h.sample_s["b"] = 0.003
     h.run_until_training()
-    assert progress_report(h.run)["equal_per_s"] == pytest.approx(
+    assert progress_report(h.run).fields()["equal_per_s"] == pytest.approx(
         32 / (0.002 + 16 * 0.003), rel=0.05
     )
 

@@ -32,8 +32,9 @@ def events() -> list[tuple[str, dict[str, Any]]]:
 @pytest.fixture
 def agents(tmp_path: Path, events: list[tuple[str, dict[str, Any]]]) -> RayAgents:
     (tmp_path / f"{PLACER_LOG_NAME}.log").write_text("a trace\nthe head is gone\n")
-    log_event = lambda kind, **fields: events.append((kind, fields))  # noqa: E731
-    return RayAgents(tmp_path, "192.0.2.7:7000", log_event)
+    return RayAgents(
+        tmp_path, "192.0.2.7:7000", lambda event: events.append((event.kind, event.fields()))
+    )
 
 
 def read_reports(agents: RayAgents, *reports: dict[str, Any], code: int | None = None) -> list[Any]:

@@ -141,16 +141,11 @@ def test_a_failed_run_has_a_reason(
     assert "all have failed" in figures["error"]
 
 
-def test_a_checkpoint_of_a_large_cluster_holds_the_states_of_the_first_machines(
-    tmp_path: Path,
-) -> None:
+def test_a_checkpoint_of_a_large_cluster_holds_the_states_of_the_first_machines() -> None:
     files = {f"state/pi-{number:02}.safetensors": b"" for number in range(30)}
-    record = plan_and_simulate._SimulatedRunLog(job(), tmp_path, lambda event: None, ())
-    (path,) = record.save_last_checkpoint(
-        0.0, [CheckpointData(3, {"model.safetensors": b"w", **files}, {"round": 1})]
-    ).values()
-    record.close()
-    assert len(checkpoint.load(Path(path)).files) == 1 + plan_and_simulate.MAX_SHOWN_MACHINES
+    data = CheckpointData(3, {"model.safetensors": b"w", **files}, {"round": 1})
+    kept = plan_and_simulate._with_few_states(data).files
+    assert len(kept) == 1 + plan_and_simulate.MAX_SHOWN_MACHINES
 
 
 def test_jobs_that_share_a_cluster_are_planned_without_their_code() -> None:

@@ -37,6 +37,7 @@ from coterie.knowledge.outcomes import KnowledgeEvent, UpdateAccepted, UpdateSto
 from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import UpdateStore
 from coterie.machine.torch_device import device_time_s
+from coterie.runs.limits import Limits
 from coterie.tasks.data_signature import describe_data
 from coterie.tracebacks import traceback_of
 from coterie.training.job_setup import setup_for_task
@@ -136,7 +137,7 @@ class SeparateAgent:
 
     def _is_done(self, slot: LearnerSlot) -> bool:
         done = {"steps": slot.student.num_steps, "epochs": slot.student.num_epochs}
-        return any(done[key] >= n for key, n in self.job.until.items() if key in done)
+        return bool(Limits(self.job.until).reached(done))
 
     # -- orders ----------------------------------------------------------------------------------
 

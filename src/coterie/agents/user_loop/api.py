@@ -18,14 +18,14 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from coterie.agents.user_loop.best_weights import SingleScores, as_numbers
+from coterie.agents.user_loop.best_weights import as_numbers
 from coterie.agents.user_loop.gradient_accumulation import wrap_for_accumulation
 from coterie.agents.user_loop.gradient_clipping import clip_norm
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
 from coterie.agents.user_loop.rollouts import step_loader
 from coterie.agents.user_loop.summed_loss import Reduction
-from coterie.agents.user_loop.tracked_script import TrackedScript, open_run
+from coterie.agents.user_loop.tracked_script import SingleScores, TrackedScript, open_run
 from coterie.agents.user_loop.wrappers import DeviceLoader, PreparedObjects
 from coterie.config.installed import installed_trackers
 from coterie.errors import CheckpointError, JobError

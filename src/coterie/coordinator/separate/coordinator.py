@@ -23,6 +23,7 @@ from coterie.coordinator.state.failure_detector import Liveness
 from coterie.coordinator.waits import Wait, WaitMonitor
 from coterie.runs import events
 from coterie.runs.checkpoint_writer import ResumeState
+from coterie.runs.limits import PROGRESS_INTERVAL_S
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import SERVER
@@ -37,7 +38,6 @@ from coterie.transport.control.task_messages import (
     UpdateStoreLost,
 )
 
-PROGRESS_INTERVAL_S = 0.5
 CHECKPOINT_INTERVAL_S = 2.0
 GOODBYE_TIMEOUT_S = 10.0  # of silence, after which agents' last states are not awaited
 IDENTITY_QUERY_S = 1.0  # between requests that an unknown agent identify itself
@@ -108,10 +108,10 @@ class SeparateCoordinator:
         """Whether a message changes neither the end nor assignments, which concern all learners."""
         run = self.run
         if isinstance(message, LearnerProgress) and (learner := run.learners.get(message.pupil)):
-            is_last = replace(learner, last_report=message).has_reached_limit(run.job.until)
-            was_last = learner.has_reached_limit(run.job.until)
+            is_last = replace(learner, last_report=message).has_reached_limit(run.limits)
+            was_last = learner.has_reached_limit(run.limits)
             return is_last == was_last and not (
-                run.has_goals and message.metrics != learner.metrics
+                run.limits.has_goals and message.metrics != learner.metrics
             )
         return isinstance(message, messages.StateChunk | TransferOutcome)
 
@@ -191,7 +191,7 @@ class SeparateCoordinator:
             self._check_agent(name, agent)
         if run.has_begun and now_s - self._last_progress_s >= PROGRESS_INTERVAL_S:
             self._last_progress_s = now_s
-            run.outbox.log(events.Progress(**run.progress_report()))
+            run.outbox.log(run.progress_report())
         if self._has_unsaved_state and now_s - self._last_saved_s >= CHECKPOINT_INTERVAL_S:
             self._has_unsaved_state, self._last_saved_s = False, now_s
             run.add_checkpoint()
@@ -327,12 +327,12 @@ class SeparateCoordinator:
                 self._placement.update(f"{learner.name} has failed")
 
     def _handle_progress(self, name: str, learner: LearnerState, message: LearnerProgress) -> None:
-        run, was_done = self.run, learner.has_reached_limit(self.run.job.until)
+        run, was_done = self.run, learner.has_reached_limit(self.run.limits)
         if message.metrics != learner.metrics:
             figures: dict[str, Any] = {"metrics": message.metrics, "steps": message.num_steps}
             run.outbox.log(events.TaskScores(pupil=learner.name, member=name, **figures))
         learner.last_report = message
-        if learner.has_reached_limit(run.job.until) and not was_done:
+        if learner.has_reached_limit(run.limits) and not was_done:
             self._update_groups()  # others may have waited for it
             self._placement.check_soon()
 
@@ -368,7 +368,7 @@ class SeparateCoordinator:
             is_late = run.now_s > max(self._ending_since_s, last_sign_s) + GOODBYE_TIMEOUT_S
             if is_late or not run.membership.members:
                 run.add_checkpoint()
-                run.outbox.log(events.Progress(**run.progress_report()))
+                run.outbox.log(run.progress_report())
                 run.is_done = True
             return
         if not run.has_begun and self._placement.has_join_timed_out and not self._start_late():

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from coterie.runs.limits import Limits
 from coterie.transport.control.task_messages import LearnerProgress
 
 
@@ -36,11 +37,11 @@ class LearnerState:
         """The last scores."""
         return self.last_report.metrics if self.last_report else {}
 
-    def has_reached_limit(self, until: Mapping[str, float]) -> bool:
+    def has_reached_limit(self, limits: Limits) -> bool:
         """Whether it has done all steps or epochs of the job."""
         report = self.last_report
         done = {"steps": report.num_steps, "epochs": report.num_epochs} if report else {}
-        return any(done.get(key, 0.0) >= limit for key, limit in until.items() if key in done)
+        return bool(limits.reached(done))
 
     def to_row(self) -> dict[str, Any]:
         """The learner in the progress events."""

@@ -6,7 +6,6 @@ It uses no sockets, clocks or files: the engine carries out what is in the outbo
 from __future__ import annotations
 
 from statistics import fmean
-from typing import Any
 
 from coterie.config.job import Job
 from coterie.config.task_specs import BUDGETS, SeparateSpec
@@ -21,10 +20,11 @@ from coterie.planner.placement.learners import (
     LearnerRequest,
     affinities_of,
 )
+from coterie.runs import events
 from coterie.runs.best_weights import best_file
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.failure_rate import failures_per_s
-from coterie.runs.limits import RecentSpeed, done_fraction
+from coterie.runs.limits import RecentSpeed
 from coterie.transport.control.file_chunks import FileAssembler, split_file
 from coterie.transport.control.messages import SERVER, Hello, StateChunk
 from coterie.transport.control.task_messages import AssignLearners, TaskCapabilities
@@ -88,7 +88,7 @@ class SeparateRun(BaseRun):
         return list(filter(self._is_active, self.learners.values()))
 
     def _is_active(self, learner: LearnerState) -> bool:
-        return not (learner.failure or learner.has_reached_limit(self.job.until))
+        return not (learner.failure or learner.has_reached_limit(self.limits))
 
     @property
     def metrics(self) -> dict[str, float]:
@@ -102,11 +102,6 @@ class SeparateRun(BaseRun):
             means |= {f"{task}/{metric}": fmean(values) for task, values in tasks.items()}
         return means
 
-    @property
-    def has_goals(self) -> bool:
-        """Whether a metric may end the run."""
-        return any(name not in BUDGETS for name in self.job.until)
-
     def done(self) -> dict[str, float]:
         """The epochs and steps of the learner that has done least, and the run's minutes."""
         learners = [learner for learner in self.learners.values() if not learner.failure]
@@ -119,19 +114,15 @@ class SeparateRun(BaseRun):
 
     def fraction(self) -> float:
         """How far the run is, 0..1, by the first of its limits."""
-        return done_fraction(self.job.until, self.done()) or 0.0
+        return self.limits.fraction(self.done()) or 0.0
 
     def reached_limit(self) -> str:
         """Which limit or metric of `until` is reached; empty while none is."""
         if self.end_reason:
             return self.end_reason
-        minutes = self.job.until.get("minutes")
-        if minutes is not None and self.elapsed_s >= 60 * minutes:
-            return f"minutes {self.elapsed_s / 60:.4g} reached {minutes:g}"
-        metrics = self.metrics if self.has_goals else {}
-        for name, target in self.job.until.items():
-            if name in metrics and metrics[name] >= target:
-                return f"{name} {metrics[name]:.4g} reached {target:g}"
+        metrics = self.metrics if self.limits.has_goals else {}
+        if reason := self.limits.reached({"minutes": self.elapsed_s / 60}, metrics):
+            return reason
         if any(map(self._is_active, reversed(self.learners.values()))):
             return ""
         failed = [learner.name for learner in self.learners.values() if learner.failure]
@@ -154,50 +145,50 @@ class SeparateRun(BaseRun):
             f"({reasons}); correct the task, or add steps, epochs or minutes to until"
         )
 
-    def progress_report(self) -> dict[str, Any]:
+    def progress_report(self) -> events.Progress:
         """How far the run is, as an event."""
         reports = [r.last_report for r in self.learners.values() if r.last_report]
         losses = [t.loss for t in reports if t.loss == t.loss]
         done, num_samples = self.done(), sum(t.num_samples for t in reports)
         # A resumed learner's first report contains all of its earlier work.
         is_timed = all(r.last_report or r.failure for r in self.learners.values())
-        return {
-            "steps": min(
+        return events.Progress(
+            steps=min(
                 (r.num_steps for r in self.active_learners), default=self.job.until.get("steps")
             ),
-            "data_epoch": min((t.data_epoch for t in reports), default=0),
-            "epochs": done["epochs"],
-            "loss": sum(losses) / len(losses) if losses else None,
-            "samples": num_samples,
-            "per_s": self._speed.update(self.now_s, num_samples) if is_timed else None,
-            "elapsed_s": self.elapsed_s,
-            "eta_s": self.time_left.update(self.now_s, done) if is_timed else None,
-            "fraction": done_fraction(self.job.until, done),
-            "metrics": self.metrics,
-            "pupils": {r.name: r.to_row() for r in self.learners.values()},
-        }
+            data_epoch=min((t.data_epoch for t in reports), default=0),
+            epochs=done["epochs"],
+            loss=sum(losses) / len(losses) if losses else None,
+            samples=num_samples,
+            per_s=self._speed.update(self.now_s, num_samples) if is_timed else None,
+            elapsed_s=self.elapsed_s,
+            eta_s=self.limits.time_left_s(self.now_s, done) if is_timed else None,
+            fraction=self.limits.fraction(done),
+            metrics=self.metrics,
+            pupils={r.name: r.to_row() for r in self.learners.values()},
+        )
 
-    def summary(self) -> dict[str, Any]:
+    def summary(self) -> events.Summary:
         """The results of the run."""
         published: dict[str, int] = {}
         for report in (r.last_report for r in self.learners.values() if r.last_report):
             for transfer_method, num in report.published_bytes.items():
                 published[transfer_method] = published.get(transfer_method, 0) + num
         learners = list(self.learners.values())
-        return {
-            "accuracy": self.metrics.get("accuracy"),
-            "metrics": self.metrics,
-            "agents": self.num_agents,
-            "seconds": self.elapsed_s,
-            "steps": sum(r.num_steps for r in learners),
-            "kills_survived": self.membership.failure_counts.total(),
-            "handed_over": self.num_handed_over,
-            "lessons_taken": sum(r.num_accepted for r in learners),
-            "lessons_refused": sum(r.num_rejected for r in learners),
-            "published_bytes": published,
-            "groups": self.groups,
-            "pupils": {r.name: r.to_row() for r in learners},
-        }
+        return events.Summary(
+            accuracy=self.metrics.get("accuracy"),
+            metrics=self.metrics,
+            agents=self.num_agents,
+            seconds=self.elapsed_s,
+            steps=sum(r.num_steps for r in learners),
+            kills_survived=self.membership.failure_counts.total(),
+            handed_over=self.num_handed_over,
+            lessons_taken=sum(r.num_accepted for r in learners),
+            lessons_refused=sum(r.num_rejected for r in learners),
+            published_bytes=published,
+            groups=self.groups,
+            pupils={r.name: r.to_row() for r in learners},
+        )
 
     # -- files ------------------------------------------------------------------------------------
 

@@ -8,7 +8,7 @@ from coterie.config.job import Job
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.coordinator.state.outbox import Outbox
 from coterie.runs import events
-from coterie.runs.limits import TimeLeft
+from coterie.runs.limits import Limits
 from coterie.transport.control.messages import SERVER, Hello, Stop, WireMessage
 
 
@@ -24,7 +24,7 @@ class BaseRun:
         self.outbox = Outbox()
         self.now_s = self.started_s = self.training_began_s = 0.0
         self.elapsed_before_s = 0.0  # under an earlier coordinator
-        self.time_left = TimeLeft(job.until)
+        self.limits = Limits(job.until)
         self.stop_reason = ""  # why it ends early, with a checkpoint
         self.is_save_requested = False  # by the user; separate tasks are saved all the time
         self.failure = self.failure_traceback = ""  # the latter of the user's own code

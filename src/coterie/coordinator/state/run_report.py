@@ -10,35 +10,34 @@ from typing import Any
 from coterie.coordinator.state.planning import PlanningState
 from coterie.coordinator.state.run_state import Run
 from coterie.runs import events
-from coterie.runs.limits import done_fraction
 from coterie.sync.parser import with_current_names
 from coterie.world import Decision, Device, EfficiencyEstimate, Layer, Link, Option, World
 
 
-def progress_report(run: Run) -> dict[str, Any]:
+def progress_report(run: Run) -> events.Progress:
     """The fields of the next `progress` event."""
     done, throughput = run.done(), run.measurements.throughput
     in_group = set(run.membership.group.members)
     members = [name for name in run.membership.members if name in in_group]
     equal_per_s = throughput.by_arm["equal"].samples_per_s or run.planning.equal_shares_per_s
-    return {
-        "round": run.progress.ledger.committed,
-        "steps": run.progress.ledger.num_steps,
-        "data_epoch": run.progress.ledger.num_epochs,
-        "epochs": done["epochs"],
-        "loss": run.progress.recent_loss.report(),
-        "per_s": 0.0 if run.planning.waiting_reason else throughput.recent_samples_per_s(),
-        "arm": throughput.arm,
-        "ideal_per_s": _ideal_per_s(run, members),
-        "equal_per_s": equal_per_s,
-        "vs_equal": _measured_vs_equal(run),
-        "predicted_vs_equal": _predicted_vs_equal(run.planning),
-        "elapsed_s": run.elapsed_s,
-        "at_work_s": dict(run.membership.at_work_s),
-        "eta_s": run.time_left.update(run.now_s, done),
-        "fraction": done_fraction(run.job.until, done),
-        "metrics": run.results.scores.metrics if run.results.scores else {},
-    }
+    return events.Progress(
+        round=run.progress.ledger.committed,
+        steps=run.progress.ledger.num_steps,
+        data_epoch=run.progress.ledger.num_epochs,
+        epochs=done["epochs"],
+        loss=run.progress.recent_loss.report(),
+        per_s=0.0 if run.planning.waiting_reason else throughput.recent_samples_per_s(),
+        arm=throughput.arm,
+        ideal_per_s=_ideal_per_s(run, members),
+        equal_per_s=equal_per_s,
+        vs_equal=_measured_vs_equal(run),
+        predicted_vs_equal=_predicted_vs_equal(run.planning),
+        elapsed_s=run.elapsed_s,
+        at_work_s=dict(run.membership.at_work_s),
+        eta_s=run.limits.time_left_s(run.now_s, done),
+        fraction=run.limits.fraction(done),
+        metrics=run.results.scores.metrics if run.results.scores else {},
+    )
 
 
 def _ideal_per_s(run: Run, names: Iterable[str]) -> float | None:
@@ -64,30 +63,30 @@ def _predicted_vs_equal(planning: PlanningState) -> float | None:
     return plan.throughput_per_s / equal_per_s
 
 
-def summary(run: Run) -> dict[str, Any]:
+def summary(run: Run) -> events.Summary:
     """The results of the run."""
     ours = run.measurements.throughput.by_arm["ours"].samples_per_s
     solo = _ideal_per_s(run, run.measurements.solo_throughput)
     metrics = run.results.scores.metrics if run.results.scores else {}
     decision = _all_agents_decision(run.planning, run.num_agents)
     pauses = [seconds for pause in run.progress.recovery_pauses for seconds in pause.values()]
-    return {
-        "accuracy": metrics.get("accuracy"),
-        "metrics": metrics,
-        "agents": run.num_agents,
-        "shares": dict(decision.chosen.shares) if decision else {},
-        "ideal_fraction": ours / solo if ours and solo else None,
-        "vs_equal": _measured_vs_equal(run),
-        "kills_survived": run.membership.num_lost,
-        "suspected": run.membership.num_suspected,
-        "rejoined": run.membership.num_rejoined,
-        "pause_s": max(pauses, default=None),
-        "strategy": decision.chosen.strategy if decision else None,
-        "reasons": list(decision.reasons) if decision else [],
-        "seconds": run.now_s - run.started_s + run.elapsed_before_s,
-        "steps": run.progress.ledger.num_steps,
-        "epochs": run.progress.ledger.num_epochs,
-    }
+    return events.Summary(
+        accuracy=metrics.get("accuracy"),
+        metrics=metrics,
+        agents=run.num_agents,
+        shares=dict(decision.chosen.shares) if decision else {},
+        ideal_fraction=ours / solo if ours and solo else None,
+        vs_equal=_measured_vs_equal(run),
+        kills_survived=run.membership.num_lost,
+        suspected=run.membership.num_suspected,
+        rejoined=run.membership.num_rejoined,
+        pause_s=max(pauses, default=None),
+        strategy=decision.chosen.strategy if decision else None,
+        reasons=list(decision.reasons) if decision else [],
+        seconds=run.now_s - run.started_s + run.elapsed_before_s,
+        steps=run.progress.ledger.num_steps,
+        epochs=run.progress.ledger.num_epochs,
+    )
 
 
 def _all_agents_decision(planning: PlanningState, num_agents: int) -> Decision | None:

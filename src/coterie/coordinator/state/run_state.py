@@ -25,7 +25,6 @@ from coterie.planner.deterministic import (
 from coterie.planner.partition.pipelines import cuts_of
 from coterie.runs import events
 from coterie.runs.checkpoint_writer import ResumeState
-from coterie.runs.limits import done_fraction
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
 from coterie.transport.control.data_fingerprint import DataFingerprint
@@ -137,7 +136,7 @@ class Run(BaseRun):
 
     def fraction(self) -> float:
         """How far the run is, 0..1, by the first of its limits; metrics predict nothing."""
-        return done_fraction(self.job.until, self.done()) or 0.0
+        return self.limits.fraction(self.done()) or 0.0
 
     def note_evaluation(self, seconds: float) -> None:
         """Record that training has just waited for an evaluation."""
@@ -147,15 +146,12 @@ class Run(BaseRun):
     def reached_limit(self) -> str:
         """Which limit or metric of `until` is reached; empty while none is."""
         metrics = self.results.scores.metrics if self.results.scores else {}
-        for key, limit in self.job.until.items():
-            if key in metrics and metrics[key] >= limit:
-                return f"{key} {metrics[key]:.4g} reached {limit:g}"
+        if goal := self.limits.reached({}, metrics):
+            return goal
         is_nobody_awaited = self.membership.members.keys().isdisjoint(self.progress.awaited_scripts)
         if self.progress.script_end_reason and is_nobody_awaited:  # else one may still evaluate
             return self.progress.script_end_reason
-        if self.fraction() >= 1.0:
-            return f"{' or '.join(self.job.until)} reached"
-        return ""
+        return self.limits.reached(self.done())
 
     def speaks_for_all(self, name: str) -> bool:
         """Whether an agent's word on the whole run counts, such as its score of the model.

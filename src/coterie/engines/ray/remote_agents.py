@@ -10,7 +10,7 @@ import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any
 from coterie.engines.agent_supervisor import AgentExit, AgentSupervisor
 from coterie.engines.ray.cluster_probe import with_token_auth
 from coterie.machine.child_process import last_log_line
+from coterie.runs import events
 
 PLACER_LOG_NAME = "ray"
 RESTART_DELAY_S = 5.0  # until a placer that ended is started again
@@ -31,7 +32,7 @@ class RayAgents(AgentSupervisor):
 
     run_folder: Path
     endpoint: str
-    log_event: Callable[..., object]  # takes an event's kind and its fields
+    log: events.Log
     placer: subprocess.Popen[bytes] | None = None
     restart_at_s: float = 0.0
     cluster: str = ""  # its address, once it was reached
@@ -67,7 +68,7 @@ class RayAgents(AgentSupervisor):
             last_line = last_log_line(self.run_folder / f"{PLACER_LOG_NAME}.log")
             text = f"the client of the Ray cluster ended with code {exit_code}: {last_line}"
             self.startup_error = "" if self.cluster else text
-            self.log_event("warning", text=f"{text}; the agents continue")
+            self.log(events.RunWarning(text=f"{text}; the agents continue"))
         elif self.placer is None and now_s >= self.restart_at_s:
             self.start()
 
@@ -89,17 +90,17 @@ class RayAgents(AgentSupervisor):
                 yield AgentExit(name, reason, count, "the log on its node")
             case {"kind": "unreachable", "member": name, "reason": reason}:
                 self.unreachable_agents[name] = reason, now_s
-                self.log_event("placed", text=f"{name} cannot be reached: {reason}")
+                self.log(events.Placed(text=f"{name} cannot be reached: {reason}"))
             case {"kind": "placed", "member": name, "node": node}:
                 self.unreachable_agents.pop(name, None)
-                self.log_event("placed", text=f"{name} on node {node}")
+                self.log(events.Placed(text=f"{name} on node {node}"))
             case {"kind": "connected", "cluster": cluster}:
                 self.cluster = cluster
-                self.log_event("placed", text=f"agents on the cluster at {cluster}")
+                self.log(events.Placed(text=f"agents on the cluster at {cluster}"))
             case {"kind": "requested", "num": count}:
-                self.log_event("placed", text=f"requested {count} more nodes from the cluster")
+                self.log(events.Placed(text=f"requested {count} more nodes from the cluster"))
             case {"kind": "warning", "text": text}:
-                self.log_event("warning", text=text)
+                self.log(events.RunWarning(text=text))
 
     def _read_lines(self) -> list[bytes]:
         if self.placer is None or self.placer.stdout is None:

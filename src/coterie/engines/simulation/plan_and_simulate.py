@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,19 +19,22 @@ from coterie.config.job import Job, dump_job, parse_job
 from coterie.config.support import unsupported
 from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
-from coterie.errors import EXIT_FAILED, JobError
+from coterie.errors import JobError
 from coterie.leases import check_batch
-from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.machine.resources import granted_cores, memory_available_bytes
+from coterie.machine.signals import call_on_interrupt
 from coterie.machine.torch_device import fork_random_state
 from coterie.planner.cost.goodput import fit_device, sizes_to_time
 from coterie.planner.partition.pipelines import cuts_of
+from coterie.runs import events
 from coterie.runs.audit import audit
-from coterie.runs.checkpoint_writer import CheckpointData, CheckpointWriter
-from coterie.runs.event_log import EventLog, StoredEvents
+from coterie.runs.checkpoint_writer import CheckpointData
+from coterie.runs.event_log import StoredEvents
 from coterie.runs.event_text import Event, EventCallback
+from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.folders import reserve_folder
-from coterie.runs.requests import take_request
+from coterie.runs.limits import INTERRUPTED
+from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.runs.run_lock import exclusive_use
 from coterie.sync.parser import parse
 from coterie.sync.transforms import Only
@@ -40,6 +43,7 @@ from coterie.types import Layout
 from coterie.world import Layer, World
 
 if TYPE_CHECKING:
+    from coterie.engines.simulation.simulation import SimulationResult
     from coterie.sync.strategy import Strategy
     from coterie.training.learner import ModelLearner
 
@@ -157,7 +161,7 @@ def simulate(
     show: EventCallback,
     kills: Sequence[tuple[str, float]] = (),
     failure_rate_factor: float = 0.0,
-) -> tuple[int, dict[str, Any]]:
+) -> RunEnd:
     """Run a job on a described cluster in virtual time; the exit code and the summary.
 
     `kills` are machines with virtual seconds. With a factor, machines also fail by themselves, so
@@ -172,95 +176,65 @@ def simulate(
     world = replace(world, chain=measure_stages(job))
     faults = _faults(kills, cluster, world)
     hidden_kinds = PER_MACHINE_EVENTS if cluster.num_machines > MAX_SHOWN_MACHINES else ()
-    run_log = _SimulatedRunLog(job, runs, show, hidden_kinds)
-    with closing(run_log), exclusive_use(run_log.folder), _single_threaded():
-        run_log.log_event(0.0, {"kind": "run", **_run_fields(job, run_log.folder, world)})
-        simulation = ClusterSimulation(
-            job, learner.setup, (cluster, world), faults, run_log.on_event
-        )
+    folder = reserve_folder(runs, job.name)
+    (folder / "job.yaml").write_text(dump_job(job))
+    run = _SimulationRecorder(folder, show, hidden_kinds)
+    with exclusive_use(folder), run, _single_threaded(), call_on_interrupt(run.interrupt):
+        run.start(_start_event(job, world))
+        simulation = ClusterSimulation(job, learner.setup, (cluster, world), faults, run.on_event)
         if failure_rate_factor:
             simulation.enable_failures(failure_rate_factor)
-        run_log.run = simulation.coordinator.run
+        state = run.state = simulation.coordinator.run
         result = simulation.run(limit_s=float("inf"))
-        checkpoint_fields = run_log.save_last_checkpoint(result.seconds, result.checkpoints)
-        summary = {
-            **result.summary,
-            **_last_outcome(result.events),
-            **run_log.audit_samples(),
-            **checkpoint_fields,
-        }
+        run.now_s = result.seconds
+        if result.checkpoints:
+            run.save(_with_few_states(result.checkpoints[-1]), wait=True)
         for text in _missed_kills(kills, result.seconds):
-            run_log.log_event(result.seconds, {"kind": "warning", "text": text})
-        return run_log.finish(result.seconds, simulation.coordinator.run, summary)
+            run.warn(text)
+        reason = state.stop_reason or state.reached_limit()
+        return run.finish(reason, _summary(result, folder), state.failure)
 
 
-class _SimulatedRunLog:
-    """Writes the events of a simulated run to its folder, and shows them."""
+class _SimulationRecorder(RunRecorder):
+    """Records a simulated run in virtual time, and passes on a request to stop."""
 
-    def __init__(
-        self, job: Job, runs: Path, show: EventCallback, hidden_kinds: Sequence[str]
-    ) -> None:
-        self.folder = reserve_folder(runs, job.name)
-        self._show, self._hidden_kinds, self._now_s = show, hidden_kinds, 0.0
-        self._log = EventLog(self.folder / "events.jsonl", clock=lambda: self._now_s)
-        (self.folder / "job.yaml").write_text(dump_job(job))
-        self.run: Run | None = None  # once it can be stopped
+    def __init__(self, folder: Path, show: EventCallback, hidden_kinds: Sequence[str]) -> None:
+        self.now_s = 0.0
+        self.state: Run | None = None
+        super().__init__(
+            folder,
+            show=lambda event: None if event["kind"] in hidden_kinds else show(event),
+            clock=lambda: self.now_s,
+        )
 
     def on_event(self, now_s: float, event: Event) -> None:
-        """Log an event of the run, except checkpoints: only the last one is written."""
+        """Log an event of the simulation. Its checkpoints are skipped, as only the last is kept."""
+        self.now_s = now_s
         if event["kind"] != "checkpoint":
-            self.log_event(now_s, event)
-        if self.run and event["kind"] == "progress" and take_request(self.folder, "stop"):
-            self.run.stop_reason = "interrupted"
+            self.write(**{key: event[key] for key in event if key not in ("seq", "time_s")})
+        self.poll_requests()
+        if self.state is not None and self.is_interrupted:
+            self.state.stop_reason = self.state.stop_reason or INTERRUPTED
 
-    def finish(self, now_s: float, run: Run, summary: dict[str, Any]) -> tuple[int, dict[str, Any]]:
-        """Log the end; the exit code and the summary."""
-        early_reason = run.failure or run.stop_reason
-        reason = early_reason or run.reached_limit()
-        self.log_event(now_s, {"kind": "summary", **summary})
-        self.log_event(now_s, {"kind": "stopped", "reason": reason, "ok": not early_reason})
-        if run.failure:
-            return EXIT_FAILED, {**summary, "error": run.failure}
-        return EXIT_INTERRUPTED if run.stop_reason else EXIT_DONE, summary
 
-    def save_last_checkpoint(
-        self, now_s: float, checkpoints: Sequence[CheckpointData]
-    ) -> dict[str, Any]:
-        """Write the last checkpoint, with the states of at most `MAX_SHOWN_MACHINES` machines."""
-        if not checkpoints:
-            return {"checkpoint": None}
-        states = sorted(name for name in checkpoints[-1].files if name.startswith("state/"))
-        omitted = states[MAX_SHOWN_MACHINES:]  # on resume they start from another one's state
-        files = {name: data for name, data in checkpoints[-1].files.items() if name not in omitted}
-        writer = CheckpointWriter(self.folder, num_kept=1)
-        writer.add(replace(checkpoints[-1], files=files))
-        (written,) = writer.close()
-        if written.error:
-            self.log_event(now_s, {"kind": "warning", "text": written.error})
-            return {"checkpoint": None}
-        self.log_event(now_s, {"kind": "checkpoint", **written.event_fields(), "seconds": 0.0})
-        return {"checkpoint": str(written.path)}
+def _with_few_states(data: CheckpointData) -> CheckpointData:
+    """Drop the states of all but the first machines. On a resume, the others copy one of these."""
+    omitted = sorted(name for name in data.files if name.startswith("state/"))[MAX_SHOWN_MACHINES:]
+    return replace(
+        data, files={name: data.files[name] for name in data.files if name not in omitted}
+    )
 
-    def log_event(self, now_s: float, event: Event) -> None:
-        """Write an event and show it."""
-        self._now_s = now_s
-        fields = {key: value for key, value in event.items() if key not in ("seq", "time_s")}
-        logged = self._log.write(**fields)
-        if logged["kind"] not in self._hidden_kinds:
-            self._show(logged)
 
-    def audit_samples(self) -> dict[str, Any]:
-        """Count lost and repeated samples in the log."""
-        sample_audit = audit(StoredEvents(self.folder / "events.jsonl"))
-        counts = {
-            "samples_lost": sample_audit.num_lost,
-            "samples_repeated": sample_audit.num_repeated,
-        }
-        return {**counts, "folder": str(self.folder)}
-
-    def close(self) -> None:
-        """Close the log."""
-        self._log.close()
+def _summary(result: SimulationResult, folder: Path) -> events.Summary:
+    counts = audit(StoredEvents(folder / EVENTS_FILE))
+    outcome = next((e for e in reversed(result.events) if e["kind"] == "outcome"), {})
+    return events.Summary(
+        **result.summary,
+        predicted_per_s=outcome.get("predicted_per_s"),
+        achieved_per_s=outcome.get("achieved_per_s"),
+        samples_lost=counts.num_lost,
+        samples_repeated=counts.num_repeated,
+    )
 
 
 @contextmanager
@@ -353,26 +327,15 @@ def _missed_kills(kills: Sequence[tuple[str, float]], end_s: float) -> Iterator[
             )
 
 
-def _run_fields(job: Job, folder: Path, world: World) -> dict[str, Any]:
-    return {
-        "name": folder.name,
-        "folder": str(folder),
-        "agents": len(world.devices),
-        "batch": job.batch,
-        "num_train": world.num_train,
-        "strategy": job.strategy,
-        "until": job.until,
-        "simulated": True,
-    }
-
-
-def _last_outcome(events: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """The predicted and the achieved speed of the last decision that has both."""
-    outcomes = [event for event in events if event["kind"] == "outcome"]
-    return {
-        key: outcomes[-1][key] if outcomes else None
-        for key in ("predicted_per_s", "achieved_per_s")
-    }
+def _start_event(job: Job, world: World) -> events.Run:
+    return events.Run(
+        agents=len(world.devices),
+        batch=job.batch,
+        num_train=world.num_train,
+        strategy=job.strategy,
+        until=job.until,
+        simulated=True,
+    )
 
 
 def parse_kill(text: str) -> tuple[str, float]:

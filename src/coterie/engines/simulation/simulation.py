@@ -72,7 +72,11 @@ class Simulation(EffectEngine):
             pass
         living_workers = {n: a.worker for n, a in self._agents.items() if a.worker is not None}
         workers = dict(sorted({**self._finished_workers, **living_workers}.items()))
-        records = self._driver.events, summary(self.coordinator.run), self._driver.checkpoints
+        records = (
+            self._driver.events,
+            summary(self.coordinator.run).fields(),
+            self._driver.checkpoints,
+        )
         return SimulationResult(*records, workers, self._now_s)
 
     def _process_next_event(self) -> bool:

@@ -84,14 +84,7 @@ class CoordinatorDriver:
         for name in run.outbox.evicted:  # if it sends again, it is asked for its identity
             self._pids.pop(name, None)
             self._end_agent(name)
-        for output in (
-            run.outbox.events,
-            run.outbox.messages,
-            run.outbox.checkpoints,
-            run.outbox.best_weights,
-            run.outbox.evicted,
-        ):
-            output.clear()
+        run.outbox.clear()
 
     def log_event(self, now_s: float, kind: str, fields: Mapping[str, Any]) -> None:
         """Record an event."""

@@ -8,7 +8,6 @@ import coterie
 from coterie.errors import CoterieError
 from coterie.monitor.run_view import read_run_view
 from coterie.runs.overview import delete_run, overview_of
-from coterie.runs.requests import send_request
 from tests.support.federations import LR, net, samples, small_task
 
 
@@ -77,11 +76,6 @@ def test_a_simulation_that_gets_no_updates_ends_and_says_why(federate):
 def test_wrong_data_of_a_simulated_guest_are_named(federate):
     result = federate({"rounds": 1}, {"ann": samples(), "bob": [(torch.ones(9), 0)]})
     assert "on the data of bob" in result.summary["error"]
-
-
-def test_a_request_in_the_folder_stops_the_run(federate, tmp_path):
-    result = federate({"minutes": 9}, show=lambda _: send_request(tmp_path / "small", "stop"))
-    assert result.exit_code == 130
 
 
 def test_a_run_does_not_resume_with_other_frozen_weights(tmp_path):

@@ -1,0 +1,384 @@
+"""Drives the rounds of a federation, with simulated or real guests, in a run folder."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+from coterie.config.federation import Federation
+from coterie.errors import (
+    CheckpointError,
+    TrainingError,
+    quoted,
+)
+from coterie.federation.frozen_weights import differing
+from coterie.federation.owner import OwnerAgent
+from coterie.federation.private_rounds import make_rounds
+from coterie.federation.roster import Roster, Wait, Waits
+from coterie.federation.rounds import RoundResult
+from coterie.federation.state import FederationState
+from coterie.machine.signals import call_on_interrupt
+from coterie.runs import checkpoint, events
+from coterie.runs.best_weights import BestScore
+from coterie.runs.checkpoint import LoadedCheckpoint
+from coterie.runs.checkpoint_writer import CheckpointData
+from coterie.runs.event_text import join_some
+from coterie.runs.limits import INTERRUPTED, Limits
+from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.sync.privacy.ledger import LEDGER_FILE
+from coterie.tasks.data_signature import describe_data
+from coterie.tracebacks import traceback_of
+from coterie.training.random_state import initial_seed, repeatable
+from coterie.training.serialization import pack_state, tensor_parts, unpack_state
+from coterie.training.snapshot import MODEL_FILE, state_file
+
+T = TypeVar("T")
+
+LONG_WAIT_S = 10.0  # after which a run says whom it waits for
+STATE_FILE, PARTIES_FILE = state_file("federation"), state_file("parties")
+OWNER = "owner"
+MAX_PAUSE_S = 60  # between tries of a round
+MAX_SIMULATED_FAILURES = 20  # real guests may be mended meanwhile, so that run goes on trying
+
+
+class GuestLink(Protocol):
+    """How a run reaches its guests."""
+
+    is_real: bool
+
+    def open(self, folder: Path, saved: Mapping[str, Any]) -> dict[str, Any]:
+        """Begin, with what `state` returned earlier; the fields of the run's first event."""
+
+    def admit(self, roster: Roster) -> None:
+        """Name the guests that are taken to be present."""
+
+    def wait(self, roster: Roster, wait: Wait, should_stop: Callable[[], bool]) -> None:
+        """Carry messages both ways until a wait is over."""
+
+    def round_fields(self) -> dict[str, Any]:
+        """What the event of a round says of the link."""
+
+    def state(self, roster: Roster) -> dict[str, Any]:
+        """What a checkpoint keeps of the link."""
+
+    def close(self, is_over: bool) -> None:
+        """End; for good if the run `is_over`."""
+
+
+class _Stopped(Exception):
+    """The user, or the job's time limit, has ended a wait."""
+
+
+class FederatedRun:
+    """A federated run, from its first event to its last."""
+
+    def __init__(
+        self, owner: OwnerAgent, link: GuestLink, run: RunRecorder, saved: LoadedCheckpoint | None
+    ) -> None:
+        self._owner, self._job, self._link, self._run = owner, owner.job, link, run
+        self._state, parties = _starting_point(owner, saved)
+        owner.personal = parties.get("personal", owner.personal)
+        ledger_file, committed = (
+            run.folder / LEDGER_FILE,
+            saved.meta.get("ledger") if saved else None,
+        )
+        self._rounds = make_rounds(
+            owner.job, owner.aggregation, self._state, run.write, ledger_file, committed
+        )
+        self._start = events.Run(
+            guests=owner.settings.num_guests,
+            strategy=describe_strategy(owner.settings),
+            until=owner.job.until,
+            batch=owner.job.batch,
+            **link.open(run.folder, parties),
+        )
+        if saved is not None:
+            self._start.resumed_from, self._start.resumed_round = f"round {saved.step}", saved.step
+        self._is_resumed, self._is_over = saved is not None, False
+        self._limits = Limits(owner.job.until)
+        self._metrics: dict[str, float] = {}
+        self._unwritten_best: tuple[BestScore, Mapping[str, Any]] | None = None
+        self._loss: float | None = None
+        self._num_samples, self._scored_round = 0, -1
+
+    def train(self, warning: str = "") -> RunEnd:
+        """Train until a limit is reached, and send the final model to the guests."""
+        try:
+            with (
+                call_on_interrupt(self._run.interrupt),
+                initial_seed(self._job.seed),
+                repeatable(self._job.deterministic),
+            ):
+                self._begin(warning)
+                with suppress(_Stopped):
+                    self._run_rounds()
+                return self._finish()
+        except Exception as error:
+            return self._fail(error)
+        finally:
+            self._link.close(self._is_over)
+
+    def _begin(self, warning: str) -> None:
+        run = self._run
+        if self._link.is_real and not self._is_resumed:
+            self._save(is_logged=False)  # store the port before any guest learns it
+        run.start(self._start)
+        run.log(events.ModelSignature(**describe_data(self._owner.task).model_dump()))
+        decision = events.Decision(
+            number=1,
+            text="federated rounds",
+            cause="the job has guests",
+            chosen={"strategy": self._start.strategy},
+            reasons=["Guests keep their data, and send updates."],
+        )
+        run.log(decision)
+        for text in filter(None, [warning, *self._owner.warnings()]):
+            run.warn(text)
+        self._link.admit(self._rounds.roster)
+
+    def _finish(self) -> RunEnd:
+        run, rounds, link = self._run, self._rounds, self._link
+        reason = INTERRUPTED if run.is_interrupted else self._stop_reason()
+        if reason != INTERRUPTED and not self._state.round and self._left_s <= 0:
+            waited_for = join_some(sorted(rounds.roster.awaited), ", ") or "enough updates"
+            raise TrainingError(
+                "The time limit passed before the first round had ended, so nothing was trained. "
+                f"The run was waiting for {waited_for}. Raise `until.minutes`, or lower "
+                "`federation.deadline_s` to continue without slow guests."
+            )
+        self._evaluate()
+        self._save()
+        link_fields = link.round_fields()
+        if reason != INTERRUPTED and not run.write_error:
+            with suppress(_Stopped):
+                self._drive(rounds.hand_out_model(self._left_s if link.is_real else math.inf))
+                self._is_over = True
+        progress = self._log_progress()
+        run.log(events.Outcome(decision=1, achieved_per_s=progress.per_s))
+        summary = events.Summary(
+            metrics=self._metrics,
+            guest_scores=dict(sorted(rounds.guest_scores.items())),
+            strategy=describe_strategy(rounds.settings),
+            rounds=self._state.round,
+            refusals=rounds.roster.num_refusals,
+            seconds=progress.elapsed_s,
+            **link_fields,
+        )
+        if (privacy := self._job.privacy) and privacy.epsilon:
+            ledger = rounds.ledger()  # with record-level privacy, each guest has its own
+            epsilon = ledger.epsilon if ledger else privacy.epsilon
+            summary.privacy = {"unit": privacy.unit, "epsilon": epsilon, "delta": privacy.delta}
+        return run.finish(reason, summary)
+
+    def _fail(self, error: Exception) -> RunEnd:
+        if self._state.round:
+            self._save()
+        end = self._run.fail(" ".join([quoted(error), *getattr(error, "__notes__", ())]))
+        return end._replace(
+            summary={"error": f"{end.summary['error']}\n{traceback_of(error)}".strip()}
+        )
+
+    def _run_rounds(self) -> None:
+        run, rounds, state = self._run, self._rounds, self._state
+        if state.round:
+            self._evaluate()
+        else:
+            self._drive(rounds.gather())
+        run.start_clock()  # the wait for the first guests does not count
+        self._limits.time_left_s(0.0, self._done())
+        while not (self._should_stop() or self._stop_reason()):
+            result = self._drive(rounds.try_round(), is_timed=True)
+            if result is None:
+                self._drive(self._after_failure(), is_timed=True)
+                continue
+            self._owner.follow(state)
+            # Real guests must not see a model that a restarted server would not know, and no
+            # privacy budget may be spent on a model that could be lost.
+            if (is_due := run.is_checkpoint_due()) or self._link.is_real or self._job.privacy:
+                self._save(is_logged=is_due)
+            self._after_round(result)
+
+    def _after_round(self, result: RoundResult) -> None:
+        self._loss, self._num_samples = result.loss, self._num_samples + result.num_samples
+        known = {key: value for key, value in result._asdict().items() if value}
+        number = self._state.round
+        self._run.log(events.FederatedRound(round=number, **known, **self._link.round_fields()))
+        if number % self._job.score_every == 0:
+            self._evaluate()
+        if self._run.is_progress_due():
+            self._log_progress()
+            self._save_best()
+
+    def _after_failure(self) -> Waits[None]:
+        rounds, roster = self._rounds, self._rounds.roster
+        if rounds.stop_reason():
+            return
+        text = f"expected enough updates for round {self._state.round + 1}, found too few"
+        text += f" (last refused: {roster.last_refusal})" if roster.last_refusal else ""
+        if not self._link.is_real and rounds.num_failures == MAX_SIMULATED_FAILURES:
+            raise TrainingError(
+                f"{text} in {rounds.num_failures} tries; lower the learning rate if values are not "
+                "finite, or else federation.quorum"
+            )
+        pause_s = min(2 ** (rounds.num_failures - 1) - 1, MAX_PAUSE_S)
+        when = f" in {pause_s} s" if pause_s else ""
+        self._run.log(events.Quorum(text=f"{text}; trying again{when}"))
+        num_free = len(roster.free())
+        yield Wait(lambda: len(roster.free()) > num_free, pause_s, tuple)
+
+    def _drive(self, waits: Waits[T], is_timed: bool = False) -> T:
+        """The result of a generator of waits; raises _Stopped."""
+        is_timed = is_timed and "minutes" in self._owner.job.until
+
+        def should_stop() -> bool:
+            return self._should_stop() or (
+                is_timed and bool(self._limits.reached(self._done(), self._metrics))
+            )
+
+        while True:
+            try:
+                wait = next(waits)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            self._wait(wait, should_stop)
+            if should_stop():
+                raise _Stopped
+
+    def _wait(self, wait: Wait, should_stop: Callable[[], bool]) -> None:
+        roster, link = self._rounds.roster, self._link
+        first_s = min(wait.timeout_s, LONG_WAIT_S) if link.is_real else wait.timeout_s
+        link.wait(roster, wait._replace(timeout_s=first_s), should_stop)
+        if first_s == wait.timeout_s or wait.is_over() or should_stop():
+            return
+        if missing := sorted(wait.missing()):
+            text = f"waiting for {join_some(missing, ', ')}"
+            self._run.log(events.Waiting(text=text, members=missing, seconds=first_s, over=False))
+        link.wait(roster, wait._replace(timeout_s=wait.timeout_s - first_s), should_stop)
+        if missing:
+            self._run.log(events.Waiting(text="the wait is over", members=missing, over=True))
+
+    def _should_stop(self) -> bool:
+        """Handle save and stop requests, and return whether the run is interrupted."""
+        self._run.poll_requests()
+        if self._run.is_save_requested:
+            self._save()
+        return self._run.is_interrupted
+
+    def _done(self) -> dict[str, float]:
+        return {"rounds": self._state.round, "minutes": self._run.elapsed_s / 60}
+
+    @property
+    def _left_s(self) -> float:
+        return 60 * self._job.until.get("minutes", math.inf) - self._run.elapsed_s
+
+    def _stop_reason(self) -> str:
+        return self._limits.reached(self._done(), self._metrics) or self._rounds.stop_reason()
+
+    def _evaluate(self) -> None:
+        """Evaluate the model on the owner's test data, at most once per round."""
+        began_s, number = time.monotonic(), self._state.round
+        if number == self._scored_round:
+            return
+        self._metrics, self._scored_round = self._owner.score(self._state), number
+        scores = events.Scores(
+            member=OWNER,
+            round=number,
+            steps=number,
+            epochs=number,
+            metrics=self._metrics,
+            seconds=time.monotonic() - began_s,
+        )
+        self._run.log(scores)
+        if best := self._run.new_best(self._metrics, number, number):
+            self._unwritten_best = best, self._owner.weights(self._state)
+
+    def _log_progress(self) -> events.Progress:
+        elapsed_s, done, num_samples = self._run.elapsed_s, self._done(), self._num_samples
+        progress = events.Progress(
+            round=self._state.round,
+            steps=self._state.round,
+            loss=self._loss,
+            samples=num_samples or None,
+            per_s=num_samples / elapsed_s if num_samples and elapsed_s else None,
+            elapsed_s=elapsed_s,
+            eta_s=self._limits.time_left_s(elapsed_s, done),
+            fraction=self._limits.fraction(done),
+            metrics=self._metrics,
+        )
+        self._run.log(progress)
+        return progress
+
+    def _save_best(self) -> None:
+        """Write the newest best weights. Simulated rounds are too fast to write them each time."""
+        if self._unwritten_best is not None:
+            (score, weights), self._unwritten_best = self._unwritten_best, None
+            self._run.save_best(b"".join(tensor_parts(weights, score.to_metadata())))
+            self._run.log_written(wait=True)
+
+    def _save(self, is_logged: bool = True) -> None:
+        """Commit the model, the state and the privacy ledger to disk as one checkpoint."""
+        began_s, state, owner = time.monotonic(), self._state, self._owner
+        self._save_best()
+        parties = {**self._link.state(self._rounds.roster), "personal": owner.personal}
+        files = {
+            MODEL_FILE: b"".join(tensor_parts(owner.weights(state), {})),
+            STATE_FILE: state.to_bytes(),
+            PARTIES_FILE: pack_state(parties),
+        }
+        job, ledger = self._job.model_dump(by_alias=True, mode="json"), self._rounds.ledger()
+        meta = {
+            "round": state.round,
+            "algorithm": owner.settings.algorithm,
+            "layout": checkpoint.describe_layout(owner.layout.whole),
+            "frozen": owner.trainer.frozen,
+            "job": job,
+            "privacy": job["privacy"],
+            "ledger": ledger and ledger.as_json(),
+        }
+        data = CheckpointData(state.round, files, meta, time.monotonic() - began_s)
+        self._run.save(data, wait=True, is_logged=is_logged)
+
+
+def _starting_point(
+    owner: OwnerAgent, saved: LoadedCheckpoint | None
+) -> tuple[FederationState, dict[str, Any]]:
+    """The state of the rounds, and that of the owner and the link."""
+    if saved is None:
+        return owner.aggregation.first_state(owner.first_values_N), {}
+    if (found := saved.meta.get("algorithm", "another kind of run")) != owner.settings.algorithm:
+        raise CheckpointError(
+            f"expected a checkpoint of a federation with {owner.settings.algorithm} in "
+            f"{saved.folder}, found one of {found}; resume with its own job, or start a new run"
+        )
+    privacy = owner.job.model_dump(mode="json")["privacy"]
+    if (stored := saved.meta.get("privacy")) != privacy:
+        raise CheckpointError(
+            f"expected the privacy of the run's earlier rounds, {stored}, found {privacy}; a "
+            "promise has to hold for all rounds: keep it, or start a new run"
+        )
+    checkpoint.check_layout(owner.layout.whole, saved.meta)
+    frozen: Any = saved.meta.get("frozen", owner.trainer.frozen)  # older checkpoints have none
+    if names := differing(frozen, owner.trainer.frozen):
+        raise CheckpointError(
+            f"The model's frozen weights or buffers have changed since {saved.folder} was saved: "
+            f"{names}. Restore them and the job's `seed`, or start a new run."
+        )
+    state = FederationState.from_bytes(saved.files[STATE_FILE])
+    return state, unpack_state(saved.files[PARTIES_FILE])
+
+
+def describe_strategy(settings: Federation) -> str:
+    """The rounds in a line.
+
+    >>> describe_strategy(Federation(guests=100, cohort=10, buffer=3))
+    'fedavg, mean of 3 buffered updates, from 10 of 100 guests at once'
+    """
+    updates = f"{settings.buffer:,} buffered updates" if settings.buffer else "updates"
+    guests = f"{settings.num_guests:,} guests"
+    guests = f"{settings.cohort:,} of {guests} at once" if settings.cohort else guests
+    return f"{settings.algorithm}, {settings.rule} of {updates}, from {guests}"
