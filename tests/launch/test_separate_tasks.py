@@ -300,7 +300,7 @@ def odd(**changes: Any) -> Mapping[str, LearnerSetup]:
     return {"ann": ann, **{name: setup(name, samples(i)) for i, name in enumerate(("bob", "eve"))}}
 
 
-def late(predictions: torch.Tensor, targets: torch.Tensor, seen: list[int] = []) -> float:
+def late(predictions: torch.Tensor, targets: torch.Tensor, seen: list[int] = []) -> float:  # noqa: B006
     seen.append(1)
     if len(seen) > 1:
         raise ValueError("the metric broke")
