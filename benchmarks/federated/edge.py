@@ -57,7 +57,7 @@ def make_owner(dirichlet: float | None, seed: int) -> OwnerAgent:
 def accuracies(owner: OwnerAgent, num_cut: int, learns_alone: bool) -> list[float]:
     """Return the test accuracy at the edge when the link returns, and 1 and 5 rounds later."""
     state, trainer = owner.aggregation.first_state(owner.first_values_N), owner.trainer
-    rounds = make_rounds(owner.job, owner.aggregation, state, lambda kind, **fields: None)
+    rounds = make_rounds(owner.job, owner.aggregation, state, lambda event: None)
     link = SimulatedLink(owner, simulated_data(owner, None))
     link.open(None, {})
     guests = [OfflineGuest(name, each.task, True, trainer) for name, each in link.guests.items()]

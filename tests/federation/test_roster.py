@@ -7,7 +7,7 @@ from tests.support.federations import SmallFederation
 
 @pytest.fixture
 def asked():
-    taken, roster = [], Roster(lambda kind, **fields: None, {})
+    taken, roster = [], Roster(lambda event: None, {})
     roster.join("ann")
     roster.join("bob")
     roster.send({"ann": Train(round=1)}, Expected(Receipt, lambda name, _: taken.append(name)))

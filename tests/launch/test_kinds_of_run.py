@@ -30,6 +30,10 @@ from tests.support.federations import LR, SmallFederation, net, samples
 
 ROOT = Path(__file__).resolve().parents[2]
 PARTS = SmallFederation.__module__
+CLUSTER = """
+machines: [{name: pi, count: 2, per_sample_ms: 1}]
+links: {default: {mbit_per_s: 100, latency_ms: 1}}
+"""
 ENDS = {  # the exit code and the listed state
     "finish": (0, "done"),
     "interrupt": (130, "interrupted"),
@@ -105,7 +109,7 @@ def simulation(end, folder):
     if folder.exists():  # a simulated run resumes as a real one
         return single_device(end, folder)
     path = folder.with_name("cluster.yaml")
-    path.write_text("machines: [{name: pi, count: 2, per_sample_ms: 1}]")
+    path.write_text(CLUSTER)
     job = make_job(end, strategy="all-reduce")
     return simulate(job, load_cluster(path), folder.parent, stopping(end, folder)).exit_code
 
@@ -169,6 +173,8 @@ def test_a_run_stops_resumes_and_fails(kind, ends, tmp_path):
     starts = [event for event in events if event["kind"] == "run"]
     assert len(starts) == len(ends)
     assert kind is guest or all("resumed_round" in start for start in starts[1:])
+    if kind is not guest and ends != ("fail",):
+        assert LR in {event.get("learning_rate") for event in events}
     assert any(event["kind"] == "error" for event in events) == (ends == ("fail",))
 
 

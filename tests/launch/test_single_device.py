@@ -203,7 +203,9 @@ def test_it_ends_at_the_first_limit_and_logs_which(
 def test_the_outcome_is_shown_although_nothing_was_predicted(tmp_path: Path) -> None:
     solo(tmp_path, {"epochs": 2.0}).train()
     events = list(read(tmp_path / "events.jsonl"))
-    assert re.fullmatch(r"Outcome: [\d.,]+ samples/s\.", describe_decisions(explain(events))[-1])
+    assert re.fullmatch(
+        r" *Outcome: it reached [\d.,]+ samples/s\.", describe_decisions(explain(events))[-1]
+    )
     shown = io.StringIO()
     screen = PlainScreen(shown)
     for event in events:

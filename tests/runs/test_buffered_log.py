@@ -77,7 +77,9 @@ def test_the_number_of_pending_events_is_limited(
     Disk(log, room_bytes=0)
     for _ in range(3):
         log.write("held")
-    with pytest.raises(CoterieError, match="No space left on device, and 3 are in memory"):
+    with pytest.raises(
+        CoterieError, match="No space left on device\\. 3 events are waiting in memory"
+    ):
         log.write("held")
 
 

@@ -62,8 +62,8 @@ class SmallFederation:
         self.link.open(None, {})
         self.link.admit(self.roster)
 
-    def _log(self, kind, **fields):
-        self._events.append({"kind": kind, **fields})
+    def _log(self, event):
+        self._events.append({"kind": event.kind, **event.fields()})
 
     def events(self, kind):
         return [event for event in self._events if event["kind"] == kind]

@@ -23,11 +23,12 @@ from coterie.errors import TrainingError
 from coterie.federation.aggregation import Aggregation
 from coterie.federation.masked_statistics import PLACES, mean_of_digits
 from coterie.federation.messages import Receipt, Refusal, SecureStep, Update
-from coterie.federation.roster import Expected, Log, Wait, Waits
+from coterie.federation.roster import Expected, Wait, Waits
 from coterie.federation.rounds import PlainRounds, RoundResult, Rounds
 from coterie.federation.state import FederationState
 from coterie.federation.terms import num_clipped, summed_norm
 from coterie.federation.validation import check_update
+from coterie.runs import events
 from coterie.sync.privacy.accountant import Releases, budget_of, check_one_round, noise_of
 from coterie.sync.privacy.ledger import Ledger, LedgerFile
 from coterie.sync.privacy.mechanism import GRID, Floats, GuestMechanism, Integers
@@ -75,7 +76,7 @@ class _SummedRounds(Rounds):
         job: Job,
         aggregation: Aggregation,
         state: FederationState,
-        log: Log,
+        log: events.Log,
         noise: GuestNoise | None,
     ) -> None:
         super().__init__(job, aggregation, state, log)
@@ -140,7 +141,7 @@ class NoisyRounds(_SummedRounds):
                 f"{len(missing)} of its guests sent no valid update within "
                 f"{self.settings.deadline_s:g} s. If this recurs, raise `federation.deadline_s`."
             )
-            self.log("warning", text=text)
+            self.log(events.RunWarning(text=text))
         return RoundResult()
 
     def _check_attendance(self) -> None:
@@ -213,7 +214,7 @@ class SecureRounds(_SummedRounds):
             server = yield from self._run_phases(sorted(done))
             mean_N = self._checked_mean(server)
         except RoundAbandoned as error:
-            self.log("warning", text=f"secure aggregation: {error}")
+            self.log(events.RunWarning(text=f"secure aggregation: {error}"))
             if server is not None and (name := error.culprit or self._suspects.accuse(done)):
                 self.roster.refuse(
                     name, Refusal("secure sum", "a valid contribution", "one that spoiled the sum")
@@ -269,7 +270,7 @@ def make_rounds(
     job: Job,
     aggregation: Aggregation,
     state: FederationState,
-    log: Log,
+    log: events.Log,
     ledger_path: Path | None = None,
     committed: Any = None,
 ) -> Rounds:

@@ -16,11 +16,11 @@ from coterie.federation.messages import (
     Refusal,
     decode,
 )
+from coterie.runs import events
 
 MAX_EVENTS = 20  # per guest and round, so that no guest can fill the disk
 
 T = TypeVar("T")
-Log = Callable[..., object]  # takes the kind and fields of an event
 MAX_STRIKES = 3
 FORGIVEN_STRIKES = 0.25  # for each update that counts
 QUARANTINE_ROUNDS = 5  # doubles with each further quarantine
@@ -80,7 +80,7 @@ class Expected(NamedTuple):
 class Roster:
     """The guests of a run. Each request accepts one response, and only from its addressee."""
 
-    def __init__(self, log: Log, reputations: dict[str, Reputation] | None) -> None:
+    def __init__(self, log: events.Log, reputations: dict[str, Reputation] | None) -> None:
         """Create an empty roster. Without `reputations`, no guest is ever quarantined."""
         self.present: set[str] = set()
         self.awaited: set[str] = set()  # guests that owe a response to the latest requests
@@ -103,7 +103,7 @@ class Roster:
         """Mark a guest as present, and repeat any request that it may have missed."""
         if name not in self.present:
             self.present.add(name)
-            self._log_about(name, "agent", state="ready")
+            self._log_about(events.Agent(member=name, state="ready"))
         if name in self.pending:
             self._post(name, self.pending[name][0])
 
@@ -112,7 +112,7 @@ class Roster:
         if name in self.present:
             self.present.remove(name)
             self._settle(name)
-            self._log_about(name, "agent", state=state, reason=reason)
+            self._log_about(events.Agent(member=name, state=state, reason=reason))
 
     def send(self, requests: Mapping[str, FederationMessage], expected: Expected) -> None:
         """Send the requests to the guests that are present, and await those guests."""
@@ -159,7 +159,9 @@ class Roster:
         try:
             if isinstance(answer, BudgetUsed):
                 self.out_of_budget.add(name)
-                self._log_about(name, "agent", state="resting", reason="its budget is spent")
+                self._log_about(
+                    events.Agent(member=name, state="resting", reason="its budget is spent")
+                )
             elif isinstance(answer, expected.kind):
                 expected.accept(name, answer)
             else:
@@ -176,7 +178,7 @@ class Roster:
         """Log a refusal, notify the guest, and count a strike if the refusal is one."""
         self.num_refusals, self.last_refusal = self.num_refusals + 1, f"{name}: {refusal}"
         details = {"field": refusal.field, "expected": refusal.expected, "found": refusal.found}
-        if self._log_about(name, "offence", reason=str(refusal), **details):
+        if self._log_about(events.Offence(member=name, reason=str(refusal), **details)):
             self.outbox.append((name, Notice(text=f"refused: {refusal}")))
         reputation = self._reputations.get(name, Reputation())
         if refusal.is_strike and self._has_quarantine and not reputation.rounds_left:
@@ -209,17 +211,18 @@ class Roster:
         self.outbox.append((name, request))
 
     def _announce(self, name: str, state: str, reason: str) -> None:
-        self._log("quarantine", member=name, over=state == "ready", text=f"{name} {reason}")
+        self._log(events.Quarantine(member=name, over=state == "ready", text=f"{name} {reason}"))
         if name in self.present:
-            self._log("agent", member=name, state=state)
+            self._log(events.Agent(member=name, state=state))
             self.outbox.append((name, Notice(text=f"{name} {reason}")))
 
     def _settle(self, name: str) -> None:
         self.pending.pop(name, None)
         self.awaited.discard(name)
 
-    def _log_about(self, name: str, kind: str, **fields: Any) -> bool:
+    def _log_about(self, event: events.Agent | events.Offence) -> bool:
+        name = event.member
         self._num_events[name] += 1
         if is_logged := self._num_events[name] <= MAX_EVENTS:
-            self._log(kind, member=name, **fields)
+            self._log(event)
         return is_logged

@@ -18,11 +18,12 @@ from coterie.config.task_specs import TEST_LOSS
 from coterie.federation.aggregation import Aggregation
 from coterie.federation.compression import Compression
 from coterie.federation.messages import FinalModel, Receipt, Refusal, Train, Update
-from coterie.federation.roster import Expected, Log, Roster, Wait, Waits
+from coterie.federation.roster import Expected, Roster, Wait, Waits
 from coterie.federation.shared_values import to_bytes
 from coterie.federation.state import FederationState
 from coterie.federation.terms import shares_scores
 from coterie.federation.validation import Caps, CheckedUpdate, check_scores, check_update
+from coterie.runs import events
 from coterie.runs.event_text import join_some
 from coterie.sync.privacy.ledger import Ledger
 
@@ -50,7 +51,7 @@ class Rounds(abc.ABC):
     has_quarantine = reports_traffic = True
 
     def __init__(
-        self, job: Job, aggregation: Aggregation, state: FederationState, log: Log
+        self, job: Job, aggregation: Aggregation, state: FederationState, log: events.Log
     ) -> None:
         assert job.task is not None
         self.job, self.settings, self.state, self.log = job, aggregation.settings, state, log
@@ -98,7 +99,7 @@ class Rounds(abc.ABC):
                 f"The final model was sent to {join_some(late, ', ')}, but was not confirmed "
                 f"within {timeout_s:.0f} s. The run ends without waiting for their scores."
             )
-            self.log("warning", text=text)
+            self.log(events.RunWarning(text=text))
 
     def stop_reason(self) -> str:
         """Return the reason why there can be no further round, or "" if there can."""
@@ -150,7 +151,7 @@ class Rounds(abc.ABC):
         if answer.scores:
             check_scores(answer.scores, self._known_scores)
             self.guest_scores[name] = answer.scores
-            self.log("guest_scores", member=name, round=round_number, scores=answer.scores)
+            self.log(events.GuestScores(member=name, round=round_number, scores=answer.scores))
 
 
 class PlainRounds(Rounds):

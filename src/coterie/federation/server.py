@@ -87,7 +87,7 @@ class FederatedRun:
             saved.meta.get("ledger") if saved else None,
         )
         self._rounds = make_rounds(
-            owner.job, owner.aggregation, self._state, run.write, ledger_file, committed
+            owner.job, owner.aggregation, self._state, run.log, ledger_file, committed
         )
         self._start = events.Run(
             guests=owner.settings.num_guests,

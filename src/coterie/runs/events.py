@@ -931,6 +931,12 @@ class FederatedRound(Record, kind="round"):
     """The guests whose updates were clipped."""
     capped: Collection[str] = OPTIONAL
     """The guests whose weight was capped."""
+    lr: float = OPTIONAL
+    """The highest learning rate of the round, if the job has a scheduler."""
+    bytes_up: int = OPTIONAL
+    """The payload that guests sent since the previous round, including failed attempts."""
+    bytes_down: int = OPTIONAL
+    """The payload that guests were sent since the previous round."""
     simulated_s: float = OPTIONAL
     """The simulated time of a simulated federation."""
 

@@ -178,6 +178,8 @@ class SeparateAgent:
         self.slots[name] = yield _user_computation(
             "its start", partial(self._make_slot, name, files)
         )
+        if self.slots[name].is_done:  # resumed at its limit: no step would trigger a report
+            yield from self._report_progress(self.slots[name])
 
     def _update_routing(self) -> UpdateRouting:
         """Return which updates to exchange. All are needed until related tasks have been found."""
