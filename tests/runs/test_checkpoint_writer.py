@@ -58,7 +58,7 @@ def test_adding_a_checkpoint_does_not_wait_for_the_disk(
     assert (done.checkpoint.step, done.error, writer.is_busy) == (1, "", False)
     assert checkpoint.load(done.path).files == {"model": b"w"}
     assert done.event().num_bytes == 1
-    assert done.event_fields()["pause_s"] == 0.5
+    assert done.event().pause_s == 0.5
     assert writer.take_finished(wait=True) == []
 
 

@@ -177,8 +177,14 @@ class Roster:
     def refuse(self, name: str, refusal: Refusal) -> None:
         """Log a refusal, notify the guest, and count a strike if the refusal is one."""
         self.num_refusals, self.last_refusal = self.num_refusals + 1, f"{name}: {refusal}"
-        details = {"field": refusal.field, "expected": refusal.expected, "found": refusal.found}
-        if self._log_about(events.Offence(member=name, reason=str(refusal), **details)):
+        offence = events.Offence(
+            member=name,
+            reason=str(refusal),
+            field=refusal.field,
+            expected=refusal.expected,
+            found=refusal.found,
+        )
+        if self._log_about(offence):
             self.outbox.append((name, Notice(text=f"refused: {refusal}")))
         reputation = self._reputations.get(name, Reputation())
         if refusal.is_strike and self._has_quarantine and not reputation.rounds_left:

@@ -32,6 +32,7 @@ from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.data_signature import describe_data
 from coterie.tracebacks import traceback_of
+from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.random_state import initial_seed, repeatable
 from coterie.training.serialization import pack_state, tensor_parts, unpack_state
 from coterie.training.snapshot import MODEL_FILE, state_file
@@ -103,6 +104,7 @@ class FederatedRun:
         self._metrics: dict[str, float] = {}
         self._unwritten_best: tuple[BestScore, Mapping[str, Any]] | None = None
         self._loss: float | None = None
+        self._own_rate = learning_rate_of(owner.trainer.new_optimizer())
         self._num_samples, self._scored_round = 0, -1
 
     def train(self, warning: str = "") -> RunEnd:
@@ -303,6 +305,7 @@ class FederatedRun:
             round=self._state.round,
             steps=self._state.round,
             loss=self._loss,
+            learning_rate=self._learning_rate(),
             samples=num_samples or None,
             per_s=num_samples / elapsed_s if num_samples and elapsed_s else None,
             elapsed_s=elapsed_s,
@@ -312,6 +315,11 @@ class FederatedRun:
         )
         self._run.log(progress)
         return progress
+
+    def _learning_rate(self) -> float | None:
+        if (schedule := self._owner.aggregation.schedule) is not None:
+            return schedule.rates(self._state.round)[0].lr
+        return self._own_rate
 
     def _save_best(self) -> None:
         """Write the newest best weights. Simulated rounds are too fast to write them each time."""

@@ -33,7 +33,7 @@ from coterie.runs.limits import INTERRUPTED, Limits, RecentLoss, RecentSpeed
 from coterie.runs.recorder import MemoryEvents, RunEnd, RunRecorder
 from coterie.tasks.data_signature import describe_data
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks
-from coterie.training.optimizer_state import followed_by
+from coterie.training.optimizer_state import followed_by, learning_rate_of
 from coterie.training.random_state import repeatable
 from coterie.training.sample_order import sample_order_of
 from coterie.training.serialization import Concatenation, tensor_parts
@@ -272,6 +272,7 @@ class SingleDeviceRun:
             data_epoch=self.num_epochs,
             epochs=done["epochs"],
             loss=self._recent_loss.report(),
+            learning_rate=learning_rate_of(self.learner.optimizer),
             samples=self._num_samples,
             per_s=self._speed.update(elapsed_s, self._num_samples),
             elapsed_s=elapsed_s,

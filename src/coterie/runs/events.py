@@ -230,7 +230,7 @@ class Progress(Record, kind="progress"):
     elapsed_s: float
     """The time since training started."""
     learning_rate: float | None = OPTIONAL
-    """The learning rate of the optimizer's first parameter group."""
+    """The learning rate of the first parameter group. It is null if separate tasks differ in it."""
     round: int = OPTIONAL
     """The number of committed rounds."""
     data_epoch: int = OPTIONAL

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple, Protocol
 
 from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
+from coterie.config.support import ignored_settings
 from coterie.errors import EXIT_FAILED, CoterieError, quoted
 from coterie.machine.child_process import EXIT_DONE, EXIT_INTERRUPTED
 from coterie.runs import checkpoint, events
@@ -122,8 +123,8 @@ class RunRecorder:
             fields["resumed_round"] = resumed.meta["round"]
         self._is_running = True
         self.log(events.Run(**fields | event.fields()))
-        if warning:
-            self.warn(warning)
+        for text in filter(None, [warning, *(ignored_settings(self._job) if self._job else ())]):
+            self.warn(text)
 
     def log(self, event: events.Record) -> dict[str, Any]:
         """Log and show an event, and return it as it is stored."""

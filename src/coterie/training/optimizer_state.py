@@ -83,3 +83,9 @@ def step_after_epoch(scheduler: LRScheduler, loss: float | None) -> None:
         scheduler.step()
     elif loss is not None:
         scheduler.step(loss)
+
+
+def learning_rate_of(optimizer: Optimizer) -> float | None:
+    """Return the learning rate of the first parameter group, or None if it has none."""
+    rate = optimizer.param_groups[0].get("lr") if optimizer.param_groups else None
+    return None if rate is None else float(rate)

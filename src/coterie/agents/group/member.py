@@ -39,6 +39,7 @@ from coterie.sync.strategy import Strategy
 from coterie.tasks.base import MultiSourceTask
 from coterie.training.learned_buffers import LearnedBuffers
 from coterie.training.learner import ModelLearner, Remarks
+from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.sample_order import sample_order_of
 from coterie.training.serialization import Concatenation, as_vector, bytes_of, state_parts
 from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
@@ -324,6 +325,8 @@ class GroupMember:
         message = self.pending_report.to_message(self.membership.version, self.get_granted_cores)
         self.pending_report = PendingReport(started_at_s=(yield effects.Now()))
         if message is not None:
+            rate = learning_rate_of(self.learner.optimizer)
+            message = message.model_copy(update={"learning_rate": rate})
             self.sent_reports.append(message)
             yield effects.SendMessage(message)
         yield from self.send_remarks()

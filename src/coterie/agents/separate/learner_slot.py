@@ -74,6 +74,7 @@ class LearnerSlot:
             num_epochs=student.num_epochs,
             num_train=student.num_samples,
             loss=math.nan if loss is None else loss,
+            learning_rate=student.learning_rate,
             metrics=dict(self.metrics),
             published_bytes=dict(student.published_bytes),
             received_bytes=dict(student.received_bytes),

@@ -35,6 +35,7 @@ from coterie.knowledge.student import AuxiliaryLoss, StudentBatch
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.samples import device_of, eval_mode, to_device
 from coterie.training.learner import LearnerSetup, ModelLearner, Remarks, finite_value
+from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.sample_order import SampleOrder
 from coterie.training.serialization import copy_to_cpu, pack_state, tensor_parts, unpack_state
 from coterie.training.snapshot import MODEL_FILE
@@ -84,6 +85,11 @@ class TaskStudent:
 
     def _make_adapter(self, task: IndexedTask, seed: int) -> TaskAdapter:
         return adapter_for(task, self.settings.held_out_fraction, seed)
+
+    @property
+    def learning_rate(self) -> float | None:
+        """The learning rate of the optimizer's first parameter group."""
+        return learning_rate_of(self._learner.optimizer)
 
     @property
     def name(self) -> str:

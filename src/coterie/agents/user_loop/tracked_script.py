@@ -26,6 +26,7 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.run_lock import exclusive_use
 from coterie.runs.tracker_processes import TrackerProcesses
+from coterie.training.optimizer_state import learning_rate_of
 from coterie.training.serialization import tensor_parts
 
 # The run of this process: it ends with the process or, as in a notebook, when the next one begins.
@@ -85,7 +86,7 @@ class TrackedScript(SingleScores):
     def __init__(self, prepared: PreparedObjects, accumulate: int, trackers: Sequence[str]) -> None:
         super().__init__()
         self._batch = (prepared.loader.batch_size or 1) * accumulate
-        optimizer = optimizers_of(prepared.optimizer)[-1]
+        self._optimizer = optimizer = optimizers_of(prepared.optimizer)[-1]
         values = {k: v for k, v in optimizer.defaults.items() if isinstance(v, int | float)}
         settings = {
             "name": script_name(),
@@ -126,6 +127,7 @@ class TrackedScript(SingleScores):
             progress = events.Progress(
                 steps=self._num_steps,
                 loss=self._last.total(),
+                learning_rate=learning_rate_of(self._optimizer),
                 per_s=num_steps * self._batch / max(elapsed_s - self._logged_s, 1e-6),
                 elapsed_s=elapsed_s,
             )

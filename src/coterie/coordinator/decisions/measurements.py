@@ -51,6 +51,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
     """Record a member's losses, timings, recovery pause and update norms."""
     if report.num_samples > 0 and math.isfinite(report.loss):
         run.progress.add_loss(report.loss, report.num_samples, report.last_round)
+        run.progress.learning_rate = report.learning_rate
         run.measurements.efficiency.add_loss(report.loss, report.num_samples)
     times_s = (report.compute_s, report.exchange_s)
     if report.num_steps > 0 and report.compute_s > 0 and all(map(math.isfinite, times_s)):

@@ -50,6 +50,7 @@ class LearnerState:
             "agent": self.agent,
             "steps": self.num_steps,
             "loss": report.loss if report else None,
+            "learning_rate": report.learning_rate if report else None,
             "epochs": report.num_epochs if report else 0.0,
             "samples": report.num_samples if report else 0,
             "num_train": report.num_train if report else 0,

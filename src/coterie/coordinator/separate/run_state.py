@@ -149,6 +149,7 @@ class SeparateRun(BaseRun):
         """How far the run is, as an event."""
         reports = [r.last_report for r in self.learners.values() if r.last_report]
         losses = [t.loss for t in reports if t.loss == t.loss]
+        rates = {report.learning_rate for report in reports}
         done, num_samples = self.done(), sum(t.num_samples for t in reports)
         # A resumed learner's first report contains all of its earlier work.
         is_timed = all(r.last_report or r.failure for r in self.learners.values())
@@ -159,6 +160,7 @@ class SeparateRun(BaseRun):
             data_epoch=min((t.data_epoch for t in reports), default=0),
             epochs=done["epochs"],
             loss=sum(losses) / len(losses) if losses else None,
+            learning_rate=rates.pop() if len(rates) == 1 else None,
             samples=num_samples,
             per_s=self._speed.update(self.now_s, num_samples) if is_timed else None,
             elapsed_s=self.elapsed_s,

@@ -27,6 +27,7 @@ class TrainingProgress:
         self.reported_rounds: dict[str, int] = {}  # the newest one, by member
         self.last_cohort: tuple[str, ...] = ()  # the members of the newest reported round
         self.recent_loss = RecentLoss()
+        self.learning_rate: float | None = None  # from the newest report
         self.loss_sum, self.num_loss_samples = 0.0, 0  # of the epoch in progress
         self.epoch_loss: float | None = None  # the mean of the last complete epoch
         self.num_ended_epochs = 0  # those whose loss was taken

@@ -26,6 +26,7 @@ def progress_report(run: Run) -> events.Progress:
         data_epoch=run.progress.ledger.num_epochs,
         epochs=done["epochs"],
         loss=run.progress.recent_loss.report(),
+        learning_rate=run.progress.learning_rate,
         per_s=0.0 if run.planning.waiting_reason else throughput.recent_samples_per_s(),
         arm=throughput.arm,
         ideal_per_s=_ideal_per_s(run, members),

@@ -200,6 +200,7 @@ class RoundReport(WireMessage):
     digest: int | None = None  # of the agreed state after the last round, if requested
     edits_gradients: bool = False  # whether the user's own loop changes gradients before a step
     cpu_s: NonNegative | None = None  # of the agent's process, since its report before
+    learning_rate: float | None = None  # of the first parameter group
 
 
 class Reconnected(WireMessage):

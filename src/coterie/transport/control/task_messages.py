@@ -38,6 +38,7 @@ class LearnerProgress(WireMessage):
     num_epochs: NonNegative  # with the fraction of the current one
     num_train: Count = 0  # samples in an epoch
     loss: float
+    learning_rate: float | None = None  # of the first parameter group
     metrics: dict[str, float] = Field(default_factory=dict)  # the latest
     published_bytes: dict[str, Count] = Field(default_factory=dict)  # by transfer method
     received_bytes: dict[str, Count] = Field(default_factory=dict)
