@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from coterie.errors import StrategyError
-from coterie.monitor.screen import figures_table, render_screen
+from coterie.monitor.screen import agents_table, figures_table, render_screen
 from coterie.monitor.screen_state import GONE_STATES, ScreenState
 from coterie.runs.event_log import StoredEvents, follow
 from coterie.runs.event_text import (
@@ -187,15 +187,13 @@ def _progress_mark(event: Event) -> Iterator[tuple[float, float]]:
 
 def render_run(view: RunView, width: int) -> RenderableType:
     """Render the run's screen with the work of its agents below it, `width` columns wide."""
-    if not view.work_by_agent or "url" in view.screen_state.latest_event("run"):  # a server's log
-        return render_screen(view.screen_state, width)
-    return Group(
-        render_screen(view.screen_state, width),
-        Text(),
-        synchronization_text(view),
-        Text(),
-        work_table(view),
-    )
+    state = view.screen_state
+    parts = [render_screen(state, width)]
+    if state.members and state.latest_event("summary"):  # The screen then shows only the summary.
+        parts += [Text(), agents_table(state, width)]
+    if view.work_by_agent and "url" not in state.latest_event("run"):  # Servers have a URL.
+        parts += [Text(), synchronization_text(view), Text(), work_table(view)]
+    return Group(*parts)
 
 
 def synchronization_text(view: RunView) -> Text:

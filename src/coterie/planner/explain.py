@@ -112,7 +112,7 @@ def _decision_lines(decision: Event) -> Iterator[str]:
     yield f"Decision {decision['number']}: {decision['cause'] or 'no cause was recorded'}."
     yield from _section("Observed before", decision.get("before"))
     yield f"  Plan: {_describe_plan(chosen)}."
-    if len(chosen.get("shares") or ()) > 1:
+    if str(chosen.get("strategy")).startswith("chain("):
         yield f"  Strategy: {chosen.get('strategy')}"
     yield from _section("Reasons", map(with_strategy_names, decision.get("reasons") or ()))
     yield from _section("Handed over", decision.get("handovers"))
