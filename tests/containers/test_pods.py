@@ -149,7 +149,7 @@ def test_an_edge_agent_learns_and_answers_while_it_is_cut_off(cluster):
     print(f"served accuracy {accuracies[0]:.3f} to {accuracies[-1]:.3f}")
     print(f"{len(alone)} better models, the first after {alone[0]['time_s'] - cut_s:.0f} s")
     print(f"counted again after {rounds[0]['time_s'] - back_s:.1f} s: {reconciled['text']}")
-    assert "out of reach" in logs(edge)
+    assert "is unreachable" in logs(edge)
     assert alone[-1]["test_loss"] < alone[0]["test_loss"]
     assert accuracies[-1] > accuracies[0]
     assert events(cloud_folder, "round", cut_s, guests=["south"])

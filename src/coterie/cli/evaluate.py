@@ -17,18 +17,20 @@ from coterie.cli.output import (
 )
 from coterie.errors import JobError
 
+VideoFile = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE.gif",
+        help="Record the first episode as an animated GIF. This needs the `images` extra "
+        "and the environment's rendering library.",
+    ),
+]
+
 
 def evaluate(
     run: RunName,
     episodes: Annotated[int, typer.Option(min=1, help="The number of episodes to play.")] = 100,
-    render: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE.gif",
-            help="Record the first episode as an animated GIF. This needs the `images` extra "
-            "and the environment's rendering library.",
-        ),
-    ] = None,
+    render: VideoFile = None,
     seed: Annotated[int, typer.Option(min=0, help="The random seed of the episodes.")] = 0,
     task: Annotated[
         str,

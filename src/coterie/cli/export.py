@@ -13,6 +13,14 @@ from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.cli.protect_inputs import check_outputs, recording_reads
 
+OutPath = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="PATH",
+        help="The file or folder to write. By default it is named after the run.",
+    ),
+]
+
 
 class ExportFormat(StrEnum):
     SAFETENSORS = "safetensors"
@@ -26,13 +34,7 @@ def export(
     source: Source,
     to: Annotated[ExportFormat, typer.Option(help="The format to export to.")],
     options: ModelOptions = ModelOptions(),
-    out: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="PATH",
-            help="The file or folder to write. By default it is named after the run.",
-        ),
-    ] = None,
+    out: OutPath = None,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
@@ -65,8 +67,7 @@ def export(
             },
             [
                 f"Wrote {found.path}. Its inputs are described in {found.description}.",
-                "Its outputs differ from the original model's by at most "
-                f"{found.largest_difference:.2g}.",
+                f"Its outputs differ from the model's by at most {found.largest_difference:.2g}.",
                 *found.notes,
             ],
         )

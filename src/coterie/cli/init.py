@@ -26,20 +26,23 @@ class InitKind(StrEnum):
     REINFORCEMENT = "reinforcement"
 
 
+TaskOption = Annotated[
+    str,
+    typer.Option(
+        metavar="MODULE[:MODEL]",
+        help="The module or file that defines `model`, `train_set` and `test_set`. Write "
+        "`nets:Small` if the model has another name. The module is created if it does "
+        "not exist.",
+        show_default="my_task",
+    ),
+]
+
+
 def init(
     path: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The job file to write.")] = Path(
         "job.yaml"
     ),
-    task: Annotated[
-        str,
-        typer.Option(
-            metavar="MODULE[:MODEL]",
-            help="The module or file that defines `model`, `train_set` and `test_set`. Write "
-            "`nets:Small` if the model has another name. The module is created if it does "
-            "not exist.",
-            show_default="my_task",
-        ),
-    ] = "",
+    task: TaskOption = "",
     kind: Annotated[
         InitKind,
         typer.Option(

@@ -33,6 +33,14 @@ _NOT_FOR_GUESTS = (
     "--accept-code and --name cannot be combined with --data. A guest runs its own code and "
     "gets its name from its key."
 )
+KeyOption = Annotated[
+    str | None,
+    typer.Option(
+        metavar="KEY",
+        help="The key that the run printed, the path of a key file, or `-` to type the key "
+        "at a prompt. Other users of this machine can see command lines.",
+    ),
+]
 
 
 @dataclass(frozen=True)
@@ -97,14 +105,7 @@ def join(
     endpoint: Annotated[
         str, typer.Argument(metavar="HOST:PORT", help="The address that the run printed.")
     ],
-    key: Annotated[
-        str | None,
-        typer.Option(
-            metavar="KEY",
-            help="The key that the run printed, the path of a key file, or `-` to type the key "
-            "at a prompt. Other users of this machine can see command lines.",
-        ),
-    ] = None,
+    key: KeyOption = None,
     name: Annotated[
         str | None, typer.Option(help="The name of this agent. Defaults to the host name.")
     ] = None,

@@ -112,8 +112,7 @@ def _plan_jobs(
     options: PlanOptions,
     write_output: WriteOutput,
 ) -> None:
-    from coterie.capacity import budget, forecast
-    from coterie.capacity import job_allocation as allocation_report
+    from coterie.capacity import budget, forecast, job_allocation
     from coterie.config.cluster import load_cluster
     from coterie.config.job import load_job
     from coterie.engines.simulation import plan_and_simulate as planning
@@ -131,20 +130,15 @@ def _plan_jobs(
         _plan_serving(jobs, described, write_output)
         return
     if options.measure and (busy := check_cores(achieved_cores(), granted_cores())):
-        write_output(
-            None,
-            [
-                f"Warning: this machine is busy, so the measured steps are too slow: {busy.found}; "
-                f"{busy.fix}"
-            ],
-        )
+        problem = "this machine is busy, so the measured steps are too slow"
+        write_output(None, [f"Warning: {problem}: {busy.found}; {busy.fix}"])
     loads = [planning.measure(job) if options.measure else None for job in jobs]
     if options.budget is not None:
         chosen = planning.plan_within(jobs[0], described, options.budget, loads[0])
         write_output(chosen.as_dict(), list(budget.describe_budget_plan(chosen)))
     elif len(jobs) > 1:
         allocation = planning.plan_several(jobs, described, loads)
-        write_output(allocation.as_dict(), list(allocation_report.describe_allocation(allocation)))
+        write_output(allocation.as_dict(), list(job_allocation.describe_allocation(allocation)))
     else:
         prediction = planning.plan(jobs[0], described, loads[0])
         write_output(prediction.as_dict(), list(forecast.describe_forecast(prediction)))

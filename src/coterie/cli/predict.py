@@ -15,19 +15,20 @@ from coterie.cli.protect_inputs import check_outputs, recording_reads
 if TYPE_CHECKING:
     from coterie.serving.open import OpenedModel
     from coterie.serving.predictions import Prediction
+InputFiles = Annotated[
+    list[Path] | None,
+    typer.Argument(
+        metavar="FILE",
+        help="The inputs: .npy, .npz, .csv, .json, .jsonl or .txt files, images, "
+        "or a folder of images. Defaults to ten samples of the run's test set.",
+    ),
+]
 
 
 @expand_options(ModelOptions)
 def predict(
     source: Source,
-    files: Annotated[
-        list[Path] | None,
-        typer.Argument(
-            metavar="FILE",
-            help="The inputs: .npy, .npz, .csv, .json, .jsonl or .txt files, images, "
-            "or a folder of images. Defaults to ten samples of the run's test set.",
-        ),
-    ] = None,
+    files: InputFiles = None,
     options: ModelOptions = ModelOptions(),
     out: Annotated[
         Path | None,
