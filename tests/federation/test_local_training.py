@@ -28,13 +28,8 @@ def test_a_last_batch_of_one_sample_passes_batch_normalisation():
     [
         ({"algorithm": "scaffold"}, torch.optim.Adam, refusal("gradient-sums/optimizer")),
         ({}, torch.optim.LBFGS, refusal("federation/closure")),
-<<<<<<< HEAD
-        ({"personal": ["head.*"]}, None, "the names are 0.weight"),
         ({"personal": ["*"]}, None, "only personal parameters"),
-=======
         ({"personal": ["head.*"]}, None, "The parameters are 0.weight"),
-        ({"personal": ["*"]}, None, "only personal ones"),
->>>>>>> f4fc8ac6 (Rewrite the docstrings and messages of scripts, separate tasks, machine/ and combine/)
     ],
 )
 def test_what_cannot_work_is_refused(settings, optimizer, text):
