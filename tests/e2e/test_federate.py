@@ -40,7 +40,12 @@ def model_of(desk, pattern):
 
 
 def test_guests_outlast_a_killed_coordinator_and_keep_the_model(clinics):
-    owner = federate(clinics, "federation.guests=[north, south]", "until.rounds=1000000")
+    owner = federate(
+        clinics,
+        *("federation.guests=[north, south]", "until.rounds=1000000"),
+        *("strategy=all-reduce-int8", "federation.download=fp16"),
+        "scheduler={call: torch.optim.lr_scheduler:ExponentialLR, with: {gamma: 0.999}}",
+    )
     unasked = clinics.finish(join(clinics, "north"))
     assert "the number of your samples" in unasked.out
     assert "ask for your consent" in unasked.err
@@ -53,6 +58,8 @@ def test_guests_outlast_a_killed_coordinator_and_keep_the_model(clinics):
     assert [clinics.finish(guest).code for guest in guests] == [0, 0]
     assert summary["metrics"]["accuracy"] > 0.9
     assert summary["guest_scores"].keys() == {"north", "south"}
+    last = [event for event in clinics.events("clinics") if event["kind"] == "round"][-1]
+    assert 0 < last["bytes_up"] < last["bytes_down"]
     assert model_of(clinics, "clinics-north-*") == model_of(clinics, "clinics")
 
 
