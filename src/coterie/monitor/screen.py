@@ -21,7 +21,6 @@ from coterie.monitor.screen_state import (
 from coterie.monitor.summary_table import load_lines, summary_rows
 from coterie.runs.event_text import (
     BLANK,
-    BUDGET_KEYS,
     Event,
     EventLine,
     describe_alternative,
@@ -36,6 +35,7 @@ from coterie.runs.event_text import (
     printable,
     text_of,
 )
+from coterie.runs.limits import BUDGET_KEYS
 
 FREQUENT_KINDS = ("progress", "best", "serving")  # Plain output prints these only at intervals.
 # The planner's measurements, which only `coterie logs` prints.

@@ -24,7 +24,6 @@ EventCallback = Callable[[dict[str, Any]], None]  # Receives each event of a run
 
 BLANK = "–"
 MAX_LISTED = 12
-BUDGET_KEYS = frozenset({"epochs", "steps", "rounds", "minutes"})  # Other limits are metrics.
 
 
 def printable(value: object) -> str:
@@ -259,6 +258,8 @@ def describe_best(best: Event) -> str:
 
 
 def _format_limit(name: str, limit: float) -> str:
+    from coterie.runs.limits import BUDGET_KEYS  # This loads pydantic, which would slow `--help`.
+
     if name not in BUDGET_KEYS:
         return f"{name} {limit:g}"
     return f"{limit:,.10g} {name.removesuffix('s') if limit == 1 else name}"

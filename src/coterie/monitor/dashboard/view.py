@@ -12,7 +12,6 @@ from coterie.monitor.dashboard.digest import Digest
 from coterie.monitor.dashboard.series import Series
 from coterie.monitor.run_view import contribution_bytes
 from coterie.runs.event_text import (
-    BUDGET_KEYS,
     Event,
     json_numbers,
     mapping_of,
@@ -21,6 +20,7 @@ from coterie.runs.event_text import (
     numbers_of,
     text_of,
 )
+from coterie.runs.limits import BUDGET_KEYS
 
 STATES = ("running", "done", "interrupted", "failed", "cut short")
 ABSENT = -1  # Marks an interval of an agent's history in which it was absent.
