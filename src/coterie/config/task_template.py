@@ -170,7 +170,7 @@ def write_agent_job(
         "task": {"kind": "reinforcement", "environment": CARTPOLE, "algorithm": "ppo"},
         "until": {"return": 475, "minutes": 5},
     }
-    values = dict(with_learning_defaults(values))  # Write them out for editing.
+    values = {**values, **with_learning_defaults(values)}  # Write the defaults out for editing.
     if is_name := re.fullmatch(r"[\w/.-]+-v\d+", task):  # a Gymnasium ID
         values["task"]["environment"] = task
         values["until"] = values["until"] if task == CARTPOLE else {"minutes": 5}

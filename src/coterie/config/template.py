@@ -20,7 +20,7 @@ HEADER = """\
 COMMENTS = {
     "task": "Code is named as module:function.",
     "batch": "The global batch size, which is split among the agents.",
-    "until": "The run ends at the first limit: epochs, steps, minutes or a metric.",
+    "until": "Stop at the first limit: epochs, steps, minutes or a metric.",
 }
 
 

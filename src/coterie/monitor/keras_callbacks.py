@@ -54,7 +54,7 @@ class KerasCallbacks:
         self._epoch = self._ended_epoch = self._issued_epoch = -1  # the latest of each
         self._losses: dict[int, dict[str, float]] = {}  # Kept until the epoch is evaluated.
         self._scores: dict[int, Mapping[str, float]] = {}
-        self._logs: dict[str, float] = {}  # of the last epoch
+        self._logs: dict[str, float] = {}  # the logs of the last epoch
 
     @property
     def has_stopped(self) -> bool:

@@ -24,6 +24,7 @@ EventCallback = Callable[[dict[str, Any]], None]  # Receives each event of a run
 
 BLANK = "–"
 MAX_LISTED = 12
+CLEARLY_SLOWER_RATIO = 0.95
 
 
 def printable(value: object) -> str:
@@ -214,9 +215,10 @@ def describe_decision(event: Event) -> str:
 
 
 def describe_alternative(event: Event) -> str:
-    """Compare the plan of a `decision` event with the most obvious alternative, if it has one.
+    """Say how much slower the most obvious alternative to a `decision` event's plan would be.
 
-    The alternative is all-reduce on several agents. If that was chosen, it is one agent alone.
+    That is all-reduce if it is clearly slower, and otherwise the best plan with one agent. A plan
+    with one agent is compared with several. The result is "" if none of these is clearly slower.
     """
     chosen, rejected = mapping_of(event, "chosen"), event.get("rejected")
     chosen_per_s = number_of(chosen, "goodput_per_s")
@@ -224,26 +226,27 @@ def describe_alternative(event: Event) -> str:
         return ""
     options = [each for each in rejected if isinstance(each, Mapping) and not each.get("refused")]
     shared = [each for each in options if len(numbers_of(each, "shares")) > 1]
+    alone = [each for each in options if len(numbers_of(each, "shares")) == 1]
     all_reduce = [each for each in shared if each.get("strategy") == ALL_REDUCE]
-    if len(numbers_of(chosen, "shares")) == 1:
-        candidates = all_reduce or shared
-    else:
-        alone = [each for each in options if len(numbers_of(each, "shares")) == 1]
-        candidates = alone if chosen.get("strategy") == ALL_REDUCE else all_reduce or alone
-    if not candidates:
-        return ""
-    option = candidates[0]  # Decisions list their alternatives from best to worst.
-    speed = relative_speed((number_of(option, "goodput_per_s") or 0.0) / chosen_per_s)
+    num_agents = len(numbers_of(chosen, "shares"))
+    # Decisions list their alternatives from best to worst.
+    for option in (*all_reduce[:1], *(shared if num_agents == 1 else alone)[:1]):
+        ratio = (number_of(option, "goodput_per_s") or 0.0) / chosen_per_s
+        if ratio <= CLEARLY_SLOWER_RATIO:
+            return _format_alternative(option, relative_speed(ratio), num_agents)
+    return ""
+
+
+def _format_alternative(option: Event, speed: str, num_chosen_agents: int) -> str:
     if len(agents := list(numbers_of(option, "shares"))) == 1:
         return f"Training on {agents[0]} alone would be {speed}."
     subject = capitalize(strategy_name(text_of(option, "strategy")))
-    if len(agents) != len(numbers_of(chosen, "shares")):
+    if len(agents) != num_chosen_agents:
         subject += f" on {len(agents)} agents"
     exchange_s, round_s = number_of(option, "exchange_s"), number_of(option, "round_s")
-    spends = (
-        f": it spends {communication_time(exchange_s, round_s)}" if exchange_s and round_s else ""
-    )
-    return f"{subject} would be {speed}{spends}."
+    if not (exchange_s and round_s):
+        return f"{subject} would be {speed}."
+    return f"{subject} would be {speed}: it spends {communication_time(exchange_s, round_s)}."
 
 
 def describe_best(best: Event) -> str:

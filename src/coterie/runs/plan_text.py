@@ -138,6 +138,8 @@ def communication_time(exchange_s: float, round_s: float) -> str:
     scale, unit = (1e3, "ms") if round_s < 1 else (1.0, "s")
     digits = 0 if round_s * scale >= 100 else 1 if round_s * scale >= 1 else 2
     part, whole = (f"{seconds * scale:,.{digits}f}" for seconds in (exchange_s, round_s))
+    if exchange_s and not float(part.replace(",", "")):
+        part = f"{exchange_s * scale:.1g}"
     return f"{part} of every {whole} {unit} communicating"
 
 
