@@ -1,4 +1,4 @@
-"""Turns values that people saved into the array that an input asks for, where that is certain."""
+"""Describes a model's tensors, and converts saved values to them where that is unambiguous."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ Shape = tuple[int, ...]
 
 @dataclass(frozen=True)
 class TensorSpec:
-    """The name, datatype and shape of an input or output; −1 is any size, as for the batch.
+    """The name, datatype and shape of an input or output. A size of -1 means any size.
 
     >>> TensorSpec("input", "FP32", (-1, 784)).dtype
     dtype('float32')
@@ -46,13 +46,13 @@ class TensorSpec:
     name: str
     datatype: str
     shape: tuple[int, ...]
-    content: Literal["", "text", "image"] = ""  # of BYTES; an image is the bytes of its file
-    batch_axis: int | None = 0  # None for an output that has none
+    content: Literal["", "text", "image"] = ""  # what BYTES hold; an image is an encoded file
+    batch_axis: int | None = 0  # None if an output has no batch axis
     kind: OutputKind = "tensor"
 
     @property
     def dtype(self) -> np.dtype[Any]:
-        """The numpy type of its values."""
+        """The NumPy dtype of its values."""
         return DATATYPES[self.datatype]
 
 
@@ -75,9 +75,9 @@ def fit_array(values: Any, spec: TensorSpec, num_samples: int | None = None) -> 
         found = np.empty(0, object)
     if found.dtype.kind not in "biuf":
         raise JobError(
-            f"Expected numbers for {spec.name}, found "
-            f"{'texts' if found.dtype.kind in 'US' else 'other values, or lists of unequal length'}"
-            f". Give samples of shape {_text(spec.shape[1:])}."
+            f"The input {spec.name} needs numbers, but the file has "
+            f"{'texts' if found.dtype.kind in 'US' else 'other values, or lists of unequal length'}. "
+            f"Give samples of shape {_text(spec.shape[1:])}."
         )
     shaped = _fit_shape(found, spec)
     if num_samples not in (None, len(shaped)):
@@ -105,14 +105,14 @@ def convert_numbers(
         index = tuple(int(n) for n in np.unravel_index(is_wrong.argmax(), is_wrong.shape))
         kind = "finite" if dtype.kind == "f" else "whole"
         raise JobError(
-            f"Expected {kind} numbers in the range of {dtype}, found {values[index]} in "
-            f"{locate(index)}. Correct the value, or remove the sample."
+            f"The model needs {kind} numbers in the range of {dtype}, but the file has "
+            f"{values[index]} in {locate(index)}. Correct the value, or remove the sample."
         )
     return converted
 
 
 def as_objects(values: Iterable[Any]) -> NDArray[Any]:
-    """An array of texts, of bytes, or of arrays, whatever their lengths."""
+    """Return a one-dimensional object array of texts, bytes or arrays of any lengths."""
     items = list(values)
     found = np.empty(len(items), dtype=object)
     for place, item in enumerate(items):
@@ -129,7 +129,7 @@ def _fit_objects(values: Any, spec: TensorSpec, num_samples: int | None) -> NDAr
     found = np.atleast_1d(np.asarray(values, object))
     if not all(isinstance(item, str | bytes) for item in found.flat):
         wanted = "pixels from 0 to 255 (uint8)" if spec.content == "image" else "texts"
-        raise JobError(f"Expected {wanted} for {spec.name}, found other values. Convert them.")
+        raise JobError(f"The input {spec.name} needs {wanted}. Convert the values in the file.")
     if len(spec.shape) > 1:
         if _fits(found.shape[1:], spec.shape[1:]):
             return found
@@ -174,7 +174,7 @@ def _fits(shape: Sequence[int], wanted: Sequence[int]) -> bool:
 
 
 def _is_same(shape: Shape, wanted: Shape, size: int) -> bool:
-    """Whether a sample is flat, or differs by dimensions of 1 only; never if it is transposed."""
+    """Check whether a sample is flat or differs only in dimensions of size 1."""
     return shape == (size,) or [n for n in shape if n != 1] == [n for n in wanted if n != 1]
 
 

@@ -32,13 +32,13 @@ class Record:
 
     @property
     def is_empty(self) -> bool:
-        """Whether no cell has a value."""
+        """Whether all cells are blank."""
         return not "".join(self.cells).strip()
 
 
 @dataclass(frozen=True)
 class CsvText:
-    """The lines of a CSV file, with a separator that they may use."""
+    """The lines of a CSV file, with one candidate for its separator."""
 
     lines: Sequence[str]
     separator: str
@@ -46,7 +46,10 @@ class CsvText:
 
     @classmethod
     def candidates(cls, text: str, has_text: bool = False) -> list[CsvText]:
-        """Return the text with each separator that it may use, the preferred one first."""
+        """Return the text with each possible separator, the preferred one first.
+
+        Spaces are never a separator if the table `has_text`.
+        """
         csv.field_size_limit(MAX_CELL_CHARS)
         lines = io.StringIO(text, newline="").readlines()
         if stated := _SEPARATOR_LINE.match(text):
@@ -67,7 +70,7 @@ class CsvText:
         return list(islice(filled, NUM_PREVIEW_RECORDS))
 
     def records(self) -> Iterator[Record]:
-        """Yield all records; raise JobError for a quote that is not closed properly."""
+        """Yield all records, and raise `JobError` for a quote that is not closed properly."""
         is_padded = self._is_padded()
         reader = csv.reader(
             self.lines, delimiter=self.separator, skipinitialspace=is_padded, strict=True
@@ -86,7 +89,7 @@ class CsvText:
         return [record for record in spanning if self._has_a_row_in_each_line(record)]
 
     def _has_a_row_in_each_line(self, record: Record) -> bool:
-        """Whether each line has all cells, with no word in the place of a number."""
+        """Check whether each line has all cells, and no word where a number belongs."""
         width = len(record.cells)
         quoted = next(n for n, cell in enumerate(record.cells) if "\n" in cell or "\r" in cell)
         # The quoted text may contain separators, so later cells are counted from the end.
@@ -100,7 +103,7 @@ class CsvText:
         return self.lines[record.line - self.first_line : record.last_line - self.first_line + 1]
 
     def _is_padded(self) -> bool:
-        """Whether a space follows the separators, as in `a, "b, c"`."""
+        """Check whether a space follows the separators, as in `a, "b, c"`."""
         top = _QUOTED.sub("q", "".join(self.lines[:NUM_PREVIEW_RECORDS]))
         padded = f"{self.separator} "
         return top.partition(self.separator)[2].startswith(" ") and (

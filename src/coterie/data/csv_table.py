@@ -26,8 +26,8 @@ MAX_TITLE_ROWS = 20
 MAX_LISTED_COLUMNS = 30
 SKIPPED_AS_EMPTY = "Skipped because there are no values"
 
-NumberedRow = tuple[int, tuple[str, ...]]  # its line and its cells
-Readings = Callable[[str], Sequence[float | None]]  # of a cell, for each way to write numbers
+NumberedRow = tuple[int, tuple[str, ...]]  # a line number and the row's cells
+Readings = Callable[[str], Sequence[float | None]]  # a cell's value with each decimal mark
 
 _LABEL = re.compile(
     r"(.*\s)?((sub-?)?total[es]?|totaal|sum|suma|somme|\w*summe|\w*gesamt|\w*ergebnis"
@@ -35,7 +35,8 @@ _LABEL = re.compile(
     re.IGNORECASE,
 )
 MAX_LABEL_CHARS = 60
-MAX_DOUBTS = 10  # rows with such a label that are no totals; then it is a value like any other
+# After this many labelled rows that are not totals, the label is an ordinary value.
+MAX_DOUBTS = 10
 
 
 @dataclass(frozen=True)
@@ -50,20 +51,20 @@ class CsvTable:
     row_word: str = "line"  # what `line_numbers` count
 
     def select(self, wanted: Sequence[str]) -> CsvTable:
-        """Return the named columns in that order; raise JobError if one is missing or repeated."""
+        """Return the named columns in that order, or raise if one is missing or repeated."""
         places = find_columns(self.names, wanted)
         rows = tuple(tuple([row[place] for place in places]) for row in self.rows)
         return replace(self, names=tuple(wanted), rows=rows)
 
     def numbers(self) -> NDArray[np.float64]:
-        """Return all cells as numbers; raise JobError for a wrong or ambiguous one."""
+        """Return all cells as numbers, or raise `JobError` for an invalid or ambiguous one."""
         values = [self._readings[cell] for row in self.rows for cell in row]
         if (None, None) in values:
             cell, place = self._locate(values.index((None, None)))
             found = repr(cell) if cell else "an empty cell"
             raise JobError(
-                f"Expected a number, found {found:.60} in {place}. Correct the value, or remove "
-                "its row."
+                f"The table has {found:.60} in {place}, where a number is needed. Correct the "
+                "value, or remove its row."
             )
         mark = self._decimal_mark(values)
         return np.array([each[mark] for each in values], np.float64).reshape(len(self.rows), -1)
@@ -117,7 +118,9 @@ class CsvTable:
 
 
 def find_columns(names: Sequence[str], wanted: Sequence[str]) -> list[int]:
-    """Return the position of each wanted name. Case and spacing count only to tell names apart.
+    """Return the position of each wanted name.
+
+    Case and spacing are ignored, unless they are needed to tell two columns apart.
 
     >>> find_columns(["x", "X", " Age"], ["age", "X", "x"])
     [2, 1, 0]
@@ -247,7 +250,7 @@ def _first_whole_row(rows: Sequence[Cells]) -> int:
 
 
 def _is_header(row: Cells) -> bool:
-    """Whether a row holds words, and no numbers.
+    """Check whether a row holds words and no numbers.
 
     >>> _is_header(("", "a", "b")), _is_header(("1.5", "x")), _is_header(("NaN", "NaN"))
     (True, False, False)
@@ -257,18 +260,18 @@ def _is_header(row: Cells) -> bool:
 
 
 def _counts_columns(row: Cells) -> bool:
-    """Whether a row is 0, 1, 2 and so on, beside any other names."""
+    """Check whether the numbers in a row are 0, 1, 2 and so on."""
     numbers = [cell.strip() for cell in row if is_number(cell)]
     return len(numbers) > 2 and numbers == [str(place) for place in range(len(numbers))]
 
 
 def _is_null(record: Record) -> bool:
-    """Whether a record is `""`, which CSV writers use for an empty value in a single column."""
+    """Check whether a record is `""`, which is how a single column holds an empty value."""
     return record.cells == ("",)
 
 
 def _empty_rows(body: Sequence[Record], width: int) -> list[str]:
-    """Report the empty rows that may stand for samples; in a wide table, a blank line does not."""
+    """Report empty rows that may be samples. Blank lines count only in a single column."""
     if width > 1:
         lines = [record.line for record in body if len(record.cells) > 1 and record.is_empty]
     else:
@@ -355,7 +358,11 @@ def without_totals(
     text_columns: Collection[int] = (),
     classes: Collection[str] = (),
 ) -> tuple[list[NumberedRow], tuple[str, ...]]:
-    """The rows but those that are labelled as totals and add up; and a note on each such label."""
+    """Remove the rows that are labelled as totals and add up.
+
+    Returns:
+        The remaining rows, and a warning for each row with such a label.
+    """
     samples: list[NumberedRow] = []
     notes, group_start, num_doubts = [], 0, 0
     class_names = {name.strip().casefold() for name in classes}
@@ -383,7 +390,7 @@ def without_totals(
 
 
 def _adds_up(row: Sequence[str], above: Sequence[NumberedRow], read: Readings) -> bool:
-    """Whether most of a row's numbers are sums, means or counts of their columns, and not all 0."""
+    """Check whether most nonzero numbers of a row are sums, means or counts of their columns."""
     matches = [
         _is_total(read(cell), [read(each[place]) for _, each in above if place < len(each)])
         for place, cell in enumerate(row)

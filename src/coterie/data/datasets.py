@@ -1,6 +1,6 @@
-"""Labelled samples from CSV files, Parquet files and folders of images.
+"""Reads labelled datasets from CSV files, Parquet files and folders of images.
 
-Legend: S samples, C columns.
+Shape suffixes: S is the number of samples, and C the number of columns.
 """
 
 from __future__ import annotations
@@ -38,10 +38,24 @@ def read_table(
     *,
     dtype: torch.dtype = torch.float32,
 ) -> TensorDataset:
-    """Read `columns` as inputs of `dtype`, and a label: one of `classes`, or else a number.
+    """Read a CSV or Parquet file as a dataset of inputs and labels.
 
-    Other columns are ignored. Skipped rows are reported on stderr. Raises JobError with the line
-    and column of the first wrong cell.
+    Columns that are not named are ignored. Skipped rows are reported on standard error.
+
+    Args:
+        path: The file. A name that ends in `.parquet` is read as Parquet, and any other as CSV.
+        columns: The names of the input columns, in the order that the model reads them.
+        label: The name of the label column. Without it, the dataset has only inputs.
+        classes: The class names. A label becomes its index in this list. If the list is empty,
+            labels are read as numbers.
+        dtype: The dtype of the inputs.
+
+    Returns:
+        A dataset of the inputs and, if `label` is given, the labels.
+
+    Raises:
+        JobError: If the file cannot be read, a column is missing, or a cell is invalid. The message
+            names the line and column of the first invalid cell.
     """
     path, wanted = Path(path), [*columns, *filter(None, [label])]
     # Numbers are parsed in one call, since only together do they show the decimal mark.
@@ -97,7 +111,7 @@ def _read_parquet(
         own_names = [names[place] for place in find_columns(names, [*numeric, *texts])]
         table = parquet.read_table(path, columns=list(dict.fromkeys(own_names)))
     except ArrowException as error:
-        raise JobError(f"expected a Parquet file, found {quoted(error)}; save it again") from None
+        raise JobError(f"The file is not valid Parquet ({quoted(error)}). Save it again.") from None
     if not table.num_rows:
         raise JobError("The table has no rows. Add the samples.")
     row_numbers = tuple(range(1, table.num_rows + 1))
@@ -128,7 +142,9 @@ def _classes_in(labels: CsvTable, classes: Sequence[str]) -> Tensor:
 
 
 def class_number(name: str, classes: Sequence[str], place: str) -> int:
-    """The position of a class, however it is spelled. A number is never taken for a position.
+    """Return the index of a class, ignoring case, spacing and the format of numbers.
+
+    A numeric label is matched against the class names, and is never taken for an index.
 
     >>> class_number(" Dog", ["cat", "dog"], "line 2"), class_number("7,0", ["7", "9"], "line 3")
     (1, 0)
@@ -138,8 +154,8 @@ def class_number(name: str, classes: Sequence[str], place: str) -> int:
     known = [_spelling(each) for each in classes]
     if known.count(_spelling(name)) != 1:
         raise JobError(
-            f"expected one of the classes {join_some(classes, ', ')}, found {name!r:.60} in "
-            f"{place}; rename it, or leave it out"
+            f"The label {name!r:.60} in {place} is not one of the classes "
+            f"{join_some(classes, ', ')}. Rename it, or leave it out."
         )
     return known.index(_spelling(name))
 
@@ -152,7 +168,7 @@ def _spelling(name: str) -> str:
 
 @dataclass(frozen=True)
 class ImageFiles:
-    """Images that are read when they are needed, each with its target if there are any."""
+    """A dataset that reads its images on demand, with their targets if there are any."""
 
     paths: Sequence[Path]
     targets: Tensor | None
@@ -177,7 +193,7 @@ def find_images(folder: Path) -> list[Path]:
 
 
 def pixels(image: Any, shape: Sequence[int]) -> Tensor:
-    """An image in values of 0..1, as (channels, height, width), with one channel or three."""
+    """Convert an image to a (channels, height, width) tensor with values from 0 to 1."""
     image = convert_image(image, "L" if shape[0] == 1 else "RGB")
     if min(shape) > 0:
         image = image.resize((shape[2], shape[1]))
@@ -185,12 +201,12 @@ def pixels(image: Any, shape: Sequence[int]) -> Tensor:
 
 
 def mark_raw(inputs: Tensor) -> None:
-    """Note that a tensor holds the rows of a file."""
+    """Mark a tensor as holding a file's rows before any transform."""
     vars(view_base(inputs))["raw_checksum"] = _checksum(view_base(inputs))
 
 
 def is_raw(inputs: Tensor) -> bool:
-    """Whether a tensor, or the one of which it is a slice, is as it was read."""
+    """Check whether a tensor, or the one that it is a view of, is unchanged since it was read."""
     whole = view_base(inputs)
     return "raw_checksum" in vars(whole) and vars(whole)["raw_checksum"] == _checksum(whole)
 

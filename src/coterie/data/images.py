@@ -1,4 +1,4 @@
-"""Decodes images as a viewer shows them, and converts them to the mode that a model expects."""
+"""Finds image files, decodes them as a viewer would, and converts them to a model's mode."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SYSTEM_NAMES = {"__macosx", "thumbs.db", "desktop.ini", "@eadir", "$recycle.bin
 
 
 def decode_image(raw: RawImage) -> Any:
-    """An upright PIL image from the bytes of a file, from their base64 text, or from pixels."""
+    """Return an upright PIL image from a file's bytes, their base64 text, or pixels."""
     require_package("PIL", "an image")
     from PIL import Image, ImageOps
 
@@ -41,21 +41,22 @@ def decode_image(raw: RawImage) -> Any:
     except Image.DecompressionBombError as error:
         raise JobError(f"The image is too large. Scale it down. {error}") from None
     except (OSError, SyntaxError, ValueError) as error:
+        reason = "unknown format" if isinstance(error, Image.UnidentifiedImageError) else error
         raise JobError(
-            f"expected the bytes of an image file, found others: {error}; send a PNG or JPEG file"
+            f"The data cannot be decoded as an image ({reason}). Use an intact PNG or JPEG file."
         ) from error
     return image
 
 
 def _in_plain_mode(image: Any) -> Any:
-    """The image with pixels that are grey levels or RGB, not palette indices or inks."""
+    """Convert palette, CMYK and other uncommon modes to greyscale or RGB."""
     if image.mode in COMMON_MODES:
         return image
     return convert_image(image, "L" if image.mode in ("1", "LA") else "RGB")
 
 
 def convert_image(image: Any, mode: str) -> Any:
-    """The image in a PIL mode. Raises JobError if the conversion would change its meaning.
+    """Convert an image to a PIL mode, or raise `JobError` if that would change its meaning.
 
     >>> from PIL import Image
     >>> convert_image(Image.new("I;16", (1, 1), 0x8000), "RGB").getpixel((0, 0))
@@ -94,11 +95,10 @@ class ImageTransform:
     """Calls a transform with images in the mode that it was written for."""
 
     transform: Callable[[Any], Any]
-    modes: Sequence[str] = ()  # that the transform is known to receive
-    shape: Sequence[int] = ()  # of the model's input; it tells the mode if `modes` does not
+    modes: Sequence[str] = ()  # the modes that the transform is known to receive
+    shape: Sequence[int] = ()  # the model's input shape, which decides if `modes` does not
 
     def __call__(self, image: Any) -> Any:
-        """The result of the transform for a decoded image."""
         if image.mode in self.modes:
             return self.transform(image)
         if len(self.modes) == 1:
@@ -112,12 +112,12 @@ class ImageTransform:
         return self._in_fitting_mode(_in_plain_mode(image))
 
     def _in_fitting_mode(self, image: Any) -> Any:
-        """The first result that has the model's input shape, or else the first result."""
+        """Try the common modes, and prefer a result that has the model's input shape."""
         samples, errors = [], []
         for mode in dict.fromkeys((image.mode, *COMMON_MODES)):
             try:
                 samples.append(self.transform(convert_image(image, mode)))
-            except Exception as error:  # of the user's transform
+            except Exception as error:  # The user's transform may raise anything.
                 errors.append(error)
                 continue
             if _has_shape(samples[-1], self.shape):
@@ -135,7 +135,10 @@ def _has_shape(sample: Any, wanted: Sequence[int]) -> bool:
 
 
 def list_images(folder: Path, recursive: bool) -> tuple[list[Path], list[str]]:
-    """Return the images in order of their paths, and a warning about anything else."""
+    """Return a folder's images sorted by path, and a warning about other files.
+
+    Hidden files and those that operating systems and archivers add are skipped silently.
+    """
     try:
         entries = sorted(_entries(folder, recursive, frozenset()))
     except OSError as error:

@@ -37,8 +37,8 @@ class JsonSamples:
             return _by_field(content, specs, columns)
         if not isinstance(content, list) or not content:
             raise JobError(
-                f"Expected a list of samples, found {json.dumps(content):.60}. Put the samples in "
-                "a list."
+                f"The file holds {json.dumps(content):.60} instead of a list of samples. Put the "
+                "samples in a list."
             )
         places = [f"line {n}" for n in self.lines] or _record_names(len(content))
         if isinstance(content[0], dict):
@@ -132,8 +132,8 @@ def _field_names(
 def _fields(record: Any, names: Sequence[str], place: str) -> list[Any]:
     if not isinstance(record, dict):
         raise JobError(
-            f"Expected an object in {place}, found {json.dumps(record):.60}. Write all samples in "
-            "the same form."
+            f"The file has {json.dumps(record):.60} in {place}, where an object is needed. Write "
+            "all samples in the same form."
         )
     if all(name in record for name in names):
         return [record[name] for name in names]
@@ -222,7 +222,10 @@ def _as_text(value: Any, place: str) -> Any:
     if isinstance(value, list):
         return [_as_text(item, place) for item in value]
     if not isinstance(value, str) or _SURROGATE.search(value):
-        raise JobError(f"Expected a text, found {json.dumps(value):.60} in {place}. Correct it.")
+        raise JobError(
+            f"The file has {json.dumps(value):.60} in {place}, where a text is needed. Correct "
+            "the value."
+        )
     return value
 
 
@@ -235,7 +238,7 @@ def _as_numbers(value: Any, place: str) -> Any:
     number = readings(value)[0] if isinstance(value, str) and "," not in value else value
     if not isinstance(number, int | float) or not math.isfinite(number):
         raise JobError(
-            f"Expected a number, found {json.dumps(value):.60} in {place}. Correct the value, or "
-            "remove its record."
+            f"The file has {json.dumps(value):.60} in {place}, where a number is needed. Correct "
+            "the value, or remove its record."
         )
     return number

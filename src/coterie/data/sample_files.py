@@ -32,10 +32,10 @@ class FileReader:
     """Reads files as the inputs of a model."""
 
     specs: Sequence[TensorSpec]
-    columns: Sequence[str] = ()  # of tables, in the model's order
+    columns: Sequence[str] = ()  # the table columns that the model reads, in its order
 
     def read(self, path: Path) -> Samples:
-        """Return the samples of a file by name of input; raise JobError if they do not fit."""
+        """Return a file's samples by input name, or raise `JobError` if they do not fit."""
         readers: dict[str, Callable[[Path], Samples]] = {
             ".npy": self._read_arrays,
             ".npz": self._read_arrays,
@@ -186,7 +186,7 @@ def warn(path: Path, notes: Iterable[str]) -> None:
 
 
 def _load_arrays(path: Path) -> Mapping[str, NDArray[Any]]:
-    """Return the arrays of a file by name; the array of a .npy file has an empty name."""
+    """Return a file's arrays by name. The array of a .npy file has an empty name."""
     try:
         with path.open("rb") as file:
             found = np.load(file, allow_pickle=False)
@@ -210,6 +210,7 @@ def _has_frames(path: Path) -> bool:
 
 
 def expand_folder(path: Path) -> list[Path]:
+    """Return the images in a folder, or the path itself if it is a file."""
     if not path.is_dir():
         return [path]
     images, notes = list_images(path, recursive=False)

@@ -33,12 +33,12 @@ def readings(cell: str) -> tuple[float | None, float | None]:
 
 
 def is_number(cell: str) -> bool:
-    """Whether a cell is a number with either decimal mark."""
+    """Check whether a cell is a number with either decimal mark."""
     return readings(cell) != (None, None)
 
 
 def is_missing(cell: str) -> bool:
-    """Whether a cell holds a usual marker in place of a finite number, such as NaN."""
+    """Check whether a cell holds a common marker for a missing value, such as NaN."""
     return cell.strip().lower() in _MISSING
 
 

@@ -1,1 +1,1 @@
-"""Answers requests with trained models."""
+"""Loads, exports and serves trained models."""

@@ -1,8 +1,9 @@
-"""Runs models on all requests that wait: no timer delays a batch.
+"""Batches the requests that are waiting, without a timer that delays them.
 
-While the model computes, requests arrive; the next batch is all of them. So batches grow with the
-load, and a single client never waits for others. Batches are computed in a thread of their own,
-except those so quick that handing them over would cost more than they do.
+The requests that arrive while the model computes form the next batch. Batches therefore grow with
+the load, and a single client never waits for others. They run in a separate thread, unless they
+are so quick that the hand-over would cost more than the computation.
+
 Requests share a batch only if the model's rows are known to be independent.
 """
 
@@ -30,25 +31,25 @@ from coterie.serving.watchdog import CHECK_S, MIN_SILENCE_S, Watchdog, cpu_clock
 
 _LOGGER = logging.getLogger("coterie.serving")
 
-SILENT_WAITS = 3  # a model may be silent for this many times the longest wait
-SPEED_DECAY = 0.9  # by how much each batch lowers the weight of earlier ones
-QUICK_S = 0.002  # the longest batch for which the event loop may stand still
+SILENT_WAITS = 3  # A model may be silent for this many times `max_wait_s`.
+SPEED_DECAY = 0.9  # the factor by which each batch discounts earlier timings
+QUICK_S = 0.002  # the longest batch that may block the event loop
 
 
 class Unavailable(CoterieError):
-    """The model cannot answer a request now."""
+    """The model cannot take a request at the moment."""
 
     retry_after_s = 1
 
 
 class Overloaded(Unavailable):
-    """More requests wait than can be answered in time."""
+    """More requests are waiting than the model can process in time."""
 
     def __init__(self, wait_s: float, max_wait_s: float) -> None:
         self.retry_after_s = max(1, math.ceil(wait_s - max_wait_s))
         super().__init__(
-            f"expected at most {max_wait_s:g} s of waiting work, found {wait_s:.1f} s; "
-            f"try again in {self.retry_after_s} s"
+            f"The server is overloaded: {wait_s:.1f} s of work are waiting, and the limit is "
+            f"{max_wait_s:g} s. Try again in {self.retry_after_s} s."
         )
 
 
@@ -64,15 +65,15 @@ class _Request:
     model: ServedModel
     inputs: Arrays
     num_rows: int
-    batch_key: Hashable  # requests with the same one can share a batch; None runs alone
+    batch_key: Hashable  # Requests with equal keys can share a batch. None runs alone.
     future: asyncio.Future[Outputs]
     result: Outputs | Exception | None = None
 
 
 class Batcher:
-    """Answers requests in batches; its public methods belong to one event loop.
+    """Runs requests in batches. Its public methods must be called from one event loop.
 
-    `on_hang` gets True when the model hangs, and False if it returns after all.
+    `on_hang` is called with True when the model hangs, and with False if it recovers.
     """
 
     def __init__(
@@ -85,13 +86,13 @@ class Batcher:
         self._figures, self._max_rows, self._max_wait_s = figures, max_rows, max_wait_s
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[_Request] = deque()
-        self._taking = threading.Lock()  # held while requests are removed from those that wait
+        self._taking = threading.Lock()  # held while requests leave the queue
         self._taken: Sequence[_Request] = ()  # the batch in progress
         self._rows_added = self._rows_taken = 0
         self._recent_rows = self._recent_s = 0.0
         self._is_gathering = False
-        self._quick_key: Hashable = None  # of the last batches, if they were quick
-        self._quick_rows = 0  # of the largest of those
+        self._quick_key: Hashable = None  # the batch key of recent batches, if they were quick
+        self._quick_rows = 0  # the size of the largest of these batches
         self._computing = threading.Lock()
         self._wake_ups: SimpleQueue[bool] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="model", daemon=True)
@@ -102,9 +103,12 @@ class Batcher:
         self._on_hang, self._next_check = on_hang, self._loop.call_later(CHECK_S, self._check)
 
     def predict(self, model: ServedModel, inputs: Arrays) -> asyncio.Future[Outputs]:
-        """The model's outputs for inputs that fit it; raises Unavailable at once.
+        """Queue validated inputs, and return a future of the model's outputs.
 
-        The future raises what the model raised, or Stalled if the model hangs.
+        The future raises what the model raised, or `Stalled` if the model hangs.
+
+        Raises:
+            Unavailable: If the model is overloaded or has stopped responding.
         """
         if self._watchdog.is_overdue:
             raise Stalled
@@ -122,7 +126,7 @@ class Batcher:
         return request.future
 
     def drop_abandoned(self) -> None:
-        """Forget the waiting requests whose futures are done, such as by being cancelled."""
+        """Remove the waiting requests whose futures were cancelled or have failed."""
         with self._taking:
             num_rows = sum(each.num_rows for each in self._waiting if each.future.done())
             self._waiting = deque(each for each in self._waiting if not each.future.done())
@@ -130,12 +134,15 @@ class Batcher:
         self._figures.num_waiting_rows -= num_rows
 
     def close(self) -> None:
-        """Let the thread end after the requests that wait."""
+        """Stop the model's thread once the waiting requests are done."""
         self._next_check.cancel()
         self._wake_ups.put(False)
 
     def _fits_next_batch(self, num_rows: int, batch_key: Hashable) -> bool:
-        """Times of small batches say little about a full one, which may take no longer."""
+        """Check whether a request fits into the next batch.
+
+        Such a request is always accepted, because a full batch may take no longer than a small one.
+        """
         with self._taking:
             rows_in_progress = sum(request.num_rows for request in self._taken)
             next_rows = self._rows_added - self._rows_taken + num_rows
@@ -144,7 +151,7 @@ class Batcher:
             )
 
     def _check(self) -> None:
-        """Release the clients of a model that hangs, and report when that changes."""
+        """Fail the requests of a model that hangs, and report when it hangs or recovers."""
         self._next_check = self._loop.call_later(CHECK_S, self._check)
         was_hung = self._watchdog.is_hung
         self._watchdog.check()
@@ -166,7 +173,7 @@ class Batcher:
         self._on_hang(not was_hung)
 
     def _gather(self, num_seen: int) -> None:
-        """Begin a batch once it is full, or a turn of the event loop has brought no request."""
+        """Start a batch when it is full or an event loop iteration brings no new request."""
         if num_seen < (num_waiting := len(self._waiting)) < self._max_rows:
             self._loop.call_soon(self._gather, num_waiting)
             return
@@ -181,20 +188,20 @@ class Batcher:
             self._wake_ups.put(True)
 
     def _is_quick(self) -> bool:
-        """Whether all that waits is like the quick batches before, and at most twice as much."""
+        """Check whether the queue is like recent quick batches, and at most twice as large."""
         return self._figures.num_waiting_rows <= 2 * self._quick_rows and all(
             request.batch_key == self._quick_key for request in self._waiting
         )
 
     def _run(self) -> None:
-        """The thread of the models."""
+        """Compute batches in the model's thread."""
         while self._wake_ups.get():
             with self._computing:
                 while self._waiting:
                     self._loop.call_soon_threadsafe(self._deliver, *self._compute_batch())
 
     def _compute_batch(self) -> tuple[list[_Request], float]:
-        """The next requests, with their results, and the seconds that these took."""
+        """Compute the next batch, and return its requests and duration in seconds."""
         requests = self._take_batch()
         start_s = time.perf_counter()
         for group in _groups(requests):
@@ -202,7 +209,7 @@ class Batcher:
         return requests, time.perf_counter() - start_s
 
     def _take_batch(self) -> list[_Request]:
-        """The requests that wait longest: one, and others up to the largest batch."""
+        """Take the oldest request, and the following ones up to the maximum batch size."""
         requests: list[_Request] = []
         num_rows = 0
         with self._taking:
@@ -239,11 +246,11 @@ class Batcher:
             if len(requests) == 1:
                 first.result = error
                 return
-            for request in requests:  # one of them may be at fault; the others get their answers
+            for request in requests:  # Retry each alone, so that one bad request fails no other.
                 self._predict_group([request])
 
     def _predict_request(self, request: _Request, inputs: Outputs) -> Outputs:
-        """The outputs for all rows, predicted a batch at a time where that is possible."""
+        """Compute one request, split into batches if it is large and can be split."""
         model = request.model
         if request.num_rows <= self._max_rows or not _is_divided(model, self._max_rows):
             return self._call(model, inputs)
@@ -268,7 +275,7 @@ class Batcher:
             watchdog.end(time.perf_counter() - start_s)
 
     def _deliver(self, requests: Sequence[_Request], seconds: float) -> None:
-        """Hand the results to those who wait; in the event loop."""
+        """Resolve the futures of a finished batch. This runs in the event loop."""
         with self._taking:
             if self._taken is requests:
                 self._taken = ()
@@ -304,7 +311,7 @@ class Batcher:
 
 
 def _joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
-    """As np.concatenate, which would hand the interpreter to the event loop after each array.
+    """Concatenate arrays without releasing the GIL after each one, as `np.concatenate` does.
 
     >>> _joined([np.ones((1, 2)), np.zeros((1, 2))]).tolist()
     [[1.0, 1.0], [0.0, 0.0]]
@@ -313,13 +320,14 @@ def _joined(arrays: Sequence[NDArray[Any]]) -> NDArray[Any]:
     is_alike = len({each.dtype for each in arrays}) == 1
     if len(arrays) == 1 or first.dtype.hasobject or not first.size or not is_alike:
         return np.concatenate(arrays)
-    contiguous: list[Any] = [*map(np.ascontiguousarray, arrays)]  # buffers, unknown to their stubs
+    # NumPy's stubs hide that arrays are buffers.
+    contiguous: list[Any] = [*map(np.ascontiguousarray, arrays)]
     data = bytearray().join(contiguous)
     return np.frombuffer(data, first.dtype).reshape(-1, *first.shape[1:])
 
 
 def _is_divided(model: ServedModel, max_rows: int) -> bool:
-    """Whether a request of more than a batch is divided; JobError if it cannot run at all."""
+    """Decide whether to split an oversized request, or raise `JobError` if it cannot run."""
     batching = batching_of(model)
     if not batching.obstacle:
         return True
@@ -335,7 +343,10 @@ def _is_divided(model: ServedModel, max_rows: int) -> bool:
 
 
 def _batch_key(model: ServedModel, inputs: Arrays) -> tuple[int, Hashable]:
-    """The number of rows, and what the requests of a batch have in common; None runs alone."""
+    """Return the number of rows, and a key shared by requests that can be batched.
+
+    The key is None for a request that has to run alone.
+    """
     key: list[Hashable] = [id(model)]
     num_rows = None
     for name, array in inputs.items() if len(inputs) == 1 else sorted(inputs.items()):
@@ -350,7 +361,7 @@ def _batch_key(model: ServedModel, inputs: Arrays) -> tuple[int, Hashable]:
 
 
 def _groups(requests: Sequence[_Request]) -> list[list[_Request]]:
-    """The requests, those that can share a batch together."""
+    """Group the requests that can share a batch."""
     groups: defaultdict[Hashable, list[_Request]] = defaultdict(list)
     for request in requests:
         groups[request.batch_key].append(request)

@@ -29,11 +29,12 @@ from coterie.tasks.samples import built
 from coterie.training.serialization import find_difference
 
 Weights = Mapping[str, Tensor]
-WRAPPER_PREFIXES = ("module.", COMPILED_PREFIX, "model.")  # of DataParallel, compile and trainers
+# Added by DataParallel, compile and trainers.
+WRAPPER_PREFIXES = ("module.", COMPILED_PREFIX, "model.")
 
 
 def read_weights(path: Any) -> dict[str, Tensor]:
-    """The tensors of a safetensors file by name; CheckpointError if it is none."""
+    """Read a safetensors file, or raise `CheckpointError` if it is invalid."""
     try:
         with safe_open(path, framework="pt") as file:
             return {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
@@ -41,17 +42,17 @@ def read_weights(path: Any) -> dict[str, Tensor]:
         raise
     except (SafetensorError, OSError) as error:
         raise CheckpointError(
-            f"expected a safetensors file at {path}, found: {error}; save the weights by "
-            "safetensors.torch.save_file(model.state_dict(), path)"
+            f"{path} is not a valid safetensors file ({error}). Save the weights with "
+            "safetensors.torch.save_file(model.state_dict(), path)."
         ) from error
 
 
 def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signature) -> nn.Module:
-    """The model that a job describes, with trained weights."""
+    """Build the model that a job describes, and load the trained weights into it."""
     with fork_random_state():
         match spec:
             case SeparateSpec():
-                raise JobError("expected one of several tasks, found all of them; name it")
+                raise JobError("This run has several separate tasks. Name one of them as RUN/TASK.")
             case MultiSpec():
                 return load_weights(
                     _build_network(spec, root, weights), _without(weights, "balance.")
@@ -69,32 +70,33 @@ def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signat
         assert spec.model is not None  # only policies lack one, and `load_trained` builds those
         module = built("model", model_source(spec.model, root))
         if isinstance(spec, LightningSpec) and find_difference(module.state_dict(), weights):
-            set_up_module(module)  # some make their layers only then
+            set_up_module(module)  # Some modules create their layers only in `setup`.
         return load_weights(module, weights)
 
 
 def load_weights(module: nn.Module, weights: Weights) -> nn.Module:
-    """The module with these weights, in evaluation mode; CheckpointError if they do not fit."""
+    """Load weights into a module, and return it in evaluation mode."""
     module.load_state_dict(fitting_weights(module, weights))
     return module.eval()
 
 
 def fitting_weights(module: nn.Module, weights: Weights) -> Weights:
-    """The weights under the module's names for them; CheckpointError if they do not fit."""
+    """Rename weights to the module's own keys, or raise `CheckpointError` on a mismatch."""
     own_state = module.state_dict(keep_vars=True)
     fitting = [weights, *(_without_prefix(weights, prefix) for prefix in WRAPPER_PREFIXES)]
     fitting = [_with_shared(each, own_state) for each in fitting]
     found = next((each for each in fitting if not find_difference(own_state, each)), None)
     if found is None:
         raise CheckpointError(
-            f"{find_difference(own_state, weights)}: these are the weights of another model than "
-            f"{type(module).__name__}; name the one that was trained, as module:callable"
+            f"The weights do not fit {type(module).__name__}: "
+            f"{find_difference(own_state, weights).rstrip('.')}. Name the model that was trained, "
+            "as module:callable."
         )
     return found
 
 
 def _build_network(spec: MultiSpec, root: str, weights: Weights) -> nn.Module:
-    """The trunk with the heads that were trained: tasks without data were left out."""
+    """Build the trunk and the trained heads. Tasks without data have no trained head."""
     trunk = built("trunk", model_source(spec.trunk, root))
     heads = {}
     for name, task in spec.tasks.items():
@@ -105,7 +107,7 @@ def _build_network(spec: MultiSpec, root: str, weights: Weights) -> nn.Module:
 
 
 def _stand_in_samples(weights: Weights, signature: Signature) -> Tensor:
-    """Samples of the right size, from which clusters are made before they get their weights."""
+    """Return random samples from which a clustering model can be built for loading."""
     tables = [values for values in weights.values() if values.dim() == 2]
     shape = signature.inputs[0].shape if signature.inputs else tables[0].shape[1:]
     num_clusters = max((len(values) for values in weights.values() if values.dim()), default=1)
@@ -113,7 +115,7 @@ def _stand_in_samples(weights: Weights, signature: Signature) -> Tensor:
 
 
 def _with_shared(weights: Weights, own_state: Weights) -> Weights:
-    """Under each of its names, a tensor that layers share: safetensors stores it once."""
+    """Add the other names of tied weights, which safetensors stores only once."""
     stored = {id(own): weights[name] for name, own in own_state.items() if name in weights}
     shared = {name: stored[id(own)] for name, own in own_state.items() if id(own) in stored}
     return {**shared, **weights}

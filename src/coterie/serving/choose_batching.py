@@ -1,4 +1,4 @@
-"""Establishes how the models that `open_model` returns can be batched."""
+"""Determines whether the requests to an opened model can share batches."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from coterie.tasks.samples import device_of
 
 HALF_TOLERANCES = {torch.bfloat16: 5e-2, torch.float16: 1e-2}
 GPU_TOLERANCE = 2e-3  # convolutions use TF32 there
-# Settings of generation that count the padding as a part of the prompt, and their neutral values.
+# Generation settings that treat padding as part of the prompt, with their neutral values.
 PROMPT_SETTINGS = {
     "repetition_penalty": 1.0,
     "encoder_repetition_penalty": 1.0,
@@ -31,7 +31,7 @@ PROMPT_SETTINGS = {
 
 
 def trial_for(module: nn.Module) -> Trial:
-    """The trial that suits the precision and the device of a module."""
+    """Return the test settings that suit a module's precision and device."""
     is_on_cpu = device_of(module).type == "cpu"
     tolerances = [HALF_TOLERANCES.get(each.dtype, 0.0) for each in module.parameters()]
     return Trial(max([Trial.tolerance if is_on_cpu else GPU_TOLERANCE, *tolerances]), is_on_cpu)
@@ -40,12 +40,12 @@ def trial_for(module: nn.Module) -> Trial:
 def model_batching(
     model: TorchModel, running: Callable[[TorchModel], ServedModel] | None = None
 ) -> Batching:
-    """Whether the requests to a model can share a batch, with its preprocessing included.
+    """Test whether a model, including its preprocessing, can batch several requests.
 
-    For a model whose weights are elsewhere, `running` returns what computes in its place.
+    If the weights are on other machines, `running` returns the model that computes there.
     """
     if running is None and device_of(model.module).type == "meta":
-        return Batching("it has no weights with which it could be tried")
+        return Batching("it has no weights to test it with")
     running, trial = running or (lambda model: model), trial_for(model.module)
     batching = establish_batching(running(model), trial)
     if not batching.was_tried and model.has_steady_cost:
@@ -56,7 +56,7 @@ def model_batching(
 
 
 def generator_batching(generator: TextGenerator) -> Batching:
-    """Whether the prompts of several requests can be padded and continued together."""
+    """Test whether the prompts of several requests can be padded into one batch."""
     module = generator.module
     for name, neutral in PROMPT_SETTINGS.items():
         reads_prompt = name.startswith("encoder") or not module.config.is_encoder_decoder

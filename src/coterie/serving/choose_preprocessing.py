@@ -1,4 +1,4 @@
-"""Chooses how raw input becomes what a model reads: as the job says, or else its data."""
+"""Chooses a model's preprocessing: a transform, a tokenizer or an image processor."""
 
 from __future__ import annotations
 
@@ -52,12 +52,12 @@ IMAGE_FILES = (TensorSpec(INPUT, "BYTES", (-1,), "image"),)
 def choose_preprocessing(
     source: Source, module: nn.Module, signature: Signature, use: UseSpec
 ) -> Preprocessing:
-    """What the model of a source is given, and how that is prepared."""
+    """Return the preprocessing that `use` specifies, or else that of the training data."""
     named = {each.name for each in signature.inputs}
     input_shape = signature.inputs[0].shape if signature.inputs else (-1,)
     modes: tuple[str, ...] = ()
     if use.transform is not None:
-        assert use.raw_content is not None  # its validator sees to it
+        assert use.raw_content is not None  # guaranteed by the validator of UseSpec
         transform, content = make_transform(use.transform, source.root), use.raw_content
         shape = (-1,) * len(input_shape) if use.columns is None else (len(use.columns),)
     elif signature.content and use.tokenizer is None:
@@ -76,7 +76,7 @@ def choose_preprocessing(
 
 
 def make_transform(ref: CallableRef, root: str | Path) -> SampleTransform:
-    """The function that a reference names; of a class, an object of it.
+    """Return the function that a reference names, or an instance if it names a class.
 
     >>> make_transform(CallableRef(call="builtins:round", kwargs={"ndigits": 1}), ".")(0.31)
     0.3
@@ -89,26 +89,26 @@ def make_transform(ref: CallableRef, root: str | Path) -> SampleTransform:
 
 
 def _transform_of_data(source: Source) -> tuple[SampleTransform, tuple[str, ...]]:
-    """The `transform` of the job's test data, and the modes of the images that it receives."""
-    remedy = 'name it in the run\'s job.yaml, as task.use: {transform: "my_task:prepare"}'
+    """Return the transform of the job's test data, and the image modes it receives."""
+    remedy = 'Name it in the job.yaml of the run, as task.use: {transform: "my_task:prepare"}.'
     try:
         assert source.spec is not None
         task = from_spec(source.name, source.spec, source.root)
         found, modes = find_transform(task), find_image_modes(task)
     except Exception as error:
         raise JobError(
-            f"expected the test data of {source.name} for their transform, found {quoted(error)}; "
-            + remedy
+            f"The test data of {source.name} cannot be loaded to find their transform "
+            f"({quoted(error)}). " + remedy
         ) from error
     if found is None:
-        raise JobError(f"expected test data with a transform, found none; {remedy}")
+        raise JobError(f"The test data have no transform. {remedy}")
     return found, modes
 
 
 def tokenize_texts(
     tokenizer: Any, module: nn.Module, signature: Signature, columns: Sequence[str] | None = None
 ) -> Preprocessing:
-    """Texts or text pairs, which a tokenizer turns into a batch. Two `columns` are a pair."""
+    """Return preprocessing that tokenizes texts, or text pairs if two `columns` are named."""
     if len(columns or ()) > 2:
         raise JobError(
             f"A tokenizer reads one text or a pair, but {len(columns or ())} columns are named. "
@@ -149,7 +149,7 @@ def _text_columns(inputs: Arrays) -> list[Any]:
 def choose_image_inputs(
     source: Source, module: nn.Module, signature: Signature, use: UseSpec
 ) -> Preprocessing:
-    """Image files for a model that has an image processor. Pixel values are always accepted.
+    """Accept image files if the model has an image processor, and always pixel values.
 
     A run may have been trained with other preprocessing than that of its pretrained model, so it
     uses that model's processor only if `use.content` asks for images.

@@ -1,6 +1,6 @@
-"""Writes trained models as files that open without Coterie, and checks what they answer.
+"""Exports trained models to files that open without Coterie, and verifies their outputs.
 
-Beside the file stands a JSON file that says what the model reads and returns.
+A JSON file next to the export describes the model's inputs and outputs.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from coterie.tasks.samples import device_of
 
 SUFFIXES = {"safetensors": ".safetensors", "torch-export": ".pt2", "onnx": ".onnx"}
 
-TOLERANCE = 1e-4  # of float32, whose sums other kernels add in another order
+TOLERANCE = 1e-4  # Other kernels add float32 values in a different order.
 UNBOUNDED = 1 << 30  # A trace that ends above this size has only met the range of an integer.
 FIXED_SHAPE = (
     "Export it for one size by giving the shape of one input, as --use shape=[3,32,32], or export "
@@ -46,7 +46,7 @@ Predict = Callable[[Mapping[str, Tensor]], Sequence[Tensor]]
 
 @dataclass(frozen=True)
 class Exported:
-    """The files that were written, and how far their answers were from the model's."""
+    """The exported files, and the largest difference between their outputs and the model's."""
 
     path: Path
     description: Path
@@ -55,14 +55,17 @@ class Exported:
 
 
 def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
-    """Write a model as `kind`; JobError if it cannot be, or if the file answers otherwise.
+    """Export a model in the format `kind`, and check the result against the model.
 
-    An export that fails leaves earlier files as they were.
+    A failed export leaves existing files unchanged.
+
+    Raises:
+        JobError: If the model cannot be exported, or the export gives different outputs.
     """
     if not isinstance(model, TorchModel):
         raise JobError(
-            "expected a model that returns tensors, found a language model; use its folder, which "
-            "transformers opens"
+            "A model that generates text cannot be exported in this format. Use its folder, "
+            "which transformers can open."
         )
     partial, description = path.with_name(f".{path.name}.partial"), path.with_suffix(".json")
     if path == description:
@@ -117,7 +120,7 @@ def _add_sizes(described: dict[str, Any], checked: Checked) -> tuple[str, ...]:
 
 
 def describe_model(model: TorchModel, kind: str, file: str) -> dict[str, Any]:
-    """What the JSON file says of a model."""
+    """Return the contents of the JSON file that accompanies an export."""
     inputs = [
         {"name": each.name, "datatype": each.datatype, "shape": [-1, *each.shape]}
         for each in model.signature.inputs
@@ -141,19 +144,18 @@ def describe_model(model: TorchModel, kind: str, file: str) -> dict[str, Any]:
 
 
 def _on_cpu(module: nn.Module) -> nn.Module:
-    """The module itself, or its copy if it is on another device: files should open anywhere."""
+    """Return the module on the CPU, copying it if needed, so that the export opens anywhere."""
     return module if device_of(module).type == "cpu" else copy.deepcopy(module).cpu()
 
 
 class _NamedModule(nn.Module):
-    """A module that takes its inputs in order, and returns a tensor or several."""
+    """A wrapper that takes positional inputs, and returns a tensor or a tuple of tensors."""
 
     def __init__(self, module: nn.Module, signature: Signature, only_tensors: bool) -> None:
         super().__init__()
         self.module, self.signature, self.only_tensors = module, signature, only_tensors
 
     def forward(self, *tensors: Tensor) -> Any:
-        """The output, or the outputs in order."""
         names = [each.name for each in self.signature.inputs]
         data = arrange_inputs(dict(zip(names, tensors, strict=True)))
         returned = call_module(self.module, data, torch.device("cpu"))
@@ -162,7 +164,7 @@ class _NamedModule(nn.Module):
 
 
 def _write_weights(module: _NamedModule, path: Path) -> Predict:
-    state = module.state_dict()  # layers may share weights: each name gets its own
+    state = module.state_dict()  # Tied weights are stored under each of their names.
     # A sentence-transformers model keeps the names that the weights have in its folder.
     inner = "transformer." if isinstance(module.module, SentenceEncoder) else ""
     names = {name: name.removeprefix("module.").removeprefix(inner) for name in state}
@@ -217,7 +219,7 @@ def _write_onnx(program: ExportedProgram, model: TorchModel, path: Path) -> Pred
 
 
 def _trace(module: _NamedModule, case: Case) -> ExportedProgram:
-    """The module as a graph, for batches of any size."""
+    """Trace the module with a dynamic batch size."""
     example = tuple(each.clone() for each in case.inputs.values())
     shapes = tuple(
         {0: Dim.DYNAMIC, **{n: Dim.AUTO for n, size in enumerate(each.shape, 1) if size == -1}}
@@ -228,14 +230,14 @@ def _trace(module: _NamedModule, case: Case) -> ExportedProgram:
             return torch.export.export(module, example, dynamic_shapes=(shapes,))
     except Exception as error:
         raise JobError(
-            f"expected a model that torch.export can trace for batches of any size, found "
-            f"{quoted(error):.300}; export its weights with --to safetensors"
+            "torch.export cannot trace the model with a dynamic batch size "
+            f"({quoted(error):.300}). Export its weights with --to safetensors."
         ) from error
 
 
 @contextmanager
 def _quiet(logger_name: str) -> Iterator[None]:
-    """Without torch's notes on its own parts."""
+    """Silence torch's warnings about its own internals."""
     logger = logging.getLogger(logger_name)
     level = logger.level
     logger.setLevel(logging.ERROR)
@@ -256,12 +258,12 @@ class Checked:
     """The result of comparing an export with its model."""
 
     largest_difference: float
-    sizes: Mapping[Axis, Sequence[int]]  # at which both agree
+    sizes: Mapping[Axis, Sequence[int]]  # the sizes at which the export matches the model
     too_small: Sequence[str]  # inputs that the model accepts and the export refuses
 
 
 def trace_edges(program: ExportedProgram, signature: Signature) -> dict[Axis, list[int]]:
-    """For each axis, the sizes on both sides of the limits within which the trace is valid.
+    """Return for each axis the sizes on both sides of the trace's limits.
 
     A branch such as `if length > 32` leaves such a limit, and ONNX does not enforce it.
     """
@@ -290,7 +292,7 @@ def check_export(predict: Predict, traced: Case, others: Iterable[Case]) -> Chec
         try:
             with torch.inference_mode():
                 found = predict({name: each.clone() for name, each in case.inputs.items()})
-        except Exception as error:  # of the runtime that opens the file
+        except Exception as error:  # The runtime that opens the file may raise anything.
             if not any(n < traced.sizes[axis] for axis, n in case.sizes.items() if axis != BATCH):
                 raise _fails(case, error) from error
             refused.append((case, error))
@@ -305,7 +307,7 @@ def check_export(predict: Predict, traced: Case, others: Iterable[Case]) -> Chec
         agreed.append(case)
     if not any(each.isfinite().any() for case in agreed for each in case.outputs):
         raise JobError(
-            "The model returns no finite value for made-up inputs, so the export cannot be "
+            "The model returns no finite value for synthetic inputs, so the export cannot be "
             "checked. Check that its weights are finite."
         )
     sizes = {axis: sorted({case.sizes[axis] for case in agreed}) for axis in traced.sizes}
@@ -324,7 +326,7 @@ def _fails(case: Case, error: Exception) -> JobError:
 
 
 def _difference(expected: Tensor, found: Any) -> float:
-    """The largest difference, relative to the largest finite value if that is above 1.
+    """Return the largest difference, relative to the largest finite value if that exceeds 1.
 
     >>> _difference(torch.tensor([4.0, -torch.inf]), torch.tensor([5.0, -torch.inf]))
     0.25

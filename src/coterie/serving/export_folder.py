@@ -1,4 +1,4 @@
-"""Writes a model of Hugging Face, or its adapter, as a folder that `from_pretrained` opens."""
+"""Exports a Hugging Face model or adapter as a folder that `from_pretrained` can open."""
 
 from __future__ import annotations
 
@@ -22,16 +22,18 @@ from coterie.tasks.huggingface import base_model
 
 
 def export_folder(trained: TrainedModel, folder: Path, tokenizer: str | None = None) -> str:
-    """Write a model and its tokenizer, and return the call that opens it.
+    """Write a model and its tokenizer, and return the Python call that opens them.
 
-    The folder is opened again before it is kept; JobError if that gives other weights. An export
-    that fails leaves earlier files as they were.
+    The folder is loaded again before it is kept. A failed export leaves existing files unchanged.
+
+    Raises:
+        JobError: If the folder does not reproduce the trained weights.
     """
     module: Any = uncompiled(trained.module)
     if not hasattr(module, "save_pretrained"):
         raise JobError(
-            f"expected a model of transformers or peft, found {type(module).__name__}; export it "
-            "with --to safetensors"
+            f"{type(module).__name__} is not a transformers or peft model. Export it with --to "
+            "safetensors."
         )
     with writing(folder):
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -56,15 +58,15 @@ def _is_adapted(module: Any) -> bool:
 
 
 def _reopen(module: Any, folder: str) -> Any:
-    """The model as its user would get it: an adapter on its base, which is loaded by name."""
+    """Load the exported folder as a user would. An adapter's base model is loaded by name."""
     base: Any = base_model(module)
     if not _is_adapted(module):
         return type(base).from_pretrained(folder, dtype=base.dtype)
     name = huggingface.tokenizer_name(module)
     if not name:
         raise JobError(
-            "expected an adapter whose base was loaded by from_pretrained, found a base without a "
-            "name; export both with --to safetensors"
+            "The adapter's base model was not loaded with from_pretrained, so it has no name. "
+            "Export both with --to safetensors."
         )
     fresh = type(base).from_pretrained(name, config=copy.deepcopy(base.config), dtype=base.dtype)
     return type(module).from_pretrained(fresh, folder)
@@ -76,20 +78,20 @@ def _check_reopened(module: Any, folder: str) -> None:
             found = _reopen(module, folder).state_dict()
     except (OSError, ValueError, RuntimeError) as error:
         raise JobError(
-            f"expected a folder that from_pretrained opens, found {quoted(error):.300}; export "
-            "the weights with --to safetensors"
+            f"from_pretrained cannot open the exported folder ({quoted(error):.300}). Export the "
+            "weights with --to safetensors."
         ) from error
     for name, value in module.state_dict().items():
         if name not in found or not torch.equal(value, found[name]):
             raise JobError(
-                f"expected from_pretrained to give the trained weights, found others in {name}; "
-                "export all with --to safetensors, or name this layer in the adapter's "
-                "modules_to_save and train again"
+                f"from_pretrained does not restore the trained weights of {name}. Export all "
+                "weights with --to safetensors, or add this layer to the adapter's "
+                "modules_to_save and train again."
             )
 
 
 def _save_processing(trained: TrainedModel, folder: Path) -> None:
-    """Keep the image processor and the pooling of a model that came from a folder."""
+    """Copy the image processor and the pooling modules from the model's original folder."""
     if not trained.source.is_huggingface:
         return
     source = trained.source.path
@@ -98,7 +100,7 @@ def _save_processing(trained: TrainedModel, folder: Path) -> None:
 
 
 def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> None:
-    """The one that was named, or else the one that came with a model for tokens, if any did."""
+    """Save the tokenizer that the user named, or else the pretrained model's own."""
     source, module = trained.source, trained.module
     use = getattr(source.spec, "use", None)
     if named := given or (use and use.tokenizer):

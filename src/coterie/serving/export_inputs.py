@@ -1,4 +1,4 @@
-"""Makes up the inputs with which an export is traced and checked, at many sizes of every axis."""
+"""Generates the inputs with which an export is traced and checked, at many sizes of every axis."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ BATCH_SIZES = (1, 2, 5, 16)
 # A trace specialises sizes of 1, also those after a stride or a pooling, so large sizes come first.
 TRACED_SIZES = (67, 37, 224, 64, 32, 13, 11, 8, 299, 4)
 CHECKED_SIZES = (1, 2, 7, 8, 20, 32, 33, 64, 129, 224, 300, 512, 1025)
-MAX_SIZE = 4097  # of an axis; attention is quadratic in it
-MAX_VALUES = 1 << 20  # of a sample
+MAX_SIZE = 4097  # per axis, because attention takes quadratic time
+MAX_VALUES = 1 << 20  # per sample
 MAX_BATCHED_SIZE = 128  # Samples with a longer axis are checked alone, which is faster.
 
 Axis = tuple[str, int]  # the name of an input, and a dimension of its batch
@@ -38,12 +38,12 @@ class Case:
     outputs: Sequence[Tensor]
 
     def describe(self) -> str:
-        """The shapes of the inputs, for a message."""
+        """Describe the input shapes for a message."""
         return ", ".join(f"{name} {list(each.shape)}" for name, each in self.inputs.items())
 
 
 def axis_of(name: str, dimension: int) -> Axis:
-    """The axis that a dimension of an input has. A tokenizer's outputs share theirs."""
+    """Return the axis of an input's dimension. The outputs of a tokenizer share their axes."""
     if dimension == 0:
         return BATCH
     for companion in (MASK, SEGMENTS, "position_ids"):
@@ -52,7 +52,7 @@ def axis_of(name: str, dimension: int) -> Axis:
 
 
 def open_axes(signature: Signature) -> list[Axis]:
-    """The axes other than the batch that may have any size."""
+    """Return the dynamic axes other than the batch."""
     found = (
         axis_of(each.name, dimension)
         for each in signature.inputs
@@ -64,7 +64,7 @@ def open_axes(signature: Signature) -> list[Axis]:
 
 @dataclass(frozen=True)
 class Cases:
-    """Makes cases for a module that takes the inputs of a signature in order."""
+    """Generates test cases for a module that takes a signature's inputs in order."""
 
     module: Callable[..., Any]
     signature: Signature
@@ -72,7 +72,7 @@ class Cases:
 
     @classmethod
     def find(cls, module: nn.Module, signature: Signature) -> tuple[Cases, Case]:
-        """Cases with the most varied integers that the module accepts, and the one to trace."""
+        """Find the widest range of integers that the module accepts, and a case to trace."""
         tables = {part.num_embeddings for part in module.modules() if type(part) is nn.Embedding}
         axes, failures = open_axes(signature), []
         candidates = [
@@ -85,15 +85,15 @@ class Cases:
             for sizes in candidates:
                 try:
                     return cases, cases.make(sizes)
-                except Exception as error:  # of the user's module
+                except Exception as error:  # The user's module may raise anything.
                     failures.append(error)
         raise JobError(
-            f"The model fails on made-up inputs, so an export cannot be checked: "
+            f"The model fails on synthetic inputs, so an export cannot be checked: "
             f"{quoted(failures[0]):.300}. Give the shape of one input, as --use shape=[3,32,32]."
         ) from failures[0]
 
     def make(self, sizes: Sizes) -> Case:
-        """The case with these sizes. Raises what the module raises."""
+        """Run the module on inputs of these sizes. The module's exceptions propagate."""
         generator = torch.Generator().manual_seed(sum(sizes.values()))
         inputs = {
             each.name: self._values(each, _shape(each, sizes), generator)
@@ -104,7 +104,7 @@ class Cases:
         return Case(sizes, inputs, [outputs] if isinstance(outputs, Tensor) else list(outputs))
 
     def accepted(self, all_sizes: Iterable[Sizes]) -> Iterator[Case]:
-        """The cases for those sizes that the module accepts."""
+        """Yield a case for each set of sizes that the module accepts."""
         for sizes in all_sizes:
             # An index that is out of range for one table may have been missed in the traced case.
             for cases in (self, replace(self, num_ids=min(self.num_ids, 2))):
@@ -112,7 +112,7 @@ class Cases:
                     case = cases.make(sizes)
                 except IndexError:
                     continue
-                except Exception:  # of the user's module
+                except Exception:  # The user's module may raise anything.
                     break
                 yield case
                 break
@@ -139,7 +139,7 @@ class Cases:
 def sizes_to_check(
     signature: Signature, traced: Sizes, edges: Mapping[Axis, Sequence[int]]
 ) -> list[Sizes]:
-    """Sizes at which all axes change together, each alone, and all but one.
+    """Return sizes that vary all axes together, each axis alone, and all axes but one.
 
     `edges` are further sizes of an axis, at which the trace may stop being valid.
     """
@@ -162,7 +162,7 @@ def sizes_to_check(
 
 
 def _num_values(signature: Signature, sizes: Sizes) -> int:
-    """The number of values in one sample."""
+    """Count the values in one sample."""
     return sum(math.prod(_shape(each, sizes)[1:]) for each in signature.inputs)
 
 

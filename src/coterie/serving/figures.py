@@ -1,4 +1,4 @@
-"""Counts what a server does: for its metrics, its event log and `coterie top`."""
+"""Counts a server's requests and batches for its metrics, its event log and `coterie top`."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-# Upper limits in seconds; the last bucket holds all others.
+# The upper bounds of the histogram's buckets. A final bucket holds all longer latencies.
 LATENCY_LIMITS_S = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 MAX_RECENT = 100_000  # latencies between two events
 
 
 @dataclass
 class ServingFigures:
-    """Totals since the server began; changed in its event loop only."""
+    """Totals since the server started. Only its event loop changes them."""
 
     num_by_status: Counter[int] = field(default_factory=Counter)
     latency_counts: list[int] = field(default_factory=lambda: [0] * (len(LATENCY_LIMITS_S) + 1))
@@ -23,12 +23,12 @@ class ServingFigures:
     recent_latencies_s: list[float] = field(default_factory=list)
     num_batches: int = 0
     num_rows: int = 0
-    model_s: float = 0.0  # that the models computed
+    model_s: float = 0.0  # time spent in the model
     num_waiting_rows: int = 0
-    version: str = ""  # of the weights that answer, where it is known
+    version: str = ""  # the version of the served weights, if it is known
 
     def add_response(self, latency_s: float) -> None:
-        """Count an answered request, from its last byte to its answer."""
+        """Count a successful request, timed from its last byte to its response."""
         self.num_by_status[200] += 1
         self.latency_counts[bisect_left(LATENCY_LIMITS_S, latency_s)] += 1
         self.latency_sum_s += latency_s
@@ -44,7 +44,7 @@ class ServingFigures:
 
 
 def quantile(values: Sequence[float], fraction: float) -> float | None:
-    """The value below which a fraction of them lies; None without values.
+    """Return a quantile of the values, or None if there are none.
 
     >>> quantile([3.0, 1.0, 2.0], 0.5)
     2.0
@@ -54,13 +54,13 @@ def quantile(values: Sequence[float], fraction: float) -> float | None:
 
 @dataclass
 class FiguresReport:
-    """Turns totals into the fields of an event: what happened since the last one."""
+    """Turns the totals into event fields that cover the time since the previous event."""
 
     figures: ServingFigures
     _last: dict[str, float] = field(default_factory=dict)
 
     def fields(self, seconds: float, even_if_idle: bool = False) -> dict[str, Any] | None:
-        """The fields after that many seconds; None if no request came."""
+        """Return the fields for the last `seconds`, or None if no request arrived."""
         figures = self.figures
         totals = {
             "answered": figures.num_by_status[200],

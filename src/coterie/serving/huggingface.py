@@ -1,4 +1,4 @@
-"""Opens what Hugging Face's `save_pretrained` wrote: models, tokenizers, names of classes."""
+"""Loads Hugging Face models, tokenizers and image processors, and generates text."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ from coterie.tasks.data_signature import INPUT
 from coterie.tasks.huggingface import base_model
 from coterie.tasks.samples import device_of
 
-TOKENS, IMAGES = "input_ids", "pixel_values"  # inputs of its models
+TOKENS, IMAGES = "input_ids", "pixel_values"  # input names of Hugging Face models
 MASK, SEGMENTS = "attention_mask", "token_type_ids"
 NO_LIMIT = 10**9  # A tokenizer without a limit states a length above this.
-MAX_NEW_TOKENS = 64  # of models that do not say it
+MAX_NEW_TOKENS = 64  # for models whose generation config sets no limit
 
 
 def load_folder(folder: Path) -> nn.Module:
-    """The model of a folder, in evaluation mode; its weights are never unpickled."""
+    """Load a folder's model in evaluation mode, without unpickling any weights."""
     require_package("transformers", str(folder))
     import transformers
 
-    transformers.utils.logging.disable_progress_bar()  # a folder is read in a moment
+    transformers.utils.logging.disable_progress_bar()  # Local folders load quickly.
     config = _load(transformers.AutoConfig.from_pretrained, folder)
     architecture = next(iter(config.architectures or ()), "")
     model_class = getattr(transformers, architecture, transformers.AutoModel)
@@ -45,7 +45,7 @@ def load_folder(folder: Path) -> nn.Module:
 
 
 def load_tokenizer(name: str, root: str | Path) -> Any:
-    """The tokenizer of a folder, looked for below `root` too, or of a name on the hub."""
+    """Load a tokenizer from a folder, which may be relative to `root`, or by Hub ID."""
     require_package("transformers", "a tokenizer")
     import transformers
 
@@ -63,7 +63,7 @@ def load_tokenizer(name: str, root: str | Path) -> Any:
 
 
 def load_image_processor(name: str, root: str | Path) -> Any:
-    """The image processor of a folder, looked for below `root` too, or of a name on the hub."""
+    """Load an image processor from a folder, which may be below `root`, or by Hub ID."""
     require_package("transformers", "an image processor")
     require_package("PIL", "an image processor")
     import transformers
@@ -81,7 +81,7 @@ def load_image_processor(name: str, root: str | Path) -> Any:
 
 
 def max_tokens(module: nn.Module, tokenizer: Any) -> int | None:
-    """The longest sequence that the tokenizer and the model allow; None if neither has a limit."""
+    """Return the longest sequence that tokenizer and model allow, or None without a limit."""
     config = getattr(base_model(module), "config", None)
     limits = [tokenizer.model_max_length, getattr(config, "max_position_embeddings", None)]
     for name, part in module.named_modules():
@@ -92,18 +92,18 @@ def max_tokens(module: nn.Module, tokenizer: Any) -> int | None:
 
 
 def accepts(module: nn.Module, name: str) -> bool:
-    """Whether the module's `forward` has an argument of this name."""
+    """Check whether the module's `forward` has an argument of this name."""
     return name in inspect.signature(base_model(module).forward).parameters
 
 
 def tokenizer_name(module: nn.Module) -> str:
-    """From where a module's pretrained part came, and so its tokenizer; empty if from nowhere."""
+    """Return the Hub ID or folder that the model was loaded from, or "" if it has none."""
     config = getattr(base_model(module), "config", None)
     return str(getattr(config, "name_or_path", None) or "")
 
 
 def describe_inputs(module: nn.Module) -> Signature:
-    """What a model of Hugging Face reads: tokens, images or sound."""
+    """Return the signature of a Hugging Face model for tokens, images or audio."""
     main = str(getattr(module, "main_input_name", TOKENS))
     if main == TOKENS:
         names = (TOKENS, MASK, SEGMENTS) if _reads_segments(module) else (TOKENS, MASK)
@@ -114,7 +114,7 @@ def describe_inputs(module: nn.Module) -> Signature:
 
 
 def _reads_segments(module: nn.Module) -> bool:
-    """Whether the model is told which text of a pair each token belongs to."""
+    """Check whether the model takes `token_type_ids` to tell the texts of a pair apart."""
     if not accepts(module.transformer if isinstance(module, SentenceEncoder) else module, SEGMENTS):
         return False
     with suppress(JobError):
@@ -123,7 +123,7 @@ def _reads_segments(module: nn.Module) -> bool:
 
 
 def _image_shape(module: nn.Module) -> tuple[int, ...]:
-    """Any height and width, unless the model reads only the size in its configuration."""
+    """Return the image shape, with a dynamic height and width if the model allows that."""
     config = getattr(module, "config", None)
     num_channels, size = getattr(config, "num_channels", 3), getattr(config, "image_size", None)
     if not size:
@@ -139,13 +139,13 @@ def _image_shape(module: nn.Module) -> tuple[int, ...]:
 
 
 def with_any_length(signature: Signature) -> Signature:
-    """For tokens, whose first samples may have had one length by chance."""
+    """Make all dimensions dynamic, since sampled texts may have equal lengths by chance."""
     inputs = tuple(i.model_copy(update={"shape": (-1,) * len(i.shape)}) for i in signature.inputs)
     return signature.model_copy(update={"inputs": inputs})
 
 
 def class_names(module: nn.Module) -> tuple[str, ...]:
-    """The names that a classifier's configuration gives to its classes."""
+    """Return the class names from a classifier's configuration."""
     config = getattr(base_model(module), "config", None)
     names = getattr(config, "id2label", None) or {}
     found = tuple(str(names[number]) for number in sorted(names))
@@ -153,7 +153,7 @@ def class_names(module: nn.Module) -> tuple[str, ...]:
 
 
 def is_classifier(module: nn.Module) -> bool:
-    """Whether the softmax of its output is the probabilities of classes."""
+    """Check whether the model returns the logits of single-label classification."""
     base = base_model(module)
     config = getattr(base, "config", None)
     is_single_label = getattr(config, "problem_type", None) in (None, "single_label_classification")
@@ -161,14 +161,14 @@ def is_classifier(module: nn.Module) -> bool:
 
 
 def can_generate(module: nn.Module) -> bool:
-    """Whether it is a language model, which answers by a text."""
+    """Check whether the model can generate text."""
     check = getattr(module, "can_generate", None)
     return callable(check) and bool(check())
 
 
 @dataclass(frozen=True)
 class TextGenerator:
-    """A language model that continues texts, always in the most probable way."""
+    """Generates text with a language model, without sampling."""
 
     name: str
     version: str
@@ -181,14 +181,14 @@ class TextGenerator:
     class_names = ()
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
-        """The continuation of each text."""
+        """Generate a continuation of each prompt."""
         texts = [as_text(raw) for raw in inputs[INPUT]]
         if not all(texts):
-            raise JobError("expected texts to continue, found an empty one; write its beginning")
+            raise JobError("A prompt is empty. Send some text for the model to continue.")
         encoded = self.encode(texts)
         num_new = self._num_new_tokens(encoded["input_ids"].shape[1])
         if len(texts) > 1 and num_new < self._num_new_tokens(0):
-            # A long text would shorten the answers to the others.
+            # A long prompt would shorten the continuations of the others.
             alone = [self.predict({INPUT: each}) for each in np.split(inputs[INPUT], len(texts))]
             return {"output": np.concatenate([each["output"] for each in alone])}
         with torch.inference_mode():
@@ -204,7 +204,7 @@ class TextGenerator:
         return {"output": np.array(found, dtype=object)}
 
     def encode(self, texts: list[str]) -> Any:
-        """The tokens of prompts, padded on the left, on the model's device."""
+        """Tokenize prompts with left padding, and move them to the model's device."""
         self.tokenizer.padding_side = "left"
         if self.tokenizer.pad_token is None:
             self.tokenizer.pad_token = self.tokenizer.eos_token
@@ -218,7 +218,7 @@ class TextGenerator:
         return encoded.to(device_of(self.module))
 
     def _num_new_tokens(self, num_given: int) -> int:
-        """As many as the model's configuration says, within what it can hold."""
+        """Return the configured number of new tokens, limited by the context."""
         config = self.module.config
         wanted = self.module.generation_config.max_new_tokens or MAX_NEW_TOKENS
         limit = getattr(config, "max_position_embeddings", None)
@@ -226,7 +226,8 @@ class TextGenerator:
             return int(wanted)
         if num_given >= limit:
             raise JobError(
-                f"expected texts of less than {limit} tokens, found one of {num_given}; shorten it"
+                f"A prompt has {num_given} tokens, but the model needs fewer than {limit}. "
+                "Shorten it."
             )
         return int(min(wanted, limit - num_given))
 
@@ -236,6 +237,6 @@ def _load(load: Callable[..., Any], source: str | Path, **options: Any) -> Any:
         return load(str(source), **options)
     except (OSError, ValueError, ImportError) as error:
         raise JobError(
-            f"expected what save_pretrained writes at {source}, with weights in safetensors, "
-            f"found {quoted(error)}; save the model and its tokenizer there"
+            f"Cannot load {source} ({quoted(error)}). Save the model and its tokenizer there with "
+            "save_pretrained, with the weights in safetensors format."
         ) from error

@@ -23,18 +23,18 @@ FILES_WITH_NAMES = (".csv", ".tsv", ".json", ".jsonl", ".npz")
 
 
 def input_forms(model: ServedModel) -> tuple[Form, ...]:
-    """Every set of inputs that a model accepts. The first is the one in its metadata."""
+    """Return every set of inputs that a model accepts, starting with that of its metadata."""
     preprocessing = getattr(model, "preprocessing", None)
     return (model.inputs, *getattr(preprocessing, "other_inputs", ()))
 
 
 def forms_named(forms: Sequence[Form], names: Collection[str]) -> Sequence[Form]:
-    """The forms that have one of these inputs, or all forms if none has."""
+    """Return the forms that have one of these inputs, or all forms if none has."""
     return [form for form in forms if any(spec.name in names for spec in form)] or forms
 
 
 def read_first(forms: Sequence[Form], read: Callable[[Form], T], refusal: type[Exception]) -> T:
-    """The result for the first form that is not refused. Raises the first refusal if all are."""
+    """Read with the first form that fits, or raise the first error if none does."""
     refusals = []
     for form in forms:
         try:

@@ -1,4 +1,4 @@
-"""`coterie.load`: the trained model of a run as a plain torch module."""
+"""Implements `coterie.load`, which returns the trained model of a run as a torch module."""
 
 from __future__ import annotations
 
@@ -32,21 +32,21 @@ from coterie.tasks.kinds import model_source, reinforcement_task
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.samples import built
 
-MAX_TRIES = 3  # a run that goes on may delete a checkpoint that is being read
+MAX_TRIES = 3  # An active run may delete a checkpoint while it is being read.
 
 ModelSource = nn.Module | Callable[[], nn.Module] | str | ReinforcementTask
 
 
 @dataclass(frozen=True)
 class TrainedModel:
-    """A module with its weights, and where it comes from."""
+    """A module with its trained weights, and the source that they came from."""
 
     module: nn.Module
     version: str
     source: Source
     signature: Signature
-    metrics: Mapping[str, float] = field(default_factory=dict)  # of its scores, where known
-    policy_task: ReinforcementTask | None = None  # that trained it, if it is a policy
+    metrics: Mapping[str, float] = field(default_factory=dict)  # evaluation metrics, if known
+    policy_task: ReinforcementTask | None = None  # set if the module is a policy
 
 
 def load(
@@ -58,21 +58,35 @@ def load(
     runs: str | Path = DEFAULT_RUNS_FOLDER,
     raw: bool = False,
 ) -> nn.Module:
-    """The trained model of a run as a plain torch module, in evaluation mode.
+    """Load the trained model of a run as a plain torch module.
 
-    `run` is its name or folder; of several separate tasks, RUN/TASK names one. `step` is best,
-    latest or the number of a step that has a checkpoint; a run without best weights gives the
-    latest, and says so. `device` is by default the GPU if there is one. A script's run does not say
-    how its model is made: `model` does, a function, a class, a module to fill or `module:callable`.
+    A reinforcement learning policy with continuous actions returns them scaled for the
+    environment, and one with discrete actions returns logits. Both get the method
+    `action(observations, action_mask=None)`. It takes a batch of observations and optionally a
+    mask of the allowed actions for each, and returns the actions that the environment takes.
 
-    A policy with continuous actions returns them as the environment takes them, and a discrete one
-    returns logits. Both gain the method `action(observations, action_mask=None)`. With `raw`, you
-    get the network alone. If the job cannot name the environment, as in a notebook, pass the task
-    that was trained as `model`.
+    Args:
+        run: The name or folder of a run. For a run with several separate tasks, use `RUN/TASK`. A
+            safetensors file or a Hugging Face folder is also accepted.
+        step: `"best"`, `"latest"`, or a step that has a checkpoint. If the run has no best weights,
+            the latest are loaded with a warning.
+        device: The device to load the model on. The default is a GPU if there is one.
+        model: How to build the model if the run does not record it, as for a script: a function, a
+            class, a module to load the weights into, or a `module:callable` string. For a policy
+            whose environment the job cannot name, as in a notebook, pass the task that was trained.
+        runs: The folder in which runs are looked up by name.
+        raw: If true, return a policy's bare network, without action scaling or `action`.
+
+    Returns:
+        The module with its trained weights, in evaluation mode.
+
+    Raises:
+        JobError: If the run or the device does not exist, or the model cannot be built.
+        CheckpointError: If the weights are damaged or do not fit the model.
 
     >>> load("runs/none")
     Traceback (most recent call last):
-    coterie.errors.JobError: expected the folder of a run, ... found 'runs/none'; ...
+    coterie.errors.JobError: ...runs/none...
     """
     trained = load_trained(Source.find(run, runs), step, device=device, model=model)
     if trained.policy_task is not None and not raw:
@@ -87,7 +101,7 @@ def load_trained(
     device: str | None = None,
     model: ModelSource | None = None,
 ) -> TrainedModel:
-    """The module of a source with its weights, on a device."""
+    """Build the model of a source, load its weights, and move it to a device."""
     if source.is_huggingface and model is None:
         module = _move(load_folder(source.path), device)
         return TrainedModel(module, source.newest_version(), source, Signature())
@@ -102,8 +116,8 @@ def load_trained(
         remove_actions(module)  # an earlier `load` may have filled the same module
     elif source.spec is None or _is_anonymous(source.spec):
         raise JobError(
-            f"expected a model for the weights in {source.path}, found no name of one; name the "
-            "function or class that makes it: model=..., or --model module:callable"
+            f"It is not known which model the weights in {source.path} belong to. Name the "
+            "function or class that builds it, with model=... or --model module:callable."
         )
     else:
         module = build_from_job(source.spec, source.root, weights, signature)
@@ -112,7 +126,7 @@ def load_trained(
 
 
 def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask | None:
-    """The task of a reinforcement learning run, if its job names all that is needed to build it."""
+    """Rebuild the task of a reinforcement learning run, or return None if that is impossible."""
     spec = source.spec.as_stored() if isinstance(source.spec, ReinforcementSpec) else None
     if isinstance(model, ReinforcementTask):
         version = spec.space_version if spec is not None else None
@@ -137,7 +151,7 @@ def _policy_task(source: Source, model: ModelSource | None) -> ReinforcementTask
 
 
 def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
-    """A policy with the inputs and outputs that it is served with; any other model as it is."""
+    """Give a policy its served inputs and outputs. Other models are left unchanged."""
     if (task := trained.policy_task) is None:
         return trained
     signature = trained.signature if trained.signature.inputs else describe_data(task)
@@ -155,7 +169,7 @@ def with_served_actions(trained: TrainedModel, use: UseSpec) -> TrainedModel:
 
 
 def read_stored(source: Source, step: str | int) -> tuple[StoredWeights, Weights]:
-    """The file of a step's weights, and its tensors."""
+    """Find and read the weights of a step."""
     for attempt in range(MAX_TRIES):
         stored = source.weights(step)
         try:
@@ -169,24 +183,24 @@ def read_stored(source: Source, step: str | int) -> tuple[StoredWeights, Weights
 
 
 def _move(module: nn.Module, device: str | None) -> nn.Module:
-    """The module on a device; JobError if there is no such device."""
+    """Move a module to a device, or raise `JobError` if the device is unavailable."""
     try:
         return module.to(device or best_device())
     except (RuntimeError, AssertionError) as error:
         raise JobError(
-            f"expected a device that torch can use here, found {device!r}: {quoted(error):.200}; "
-            "name another, such as cpu"
+            f"torch cannot use the device {device!r} here ({quoted(error):.200}). Choose another, "
+            "such as cpu."
         ) from error
 
 
 def _is_anonymous(spec: AnySpec) -> bool:
-    """Whether only the process that trained the model could make it."""
+    """Check whether only the process that trained the model could build it."""
     model = getattr(spec, "model", None) or getattr(spec, "trunk", None)
     return model is not None and model.call.startswith(f"{THIS_PROCESS}:")
 
 
 def built_by_user(model: ModelSource, source: Source) -> nn.Module:
-    """What the user gives as the model; a module is filled, not copied."""
+    """Build the model that the user passed. A module is returned without being copied."""
     if isinstance(model, nn.Module):
         return model
     made: Any = model

@@ -1,4 +1,4 @@
-"""Makes up the longest input that a model accepts, by which a server's memory is measured."""
+"""Generates the longest input that a model accepts, to measure a server's peak memory."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from coterie.serving.preprocessing import arrange_inputs
 from coterie.serving.torch_model import TorchModel, call_module, name_outputs
 from coterie.tasks.samples import device_of
 
-ASSUMED_SIZES = (512, 256, 128, 64, 32, 16)  # of a dimension whose limit is unknown
+ASSUMED_SIZES = (512, 256, 128, 64, 32, 16)  # for a dimension whose limit is unknown
 MAX_MEASURED_TOKENS = 1024  # Longer texts are slow to measure, so their memory is extrapolated.
-MAX_VALUES = 1 << 20  # of a sample whose size is assumed
+MAX_VALUES = 1 << 20  # per sample, if its size is assumed
 PHOTO_SIZE = 1024, 768
 DECODING_BYTES = 512 << 20  # for one photo of 64 megapixels and its rotated copy
 
@@ -39,11 +39,11 @@ class LongestInput:
 
 
 def longest_input(model: OpenedModel) -> LongestInput:
-    """The longest input of a model. Where no limit is known, its description says so."""
+    """Return a model's longest input. If a limit had to be assumed, its description says so."""
     if isinstance(model, TextGenerator):
         return _longest_prompt(model)
     for found in _candidates(model):
-        with suppress(Exception):  # of the user's module, if the input is too long for it
+        with suppress(Exception):  # The input may be too long for the user's module.
             found.predict(1)
             return found
     usual = make_up_inputs(model.module, model.signature, 1)
@@ -99,7 +99,7 @@ def _outputs(model: TorchModel, data: Any) -> Iterable[Tensor]:
 
 
 def _longest_prompt(model: TextGenerator) -> LongestInput:
-    """A full context, in which the prompt is read and one token is generated."""
+    """Fill the model's context with a prompt, and generate one token."""
     limit = max_tokens(model.module, model.tokenizer)
     if not model.module.config.is_encoder_decoder:  # Its prompts are not truncated.
         limit = getattr(model.module.config, "max_position_embeddings", None) or limit

@@ -1,4 +1,4 @@
-"""Makes up inputs for a module, to see what it returns and to compare exports with it."""
+"""Generates synthetic inputs for a module, to find out what it returns."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from coterie.serving.torch_model import (
 from coterie.tasks.data_signature import DATATYPES
 from coterie.tasks.samples import device_of
 
-TRIED_SIZES = (8, 11, 32, 64, 224, 299)  # of dimensions that may have any
+TRIED_SIZES = (8, 11, 32, 64, 224, 299)  # for dynamic dimensions
 DTYPES = {name: dtype for dtype, name in DATATYPES.items() if dtype != torch.bfloat16}
 
 Named = Mapping[str, Tensor]
@@ -36,7 +36,7 @@ class _Call(NamedTuple):
 
 
 def find_outputs(module: nn.Module, signature: Signature) -> tuple[TensorSpec, ...]:
-    """The outputs of a module; JobError if it reads something else than its signature says.
+    """Describe a module's outputs, or raise `JobError` if it rejects its signature's inputs.
 
     >>> one = InputTensor(name="input", datatype="FP32", shape=(-1, 2))
     >>> find_outputs(nn.Linear(2, 3), Signature(inputs=(one,)))[0].shape
@@ -55,12 +55,12 @@ def find_outputs(module: nn.Module, signature: Signature) -> tuple[TensorSpec, .
 
 
 def make_up_inputs(module: nn.Module, signature: Signature, num_samples: int) -> Named:
-    """Inputs that a module can read, on the CPU; JobError if there are none."""
+    """Return CPU inputs that the module accepts, or raise `JobError` if none are found."""
     return next(_successful_calls(module, signature, num_samples)).inputs
 
 
 def _successful_calls(module: nn.Module, signature: Signature, num_samples: int) -> Iterator[_Call]:
-    """Inputs and outputs, for the sizes of open dimensions that work: two of them at most."""
+    """Yield up to two successful calls, with different sizes of the dynamic dimensions."""
     has_any_size = any(-1 in each.shape for each in signature.inputs)
     failure: Exception | None = None
     num_found = 0
@@ -70,7 +70,7 @@ def _successful_calls(module: nn.Module, signature: Signature, num_samples: int)
             with torch.inference_mode():
                 returned = call_module(module, arrange_inputs(inputs), device_of(module))
             outputs = name_outputs(returned)
-        except Exception as error:  # of the user's module
+        except Exception as error:  # The user's module may raise anything.
             failure = failure or error
             continue
         yield _Call(inputs, outputs, output_kinds(returned))
@@ -79,8 +79,8 @@ def _successful_calls(module: nn.Module, signature: Signature, num_samples: int)
             return
     if failure is not None and not num_found:
         raise JobError(
-            f"expected the model to read {_describe(signature)}, found {quoted(failure):.300}; "
-            "give the shape of one input, as --use shape=[3,32,32]"
+            f"The model fails on {_describe(signature)} ({quoted(failure):.300}). Give the shape "
+            "of one input, as --use shape=[3,32,32]."
         ) from failure
 
 
@@ -90,11 +90,11 @@ def _make_up(wanted: InputTensor, num_samples: int, size: int) -> Tensor:
     if dtype.is_floating_point:
         generator = torch.Generator().manual_seed(num_samples)
         return torch.randn(shape, generator=generator).to(dtype)
-    return torch.ones(shape, dtype=dtype)  # a token that every vocabulary has; a mask without gaps
+    return torch.ones(shape, dtype=dtype)  # 1 is a valid token and an unmasked position.
 
 
 def _describe_output(name: str, calls: Sequence[Named], larger: Tensor | None) -> TensorSpec:
-    """Its batch axis is the first that has size 2 in the calls, and size 3 in a larger batch."""
+    """Describe an output. Its batch axis is the first that grows with the batch size."""
     found = [as_plain_tensor(call[name]) for call in calls if name in call]
     grown = () if larger is None else as_plain_tensor(larger).shape
     shapes = [each.shape for each in found] + [grown] * (larger is not None)

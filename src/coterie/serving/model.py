@@ -1,4 +1,4 @@
-"""What predicting, exporting and serving know of a trained model."""
+"""The interface of a trained model that prediction, export and serving share."""
 
 from __future__ import annotations
 
@@ -15,49 +15,49 @@ Arrays = Mapping[str, NDArray[Any]]
 
 @dataclass(frozen=True)
 class Batching:
-    """What was established about a model's batches when it was loaded."""
+    """The result of testing, at load time, whether a model's requests can share batches."""
 
     obstacle: str = ""  # why requests cannot share a batch; empty if they can
     is_coupled: bool = False  # the model computes across rows, so a batch cannot be divided
-    call_s: float = field(default=0.0, compare=False)  # that a small batch took
-    was_tried: bool = True  # False if the model could not read made-up samples
+    call_s: float = field(default=0.0, compare=False)  # the time that a small batch took
+    was_tried: bool = True  # False if the model could not read synthetic samples
 
 
 _INDEPENDENT = Batching()
 
 
 class ServedModel(Protocol):
-    """A trained model with all that turns raw inputs into answers."""
+    """A trained model together with its preprocessing."""
 
     @property
     def name(self) -> str:
-        """The name under which it is served: that of its run."""
+        """The name under which the model is served, by default that of its run."""
 
     @property
     def version(self) -> str:
-        """The step of its weights."""
+        """The training step of the weights."""
 
     @property
     def inputs(self) -> tuple[TensorSpec, ...]:
-        """What people send; a single input is called `input`."""
+        """The raw inputs that clients send. A single input is called `input`."""
 
     @property
     def outputs(self) -> tuple[TensorSpec, ...]:
-        """What they get."""
+        """The outputs that clients receive."""
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """The names of the classes that the first output scores; empty if there are none."""
+        """The class names for the first output, if there are any."""
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
-        """The outputs for a batch of raw inputs; called by one thread at a time."""
+        """Compute the outputs for a batch of raw inputs. Calls are never concurrent."""
 
 
 def batching_of(model: ServedModel) -> Batching:
-    """What is known about a model's batches. `open_model` establishes it."""
+    """Return how a model can be batched, as `open_model` has determined."""
     return getattr(model, "batching", _INDEPENDENT)
 
 
 def has_steady_cost(model: ServedModel) -> bool:
-    """Whether a model says that inputs of one shape take the same time, and wait for nothing."""
+    """Check whether a model declares that equal shapes take equal time and never block."""
     return bool(getattr(model, "has_steady_cost", False))

@@ -1,4 +1,4 @@
-"""Opens trained models so that they can answer."""
+"""Opens a trained model with its preprocessing, ready for prediction."""
 
 from __future__ import annotations
 
@@ -45,18 +45,23 @@ def open_model(
     use: Mapping[str, Any] | None = None,
     runs: str | Path = DEFAULT_RUNS_FOLDER,
 ) -> OpenedModel:
-    """A trained model that answers raw inputs: of a run, a file of weights or a model's folder.
+    """Open a trained model so that it predicts from raw inputs.
 
-    `source` is the name or folder of a run, RUN/TASK for one of several separate tasks, a
-    safetensors file with `model`, or a folder that Hugging Face's `save_pretrained` wrote. `use`
-    has the keys of `use` in a job file, and goes before them. Others are arguments of `load`.
+    Args:
+        source: The name or folder of a run, `RUN/TASK` for one of several separate tasks, a
+            safetensors file, or a folder written by Hugging Face's `save_pretrained`.
+        step: `"best"`, `"latest"`, or a step that has a checkpoint.
+        model: How to build the model if the source does not record it. See `coterie.load`.
+        device: The device to run on. The default is a GPU if there is one.
+        use: Settings that override the `use` section of the job file.
+        runs: The folder in which runs are looked up by name.
     """
     trained = load_trained(Source.find(source, runs), step, device=device, model=model)
     return describe_model(trained, use)
 
 
 def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) -> OpenedModel:
-    """A module with what turns raw inputs into answers; see `open_model`."""
+    """Add the preprocessing, output descriptions and batching rules to a loaded module."""
     found, module = trained.source, trained.module
     use_spec = _use_spec(found.spec, use or {})
     if found.is_huggingface and use_spec.pooling is not False:
@@ -91,7 +96,7 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
 
 
 def _with_embedding(module: nn.Module, folder: Path, is_required: bool) -> nn.Module:
-    """The module with its folder's pooling. If that is optional, a failure is only a warning."""
+    """Add the folder's pooling to a module. A failure only warns, unless it is required."""
     try:
         return with_pooling(module, folder)
     except JobError as error:
@@ -104,18 +109,18 @@ def _with_embedding(module: nn.Module, folder: Path, is_required: bool) -> nn.Mo
 def newest_version(
     source: str | Path, step: str | int = BEST, *, runs: str | Path = DEFAULT_RUNS_FOLDER
 ) -> str:
-    """The version that `open_model` would open now; cheap, so that a server can ask each second."""
+    """Return the version that `open_model` would open. This is cheap enough to poll."""
     return _find_once(source, runs, Path.cwd()).newest_version(step)
 
 
 @functools.lru_cache(maxsize=64)
 def _find_once(source: str | Path, runs: str | Path, folder: Path) -> Source:
-    """The source as first found in a working directory: to read a job file takes 10 ms."""
+    """Find a source once per working directory, because reading a job file takes 10 ms."""
     return Source.find(source, runs)
 
 
 def _use_spec(spec: AnySpec | None, changes: Mapping[str, Any]) -> UseSpec:
-    """The job's `use` section with changes; JobError if they are invalid."""
+    """Apply overrides to the job's `use` section, and validate the result."""
     kept = getattr(spec, "use", None) or UseSpec()
     if not changes:
         return kept
@@ -124,7 +129,7 @@ def _use_spec(spec: AnySpec | None, changes: Mapping[str, Any]) -> UseSpec:
 
 
 def _find_signature(trained: TrainedModel, use: UseSpec) -> Signature:
-    """What the model reads: as given, as the run has kept it, as its data say, or a guess."""
+    """Take the signature from `use`, the run or the job's data, or else guess it."""
     source = trained.source
     if use.shape is not None and trained.policy_task is None:
         return guess_signature(trained.module, use.shape)
@@ -148,24 +153,24 @@ def _class_names(trained: TrainedModel, signature: Signature, use: UseSpec) -> t
 
 
 def _logits(trained: TrainedModel, outputs: tuple[TensorSpec, ...]) -> frozenset[str]:
-    """The outputs whose softmax is the probabilities of classes: their loss was cross-entropy."""
+    """Return the outputs that are class logits, judging by the loss or the model's class."""
     by_row = [spec for spec in outputs if spec.batch_axis == 0]
     classes = {spec.name for spec in by_row if len(spec.shape) == 2 and spec.shape[1] > 1}
     match trained.source.spec:
         case MultiSpec() as spec:
-            trained_so = {
+            with_class_loss = {
                 name
                 for name, task in spec.tasks.items()
                 if isinstance(task, TaskSpec) and task.loss.call in CLASS_LOSSES
             }
-            return frozenset(classes & trained_so)
+            return frozenset(classes & with_class_loss)
         case TaskSpec() | SeparateTask() as spec if spec.loss.call in CLASS_LOSSES:
             return frozenset(classes)
     return frozenset(classes if huggingface.is_classifier(trained.module) else ())
 
 
 def guess_signature(module: nn.Module, shape: Sequence[int] | None = None) -> Signature:
-    """One input, of the given shape or that of the first layer with weights.
+    """Assume one input, of the given shape or else the shape that the first layer reads.
 
     >>> guess_signature(nn.Sequential(nn.Flatten(), nn.Linear(784, 10))).inputs[0].shape
     (784,)
@@ -177,8 +182,8 @@ def guess_signature(module: nn.Module, shape: Sequence[int] | None = None) -> Si
     found = tuple(shape) if shape is not None else first and _input_shape(first)
     if not found:
         raise JobError(
-            f"expected to see from its first layer what {type(module).__name__} reads, found none "
-            "that tells it; give the shape of one input, as --use shape=[3,32,32]"
+            f"The input shape of {type(module).__name__} cannot be inferred from its layers. Give "
+            "the shape of one input, as --use shape=[3,32,32]."
         )
     return Signature(inputs=(InputTensor(name=INPUT, datatype=datatype, shape=found),))
 

@@ -1,7 +1,7 @@
 """Makes a trained policy return the actions that its environment takes.
 
-Legend: B observations, P players, W columns of a game's table, A choices,
-X numbers of an action, M entries of an action mask.
+Shape suffixes: B observations, P players, W columns of a game's table, A discrete choices,
+X components of an action, M entries of an action mask.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from coterie.tasks.reinforcement.table_task import QLearning
 from coterie.tasks.samples import device_of
 
 OUTPUT, ACTION = "output", "action"
-# These act by the highest output, or with the outputs as numbers.
+# These policies take the argmax, or use the outputs as continuous actions.
 PLAIN_POLICIES = (PPO.policy, DQN.policy, SAC.policy, QLearning.policy, Algorithm.policy)
 
 
 class ActionDecoder:
-    """Computes with tensors what `ActionMap` does, so that it can be exported.
+    """A tensor implementation of `ActionMap`, which can be exported.
 
     >>> bounds = Bounds.of(np.float32([10]), np.float32([30]), space_version=2)
     >>> ActionDecoder(Spaces((1,), action_size=1, actions=bounds))(torch.tensor([[0.5], [9.0]]))
@@ -56,7 +56,7 @@ class ActionDecoder:
             self._is_whole = np.issubdtype(layout.low_X.dtype, np.integer)
 
     def __call__(self, chosen_B: Tensor) -> Tensor:
-        """The environment's actions for the numbers of choices, or for continuous outputs."""
+        """Convert choice indices or continuous outputs to the environment's actions."""
         if self._layout is None:  # array-native environments take these as they are
             return chosen_B
         if isinstance(self._layout, Choices):
@@ -70,7 +70,7 @@ class ActionDecoder:
 
 
 class SinglePolicy:
-    """The outputs and actions of a single agent's network."""
+    """Computes the outputs and actions of a single-agent policy network."""
 
     def __init__(self, task: ReinforcementTask) -> None:
         self._spaces = spaces = task.spaces
@@ -85,7 +85,6 @@ class SinglePolicy:
         self.scales_outputs = self.outputs_are_actions
 
     def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
-        """The outputs of the network, and the actions."""
         if self._spaces.observation_dtype is not np.uint8:
             observations = _as_floats(observations, module)
         masks_BA = self._allowed(observations, mask) if self._spaces.is_discrete else None
@@ -122,7 +121,7 @@ class SinglePolicy:
         return pixels
 
     def _allowed(self, observations: Tensor, mask: Any) -> Tensor | None:
-        """The choices that a mask allows, as `Choices.allowed` finds them."""
+        """Return the choices that a mask allows, in the same way as `Choices.allowed`."""
         if mask is None and (columns := self._spaces.mask_columns) is not None:
             mask = (observations[:, -1] if observations.dim() > 2 else observations)[:, columns]
         if mask is None:
@@ -136,7 +135,7 @@ class SinglePolicy:
 
 
 class GamePolicy:
-    """The outputs and actions of all players, each padded with zeros to the widest one."""
+    """Computes the outputs and actions of all players, zero-padded to the widest one."""
 
     def __init__(self, task: IPPO) -> None:
         self._players = players = list(task.players.values())
@@ -146,7 +145,7 @@ class GamePolicy:
         self.scales_outputs = not all(spaces.is_discrete for spaces in players)
 
     def __call__(self, module: nn.Module, observations: Tensor, mask: Any) -> dict[str, Tensor]:
-        """The numbers of discrete choices beside continuous actions, and all actions."""
+        """Return all actions, and outputs that hold indices for discrete players."""
         policies, observations = cast("GamePolicies", module), _as_floats(observations, module)
         chosen_BPX = policies.choose(self._tables(policies, observations, mask), TeamPolicy.prefer)
         outputs, actions = [], []
@@ -195,7 +194,7 @@ def remove_actions(module: nn.Module) -> None:
 
 
 def serve_actions(module: nn.Module, task: ReinforcementTask, signature: Signature) -> Signature:
-    """Let a module return what `predict`, `export` and `serve` give; returns its signature."""
+    """Make a module return actions for prediction and export, and return its signature."""
     policy = _policy_of(task)
     patch(module, "forward", _output if policy.outputs_are_actions else _served, policy)
     if not _needs_mask_input(task):
@@ -219,7 +218,7 @@ def _policy_of(task: ReinforcementTask) -> Policy:
 
 
 def _needs_mask_input(task: ReinforcementTask) -> bool:
-    """Whether the environment gives action masks that the policy's input does not contain."""
+    """Check whether the environment has action masks outside its observations."""
     source = task.environment_source
     if is_array_native(source):
         return False

@@ -1,4 +1,4 @@
-"""Turns a model's outputs into answers for people: classes with their probability, or values."""
+"""Turns a model's outputs into the predictions that `coterie predict` prints or writes."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ NUM_SHOWN = 10
 def predict_all(
     model: ServedModel, inputs: Arrays, files: Sequence[str] = ()
 ) -> Iterator[Prediction]:
-    """An answer for each sample, with its file if these are given; computed in batches."""
+    """Yield a prediction for each sample, with its file name if `files` are given."""
     logits: frozenset[str] = getattr(model, "logits", frozenset())
     for start, outputs in predict_in_batches(model, inputs, BATCH_SIZE):
         predictions = describe_outputs(outputs, model.class_names, logits)
@@ -80,7 +80,7 @@ def predict_files(
     if undecided := [n for n, prediction in enumerate(predictions) if None in prediction.values()]:
         print(
             f"{WARNING_PREFIX}{len(undecided)} of {len(predictions)} samples have no "
-            f"prediction, because the model's scores are not finite. The first is "
+            f"prediction, because the model's outputs are not finite. The first is "
             f"{place(undecided[0])}.",
             file=sys.stderr,
         )
@@ -90,7 +90,7 @@ def predict_files(
 def describe_outputs(
     outputs: Mapping[str, NDArray[Any]], class_names: tuple[str, ...], logits: frozenset[str]
 ) -> Iterator[Prediction]:
-    """For each sample the values of all outputs, before them the class of those that are logits.
+    """Yield each sample's outputs, preceded by the class and probability for logits.
 
     >>> scores = np.log([[0.1, 0.9]])
     >>> [answer] = describe_outputs({"output": scores}, ("cat", "dog"), frozenset({"output"}))
@@ -124,7 +124,7 @@ def _softmax(logits_BC: NDArray[Any]) -> NDArray[np.float64]:
 
 
 def as_csv(predictions: Iterable[Prediction]) -> Iterator[str]:
-    """The lines of a table: classes without their scores, or else each value in a column.
+    """Yield the lines of a CSV table, with a column for each value other than class logits.
 
     >>> [*as_csv([{"prediction": "cat", "probability": 0.75, "output": [1.0, -1.0]}])]
     ['prediction,probability', 'cat,0.75']
@@ -139,7 +139,7 @@ def as_csv(predictions: Iterable[Prediction]) -> Iterator[str]:
 
 
 def _cells(prediction: Prediction) -> Iterator[tuple[str, Any]]:
-    """Names and values of a row; the scores of classes are left out."""
+    """Yield the column names and values of a row, without the logits of a predicted class."""
     for name, value in prediction.items():
         if not isinstance(value, list):
             is_probability = name.endswith(PROBABILITY) and isinstance(value, float)
@@ -170,13 +170,16 @@ def as_json_values(value: Any) -> Any:
 
 
 def check_suffix(path: Path) -> None:
-    """Raise JobError for a file of a kind that is not written."""
+    """Raise `JobError` if predictions cannot be written to a file of this type."""
     if path.suffix.lower() not in (".csv", ".json", ".jsonl"):
-        raise JobError(f"expected --out to end in .csv, .json or .jsonl, found {path.name}")
+        raise JobError(
+            f"Predictions cannot be written to {path.name}. Choose an --out that ends in .csv, "
+            ".json or .jsonl."
+        )
 
 
 def write_predictions(predictions: Iterable[Prediction], path: Path) -> int:
-    """Write answers to a .csv, .json or .jsonl file; how many there are."""
+    """Write predictions to a .csv, .json or .jsonl file, and return their number."""
     found = list(predictions)
     if path.suffix.lower() == ".csv":
         lines = [*as_csv(found)]
@@ -193,20 +196,21 @@ def write_predictions(predictions: Iterable[Prediction], path: Path) -> int:
 
 @contextmanager
 def writing(path: Path) -> Iterator[None]:
-    """Turns what the disk says about a file into a JobError."""
+    """Report an `OSError` while writing a file as a `JobError`."""
     try:
         yield
     except OSError as error:
         raise JobError(
-            f"expected to write {path}, found {quoted(error)}; choose another place by --out"
+            f"Cannot write {path} ({quoted(error)}). Choose another path with --out."
         ) from error
 
 
 def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[Prediction]:
-    """The answers to the first samples of the job's test data, with their targets."""
+    """Yield predictions for the first samples of a run's test data, with targets."""
     source = Source.find(run, runs)
     no_samples = JobError(
-        f"expected a file with samples, found none, nor test data of {run}; add one"
+        f"No input file was given, and {run} has no test data to use instead. Name a file with "
+        "samples."
     )
     if source.spec is None or not isinstance(model, TorchModel):
         raise no_samples
@@ -219,7 +223,7 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
     else:
         task = from_spec(source.name, source.spec, source.root)
     dataset = next((each for each in datasets_of(task, "test") if isinstance(each, MapStyle)), None)
-    if dataset is None:  # it learns from a stream, or by acting
+    if dataset is None:  # The task trains on a stream or in an environment.
         raise no_samples
     indices = range(min(NUM_SHOWN, len(dataset)))
     collate = getattr(task, "collate", None)
@@ -232,7 +236,7 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
 
 
 def _targets(data: Any, class_names: Sequence[str]) -> list[Any]:
-    """The label of each sample by its name; none if they are more than a number each."""
+    """Return each sample's label or class name, or nothing if the labels are not scalars."""
     if isinstance(data, Tensor):
         return []
     found = data.get(LABELS) if isinstance(data, Mapping) else data[-1]

@@ -1,7 +1,4 @@
-"""Turns raw inputs into what a model reads: as its training data did.
-
-Legend of shape suffixes: B samples of a batch.
-"""
+"""Converts raw inputs to the tensors that a model reads, in the same way as in training."""
 
 from __future__ import annotations
 
@@ -28,16 +25,16 @@ SampleTransform = Callable[[Any], Any]
 
 @dataclass(frozen=True)
 class Preprocessing:
-    """The raw inputs of a model, and how they become what it reads."""
+    """The raw inputs of a model, and the function that converts them to tensors."""
 
     inputs: tuple[TensorSpec, ...]
     prepare: Callable[[Arrays], Any]
     other_inputs: tuple[tuple[TensorSpec, ...], ...] = ()  # other forms that `prepare` accepts
-    max_tokens: int | None = None  # to which texts are truncated
+    max_tokens: int | None = None  # the length to which texts are truncated
 
 
 def read_tensors(signature: Signature) -> Preprocessing:
-    """Inputs that are the model's own.
+    """Return preprocessing that passes tensors to the model unchanged.
 
     >>> from coterie.runs.signature import InputTensor
     >>> one = Signature(inputs=[InputTensor(name="input", datatype="FP32", shape=(2,))])
@@ -53,7 +50,7 @@ def read_tensors(signature: Signature) -> Preprocessing:
 
 
 def arrange_inputs(tensors: Mapping[str, Tensor]) -> Any:
-    """Inputs as the model takes them: alone, as a list, or by name.
+    """Arrange inputs as the model takes them: as one tensor, as a list, or by name.
 
     >>> arrange_inputs({"input": 1}), arrange_inputs({"input_0": 1, "input_1": 2})
     (1, [1, 2])
@@ -70,7 +67,7 @@ def transform_samples(
     shape: tuple[int, ...] = (),
     collate: Callable[[list[Any]], Any] = default_collate,
 ) -> Preprocessing:
-    """Inputs that pass the transform of the training data, one by one."""
+    """Return preprocessing that applies the training transform to each sample."""
     decoders: dict[Content, Callable[[Any], Any]] = {
         "image": decode_image,
         "text": as_text,
@@ -95,7 +92,7 @@ def transform_samples(
 
 
 def as_tensor(array: NDArray[Any] | np.generic) -> Tensor:
-    """An array as a tensor, which shares its memory where that can be written.
+    """Convert an array to a tensor, sharing its memory if it is writable.
 
     >>> as_tensor(np.frombuffer(b"ab", np.uint8))
     tensor([97, 98], dtype=torch.uint8)
@@ -105,7 +102,7 @@ def as_tensor(array: NDArray[Any] | np.generic) -> Tensor:
 
 
 def as_text(raw: str | bytes) -> str:
-    """A text that came as bytes; JobError if it is not UTF-8.
+    """Decode bytes as UTF-8, or raise `JobError`.
 
     >>> as_text("é".encode())
     'é'
@@ -115,4 +112,4 @@ def as_text(raw: str | bytes) -> str:
     try:
         return bytes(raw).decode()
     except UnicodeDecodeError as error:
-        raise JobError(f"expected text in UTF-8, found {error}; encode it so") from None
+        raise JobError(f"The text is not valid UTF-8 ({error}). Encode it as UTF-8.") from None

@@ -1,7 +1,7 @@
-"""Applies `task.use.transform` to the tables of `read_table`, as to the files of guests.
+"""Applies `task.use.transform` to the datasets of `read_table`, as guests do with their files.
 
-Any other dataset is taken to hold what the model reads, and so is a table that the user's code has
-changed since it was read. Nothing is transformed twice.
+Any other dataset is assumed to hold model inputs already, and so is a table that the user's code
+has changed since it was read. Nothing is transformed twice.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def transform_rows(inputs: Tensor, transform: Transform) -> Tensor:
 
 
 def transformed(dataset: Any, transform: Transform | None) -> Any:
-    """The dataset with its raw rows transformed, or the dataset itself if it has none."""
+    """Return a copy of a dataset with its raw rows transformed, or the original without any."""
     if transform is None:
         return dataset
     changes: dict[str, Any] = {}
@@ -61,7 +61,7 @@ def transformed(dataset: Any, transform: Transform | None) -> Any:
 
 
 def transform_of(job: Job, task: NamedTask | None = None) -> Transform | None:
-    """The job's `task.use.transform`. A task from Python may hold a function without a name."""
+    """Return the job's `task.use.transform`, or the function that a Python task holds."""
     given = (getattr(task, "use", None) or {}).get("transform")
     use = getattr(job.task, "use", None)
     if callable(given) and not isinstance(given, type):

@@ -1,4 +1,4 @@
-"""Replaces the model that answers as soon as its run has newer weights."""
+"""Replaces the served model as soon as its run has newer weights."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coterie.errors import quoted
 _LOGGER = logging.getLogger("coterie.serving")
 
 CHECK_S = 1.0
-MAX_CHECK_S = 60.0  # while a version cannot be opened
+MAX_CHECK_S = 60.0  # the longest back-off while a version fails to open
 
 
 class Versioned(Protocol):
@@ -22,7 +22,7 @@ class Versioned(Protocol):
 
     @property
     def version(self) -> str:
-        """The step of the weights."""
+        """The training step of the weights."""
 
 
 Model = TypeVar("Model", bound=Versioned)
@@ -32,12 +32,12 @@ Model = TypeVar("Model", bound=Versioned)
 class NewerModels(Generic[Model]):
     """Finds and opens newer versions of a model."""
 
-    newest_version: Callable[[], str]  # cheap; empty if there is none
+    newest_version: Callable[[], str]  # must be cheap, and returns "" if there is none
     open_newest: Callable[[], Model]
 
     @contextmanager
     def replacing(self, model: Model, use: Callable[[Model], object]) -> Iterator[None]:
-        """Call `use` in a thread with each newer model, as long as the context lasts."""
+        """Call `use` from a thread with each newer model, until the context exits."""
         is_ended = Event()
         # A daemon, because nobody waits for a model that is being opened when the server ends.
         Thread(
@@ -51,7 +51,7 @@ class NewerModels(Generic[Model]):
     def replace(
         self, version: str, use: Callable[[Model], object], wait: Callable[[float], bool]
     ) -> None:
-        """Call `use` with each newer model until `wait`, which gets seconds, returns True."""
+        """Call `use` with each newer model, until `wait(seconds)` returns True."""
         check_s = CHECK_S
         while not wait(check_s):
             try:
@@ -62,8 +62,8 @@ class NewerModels(Generic[Model]):
             except Exception as error:
                 check_s = min(2 * check_s, MAX_CHECK_S)
                 _LOGGER.warning(
-                    "expected to open newer weights, found %s; those of step %s go on answering, "
-                    "and the next attempt is in %.0f s",
+                    "The newer weights cannot be opened (%s). The server keeps those of step %s, "
+                    "and tries again in %.0f s.",
                     quoted(error),
                     version,
                     check_s,

@@ -1,6 +1,6 @@
-"""Establishes whether the rows of a batch are independent, so that requests can share batches.
+"""Tests whether the rows of a batch are independent, so that requests can share batches.
 
-The model predicts made-up rows together, alone, and beside very different rows. A NaN in another
+The model predicts synthetic rows together, alone, and beside very different rows. A NaN in another
 row exposes any arithmetic on that row, however small its effect. Large values expose branches such
 as `if x.max() > 1`, and a longer text or a larger image exposes padding.
 """
@@ -23,10 +23,10 @@ from coterie.serving.model import Arrays, Batching, ServedModel
 
 NUM_ROWS = 4
 KEPT, REPLACED = [1, 2], [0, 3]  # rows of the batch
-OPEN_SIZES = (8, 11, 32, 64, 224, 299)  # that are tried for axes of any size
+OPEN_SIZES = (8, 11, 32, 64, 224, 299)  # sizes to try for dynamic axes
 LARGE_FLOAT, LARGE_INTEGER = 1e4, 100
 WORDS = ("good", "day", "not", "bad", "film")
-IMAGE_PIXELS = 64  # of the width and the height
+IMAGE_PIXELS = 64  # width and height
 
 COUPLED = "the output {} of one sample depends on the other samples in its batch"
 PADDED = "the output {} changes when a sample is padded to the size of another"
@@ -42,23 +42,23 @@ class Trial:
 
 
 def establish_batching(model: ServedModel, trial: Trial | None = None) -> Batching:
-    """Whether the requests to a model can share a batch, and the reason if they cannot."""
+    """Test whether a model's requests can share a batch, and give the reason if not."""
     trial = trial or Trial()
     failure: Exception | None = None
     has_open_axes = any(-1 in spec.shape[1:] for spec in model.inputs)
-    with np.errstate(all="ignore"):  # its warnings would be about made-up values
+    with np.errstate(all="ignore"):  # its warnings would be about synthetic values
         for size in OPEN_SIZES if has_open_axes else OPEN_SIZES[:1]:
             try:
                 rows = {spec.name: _ordinary_rows(spec, size) for spec in model.inputs}
                 start_s = time.perf_counter()
                 together = _predict(model, rows)
-            except Exception as error:  # of the user's model or transform
+            except Exception as error:  # The user's model or transform may raise anything.
                 failure = failure or error
                 continue
             call_s = time.perf_counter() - start_s
             return replace(_judge(model, rows, together, trial), call_s=call_s)
     assert failure is not None
-    reason = f"it fails on a batch of made-up samples ({quoted(failure):.120})"
+    reason = f"it fails on a batch of synthetic samples ({quoted(failure):.120})"
     return Batching(reason, was_tried=False)
 
 
@@ -66,7 +66,7 @@ def _judge(model: ServedModel, rows: Arrays, together: Arrays, trial: Trial) -> 
     specs = [spec for spec in model.outputs if spec.batch_axis is not None]
 
     def changed(found: Arrays, found_rows: Sequence[int], rows: Sequence[int]) -> str:
-        """The first output in which some rows differ from those that were predicted together."""
+        """Return the first output whose rows differ from those of the full batch."""
         for spec in specs:
             expected = _take(together, spec, rows)
             if not _is_close(_take(found, spec, found_rows), expected, trial.tolerance):
@@ -95,12 +95,12 @@ def _judge(model: ServedModel, rows: Arrays, together: Arrays, trial: Trial) -> 
         if spec.batch_axis is None:
             return Batching(f"the output {spec.name!r} has no batch axis")
         if (found_rows := together[spec.name]).dtype.kind == "f" and np.isnan(found_rows).all():
-            return Batching(f"the output {spec.name!r} is NaN for made-up samples")
+            return Batching(f"the output {spec.name!r} is NaN for synthetic samples")
     return Batching()
 
 
 def _predict(model: ServedModel, inputs: Arrays) -> Arrays:
-    """The model gets copies and its outputs are copied, because it may work in place."""
+    """Predict with copies of the inputs and outputs, because the model may work in place."""
     outputs = model.predict({name: array.copy() for name, array in inputs.items()})
     return {name: array.copy() for name, array in outputs.items()}
 
@@ -121,7 +121,7 @@ def _is_close(found: NDArray[Any] | None, expected: NDArray[Any] | None, toleran
 
 
 def _ordinary_rows(spec: TensorSpec, size: int) -> NDArray[Any]:
-    """Different rows of one size, with values that almost every model can read."""
+    """Return distinct rows of one size, with values that almost any model accepts."""
     shape = NUM_ROWS, *(size if n == -1 else n for n in spec.shape[1:])
     generator = np.random.default_rng(0)
     if spec.content == "image":
@@ -139,7 +139,7 @@ def _ordinary_rows(spec: TensorSpec, size: int) -> NDArray[Any]:
 def _beside_other_rows(
     specs: Sequence[TensorSpec], rows: Arrays, trial: Trial
 ) -> Iterator[tuple[Arrays, bool]]:
-    """The batch with some rows replaced in one input at a time, and whether sizes now differ."""
+    """Yield batches with unusual rows in one input, and whether they need padding."""
     for spec in specs:
         ordinary = rows[spec.name][REPLACED]
         for others, is_padded in _unusual_rows(spec, ordinary, trial):
@@ -166,7 +166,7 @@ def _unusual_rows(
 
 
 def _repeated(values: Sequence[Any], shape: Sequence[int]) -> NDArray[Any]:
-    """An array in which each row is filled with one of the values."""
+    """Return an array in which each row is filled with one of the values."""
     array = np.empty(shape, object)
     for row, value in enumerate(values):
         array[row] = value
@@ -174,7 +174,7 @@ def _repeated(values: Sequence[Any], shape: Sequence[int]) -> NDArray[Any]:
 
 
 def _image(width: int, height: int, seed: int = 0, color: int | None = None) -> bytes:
-    """A PNG file of noise, or of one shade of grey."""
+    """Return a PNG file of noise, or of one shade of grey."""
     from PIL import Image
 
     pixels = np.random.default_rng(seed).integers(64, 192, (height, width, 3), np.uint8)

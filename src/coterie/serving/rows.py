@@ -1,4 +1,4 @@
-"""Cuts the outputs of a batch into rows, along the batch axis that each output has."""
+"""Splits and joins a model's outputs along the batch axis of each."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ _LOGGER = logging.getLogger("coterie.serving")
 
 
 def batch_axes(model: ServedModel) -> dict[str, int | None]:
-    """The batch axis of each output, or None for an output that has none."""
+    """Return the batch axis of each output, or None for an output that has none."""
     return {spec.name: spec.batch_axis for spec in getattr(model, "outputs", ())}
 
 
 def fit_outputs(outputs: Outputs, specs: Sequence[TensorSpec], num_rows: int) -> Outputs:
-    """The outputs, with the axes that `squeeze()` has removed; JobError if they have other names.
+    """Restore axes that `squeeze()` removed, and raise `JobError` for unexpected outputs.
 
     >>> fit_outputs({"y": np.array(0.5)}, [TensorSpec("y", "FP64", (-1,))], 1)
     {'y': array([0.5])}
@@ -48,7 +48,7 @@ def fit_outputs(outputs: Outputs, specs: Sequence[TensorSpec], num_rows: int) ->
 
 
 def join_outputs(parts: Sequence[Arrays], axes: Mapping[str, int | None]) -> Outputs:
-    """The outputs of a batch that was predicted in parts."""
+    """Concatenate the outputs of a batch that was predicted in parts."""
     if len(parts) == 1:
         return dict(parts[0])
     return {
@@ -60,7 +60,7 @@ def join_outputs(parts: Sequence[Arrays], axes: Mapping[str, int | None]) -> Out
 def split_outputs(
     outputs: Arrays, axes: Mapping[str, int | None], sizes: Sequence[int]
 ) -> list[Outputs]:
-    """The outputs for each run of rows; ValueError if an output does not have these rows.
+    """Split outputs into parts of `sizes` rows, or raise `ValueError` if they do not match.
 
     >>> state = np.arange(6).reshape(2, 3)
     >>> [part["state"].tolist() for part in split_outputs({"state": state}, {"state": 1}, [1, 2])]
@@ -80,7 +80,7 @@ def split_outputs(
 
 
 def rows_first(array: NDArray[Any], axis: int | None, num_rows: int) -> NDArray[Any] | None:
-    """An output with one entry for each sample, or None if it cannot be divided among them.
+    """Move an output's batch axis first, or return None if it has no row for each sample.
 
     >>> rows_first(np.zeros((2, 5, 4)), 1, 5).shape, rows_first(np.zeros(2), None, 1).shape
     ((5, 2, 4), (1, 2))
@@ -93,7 +93,7 @@ def rows_first(array: NDArray[Any], axis: int | None, num_rows: int) -> NDArray[
 def predict_in_batches(
     model: ServedModel, inputs: Arrays, max_rows: int
 ) -> Iterator[tuple[int, Outputs]]:
-    """The first row of each batch, and its outputs with one entry for each sample.
+    """Yield the start index and the outputs of each batch, with one entry per sample.
 
     No result depends on where a batch ends. A model that couples its rows gets all of them at once,
     and any other model that cannot share batches gets one row at a time.

@@ -46,7 +46,7 @@ class TextSettings:
     is_lower_case: bool = False
 
     def apply(self, text: str) -> str:
-        """The text as the tokenizer receives it."""
+        """Add the prompt to a text, and lower its case if the model requires that."""
         return (self.prompt + text).lower() if self.is_lower_case else self.prompt + text
 
 
@@ -67,11 +67,10 @@ class SentenceEncoder(nn.Module):
         self.keeps_tokens = keeps_tokens
 
     def with_tokens(self) -> SentenceEncoder:
-        """An encoder with the same weights that also returns the outputs of the transformer."""
+        """Return an encoder with the same weights that also returns token outputs."""
         return SentenceEncoder(self.transformer, self.modes, self.head, self.settings, True).eval()
 
     def forward(self, input_ids: Tensor, attention_mask: Tensor, **others: Tensor) -> Any:
-        """The embedding of each text."""
         returned = self.transformer(input_ids, attention_mask=attention_mask, **others)
         pooled = [pool(returned[0].float(), attention_mask, mode) for mode in self.modes]
         kept = name_outputs(returned) if self.keeps_tokens else {}
@@ -79,7 +78,7 @@ class SentenceEncoder(nn.Module):
 
 
 def pool(tokens_BTD: Tensor, mask_BT: Tensor, mode: str) -> Tensor:
-    """One vector for each text. Padding on either side has no effect.
+    """Pool token embeddings into one vector per text, ignoring padding on either side.
 
     >>> pool(torch.tensor([[[1.0], [3.0], [9.0]]]), torch.tensor([[1, 1, 0]]), "mean")
     tensor([[2.]])
@@ -99,7 +98,7 @@ def pool(tokens_BTD: Tensor, mask_BT: Tensor, mode: str) -> Tensor:
 
 
 def with_pooling(module: Any, folder: Path) -> nn.Module:
-    """The model of a folder with the modules that follow it; unchanged if the folder lists none.
+    """Add the modules that a sentence-transformers folder lists after the model, if any.
 
     Raises JobError for a module or a setting that cannot be applied.
     """
@@ -115,7 +114,7 @@ def with_pooling(module: Any, folder: Path) -> nn.Module:
 
 
 def sentence_files(folder: Path) -> list[Path]:
-    """The files and subfolders that sentence-transformers adds to the folder of a model."""
+    """List the files and subfolders that sentence-transformers adds to a model's folder."""
     parts = [path for _, path in _list_modules(folder) if path.parent == folder]
     files = [folder / name for name in (MODULES_FILE, TRANSFORMER_FILE, MODEL_FILE)]
     return [path for path in (*files, *parts) if path.exists()]
@@ -144,7 +143,7 @@ def _build(module: Any, folder: Path) -> nn.Module:
 
 
 def _list_modules(folder: Path) -> list[tuple[str, Path]]:
-    """The class and the folder of each module. A class of another package keeps its full name."""
+    """Return each module's class and folder. Classes of other packages keep their full name."""
     listed = _read_json(folder / MODULES_FILE) if (folder / MODULES_FILE).is_file() else []
     modules = []
     for each in listed:

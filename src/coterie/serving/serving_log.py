@@ -1,4 +1,4 @@
-"""Writes what a server does into an event log, so that `coterie top` shows it like a run."""
+"""Writes a server's event log, so that `coterie top` can show the server like a run."""
 
 from __future__ import annotations
 
@@ -25,21 +25,21 @@ _LOGGER = logging.getLogger("coterie.serving")
 REPORT_S = 2.0
 FOLDER_PREFIX = "serve-"
 
-Replicas = Callable[[], Mapping[str, Mapping[str, Any]]]  # figures by name
+Replicas = Callable[[], Mapping[str, Mapping[str, Any]]]  # returns the statistics of each replica
 
 
 @dataclass
 class ServingLog:
-    """An event log that several threads may write; a full disk does not end the server."""
+    """A thread-safe event log. A full disk does not stop the server."""
 
-    _log: RunRecorder | None  # None where nothing can be written
+    _log: RunRecorder | None  # None if the log cannot be written
     folder: Path | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     @classmethod
     @contextmanager
     def open(cls, runs: Path, model: str) -> Iterator[ServingLog]:
-        """The log of a model's server: the last one's, unless that still answers."""
+        """Open a model's server log, reusing the previous folder unless it is in use."""
         with ExitStack() as stack:
             opened = cls(None)
             try:
@@ -49,7 +49,7 @@ class ServingLog:
                 opened = cls(stack.enter_context(RunRecorder(folder)), folder)
                 stack.enter_context(_repeating(lambda _: _end_if_asked(folder)))
             except (OSError, CoterieError) as error:
-                _LOGGER.warning("the server's figures are not kept: %s", error)
+                _LOGGER.warning("The server runs without an event log: %s", error)
             yield opened
             if opened._log is not None:
                 with opened._lock, suppress(CoterieError):
@@ -67,14 +67,14 @@ class ServingLog:
     def reporting(
         self, figures: ServingFigures, replicas: Replicas = dict
     ) -> AbstractContextManager[None]:
-        """Write figures as long as the context lasts."""
+        """Log the server's statistics periodically until the context exits."""
         return reporting(lambda fields: self.write("serving", **fields), figures, replicas)
 
 
 def reporting(
     write: Callable[[dict[str, Any]], object], figures: ServingFigures, replicas: Replicas = dict
 ) -> AbstractContextManager[None]:
-    """Pass on figures every two seconds in which requests come, as long as the context lasts."""
+    """Call `write` every two seconds while requests arrive, until the context exits."""
     report = ServingReport(FiguresReport(figures), replicas)
 
     def pass_on(seconds: float) -> None:
@@ -85,13 +85,13 @@ def reporting(
 
 
 def _end_if_asked(folder: Path) -> None:
-    if take_request(folder, "stop"):  # as by the dashboard's button
+    if take_request(folder, "stop"):  # sent by the dashboard's stop button
         os.kill(os.getpid(), signal.SIGTERM)
 
 
 @contextmanager
 def _repeating(act: Callable[[float], None]) -> Iterator[None]:
-    """Call a function in a thread, again and again, with the seconds since the last time."""
+    """Call a function periodically in a thread, with the seconds since its previous call."""
     is_ended = threading.Event()
 
     def run() -> None:
@@ -111,7 +111,7 @@ def _repeating(act: Callable[[float], None]) -> Iterator[None]:
 
 
 def merge_reports(reports: Mapping[str, Sequence[Mapping[str, Any]]]) -> dict[str, Any]:
-    """One event of what replicas have reported by themselves; its times are the slowest one's."""
+    """Merge the reports of replicas into one event, with the slowest one's latencies."""
     every = [fields for each in reports.values() for fields in each]
     newest = {name: each[-1] for name, each in reports.items()}
     counts = ("answered", "refused", "overloaded", "batches", "rows")
@@ -128,7 +128,7 @@ def merge_reports(reports: Mapping[str, Sequence[Mapping[str, Any]]]) -> dict[st
 
 
 def is_serving_log(folder: Path) -> bool:
-    """Whether a server has made a folder; that of a run with such a name holds more."""
+    """Tell a server's log folder from a run whose name has the same prefix."""
     of_a_run = ("job.yaml", "checkpoints", "*.safetensors")
     return folder.name.startswith(FOLDER_PREFIX) and not any(any(folder.glob(p)) for p in of_a_run)
 
@@ -144,15 +144,16 @@ def _free_folder(runs: Path, name: str) -> Path:
 
 @dataclass
 class ServingReport:
-    """The fields of an event: what happened since the last one, in all and at each replica."""
+    """Builds event fields for the time since the last event, in total and per replica."""
 
     figures: FiguresReport
     replicas: Replicas
-    _answered: dict[str, int] = field(default_factory=dict)  # in all, by replica
-    _was_busy: bool = False  # then one more event follows, or screens would show the last speed
+    _answered: dict[str, int] = field(default_factory=dict)  # total responses of each replica
+    # One idle event follows a busy one, or screens would keep showing the last rate.
+    _was_busy: bool = False
 
     def fields(self, seconds: float) -> dict[str, Any] | None:
-        """The fields after that many seconds; None if no request came."""
+        """Return the fields for the last `seconds`, or None if no request arrived."""
         found = self.figures.fields(seconds, even_if_idle=self._was_busy)
         self._was_busy = found is not None and found["answered"] + found["refused"] > 0
         if found is None or not (replicas := self.replicas()):

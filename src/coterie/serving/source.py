@@ -1,4 +1,4 @@
-"""Finds what is to be used: a run, one of its tasks, a file of weights, or a model's folder."""
+"""Finds a model's source: a run, one of its tasks, a weights file, or a Hugging Face folder."""
 
 from __future__ import annotations
 
@@ -22,19 +22,20 @@ HUGGINGFACE_FILE = "config.json"
 
 @dataclass(frozen=True)
 class Source:
-    """Weights on disk, and what is known of their model."""
+    """Weights on disk, and what is known about their model."""
 
-    path: Path  # a run's folder, a file of weights, or a folder of Hugging Face
+    path: Path  # a run folder, a weights file or a Hugging Face folder
     name: str
     job: Job | None = None
-    learner: str = ""  # of one of several separate tasks
+    learner: str = ""  # set for one of several separate tasks
     task: str = ""
 
     @classmethod
     def find(cls, source: str | Path, runs: str | Path = DEFAULT_RUNS_FOLDER) -> Source:
-        """The source at a path, or the run of a name; RUN/TASK is one of several separate tasks.
+        """Find a source by path or run name. `RUN/TASK` names one of several separate tasks.
 
-        Raises JobError if there is none.
+        Raises:
+            JobError: If there is no such source.
         """
         path = Path(source)
         if path.is_file() and path.suffix == WEIGHTS_SUFFIX:
@@ -50,8 +51,8 @@ class Source:
     def _of_run(cls, folder: Path, learner: str) -> Source:
         if is_serving_log(folder):
             raise JobError(
-                f"expected a run with weights, found the log of a server in {folder}; name the run "
-                "that was served"
+                f"{folder} is the log of a server, and has no weights. Name the run that was "
+                "served."
             )
         job_file = folder / "job.yaml"
         job = load_job(job_file) if job_file.is_file() else None
@@ -59,9 +60,12 @@ class Source:
         spec = job.task if job is not None else None
         students: Mapping[str, str] = spec.students if isinstance(spec, SeparateSpec) else {}
         if learner not in students and not (not learner and len(students) < 2):
+            if not students:
+                raise JobError(f"{name} has a single task. Name the run without /{learner}.")
+            problem = f"has no task {learner}" if learner else "has several tasks"
             raise JobError(
-                f"expected one of the tasks of {name}, as {name}/{next(iter(students), 'TASK')}, "
-                f"found {learner or 'none'}; it has {', '.join(students) or 'a single one'}"
+                f"{name} {problem}. Choose one of {', '.join(students)}, as in "
+                f"{name}/{next(iter(students))}."
             )
         learner = learner or next(iter(students), "")
         full_name = f"{name}-{learner}" if learner else name
@@ -79,20 +83,20 @@ class Source:
 
     @property
     def spec(self) -> AnySpec | None:
-        """What the job says of the task; None for a script, or without a job."""
+        """The job's task specification, or None for a script or a source without a job."""
         spec = self.job.task if self.job is not None else None
         return spec.tasks[self.task] if isinstance(spec, SeparateSpec) else spec
 
     @property
     def root(self) -> str:
-        """The folder of the user's code: that of the job, or another if the run has moved."""
+        """The folder of the user's code, which differs from the job's if the run has moved."""
         if self.job is None:
             return str(Path.cwd())
         modules = {call.partition(":")[0] for call in called_names(self.job)}
         return self.find_root(modules, [self.job.script.path] if self.job.script else [])
 
     def find_root(self, modules: Collection[str], files: Collection[str] = ()) -> str:
-        """The folder that holds one of these modules or files; that of the job if none does."""
+        """Return the folder that holds one of these modules or files, or else the job's."""
         folders = [Path.cwd(), *([self.path.resolve().parents[1]] if self.is_run else [])]
         if self.job is not None:
             folders.insert(0, Path(self.job.root))
@@ -101,17 +105,17 @@ class Source:
         return str(next(holding, next(f for f in folders if f.is_dir())))
 
     def signature(self) -> Signature | None:
-        """What the run has kept of its model's inputs."""
+        """Return the model signature that the run has stored."""
         return read_signature(self.path, self.task) if self.is_run else None
 
     def weights(self, step: str | int = BEST) -> StoredWeights:
-        """The file of weights to load."""
+        """Find the weights file of a step."""
         if self.is_run:
             return find_weights(self.path, step, self.learner, self.task)
         return StoredWeights(self.path, self.newest_version())
 
     def newest_version(self, step: str | int = BEST) -> str:
-        """The version that `weights` would return now; cheap."""
+        """Return the version that `weights` would find, without reading the weights."""
         if self.is_run:
             return newest_run_version(self.path, step, self.learner, self.task)
         newest = max(

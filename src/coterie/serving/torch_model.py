@@ -1,7 +1,4 @@
-"""A torch module as a served model: arrays in, arrays out.
-
-Legend of shape suffixes: B samples of a batch.
-"""
+"""Wraps a torch module as a served model that takes and returns NumPy arrays."""
 
 from __future__ import annotations
 
@@ -31,7 +28,7 @@ PLAIN_DTYPES = {
 
 @dataclass(frozen=True)
 class TorchModel:
-    """A trained module with all that turns raw inputs into answers.
+    """A trained module together with its preprocessing and the description of its outputs.
 
     >>> from coterie.runs.signature import InputTensor
     >>> from coterie.serving.preprocessing import read_tensors
@@ -45,13 +42,13 @@ class TorchModel:
     name: str
     version: str
     module: nn.Module
-    signature: Signature  # of the module itself
+    signature: Signature  # the module's own inputs, after preprocessing
     preprocessing: Preprocessing
     outputs: tuple[TensorSpec, ...]
     class_names: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
-    logits: frozenset[str] = frozenset()  # outputs whose softmax is the probabilities of classes
-    metrics: Mapping[str, float] = field(default_factory=dict)  # of its scores, where known
+    logits: frozenset[str] = frozenset()  # the outputs that are class logits
+    metrics: Mapping[str, float] = field(default_factory=dict)  # evaluation metrics, if known
     batching: Batching = field(default_factory=Batching)
     # The same model with only its sentence embedding, for which requests can share a batch.
     pooled: TorchModel | None = None
@@ -62,16 +59,14 @@ class TorchModel:
 
     @property
     def inputs(self) -> tuple[TensorSpec, ...]:
-        """What people send."""
         return self.preprocessing.inputs
 
     @property
     def has_steady_cost(self) -> bool:
-        """Whether the shape of its inputs says how much work they are, unlike a text or a file."""
+        """Whether the input shapes determine the work, unlike for texts or files."""
         return all(spec.datatype != "BYTES" for spec in self.inputs)
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
-        """The outputs for a batch of raw inputs."""
         with torch.inference_mode():
             found = name_outputs(
                 call_module(self.module, self.preprocessing.prepare(inputs), self._device)
@@ -81,14 +76,14 @@ class TorchModel:
 
 
 def call_module(module: nn.Module, data: Any, device: torch.device) -> Any:
-    """What a module returns for prepared data; a mapping is passed by name."""
+    """Call a module on its device. A mapping is passed as keyword arguments."""
     if device.type != "cpu":
         data = to_device(data, device)
     return module(**data) if isinstance(data, Mapping) else module(data)
 
 
 def name_outputs(returned: Any, only_tensors: bool = False) -> dict[str, Tensor]:
-    """The tensors that a module returned, by name. The name of a nested tensor is its path.
+    """Name the tensors that a module returned. A nested tensor is named by its path.
 
     Python numbers and arrays are converted to tensors, or omitted with `only_tensors`.
 
@@ -110,14 +105,14 @@ def name_outputs(returned: Any, only_tensors: bool = False) -> dict[str, Tensor]
         named[name] = tensor
     if not named:
         raise JobError(
-            f"expected a model that returns tensors, found {type(returned).__name__}; wrap it in "
-            "a module that does, and name that as the model"
+            f"The model returns {type(returned).__name__} instead of tensors. Wrap it in a module "
+            "that returns tensors, and name that module as the model."
         )
     return named
 
 
 def output_kinds(returned: Any) -> dict[str, OutputKind]:
-    """How a module returned each of the outputs that `name_outputs` finds.
+    """Classify each output of `name_outputs` as a tensor, a nested tensor or a number.
 
     >>> one = torch.ones(1)
     >>> output_kinds((one, [one], 0.5))
@@ -132,7 +127,7 @@ def output_kinds(returned: Any) -> dict[str, OutputKind]:
 
 
 def _find_tensors(value: Any, only_tensors: bool = False) -> list[tuple[tuple[str, ...], Tensor]]:
-    """The tensors, arrays and numbers in a nested value, each with its path."""
+    """Return the tensors, arrays and numbers in a nested value, each with its path."""
     if isinstance(value, Tensor):
         return [((), value)]
     if not only_tensors and isinstance(value, bool | int | float | np.ndarray | np.generic):
@@ -159,7 +154,7 @@ def _find_tensors(value: Any, only_tensors: bool = False) -> list[tuple[tuple[st
 
 
 def as_array(output: Tensor) -> NDArray[Any]:
-    """An output in a datatype of the protocols. A complex number becomes a pair of real ones."""
+    """Convert an output to an array that the protocols support. Complex numbers become pairs."""
     array: NDArray[Any]
     if output.dtype in PLAIN_DTYPES:
         try:
@@ -172,7 +167,7 @@ def as_array(output: Tensor) -> NDArray[Any]:
 
 
 def as_plain_tensor(output: Tensor) -> Tensor:
-    """A dense tensor with the same values, in a datatype that NumPy and the protocols have."""
+    """Convert a tensor to a dense one with a dtype that NumPy and the protocols support."""
     if output.layout != torch.strided:
         output = output.to_dense()
     if output.is_quantized:

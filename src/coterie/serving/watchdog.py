@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 CHECK_S = 1.0
 MIN_SILENCE_S = 10.0
 SILENT_FACTOR = 10  # times the expected duration of a call
-MIN_BUSY_S, BUSY_FACTOR = 600.0, 100  # for a call that computes, as an endless loop does too
-MIN_CPU_S = 0.002  # between two checks; less is a thread that only polls
+MIN_BUSY_S, BUSY_FACTOR = 600.0, 100  # limits for a call that uses the CPU, such as an endless loop
+MIN_CPU_S = 0.002  # A thread that uses less between two checks is only polling.
 
 
 @dataclass
@@ -21,23 +21,24 @@ class Watchdog:
     """
 
     min_silence_s: float
-    read_cpu_s: Callable[[], float]  # of the model's thread
-    longest_s: float = 0.0  # of the calls that have ended
+    read_cpu_s: Callable[[], float]  # the CPU time of the model's thread
+    longest_s: float = 0.0  # the longest completed call
     is_overdue: bool = field(default=False, init=False)  # far slower than usual, perhaps working
     is_hung: bool = field(default=False, init=False)
     _longest_size: int = 1
-    _call: tuple[int] | None = None  # its size, in an object that no other call shares
+    # The size of the call, in a tuple whose identity tells calls apart.
+    _call: tuple[int] | None = None
     _checked: tuple[int] | None = None
     _cpu_s: float = 0.0
     _running_s: float = 0.0
     _silent_s: float = 0.0
 
     def begin(self, size: int) -> None:
-        """A call begins, with inputs of that size."""
+        """Record the start of a call whose inputs have `size` values."""
         self._call = (size,)
 
     def end(self, seconds: float) -> None:
-        """The call has returned or raised."""
+        """Record that the call has returned or raised."""
         if self._call is not None and seconds > self.longest_s:
             self.longest_s, self._longest_size = seconds, max(1, self._call[0])
         self._call = None
@@ -59,7 +60,7 @@ class Watchdog:
 
 
 def cpu_clock(thread_id: int) -> Callable[[], float]:
-    """The processor time of a thread, or of the process where threads have no clock."""
+    """Return a clock of a thread's CPU time, or of the process's where threads have none."""
     if not hasattr(time, "pthread_getcpuclockid"):
         return time.process_time
     clock = time.pthread_getcpuclockid(thread_id)

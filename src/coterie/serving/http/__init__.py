@@ -1,1 +1,1 @@
-"""Answers HTTP requests: an ASGI application, and the server that runs it."""
+"""The ASGI application that serves a model over HTTP, and the server that runs it."""

@@ -1,4 +1,4 @@
-"""Decides who may ask: whoever has the token, or without one, programs of this machine."""
+"""Authorises requests by a bearer token or, without one, by a local Host header."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ from coterie.errors import JobError
 from coterie.serving.http.response import Refusal
 from coterie.transport.control.keys import write_secret
 
-# Names that only this machine or its network gives; others belong to whoever owns the domain.
+# Only this machine or its network can assign these names, so no other site can own them.
 LOCAL_ENDINGS = (".localhost", ".local", ".internal")
 TOKEN = r"[!-~]{8,}"
 
 
 @dataclass(frozen=True)
 class Access:
-    """What a request needs; without a token, a name of this machine as its Host.
+    """Requires a token, or a Host header that names this machine if there is no token.
 
-    A page of another site can make a browser resolve that site's name to 127.0.0.1, and then read
-    the answers; its Host gives it away.
+    The Host check prevents DNS rebinding, in which another site makes a browser resolve that
+    site's name to 127.0.0.1 and then reads the responses.
 
     >>> Access().check({b"host": b"localhost:8080"})
     >>> Access("secret").check({b"authorization": b"Bearer secret"})
@@ -36,9 +36,9 @@ class Access:
 
     @classmethod
     def choose(cls, host: str, token_file: Path | None) -> Access:
-        """What a server at this address asks for: a token, if it has a file or others reach it.
+        """Require a token if there is a token file or the address is not loopback.
 
-        A missing file is made, for its owner only.
+        A missing token file is created, readable only by its owner.
 
         >>> Access.choose("127.0.0.1", None).token, len(Access.choose("0.0.0.0", None).token)
         ('', 43)
@@ -51,33 +51,32 @@ class Access:
             token = decode_text(token_file.read_bytes(), errors="replace").strip()
         except OSError as error:
             raise JobError(
-                f"expected a file for the token, found {error.strerror} for {token_file}; "
-                "correct --token-file"
+                f"Cannot use the token file {token_file}: {error.strerror}. Correct --token-file."
             ) from None
         if not re.fullmatch(TOKEN, token):
             raise JobError(
-                f"expected a token of at least 8 letters, digits and signs in {token_file}, found "
-                "something else; correct it, or name a file that is to be made"
+                f"The token in {token_file} must have at least 8 ASCII letters, digits or "
+                "punctuation marks, without spaces. Correct it, or name a new file to have a "
+                "token generated."
             )
         return cls(token)
 
     def check(self, headers: Mapping[bytes, bytes]) -> None:
-        """Raise Refusal for a request that may not ask."""
+        """Raise `Refusal` if a request is not authorised."""
         if self.token:
             given, expected = headers.get(b"authorization", b""), f"Bearer {self.token}".encode()
             if not compare_digest(given, expected):
                 raise Refusal(
                     401,
-                    "expected the header Authorization: Bearer TOKEN of this server, found "
-                    + ("another value" if given else "none"),
+                    f"The token is {'wrong' if given else 'missing'}. Send the header "
+                    "Authorization: Bearer TOKEN, with the token of this server.",
                     [(b"www-authenticate", b"Bearer")],
                 )
         elif (host := headers.get(b"host")) is not None and not _is_local_name(host):
             raise Refusal(
                 403,
-                f"expected a Host of this machine, such as localhost, found "
-                f"{host.decode('latin-1')!r:.80}; to answer under other names, start the server "
-                "with --token-file",
+                f"The Host {host.decode('latin-1')!r:.80} is not a local name such as localhost. "
+                "To accept other names, start the server with --token-file.",
             )
 
 
@@ -90,7 +89,7 @@ def _is_loopback(host: str) -> bool:
 
 @lru_cache(64)
 def _is_local_name(host: bytes) -> bool:
-    """Whether a Host header names an address, or a name that no other site can have."""
+    """Check whether a Host header is an IP address or a name that no other site can own."""
     text = host.decode("latin-1").lower()
     name = text[1:].partition("]")[0] if text.startswith("[") else text.partition(":")[0]
     if "." not in name and ":" not in name:

@@ -1,7 +1,7 @@
-"""The ASGI application that answers requests with a model.
+"""The ASGI application that serves a model.
 
-A prediction passes no framework: its path is looked up once, its tensors are views of the body,
-and the batch is their only copy.
+It uses no web framework. A request's path is looked up once, its binary tensors are views of the
+body, and they are copied only into the batch.
 """
 
 from __future__ import annotations
@@ -46,23 +46,23 @@ _LOGGER = logging.getLogger("coterie.serving")
 
 RUNS_ALONE = "Each request to %s runs alone, because %s."
 POOLED_SHARES = (
-    "Requests that ask only for sentence_embedding do share batches. To serve only that output, "
+    "Requests for only sentence_embedding do share batches. To serve only that output, "
     "which is faster, pass --use pooling=true."
 )
 
 
 @dataclass(frozen=True)
 class Limits:
-    """What a server takes on."""
+    """The limits on a server's batches, queue and request bodies."""
 
     max_batch: int = 64  # rows that the model gets at once
-    max_wait_s: float = 10.0  # of work before a new request; beyond it, it is refused
+    max_wait_s: float = 10.0  # Requests are rejected while more work than this is queued.
     max_body_bytes: int = 64 << 20
-    max_held_bytes: int = 512 << 20  # of all requests that are read or wait
+    max_held_bytes: int = 512 << 20  # for all bodies that are being read or are queued
 
 
 class ServingApp:
-    """An ASGI application for one model, which can be replaced while it answers."""
+    """An ASGI application for one model, which can be replaced while it is serving."""
 
     def __init__(
         self, model: ServedModel, limits: Limits | None = None, access: Access | None = None
@@ -71,13 +71,14 @@ class ServingApp:
         self.figures = ServingFigures()
         self.is_ready = True
         self.is_hung = False
-        self.on_hang: Callable[[bool], object] = lambda is_hung: None  # hears of each change
-        self._obstacle = ""  # to sharing batches, as it was last reported
+        # Called when `is_hung` changes.
+        self.on_hang: Callable[[bool], object] = lambda is_hung: None
+        self._obstacle = ""  # the last reported reason against sharing batches
         self._bodies = BodyReader(self.limits.max_body_bytes, self.limits.max_held_bytes)
         self.replace_model(model)
 
     def replace_model(self, model: ServedModel) -> None:
-        """Answer new requests with another model; those that came before keep theirs."""
+        """Use another model for new requests. Earlier requests keep the old one."""
         obstacle = batching_of(model).obstacle
         if obstacle and obstacle != self._obstacle:
             _LOGGER.warning(RUNS_ALONE, model.name, obstacle)
@@ -88,12 +89,11 @@ class ServingApp:
         self._routes = self._all_routes(model)
 
     def close(self) -> None:
-        """End the model's thread, after the requests that wait."""
+        """Stop the model's thread once the waiting requests are done."""
         if "_batcher" in vars(self):
             self._batcher.close()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer a request."""
         if scope["type"] != "http":
             await self._live(receive, send)
             return
@@ -101,7 +101,7 @@ class ServingApp:
 
     async def _respond(self, scope: Message, receive: Receive) -> Response:
         path, headers = scope["path"], dict(scope["headers"])
-        if prefix := scope.get("root_path"):  # under which a proxy serves the application
+        if prefix := scope.get("root_path"):  # set if a proxy mounts the application below a path
             path = path.removeprefix(prefix.rstrip("/")) or "/"
         if path not in OPEN_PATHS:
             self.access.check(headers)
@@ -113,7 +113,7 @@ class ServingApp:
             allowed = ", ".join(methods)
             raise Refusal(
                 405,
-                f"expected {allowed} for {path}, found {scope['method']}",
+                f"{path} does not support {scope['method']}. Use {allowed}.",
                 [(b"allow", allowed.encode())],
             )
         return await handler(headers, receive)
@@ -127,7 +127,7 @@ class ServingApp:
         self.on_hang(is_hung)
 
     async def _predict(self, model: ServedModel, inputs: Arrays) -> Outputs:
-        """The outputs of the model; raises Refusal with its reason if it has none."""
+        """Return the model's outputs, and convert any failure to a `Refusal`."""
         try:
             return await self._batcher.predict(model, inputs)
         except asyncio.CancelledError:
@@ -139,13 +139,13 @@ class ServingApp:
         except CoterieError as error:
             raise Refusal(400, str(error)) from None
         except Exception as error:
-            _LOGGER.exception("the model failed")
-            raise Refusal(500, f"expected outputs of the model, found {quoted(error)}") from error
+            _LOGGER.exception("The model failed.")
+            raise Refusal(500, f"The model failed: {quoted(error)}") from error
 
     async def _infer(
         self, protocol: OpenInference, model: ServedModel, headers: RequestHeaders, receive: Receive
     ) -> Response:
-        """Answer a request of the Open Inference Protocol."""
+        """Handle a request of the Open Inference Protocol."""
         body = await self._bodies.read(headers, receive)
         start_s = time.perf_counter()
         try:
@@ -164,7 +164,7 @@ class ServingApp:
     async def _predict_rows(
         self, model: ServedModel, headers: RequestHeaders, receive: Receive
     ) -> Response:
-        """Answer a request as TensorFlow Serving does."""
+        """Handle a `:predict` request of TensorFlow Serving's API."""
         body = await self._bodies.read(headers, receive)
         start_s = time.perf_counter()
         try:
@@ -197,7 +197,7 @@ class ServingApp:
         return Response(*render_metrics(self.figures, self.model))
 
     async def _live(self, receive: Receive, send: Send) -> None:
-        """Begin and end with the server."""
+        """Handle the ASGI lifespan protocol."""
         await receive()
         await send({"type": "lifespan.startup.complete"})
         await receive()
@@ -206,7 +206,7 @@ class ServingApp:
 
 
 def _model_for(plan: InferPlan, model: ServedModel) -> ServedModel:
-    """The model's pooled form if that has all requested outputs, because it can share batches."""
+    """Prefer the pooled model, which can share batches, if it has all requested outputs."""
     pooled: ServedModel | None = getattr(model, "pooled", None)
     if pooled and {each.name for each in plan.outputs} <= {spec.name for spec in pooled.outputs}:
         return pooled

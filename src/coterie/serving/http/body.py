@@ -1,4 +1,4 @@
-"""Reads the bodies of requests, within limits of size."""
+"""Reads request bodies, and limits their size."""
 
 from __future__ import annotations
 
@@ -11,28 +11,29 @@ from coterie.serving.http.response import ClientLeft, EarlyRefusal, Receive, Ref
 
 Body = bytes | bytearray
 
-MAX_UNSTATED_BYTES = 1 << 20  # in memory, of a body without a length; more waits on disk
+MAX_UNSTATED_BYTES = 1 << 20  # A body without a Content-Length is spooled to disk above this.
 COMPRESSIONS = (b"gzip", b"deflate")
-ANY_HEADER = 32 + zlib.MAX_WBITS  # of gzip or zlib, as the first bytes say
+ANY_HEADER = 32 + zlib.MAX_WBITS  # lets zlib detect a gzip or zlib header
 
 
 @dataclass
 class BodyReader:
-    """Reads bodies of at most `max_bytes` each, and holds at most `max_held_bytes` of all."""
+    """Reads bodies of at most `max_bytes` each, and holds at most `max_held_bytes` in total."""
 
     max_bytes: int
     max_held_bytes: int
     held_bytes: int = 0  # bodies count until they are released
 
     async def read(self, headers: Mapping[bytes, bytes], receive: Receive) -> Body:
-        """The body, decompressed; the caller releases it.
+        """Read and decompress a body, which the caller has to `release`.
 
-        Raises Refusal as soon as the body is known to be too large, and ClientLeft if it ends
-        early.
+        Raises:
+            Refusal: As soon as the body is known to be too large.
+            ClientLeft: If the client disconnects before the body is complete.
         """
         length = headers.get(b"content-length", b"")
         if length.isdigit() and int(length) > self.max_bytes:
-            raise self._too_large(f"{int(length):,} bytes", EarlyRefusal)
+            raise self._too_large(f" of {int(length):,} bytes", EarlyRefusal)
         message = await receive()
         if message["type"] == "http.disconnect":
             raise ClientLeft
@@ -63,8 +64,8 @@ class BodyReader:
         except OSError as error:
             raise EarlyRefusal(
                 411,
-                f"expected room in $TMPDIR for a body of unknown length, found {error.strerror}; "
-                "send its Content-Length",
+                f"A body of unknown length cannot be buffered in $TMPDIR: {error.strerror}. Send "
+                "a Content-Length header.",
             ) from None
 
     async def _copy(self, chunk: Body, receive: Receive, write: Callable[[Body], object]) -> None:
@@ -74,7 +75,7 @@ class BodyReader:
                 num_bytes += len(chunk)
                 self.held_bytes += len(chunk)
                 if num_bytes > self.max_bytes:
-                    raise self._too_large("more", Refusal if is_whole else EarlyRefusal)
+                    raise self._too_large("", Refusal if is_whole else EarlyRefusal)
                 write(chunk)
                 if is_whole:
                     return
@@ -93,31 +94,31 @@ class BodyReader:
         if compression not in COMPRESSIONS:
             raise Refusal(
                 415,
-                "Content-Encoding: expected gzip, deflate or none, found "
-                f"{compression.decode('latin-1')!r:.40}",
+                f"The Content-Encoding {compression.decode('latin-1')!r:.40} is not supported. "
+                "Use gzip, deflate or no compression.",
             )
         decompressor = zlib.decompressobj(ANY_HEADER)
         try:
             plain = decompressor.decompress(body, self.max_bytes + 1)
         except zlib.error as error:
             raise Refusal(
-                400, f"expected a body in {compression.decode()}, found {error}"
+                400, f"The body is not valid {compression.decode()} data ({error})."
             ) from None
         if len(plain) > self.max_bytes:
-            raise self._too_large("more after decompression", Refusal)
+            raise self._too_large(", once decompressed,", Refusal)
         return plain
 
     def _too_much_held(self, refusal: type[Refusal]) -> Refusal:
         return refusal(
             503,
-            f"expected at most {self.max_held_bytes:,} bytes of requests at a time, found more; "
-            "try again in 1 s",
+            f"The server already holds its limit of {self.max_held_bytes:,} bytes of requests. "
+            "Try again in 1 s.",
             [(b"retry-after", b"1")],
         )
 
-    def _too_large(self, found: str, refusal: type[Refusal]) -> Refusal:
+    def _too_large(self, detail: str, refusal: type[Refusal]) -> Refusal:
         return refusal(
             413,
-            f"expected a body of at most {self.max_bytes:,} bytes, found {found}; send fewer "
-            "samples at a time, or start the server with a larger --max-body-mb",
+            f"The body{detail} exceeds the limit of {self.max_bytes:,} bytes. Send fewer samples "
+            "at a time, or start the server with a larger --max-body-mb.",
         )

@@ -1,7 +1,10 @@
-"""The connections of a server. Thousands of them take turns, so that memory stays flat.
+"""HTTP connections that take turns, so that memory stays flat with thousands of clients.
 
-A request in progress takes 15 kB and its body. Among many, a connection is parked between its
-requests, with 2 kB; of the next one a single byte is read, and the system holds the rest.
+A request in progress takes 15 kB plus its body. When there are many connections, an idle one is
+parked and takes 2 kB. Only the first byte of its next request is read until it gets a turn, and
+the kernel buffers the rest.
+
+This module relies on uvicorn's internals. The server uses it only if `check_uvicorn` passes.
 """
 
 from __future__ import annotations
@@ -35,8 +38,8 @@ from coterie.serving.http.response import (
 )
 
 MAX_TURNS = 256  # requests in progress, once there are more connections than that
-MAX_TURN_WAIT_S = 2.0  # after which a request is refused
-FIRST_REQUEST_S = 0.2  # in which clients that have just connected send their request
+MAX_TURN_WAIT_S = 2.0  # A request that waits longer for its turn gets a 503.
+FIRST_REQUEST_S = 0.2  # the time that a new client gets to send its request
 # The internals that this module overrides or assigns to. If one of them were renamed, nothing
 # would raise, so `check_uvicorn` looks for them.
 OVERRIDDEN = (
@@ -45,7 +48,7 @@ OVERRIDDEN = (
 )
 CONNECTION_FIELDS = {"app", "parser", "cycle", "scope", "url", "headers", "connections"}
 CYCLE_FIELDS = {"response_started", "response_complete", "more_body"}
-ONLY_READING = b"GH"  # begin GET and HEAD: health checks and metrics never wait
+ONLY_READING = b"GH"  # GET and HEAD never wait, since they are health checks and metrics.
 
 
 async def check_uvicorn(configure: Callable[[Any], uvicorn.Config]) -> None:
@@ -90,12 +93,12 @@ class _MemoryTransport(asyncio.Transport):
 
 
 class Connection(HttpToolsProtocol):
-    """Knows since when its client has neither sent nor taken anything."""
+    """A uvicorn connection that can be parked, and that tracks its client's last activity."""
 
     active_s = 0.0
     unsent_bytes = 0
     is_reading = False  # between the first and the last byte of a request
-    _task: asyncio.Task[Any] | None = None  # that computes an answer for the client
+    _task: asyncio.Task[Any] | None = None  # the task that computes the response
     _head_without_upgrade = b""
 
     def __init__(self, turns: Turns, **arguments: Any) -> None:
@@ -109,7 +112,7 @@ class Connection(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self.scope = None  # type: ignore[assignment]  # it refers to this
+        self.scope = None  # breaks a cycle
         if self._task is not None:
             self._task.cancel(CLIENT_LEFT)
         self._turns.end_turn(self)
@@ -162,9 +165,12 @@ class Connection(HttpToolsProtocol):
         self.scope[WATCH] = self._watch  # type: ignore[literal-required]
 
     def write_at_once(self, scope: Message, response: Response) -> bool:
-        """Write a prediction as one packet, with a head that is kept; False if it is no usual one.
+        """Write a prediction as one packet with cached headers, if that is possible.
 
-        Two packets, and a check of each header each time, cost more than a small model.
+        Sending two packets and validating every header takes longer than a small model does.
+
+        Returns:
+            False if the response has to be sent through ASGI instead.
         """
         cycle = self.cycle
         is_usual = response.status == 200 and scope["method"] == "POST" and not self.pipeline
@@ -186,28 +192,29 @@ class Connection(HttpToolsProtocol):
         super().on_message_complete()
 
     def on_response_complete(self) -> None:
-        self.app = self.config.loaded_app  # a refusal is for one request
+        self.app = self.config.loaded_app  # A rejection applies to one request only.
         if self.pipeline:
             super().on_response_complete()
-        elif not self.transport.is_closing():  # without uvicorn's timer: silence is checked here
+        # `check_silence` replaces uvicorn's keep-alive timer.
+        elif not self.transport.is_closing():
             self.flow.resume_reading()
         self.active_s = self.loop.time()
         self._park_among_many()
         self._turns.end_turn(self)
 
     def shutdown(self) -> None:
-        """Close the connection after its request, which may still be on its way."""
+        """Close the connection after its request, which may not have arrived yet."""
         self.loop.call_later(0 if self.cycle else FIRST_REQUEST_S, super().shutdown)
 
     def check_silence(self, max_silence_s: float) -> None:
-        """Close the connection if for so long its client has neither sent nor taken anything."""
+        """Close the connection if its client has not sent or read anything for too long."""
         unsent_bytes = self.transport.get_write_buffer_size()
         if unsent_bytes != self.unsent_bytes:
             self.active_s, self.unsent_bytes = self.loop.time(), unsent_bytes
         if self.cycle and not (self.cycle.more_body or self.cycle.response_complete):
-            return  # it waits for its answer
+            return  # The client is waiting for its response.
         if self.cycle or self.loop.time() - self.active_s > FIRST_REQUEST_S:
-            self._turns.end_turn(self)  # a slow sender holds up nobody
+            self._turns.end_turn(self)  # A slow sender must not block the others.
         if self.loop.time() - self.active_s > max_silence_s:
             self.transport.abort()
 
@@ -218,7 +225,7 @@ class Connection(HttpToolsProtocol):
         if is_busy or self.transport.is_closing() or self.transport.get_write_buffer_size():
             return
         self.connections.discard(self)
-        self.parser = self.cycle = self.scope = None  # type: ignore[assignment]  # all refer to it
+        self.parser = self.cycle = self.scope = None  # type: ignore[assignment]  # breaks cycles
         parked = _Parked(self._turns, self.transport, self.loop.time())
         self._turns.parked.add(parked)
         _switch(self.transport, parked)
@@ -228,7 +235,7 @@ class Connection(HttpToolsProtocol):
 def _head(
     server_headers: Headers, content_type: bytes, headers: Headers, num_bytes: int
 ) -> bytes | None:
-    """The head of a successful answer; None if uvicorn would refuse a header."""
+    """Return the status line and headers of a 200 response, or None if a header is invalid."""
     lines = [*server_headers, *response_headers(content_type, num_bytes, headers)]
     if any(HEADER_RE.search(name) or HEADER_VALUE_RE.search(value) for name, value in lines):
         return None
@@ -237,15 +244,15 @@ def _head(
 
 @dataclass(slots=True, eq=False)
 class _Parked(asyncio.BufferedProtocol):
-    """A connection between two requests."""
+    """An idle connection between two requests."""
 
     turns: Turns
     transport: asyncio.Transport
-    since_s: float  # its last answer, or the first byte of its request
+    since_s: float  # the time of the last response, or of the next request's first byte
     first: bytearray = field(default_factory=lambda: bytearray(1))
     has_request: bool = False
 
-    data_received = None  # or uvloop keeps that of the protocol before, and so the protocol
+    data_received = None  # Otherwise uvloop keeps the previous protocol alive through this method.
 
     def get_buffer(self, sizehint: int) -> bytearray:
         return self.first
@@ -261,7 +268,7 @@ class _Parked(asyncio.BufferedProtocol):
 
 @dataclass
 class Turns:
-    """Lets parked connections ask in the order in which their requests have come."""
+    """Wakes parked connections in the order in which their requests arrived."""
 
     config: uvicorn.Config
     server_state: Any
@@ -276,7 +283,7 @@ class Turns:
         return Connection(self, config=self.config, server_state=self.server_state, app_state={})
 
     def request_turn(self, parked: _Parked) -> None:
-        """A request has begun."""
+        """Queue a parked connection on which a request has started."""
         if parked.first in ONLY_READING:
             asyncio.get_running_loop().call_soon(self._wake, parked)
             return
@@ -292,7 +299,7 @@ class Turns:
             self._give_turns()
 
     def check_silence(self, max_silence_s: float) -> None:
-        """Close connections that were silent for so long, and refuse requests that are overdue."""
+        """Close silent connections, and reject requests that have waited too long."""
         for connection in list(self.server_state.connections):
             connection.check_silence(max_silence_s)
         since_s = asyncio.get_running_loop().time() - max_silence_s
@@ -301,7 +308,7 @@ class Turns:
         self._give_turns()
 
     def end(self) -> None:
-        """Wake all, so that the server finishes and closes them like any other."""
+        """Wake all parked connections, so that the server can finish and close them."""
         self.has_ended = True
         for parked in list(self.parked):
             self._wake(parked)

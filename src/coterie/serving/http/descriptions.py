@@ -1,4 +1,4 @@
-"""What clients ask about the server and its model: metadata, configuration and status."""
+"""The metadata, configuration and status that clients can request about the server and model."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from coterie.serving.model import ServedModel, batching_of
 
 PLATFORM = "pytorch_coterie"
 EXTENSIONS = ("binary_tensor_data", "classification", "model_configuration")
-# What TensorFlow calls the datatypes that have another name there.
+# The datatypes that have a different name in TensorFlow.
 _TENSORFLOW_TYPES = {
     "FP16": "DT_HALF",
     "FP32": "DT_FLOAT",
@@ -22,12 +22,12 @@ _TENSORFLOW_TYPES = {
 
 
 def describe_server() -> dict[str, Any]:
-    """The answer to `GET /v2`."""
+    """Return the body for `GET /v2`."""
     return {"name": "coterie", "version": __version__, "extensions": EXTENSIONS}
 
 
 def describe_model(model: ServedModel) -> dict[str, Any]:
-    """The answer to `GET /v2/models/NAME`."""
+    """Return the body for `GET /v2/models/NAME`."""
     return {
         "name": model.name,
         "versions": [model.version],
@@ -45,7 +45,7 @@ def describe_model(model: ServedModel) -> dict[str, Any]:
 
 
 def describe_configuration(model: ServedModel, max_batch: int) -> dict[str, Any]:
-    """The answer to `GET /v2/models/NAME/config`, as far as Triton's clients use it."""
+    """Return the body for `GET /v2/models/NAME/config`, as Triton clients read it."""
     # For Triton, a maximum of 0 means that shapes are complete, without an implied batch axis.
     first_axis = int(all(spec.batch_axis == 0 for spec in model.outputs))
     return {
@@ -58,7 +58,7 @@ def describe_configuration(model: ServedModel, max_batch: int) -> dict[str, Any]
 
 
 def describe_status(model: ServedModel) -> dict[str, Any]:
-    """The answer to `GET /v1/models/NAME`."""
+    """Return the body for `GET /v1/models/NAME`."""
     status = {"error_code": "OK", "error_message": ""}
     return {
         "model_version_status": [{"version": model.version, "state": "AVAILABLE", "status": status}]
@@ -66,7 +66,7 @@ def describe_status(model: ServedModel) -> dict[str, Any]:
 
 
 def describe_signature(model: ServedModel) -> dict[str, Any]:
-    """The answer to `GET /v1/models/NAME/metadata`."""
+    """Return the body for `GET /v1/models/NAME/metadata`."""
     outputs = {DEFAULT_SIGNATURE: signature_outputs(model, DEFAULT_SIGNATURE)}
     if len(outputs[DEFAULT_SIGNATURE]) < len(model.outputs):
         outputs[FULL_SIGNATURE] = model.outputs

@@ -1,4 +1,4 @@
-"""Where a server listens: an address of this machine, and for https a certificate."""
+"""The address that a server listens on, and its TLS certificate."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ except ImportError:  # Windows has no such limit
 else:
     HAS_FILE_LIMIT = True
 
-MAX_OPEN_FILES = 1 << 16  # a connection is one; shells often allow 1024, and more if asked
+MAX_OPEN_FILES = 1 << 16  # Each connection needs one, and the default soft limit is often 1024.
 
 
 @dataclass(frozen=True)
 class Endpoint:
-    """An address that is taken, although nothing listens yet, and the files for TLS.
+    """A socket that is bound but not yet listening, and the files for TLS.
 
     >>> endpoint = Endpoint.open("127.0.0.1", 0)
     >>> endpoint.url.rpartition(":")[0]
@@ -35,14 +35,14 @@ class Endpoint:
     port: int
     certificate: Path | None = None
     key: Path | None = None
-    # Ends what answers here until the model is loaded. The server that takes over closes it.
+    # Stops the stand-in that serves health checks while the model loads. The real server closes it.
     stand_in: ExitStack = field(default_factory=ExitStack, compare=False, repr=False)
 
     @classmethod
     def open(
         cls, host: str, port: int, certificate: Path | None = None, key: Path | None = None
     ) -> Endpoint:
-        """Take the address; JobError if it is not free, or if the files cannot be used."""
+        """Bind the address, or raise `JobError` if it is taken or the TLS files are invalid."""
         if certificate or key:
             _check_certificate(certificate, key)
         _allow_many_connections()
@@ -52,7 +52,7 @@ class Endpoint:
 
     @property
     def url(self) -> str:
-        """The address as clients on this machine type it."""
+        """The URL for clients on this machine."""
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(self.host, self.host)
         scheme = "https" if self.certificate else "http"
         return f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.port}"
@@ -80,19 +80,20 @@ def _bind(host: str, port: int) -> socket.socket:
         if sock is not None:
             sock.close()
         raise JobError(
-            f"expected a free address of this machine, found {host}:{port}: "
-            f"{error.strerror or error}; choose another with --port or --host; --port 0 is any port"
+            f"Cannot listen on {host}:{port}: {error.strerror or error}. Choose another address "
+            "with --port or --host, or any free port with --port 0."
         ) from None
     return sock
 
 
 def _check_certificate(certificate: Path | None, key: Path | None) -> None:
     if certificate is None:
-        raise JobError(f"expected a certificate for the key {key}, found none; add --tls-cert")
+        raise JobError(f"The key {key} has no certificate. Add --tls-cert.")
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certificate, key)
     except OSError as error:  # also SSLError
         raise JobError(
-            f"expected a certificate and its key in PEM, found {error.strerror or error} in "
-            f"{certificate}{f' and {key}' if key else ''}; correct --tls-cert and --tls-key"
+            "Cannot load a PEM certificate and its key from "
+            f"{certificate}{f' and {key}' if key else ''}: {error.strerror or error}. Correct "
+            "--tls-cert and --tls-key."
         ) from None

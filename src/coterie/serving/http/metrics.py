@@ -1,4 +1,4 @@
-"""What Prometheus reads: the figures of a server, its memory and its processor time."""
+"""Prometheus metrics of a server: its requests, its batches, its memory and its CPU time."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from coterie.serving.model import ServedModel
 
 
 def render_metrics(figures: ServingFigures, model: ServedModel) -> tuple[bytes, bytes]:
-    """The page of metrics and its content type."""
+    """Return the metrics page of a model's server, and its content type."""
     return render_page(
         lambda: chain(request_metrics(figures, model.name), _model_metrics(figures, model))
     )
 
 
 def render_page(collect: Callable[[], Iterable[Metric]]) -> tuple[bytes, bytes]:
-    """A page with some metrics and those of this process, and its content type."""
+    """Return a page with the given metrics and those of this process, and its content type."""
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     registry.register(_Metrics(collect))
@@ -35,21 +35,20 @@ def render_page(collect: Callable[[], Iterable[Metric]]) -> tuple[bytes, bytes]:
 
 
 class _Metrics(Collector):
-    """Counts stay plain numbers where requests are answered; here they get their names."""
+    """Builds Prometheus metrics on demand, so that requests only update plain numbers."""
 
     def __init__(self, collect: Callable[[], Iterable[Metric]]) -> None:
         self._collect = collect
 
     def collect(self) -> Iterable[Metric]:
-        """All metrics."""
         return self._collect()
 
 
 def request_metrics(figures: ServingFigures, model: str) -> Iterator[Metric]:
-    """How many requests came, and how long they took."""
+    """Yield the request counts and the latency histogram."""
     requests = CounterMetricFamily(
         "coterie_requests",
-        "Predictions, and requests that were refused, by HTTP status.",
+        "Successful and rejected requests, by HTTP status.",
         labels=["model", "code"],
     )
     for status, num in sorted(figures.num_by_status.items()):
@@ -57,7 +56,7 @@ def request_metrics(figures: ServingFigures, model: str) -> Iterator[Metric]:
     yield requests
     latency = HistogramMetricFamily(
         "coterie_request_seconds",
-        "Time from the last byte of a request to its answer.",
+        "Time from the last byte of a request to its response.",
         labels=["model"],
     )
     limits = [*map(str, LATENCY_LIMITS_S), "+Inf"]
@@ -67,21 +66,23 @@ def request_metrics(figures: ServingFigures, model: str) -> Iterator[Metric]:
 
 
 def _model_metrics(figures: ServingFigures, model: ServedModel) -> Iterator[Metric]:
-    """What the model computed in this process."""
+    """Yield the metrics of the model in this process."""
     labels = [model.name]
     for name, text, value in (
         ("coterie_batches", "Batches that the model has computed.", figures.num_batches),
         ("coterie_rows", "Samples that the model has computed.", figures.num_rows),
-        ("coterie_model_seconds", "Time that the model computed.", figures.model_s),
+        ("coterie_model_seconds", "Time spent in the model.", figures.model_s),
     ):
         counter = CounterMetricFamily(name, text, labels=["model"])
         counter.add_metric(labels, value)
         yield counter
-    waiting = GaugeMetricFamily("coterie_waiting_rows", "Samples that wait.", labels=["model"])
+    waiting = GaugeMetricFamily(
+        "coterie_waiting_rows", "Samples waiting for the model.", labels=["model"]
+    )
     waiting.add_metric(labels, figures.num_waiting_rows)
     yield waiting
     version = GaugeMetricFamily(
-        "coterie_model_info", "The version that answers.", labels=["model", "version"]
+        "coterie_model_info", "The version of the served model.", labels=["model", "version"]
     )
     version.add_metric([*labels, model.version], 1)
     yield version

@@ -1,6 +1,6 @@
-"""The Open Inference Protocol v2: reads inference requests, and writes their answers.
+"""Reads requests and writes responses of the Open Inference Protocol v2.
 
-With its extensions for binary tensors and for classification, as Triton defines them.
+Triton's extensions for binary tensors and classification are supported.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from coterie.serving.http.tensors import (
 from coterie.serving.input_forms import Form, forms_named, input_forms, read_first
 from coterie.serving.model import Arrays, ServedModel
 
-MAX_CACHED_BYTES = 4096  # of a JSON part: clients that send binary tensors repeat it
+MAX_CACHED_BYTES = 4096  # Clients that send binary tensors repeat the same short JSON part.
 NUM_CACHED = 256
 
 Size = Annotated[int, Field(ge=1)]
@@ -40,14 +40,14 @@ Size = Annotated[int, Field(ge=1)]
 
 @with_config(STRICT)
 class InputParameters(TypedDict):
-    """Parameters of an input that are known here."""
+    """The supported parameters of an input."""
 
     binary_data_size: NotRequired[Annotated[int, Field(ge=0)]]
 
 
 @with_config(STRICT)
 class InferInput(TypedDict):
-    """A tensor that is sent, with its values in `data` or behind the JSON."""
+    """An input tensor. Its values are in `data`, or in binary form after the JSON."""
 
     name: str
     datatype: str
@@ -58,7 +58,7 @@ class InferInput(TypedDict):
 
 @with_config(STRICT)
 class OutputParameters(TypedDict):
-    """Parameters of an output that are known here."""
+    """The supported parameters of an output."""
 
     binary_data: NotRequired[bool]
     classification: NotRequired[Size]
@@ -66,7 +66,7 @@ class OutputParameters(TypedDict):
 
 @with_config(STRICT)
 class InferOutput(TypedDict):
-    """A tensor that is asked for."""
+    """An output tensor that the client requests."""
 
     name: str
     parameters: NotRequired[OutputParameters]
@@ -74,7 +74,7 @@ class InferOutput(TypedDict):
 
 @with_config(STRICT)
 class RequestParameters(TypedDict):
-    """Parameters of a request that are known here."""
+    """The supported parameters of a request."""
 
     binary_data_output: NotRequired[bool]
 
@@ -94,7 +94,7 @@ _REQUEST = TypeAdapter(InferRequest)
 
 @dataclass(frozen=True, slots=True)
 class _Input:
-    """Where the values of an input are: in `array`, or at `start` to `stop` of the binary part."""
+    """An input whose values are in `array`, or from `start` to `stop` of the binary part."""
 
     spec: TensorSpec
     shape: tuple[int, ...]
@@ -113,21 +113,21 @@ class _Output:
 
 @dataclass(frozen=True, slots=True)
 class InferPlan:
-    """A request whose JSON part was read and fits the model."""
+    """A request whose JSON part has been parsed and validated against the model."""
 
     id: str
     inputs: tuple[_Input, ...]
     outputs: tuple[_Output, ...]
     binary_bytes: int
-    is_all_binary: bool  # the JSON part of its answer depends on types and shapes alone
+    is_all_binary: bool  # If true, the response's JSON depends only on types and shapes.
 
     def arrays(self, body: Body, start: int) -> dict[str, Array]:
-        """The inputs, with the values of the binary part, which begins at `start`."""
+        """Return the inputs, reading binary ones from `start` in the body."""
         if len(body) - start != self.binary_bytes:
             raise Refusal(
                 400,
-                f"expected {self.binary_bytes} bytes behind the JSON, as binary_data_size says, "
-                f"found {len(body) - start}",
+                f"The body has {len(body) - start} bytes after the JSON, but binary_data_size "
+                f"adds up to {self.binary_bytes}.",
             )
         arrays = {}
         for each in self.inputs:
@@ -139,7 +139,7 @@ class InferPlan:
 
 
 class OpenInference:
-    """Reads and writes inference requests for one model."""
+    """Reads inference requests and writes responses for one model."""
 
     def __init__(self, model: ServedModel) -> None:
         self._forms = input_forms(model)
@@ -150,21 +150,22 @@ class OpenInference:
         self._describe_repeated = lru_cache(NUM_CACHED)(self._describe)
 
     def read(self, body: Body, json_bytes: bytes | None) -> tuple[InferPlan, dict[str, Array]]:
-        """What a body asks for, and its inputs; `json_bytes` is the header with that length."""
+        """Parse a request. `json_bytes` is its Inference-Header-Content-Length header."""
         if json_bytes is None:
             plan = self._plan(body)
             return plan, plan.arrays(b"", 0)
         if not json_bytes.isdigit() or (num := int(json_bytes)) > len(body):
             raise Refusal(
                 400,
-                "Inference-Header-Content-Length: expected the length of the JSON part, at most "
-                f"the {len(body)} bytes of the body, found {json_bytes.decode('latin-1')!r:.40}",
+                "Inference-Header-Content-Length must be the length of the JSON part, and at "
+                f"most the {len(body)} bytes of the body, not "
+                f"{json_bytes.decode('latin-1')!r:.40}.",
             )
         plan = (self._plan_repeated if num <= MAX_CACHED_BYTES else self._plan)(bytes(body[:num]))
         return plan, plan.arrays(body, num)
 
     def write(self, plan: InferPlan, outputs: Arrays) -> tuple[bytes, int | None]:
-        """The body of an answer, and the length of its JSON part if tensors follow."""
+        """Return the response body, and the length of its JSON if binary data follows."""
         if plan.is_all_binary:
             return self._write_binary(plan, outputs)
         described, binary = [], []
@@ -193,7 +194,7 @@ class OpenInference:
         return (b"".join((text, *binary)), len(text)) if binary else (text, None)
 
     def _write_binary(self, plan: InferPlan, outputs: Arrays) -> tuple[bytes, int]:
-        """As `write`, where the JSON part has no values, and so is mostly the same."""
+        """Write a response with only binary tensors, whose JSON can be cached."""
         forms, parts = [], [b""]
         for wanted in plan.outputs:
             array = outputs[wanted.name]
@@ -215,7 +216,7 @@ class OpenInference:
         return orjson.dumps({**self._head, "outputs": described})
 
     def _plan(self, text: Body) -> InferPlan:
-        """The plan for the JSON part of a request."""
+        """Parse and validate the JSON part of a request."""
         data = parse_json(text)
         try:
             request = _REQUEST.validate_python(data)
@@ -234,7 +235,9 @@ class OpenInference:
         names = [each.spec.name for each in inputs]
         if sorted(names) != sorted(specs):
             raise Refusal(
-                400, f"inputs: expected {_listed(specs)}, found {_listed(names) or 'none'}"
+                400,
+                f"The model needs the inputs {_listed(specs)}, but the request has "
+                f"{_listed(names) or 'none'}.",
             )
         name, wanted = request.get("id", ""), self._wanted(request)
         is_all_binary = not name and all(each.is_binary and not each.num_classes for each in wanted)
@@ -243,19 +246,19 @@ class OpenInference:
     def _input(
         self, given: InferInput, specs: dict[str, TensorSpec], field: str, start: int
     ) -> _Input:
-        """An input that fits the model; raises Refusal for another."""
+        """Validate one input against the model, or raise `Refusal`."""
         spec = specs.get(given["name"])
         if spec is None:
             raise Refusal(
                 400,
-                f"{field}.name: expected {_listed(specs, ' or ')}, "
-                f"found {quoted_value(given['name'])}",
+                f"{field}.name must be {_listed(specs, ' or ')}, not "
+                f"{quoted_value(given['name'])}.",
             )
         if given["datatype"] != spec.datatype:
             raise Refusal(
                 400,
-                f"{field}.datatype: expected {spec.datatype} for {spec.name}, "
-                f"found {quoted_value(given['datatype'])}",
+                f"{field}.datatype must be {spec.datatype} for {spec.name}, not "
+                f"{quoted_value(given['datatype'])}.",
             )
         shape = check_shape(given["shape"], spec, f"{field}.shape")
         num_bytes = given.get("parameters", {}).get("binary_data_size")
@@ -265,21 +268,21 @@ class OpenInference:
         if spec.datatype != "BYTES" and num_bytes != expected_bytes:
             raise Refusal(
                 400,
-                f"{field}.parameters.binary_data_size: expected {expected_bytes} for "
-                f"{spec.datatype} {list(shape)}, found {num_bytes}",
+                f"{field}.parameters.binary_data_size must be {expected_bytes} for "
+                f"{spec.datatype} {list(shape)}, not {num_bytes}.",
             )
         return _Input(spec, shape, field, None, start, start + num_bytes)
 
     def _wanted(self, request: InferRequest) -> tuple[_Output, ...]:
-        """The outputs that are asked for; all if none is named."""
+        """Return the requested outputs, or all outputs if the request names none."""
         is_binary = request.get("parameters", {}).get("binary_data_output", False)
         wanted = []
         for index, each in enumerate(request.get("outputs") or ()):
             if each["name"] not in self._outputs:
                 raise Refusal(
                     400,
-                    f"outputs[{index}].name: expected {_listed(self._outputs, ' or ')}, "
-                    f"found {quoted_value(each['name'])}",
+                    f"outputs[{index}].name must be {_listed(self._outputs, ' or ')}, not "
+                    f"{quoted_value(each['name'])}.",
                 )
             parameters = each.get("parameters", {})
             if "classification" in parameters and self._outputs[each["name"]].datatype == "BYTES":
@@ -299,7 +302,7 @@ class OpenInference:
 
 
 def check_shape(shape: Sequence[int], spec: TensorSpec, field: str) -> tuple[int, ...]:
-    """The shape, if an input may have it; raises Refusal otherwise.
+    """Return a shape if it is valid for an input, or raise `Refusal`.
 
     >>> check_shape([2, 784], TensorSpec("input", "FP32", (-1, 784)), "shape")
     (2, 784)
@@ -310,16 +313,16 @@ def check_shape(shape: Sequence[int], spec: TensorSpec, field: str) -> tuple[int
     )
     if fits:
         return tuple(shape)
-    hint = "; put a single sample into a batch of one" if len(shape) == len(spec.shape) - 1 else ""
+    hint = " Put a single sample into a batch of one." if len(shape) == len(spec.shape) - 1 else ""
     raise Refusal(
         400,
-        f"{field}: expected {list(spec.shape)} for {spec.name}, where -1 is any size from 1, "
-        f"found {list(shape)}{hint}",
+        f"{field} must have the dimensions {list(spec.shape)} for {spec.name}, not {list(shape)}. "
+        f"A size of -1 means any size from 1.{hint}",
     )
 
 
 def highest_classes(scores: Array, num: int, class_names: Sequence[str]) -> Array:
-    """The `num` highest scores of each row as VALUE:INDEX, or VALUE:INDEX:NAME.
+    """Format the top `num` values of each row as VALUE:INDEX or VALUE:INDEX:NAME.
 
     >>> highest_classes(np.array([[1, 5, 10, 4]]), 2, ["a", "b", "c", "d"])
     array([['10:2:c', '5:1:b']], dtype=object)
@@ -335,15 +338,17 @@ def highest_classes(scores: Array, num: int, class_names: Sequence[str]) -> Arra
 
 
 def _json_data(given: InferInput, spec: TensorSpec, shape: tuple[int, ...], field: str) -> Array:
-    """The values that stand in the JSON, flat or nested."""
+    """Read an input's values from the JSON, where they may be flat or nested."""
     if "data" not in given:
-        raise Refusal(400, f"{field}: expected data, or binary_data_size in parameters, found none")
+        raise Refusal(
+            400, f"{field} has no values. Add data, or binary_data_size in its parameters."
+        )
     array = array_from_json(given["data"], spec.datatype, f"{field}.data")
     if array.shape not in ((math.prod(shape),), shape):
         raise Refusal(
             400,
-            f"{field}.data: expected {math.prod(shape)} values, flat or as {list(shape)}, found "
-            f"{list(array.shape)}",
+            f"{field}.data must have {math.prod(shape)} values, flat or in the shape "
+            f"{list(shape)}, but it has the shape {list(array.shape)}.",
         )
     return array.reshape(shape)
 

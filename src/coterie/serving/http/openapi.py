@@ -1,4 +1,4 @@
-"""The description of the API in `/openapi.json`, from the types that check requests."""
+"""Builds `/openapi.json` from the same types that validate requests."""
 
 from __future__ import annotations
 
@@ -36,54 +36,58 @@ _INFER_RESPONSE = {
 _ROWS = {
     "type": "object",
     "properties": {
-        "instances": {"type": "array", "items": {}, "description": "one value a sample"},
-        "inputs": {"description": "one batch, or an object with one for each input"},
+        "instances": {
+            "type": "array",
+            "items": {},
+            "description": "A list with one entry for each sample.",
+        },
+        "inputs": {"description": "A batch, or an object with a batch for each input."},
     },
 }
 _REASONS = {
-    "400": "The request does not fit the model; the error names the field.",
-    "413": "The body is larger than the server takes.",
-    "503": "Too much work waits; Retry-After says for how many seconds.",
+    "400": "The request does not fit the model. The error names the invalid field.",
+    "413": "The body exceeds the server's size limit.",
+    "503": "The server is overloaded. Retry-After gives the number of seconds to wait.",
 }
 
 
 def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
-    """The OpenAPI document of a server with this model."""
+    """Return the OpenAPI document for a server with this model."""
     request = TypeAdapter(InferRequest).json_schema(ref_template=f"{SCHEMAS}{{model}}")
     schemas = {**request.pop("$defs"), "InferRequest": request, "Error": _ERROR}
     v2, v1 = f"/v2/models/{model.name}", f"/v1/models/{model.name}"
     infer = _request(
-        "Predict, by the Open Inference Protocol v2", {"$ref": f"{SCHEMAS}InferRequest"}
+        "Predict with the Open Inference Protocol v2", {"$ref": f"{SCHEMAS}InferRequest"}
     )
     return {
         "openapi": "3.1.0",
         "info": {
             "title": model.name,
             "version": __version__,
-            "description": f"Bodies have at most {max_body_bytes:,} bytes.",
+            "description": f"A request body may have at most {max_body_bytes:,} bytes.",
         },
         "paths": {
             f"{v2}/infer": {"post": infer | _responses(_INFER_RESPONSE, "400", "413", "503")},
             f"{v1}:predict": {
-                "post": _request("Predict, as TensorFlow Serving does", _ROWS)
+                "post": _request("Predict with the TensorFlow Serving API", _ROWS)
                 | _responses({"type": "object"}, "400", "413", "503")
             },
-            v2: _read("Inputs and outputs of the model"),
-            f"{v2}/ready": _read("Whether the model can answer"),
-            f"{v2}/config": _read("The configuration, as Triton names it"),
-            v1: _read("The state of the model, as TensorFlow Serving names it"),
-            f"{v1}/metadata": _read("The signature, as TensorFlow Serving names it"),
-            "/v2": _read("The server and the extensions of its protocol"),
-            "/v2/health/live": _read("Whether the server runs"),
-            "/v2/health/ready": _read("Whether the server takes requests"),
-            "/metrics": _read("Figures for Prometheus", "text/plain"),
+            v2: _read("Get the model's inputs and outputs"),
+            f"{v2}/ready": _read("Check whether the model is ready"),
+            f"{v2}/config": _read("Get the model's configuration in Triton's format"),
+            v1: _read("Get the model's status in TensorFlow Serving's format"),
+            f"{v1}/metadata": _read("Get the signature in TensorFlow Serving's format"),
+            "/v2": _read("Get the server's version and protocol extensions"),
+            "/v2/health/live": _read("Check whether the server is alive"),
+            "/v2/health/ready": _read("Check whether the server accepts requests"),
+            "/metrics": _read("Get Prometheus metrics", "text/plain"),
         },
         "components": {"schemas": schemas, "securitySchemes": {"token": _TOKEN}},
         "security": [{}, {"token": []}],
     }
 
 
-_TOKEN = {"type": "http", "scheme": "bearer", "description": "if the server has a token"}
+_TOKEN = {"type": "http", "scheme": "bearer", "description": "Required if the server has a token."}
 
 
 def _request(summary: str, schema: dict[str, Any]) -> dict[str, Any]:
@@ -101,7 +105,7 @@ def _responses(
     error = {"application/json": {"schema": {"$ref": f"{SCHEMAS}Error"}}}
     return {
         "responses": {
-            "200": {"description": "The answer.", "content": {content_type: {"schema": schema}}},
+            "200": {"description": "Success.", "content": {content_type: {"schema": schema}}},
             **{code: {"description": _REASONS[code], "content": error} for code in refusals},
         }
     }

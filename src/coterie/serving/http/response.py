@@ -1,4 +1,4 @@
-"""An HTTP answer, and how it is sent over ASGI."""
+"""HTTP responses and errors, and how they are sent over ASGI."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ Send = Callable[[Message], Awaitable[None]]
 
 JSON = b"application/json"
 OCTETS = b"application/octet-stream"
-WRITE_AT_ONCE = "coterie.write_at_once"  # in the scope of a request to `coterie serve`
-WATCH = "coterie.watch"  # there too; says whether to cancel the task if the client leaves
+WRITE_AT_ONCE = "coterie.write_at_once"  # ASGI scope keys that only Coterie's own connections set.
+WATCH = "coterie.watch"  # sets whether to cancel the task if the client disconnects
 CLIENT_LEFT = "the client has left"  # the message of that cancellation
-MAX_UNREAD_BYTES = 1 << 27  # that are taken and dropped after a refusal, so that it is read
+MAX_UNREAD_BYTES = 1 << 27  # the most that is discarded after an early error
 MAX_UNREAD_S = 5.0
 
 _LOGGER = logging.getLogger("coterie.serving")
 
 
 class Refusal(CoterieError):
-    """A request that is not answered with a prediction; the message is for its sender.
+    """An HTTP error. Its message is sent to the client.
 
-    >>> Refusal(404, "expected the model digits, found 'digit'").status
+    >>> Refusal(404, "There is no model 'digit'.").status
     404
     """
 
@@ -42,15 +42,15 @@ class Refusal(CoterieError):
 
 
 class EarlyRefusal(Refusal):
-    """A request that is refused while its body still comes."""
+    """An HTTP error that is sent while the request's body is still arriving."""
 
 
 class ClientLeft(Exception):
-    """The client closed the connection before its request was whole."""
+    """The client disconnected before its request was complete."""
 
 
 class Response(NamedTuple):
-    """The status, body and headers of an answer; its length is added when it is sent."""
+    """An HTTP response. Its Content-Length is added when it is sent."""
 
     body: bytes
     content_type: bytes = JSON
@@ -59,33 +59,31 @@ class Response(NamedTuple):
 
 
 def json_response(value: Mapping[str, Any], status: int = 200) -> Response:
-    """An answer with an object."""
     return Response(orjson.dumps(value), status=status)
 
 
 def error_response(refusal: Refusal) -> Response:
-    """The answer to a request that is refused, as both protocols have it."""
+    """Return the JSON error body that both protocols use."""
     text = str(refusal).encode(errors="backslashreplace").decode()  # JSON has no lone surrogates
     return Response(orjson.dumps({"error": text}), JSON, refusal.headers, refusal.status)
 
 
 def response_headers(content_type: bytes, num_bytes: int, more: Headers) -> Headers:
-    """All headers of an answer."""
     return [(b"content-type", content_type), (b"content-length", b"%d" % num_bytes), *more]
 
 
 async def send_response(response: Response, send: Send, has_more: bool = False) -> None:
-    """Send an answer; with `has_more` the exchange stays open."""
+    """Send a response, and leave it unfinished if `has_more` is set."""
     headers = response_headers(response.content_type, len(response.body), response.headers)
     await send({"type": "http.response.start", "status": response.status, "headers": headers})
     await send({"type": "http.response.body", "body": response.body, "more_body": has_more})
 
 
 async def send_early_response(response: Response, receive: Receive, send: Send) -> None:
-    """Send an answer while the client still sends its body, and close the connection.
+    """Send a response while the body is still arriving, and close the connection.
 
-    Many clients read an answer only after they have sent everything. So some of the rest is taken
-    and dropped: a connection that is closed at once could lose them the answer.
+    Many clients read the response only after they have sent everything, and would lose it if the
+    connection closed at once. A limited part of the body is therefore read and discarded.
     """
     closing = response._replace(headers=(*response.headers, (b"connection", b"close")))
     await send_response(closing, send, has_more=True)
@@ -106,7 +104,7 @@ async def send_or_refuse(
     receive: Receive,
     send: Send,
 ) -> None:
-    """Send an answer once it is there, or why the request is refused."""
+    """Await a response and send it, or send the error that occurred instead."""
     watch = scope.get(WATCH, _ignore)
     watch(True)
     is_early = False
@@ -115,7 +113,7 @@ async def send_or_refuse(
     except ClientLeft:
         return
     except asyncio.CancelledError as cancelled:
-        # The application of a pipeline runs within the front's task, and leaves this to it.
+        # A pipeline's application runs within the front's task, which handles the cancellation.
         if WATCH not in scope or CLIENT_LEFT not in cancelled.args:
             raise
         return
@@ -123,8 +121,10 @@ async def send_or_refuse(
         response, is_early = error_response(refusal), isinstance(refusal, EarlyRefusal)
         figures.num_by_status[refusal.status] += 1
     except Exception as error:
-        _LOGGER.exception("a request could not be answered")
-        response = error_response(Refusal(500, f"The server failed to answer: {quoted(error)}"))
+        _LOGGER.exception("A request failed inside the server.")
+        response = error_response(
+            Refusal(500, f"The request failed inside the server: {quoted(error)}")
+        )
         figures.num_by_status[500] += 1
     finally:
         watch(False)

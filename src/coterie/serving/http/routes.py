@@ -1,4 +1,4 @@
-"""Which paths a server answers, and with what."""
+"""The paths that a server handles, including the page for trying a model in a browser."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ Routes = dict[str, dict[str, Handler]]  # by path, then by method
 
 LIVE_PATHS = ("/v2/health/live", "/livez", "/healthz")
 READY_PATHS = ("/v2/health/ready", "/readyz")
-# Probes have no token, and the page asks for it.
+# Probes send no token, and the web page has to load before it can ask for one.
 OPEN_PATHS = frozenset({"/", *LIVE_PATHS, *READY_PATHS})
 
 HTML = b"text/html; charset=utf-8"
 
 
 def reading(response: Callable[[], Response]) -> dict[str, Handler]:
-    """The methods of a path that is only read."""
+    """Return the GET and HEAD handlers of a read-only path."""
 
     async def handle(headers: RequestHeaders, receive: Receive) -> Response:
         return response()
@@ -38,7 +38,7 @@ def reading(response: Callable[[], Response]) -> dict[str, Handler]:
 
 
 def health_response(key: str, is_healthy: bool, **more: str) -> Response:
-    """The answer to a health check.
+    """Return the response to a health check, with status 200 or 503.
 
     >>> health_response("ready", False)[::3]
     (b'{"ready":false}', 503)
@@ -53,7 +53,7 @@ def model_routes(
     max_batch: int,
     is_live: Callable[[], bool] = lambda: True,
 ) -> Routes:
-    """The paths of a model in both protocols, each also with its version."""
+    """Return a model's routes in both protocols, each with and without its version."""
 
     def described(value: Mapping[str, Any]) -> dict[str, Handler]:
         response = json_response(value)
@@ -81,7 +81,7 @@ def server_routes(
     metrics: Callable[[], Response],
     is_live: Callable[[], bool] = lambda: True,
 ) -> Routes:
-    """The paths that any server has."""
+    """Return the routes that are not below a model's path."""
     index = [{"name": model.name, "version": model.version, "state": "READY"}]
     listed = reading(lambda: Response(orjson.dumps(index)))
     alive = reading(lambda: health_response("live", is_live()))
@@ -99,30 +99,32 @@ def server_routes(
 
 
 def unknown_path(path: str, model: ServedModel) -> Refusal:
-    """Why a path is not answered.
+    """Return a 404 error that explains what is wrong with a path.
 
     >>> from types import SimpleNamespace
     >>> str(unknown_path("/v2/models/digit/infer", SimpleNamespace(name="digits", version="40")))
-    "expected the model 'digits', found 'digit'"
+    "There is no model 'digit'. This server serves 'digits'."
     """
     found = re.fullmatch(r"/v[12]/models/([^/:]+)(?:/versions/([^/:]+))?([/:].*)?", path)
     if found and found[1] != model.name:
-        return Refusal(404, f"expected the model {model.name!r}, found {found[1]!r:.80}")
+        return Refusal(
+            404, f"There is no model {found[1]!r:.80}. This server serves {model.name!r}."
+        )
     if found and found[2] not in (None, model.version):
         return Refusal(
             404,
-            f"expected version {model.version} of {model.name}, found {found[2]!r:.40}; leave the "
-            "version out for the newest",
+            f"This server has version {model.version} of {model.name}, not {found[2]!r:.40}. Omit "
+            "the version to use the newest.",
         )
     return Refusal(
         404,
-        f"expected a path such as /v2/models/{model.name}/infer, found {path!r:.80}; all are in "
-        "/openapi.json",
+        f"There is no path {path!r:.80}. Send requests to /v2/models/{model.name}/infer, or see "
+        "/openapi.json for all paths.",
     )
 
 
 def page_response() -> Response:
-    """The page; nothing runs or loads on it except what it holds itself."""
+    """Return the web page, with a content security policy that blocks anything external."""
     page = files("coterie.serving.http").joinpath("page.html").read_bytes()
     (script,) = re.findall(rb"<script>(.*?)</script>", page, re.DOTALL)
     digest = base64.b64encode(hashlib.sha256(script).digest()).decode()

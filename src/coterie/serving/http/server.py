@@ -1,4 +1,4 @@
-"""Runs the application on uvicorn, until the process is told to end."""
+"""Runs an application on uvicorn, and serves health checks while the model is still loading."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ STOP_SIGNALS = [sig for sig in signal.Signals if sig.name in ("SIGINT", "SIGTERM
 MAX_SILENCE_S = 65
 MAX_SILENCE_AT_END_S = 5
 CHECK_S = 1.0
-HAND_OVER_S = 1  # in which clients learn that the server ends, while it still answers them
-MIN_NEW_OBJECTS = 20_000  # before the garbage collector looks at them
+HAND_OVER_S = 1  # the time for which the server reports "not ready" but still serves
+MIN_NEW_OBJECTS = 20_000  # the garbage collector's threshold
 BACKLOG = 1 << 14  # the system may allow less
 
 NO_MODEL = "The server is waiting for its model. Try again when /readyz returns 200."
@@ -54,17 +54,16 @@ UNKNOWN_UVICORN = (
 
 
 class Application(Protocol):
-    """What a server runs: an ASGI application that hears when the server ends."""
+    """An ASGI application whose readiness the server clears when it shuts down."""
 
     is_ready: bool
     figures: ServingFigures
 
-    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer a request."""
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None: ...
 
 
 class _Listener:
-    """A listener whose end turns away no client that the system has already connected."""
+    """A listener that, when it closes, still serves the clients in the kernel's backlog."""
 
     def __init__(
         self,
@@ -76,21 +75,20 @@ class _Listener:
         self._sock = sock.dup()  # keeps the queue of clients when the server closes its own
 
     def close(self) -> None:
-        """Connect no more clients; those that already are get their answers."""
+        """Stop listening, and accept the clients that have already connected."""
         self._server.close()
         with self._sock, suppress(BlockingIOError):
             while True:
                 self._serve_client(self._sock.accept()[0])
 
     async def wait_closed(self) -> None:
-        """Wait until it is closed."""
         await self._server.wait_closed()
 
 
 class Server(uvicorn.Server):
-    """Answers requests until SIGTERM, Ctrl-C or `should_exit`; then finishes those that have come.
+    """Serves until SIGTERM, Ctrl-C or `should_exit`, and then finishes the pending requests.
 
-    `run` returns when it has ended; `on_started` is called as soon as it answers.
+    `run` blocks until the server has stopped. `on_started` is called once it accepts requests.
     """
 
     def __init__(
@@ -151,26 +149,26 @@ class Server(uvicorn.Server):
         await super().shutdown(sockets)
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-        if not self.started:  # nothing was accepted, and replicas may load for minutes
+        if not self.started:  # Nothing was accepted yet, and replicas may load for minutes.
             raise KeyboardInterrupt
         super().handle_exit(sig, frame)
 
     async def _refuse(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer a request that has not had its turn in time."""
+        """Reject a request that has waited too long for its turn."""
         self._app.figures.num_by_status[503] += 1
         await send_response(
             error_response(Refusal(503, TOO_MANY_CLIENTS, [(b"retry-after", b"1")])), send
         )
 
     def _serve_client(self, turns: Turns, client: socket.socket) -> None:
-        """Answer a client that the listener has not taken any more."""
+        """Serve a client that was still in the backlog when the listener closed."""
         connected = asyncio.get_running_loop().connect_accepted_socket(
             turns.make_connection, client, ssl=self.config.ssl
         )
         self._last_clients.append(asyncio.ensure_future(connected))
 
     async def _close_silent(self, turns: Turns) -> None:
-        """Close connections whose clients have left without a word, or never ask."""
+        """Close the connections of clients that have vanished or never send a request."""
         while True:
             await asyncio.sleep(CHECK_S)
             turns.check_silence(MAX_SILENCE_AT_END_S if self.should_exit else MAX_SILENCE_S)
@@ -196,7 +194,7 @@ def _configure(app: Any, endpoint: Endpoint, **options: Any) -> uvicorn.Config:
 
 @contextmanager
 def _rare_garbage_collection() -> Iterator[None]:
-    """Keep the collector from walking through the requests of each batch, which free themselves."""
+    """Collect garbage less often, since reference counting frees the requests."""
     before = gc.get_threshold()
     gc.set_threshold(max(MIN_NEW_OBJECTS, before[0]))
     try:
@@ -207,13 +205,13 @@ def _rare_garbage_collection() -> Iterator[None]:
 
 @contextmanager
 def _signals_end_only_the_server() -> Iterator[None]:
-    """Take the signals that uvicorn repeats for the process once the server has ended."""
+    """Ignore the signals that uvicorn raises again after it has stopped."""
     if threading.current_thread() is not threading.main_thread():
         yield
         return
 
     def do_nothing(*_: Any) -> None:
-        """The server has ended, as it was told."""
+        """Ignore the signal, because the server has already stopped."""
 
     before = {number: signal.signal(number, do_nothing) for number in STOP_SIGNALS}
     try:
@@ -224,7 +222,7 @@ def _signals_end_only_the_server() -> Iterator[None]:
 
 
 async def respond_without_model(scope: Message, receive: Receive, send: Send) -> None:
-    """The ASGI application of a server that waits."""
+    """Report that the server is alive but not ready, and reject other requests."""
     if scope["path"] in LIVE_PATHS:
         response = health_response("live", True)
     elif scope["path"] in READY_PATHS:
@@ -239,7 +237,7 @@ async def respond_without_model(scope: Message, receive: Receive, send: Send) ->
 
 @contextmanager
 def serving_health_checks(endpoint: Endpoint) -> Iterator[None]:
-    """Answer in a thread, until the context ends or a server takes the endpoint over."""
+    """Serve health checks in a thread, until the context exits or a server starts."""
     config = _configure(respond_without_model, endpoint, timeout_graceful_shutdown=1)
     server = uvicorn.Server(config)
     endpoint.sock.listen()

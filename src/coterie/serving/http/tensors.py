@@ -1,4 +1,4 @@
-"""Reads tensors of requests, as JSON values or binary, into arrays; and writes those of answers."""
+"""Converts between NumPy arrays and the JSON or binary tensors of requests and responses."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from coterie.serving.http.response import Refusal
 
 Array = NDArray[Any]
 
-LENGTH_PREFIX = struct.Struct("<I")  # of each element of a binary BYTES tensor
-# What JSON values a numpy kind is made from, and how messages call them.
+LENGTH_PREFIX = struct.Struct("<I")  # precedes each element of a binary BYTES tensor
+# The JSON types that each NumPy kind accepts, and their name in error messages.
 _JSON_TYPES: dict[str, tuple[frozenset[type], str]] = {
     "b": (frozenset({bool}), "true or false"),
     "i": (frozenset({int}), "whole numbers"),
@@ -33,7 +33,7 @@ _NUMBER_TYPES = frozenset(dtype for dtype, name in _DATATYPE_NAMES.items() if na
 
 
 def datatype_of(array: Array) -> str:
-    """The protocol's name of an array's type.
+    """Return the protocol's name for an array's dtype.
 
     >>> datatype_of(np.zeros(1, np.float32)), datatype_of(np.array(["yes"]))
     ('FP32', 'BYTES')
@@ -42,9 +42,7 @@ def datatype_of(array: Array) -> str:
 
 
 def array_from_json(data: Any, datatype: str, field: str) -> Array:
-    """Nested lists as an array in the shape that they have.
-
-    Raises Refusal, which names the element after `field`, for values of another type.
+    """Convert nested lists to an array, or raise `Refusal` for a value of another type.
 
     >>> array_from_json([[1, 2], [3, 4]], "FP32", "data").shape
     (2, 2)
@@ -56,8 +54,8 @@ def array_from_json(data: Any, datatype: str, field: str) -> Array:
         index = next(i for i, value in enumerate(values) if type(value) not in types)
         raise Refusal(
             400,
-            f"{field}: expected {expected} for {datatype}, found {quoted_value(values[index])} "
-            f"at position {index}",
+            f"{field} must hold {expected} for {datatype}, but it has "
+            f"{quoted_value(values[index])} at position {index}.",
         )
     if dtype.kind == "O":
         elements = [v if isinstance(v, str) else _decode_base64(v, field) for v in values]
@@ -65,13 +63,15 @@ def array_from_json(data: Any, datatype: str, field: str) -> Array:
     try:
         return np.array(values, dtype).reshape(shape)
     except OverflowError as error:
-        raise Refusal(400, f"{field}: expected numbers that {datatype} holds: {error}") from None
+        raise Refusal(
+            400, f"{field} has a number that does not fit into {datatype} ({error})."
+        ) from None
 
 
 def array_from_binary(
     body: bytes | bytearray, place: tuple[int, int], datatype: str, shape: Sequence[int], field: str
 ) -> Array:
-    """The elements from start to stop of `body`, without a copy unless they are BYTES or BOOL.
+    """Read an array from a range of `body`. Only BYTES and BOOL are copied.
 
     >>> array_from_binary(b"{}\\x01\\x00\\x02\\x00", (2, 6), "INT16", (2,), "data")
     array([1, 2], dtype=int16)
@@ -81,12 +81,12 @@ def array_from_binary(
         elements = _split_elements(memoryview(body)[start:stop], math.prod(shape), field)
         return _array_of_elements(list(elements)).reshape(shape)
     array: Array = np.ndarray(shape, DATATYPES[datatype], body, start)
-    # A byte other than 0 and 1 is no valid boolean in memory.
+    # NumPy booleans must be 0 or 1 in memory.
     return array.view(np.uint8) != 0 if datatype == "BOOL" else array
 
 
 def binary_from_array(array: Array) -> bytes:
-    """The elements in row-major order, those of BYTES after their lengths.
+    """Serialise an array in row-major order, with a length before each BYTES element.
 
     >>> binary_from_array(np.array(["yes"]))
     b'\\x03\\x00\\x00\\x00yes'
@@ -98,7 +98,7 @@ def binary_from_array(array: Array) -> bytes:
 
 
 def json_from_array(array: Array) -> Any:
-    """What orjson writes as nested lists; bytes that are no text become {"b64": ...}.
+    """Prepare an array for orjson. Bytes that are not UTF-8 become `{"b64": ...}`.
 
     >>> json_from_array(np.array([b"yes", b"\\xff"], object))
     ['yes', {'b64': '/w=='}]
@@ -111,7 +111,7 @@ def json_from_array(array: Array) -> Any:
 
 
 def _flattened(data: Any, field: str) -> tuple[tuple[int, ...], Sequence[Any]]:
-    """The shape of nested lists, and their values in row-major order."""
+    """Return the shape of nested lists, and their values in row-major order."""
     if type(data) is not list:
         return (), [data]
     shape = [len(data)]
@@ -119,25 +119,28 @@ def _flattened(data: Any, field: str) -> tuple[tuple[int, ...], Sequence[Any]]:
         lengths = {len(row) if type(row) is list else -1 for row in data}
         if len(lengths) > 1:
             found = " and ".join("a value" if n < 0 else f"{n} values" for n in sorted(lengths)[:2])
-            raise Refusal(400, f"{field}: expected rows of one length, found {found}")
+            raise Refusal(
+                400, f"The rows of {field} must have equal lengths, but they have {found}."
+            )
         shape.append(len(data[0]))
         data = list(chain.from_iterable(data))
     return tuple(shape), data
 
 
 def _decode_base64(value: dict[str, Any], field: str) -> bytes:
-    """The bytes in {"b64": ...}."""
+    """Decode the bytes in `{"b64": ...}`."""
     try:
         return base64.b64decode(value["b64"], validate=True)
     except (KeyError, TypeError, binascii.Error):
         raise Refusal(
             400,
-            f'{field}: expected a text, or {{"b64": ...}} with base64, found {quoted_value(value)}',
+            f'{field} must hold texts, or {{"b64": ...}} with valid base64, '
+            f"not {quoted_value(value)}.",
         ) from None
 
 
 def _split_elements(data: memoryview, num: int, field: str) -> Iterator[bytes]:
-    """The elements of a binary BYTES tensor."""
+    """Yield the elements of a binary BYTES tensor."""
     end = 0
     for _ in range(num):
         start = end + LENGTH_PREFIX.size
@@ -150,8 +153,8 @@ def _split_elements(data: memoryview, num: int, field: str) -> Iterator[bytes]:
             return
     raise Refusal(
         400,
-        f"{field}: expected {num} elements, each after its length in 4 bytes, that fill "
-        f"{len(data)} bytes, found other lengths",
+        f"The {len(data)} bytes of {field} do not hold exactly {num} elements. Precede each "
+        "element with its length in 4 bytes.",
     )
 
 

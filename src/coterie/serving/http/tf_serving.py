@@ -1,7 +1,7 @@
-"""TensorFlow Serving's REST API: reads `:predict` requests, and writes their answers.
+"""Reads `:predict` requests and writes responses of TensorFlow Serving's REST API.
 
-A request has `instances`, one value a row, or `inputs`, one batch a tensor; the answer has
-`predictions` or `outputs` in the same form.
+A request has either `instances`, with an entry for each sample, or `inputs`, with a batch for each
+tensor. The response has `predictions` or `outputs` in the same form.
 """
 
 from __future__ import annotations
@@ -38,29 +38,33 @@ class PredictRequest:
 
     @property
     def num_rows(self) -> int:
-        """The number of its samples."""
+        """The number of samples."""
         first = next(iter(self.inputs.values()))
         return len(first) if first.ndim else 1
 
 
 def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
-    """The request in a body; raises Refusal if it does not fit the model."""
+    """Parse a request, or raise `Refusal` if it does not fit the model."""
     data = parse_json(body)
     if not isinstance(data, dict):
         raise Refusal(
-            400, f"expected an object with instances or inputs, found {quoted_value(data)}"
+            400, f"The body must be an object with instances or inputs, not {quoted_value(data)}."
         )
     signature = data.get("signature_name") or DEFAULT_SIGNATURE
     if signature not in (DEFAULT_SIGNATURE, FULL_SIGNATURE):
         raise Refusal(
             400,
-            f"signature_name: expected {DEFAULT_SIGNATURE} or {FULL_SIGNATURE}, "
-            f"found {quoted_value(signature)}",
+            f"signature_name must be {DEFAULT_SIGNATURE} or {FULL_SIGNATURE}, not "
+            f"{quoted_value(signature)}.",
         )
     given = [name for name in ("instances", "inputs") if name in data]
     if len(given) != 1:
         found = " and ".join(given) or f"{', '.join(map(quoted_value, data)) or 'neither'}"
-        raise Refusal(400, f"expected one of the fields instances and inputs, found {found}")
+        raise Refusal(
+            400,
+            "The body must have exactly one of the fields instances and inputs, but it has "
+            f"{found}.",
+        )
     values, is_by_row = data[given[0]], given == ["instances"]
     read = _read_rows if is_by_row else _read_columns
     first = values[0] if is_by_row and isinstance(values, list) and values else values
@@ -70,7 +74,7 @@ def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
 
 
 def signature_outputs(model: ServedModel, signature: str) -> Sequence[TensorSpec]:
-    """The outputs that the response for a signature holds.
+    """Return the outputs that the response holds for a signature.
 
     A single output has no name in this API, and rows need a batch axis. The default signature
     therefore omits the nested outputs and numbers that would change the form of the response.
@@ -92,7 +96,7 @@ def write_predictions(
     num_rows: int | None = None,
     signature: str = DEFAULT_SIGNATURE,
 ) -> bytes:
-    """The answer, in the form of the request; a single output has no name."""
+    """Write the response in the form of the request. A single output has no name."""
     specs = signature_outputs(model, signature)
     arrays = {spec.name: outputs[spec.name] for spec in specs}
     if is_by_row and num_rows is not None:
@@ -103,7 +107,7 @@ def write_predictions(
 
 
 def _by_row(arrays: Arrays, specs: Sequence[TensorSpec], num_rows: int) -> dict[str, Array]:
-    """The outputs with their batch axes first; raises Refusal if some have none."""
+    """Move each output's batch axis first, or raise `Refusal` if one has none."""
     if len(specs) == 1 and specs[0].batch_axis in (0, None):
         return dict(arrays)
     by_row = {}
@@ -134,7 +138,7 @@ def _write(arrays: Arrays, is_by_row: bool, as_json: Callable[[Array], Any]) -> 
 
 
 def _json_with_tokens(array: Array) -> Any:
-    """As `json_from_array`, with the tokens that TensorFlow Serving has for non-finite values.
+    """Prepare an array for orjson, with TensorFlow Serving's tokens for NaN and infinity.
 
     >>> orjson.dumps(_json_with_tokens(np.array([[0.1, np.nan], [np.inf, -np.inf]], np.float32)))
     b'[[0.1,NaN],[Infinity,-Infinity]]'
@@ -149,9 +153,9 @@ def _json_with_tokens(array: Array) -> Any:
 
 
 def _read_rows(rows: Any, specs: Sequence[TensorSpec]) -> dict[str, Array]:
-    """The inputs in `instances`: a value a row, or an object with one for each input."""
+    """Read `instances`, where each entry is a value or an object with a value for each input."""
     if not isinstance(rows, list) or not rows:
-        raise Refusal(400, f"instances: expected a list of samples, found {quoted_value(rows)}")
+        raise Refusal(400, f"instances must be a list of samples, not {quoted_value(rows)}.")
     names = [spec.name for spec in specs]
     are_named = [isinstance(row, Mapping) and "b64" not in row for row in rows]
     if not any(are_named) and len(specs) == 1:
@@ -161,8 +165,8 @@ def _read_rows(rows: Any, specs: Sequence[TensorSpec]) -> dict[str, Array]:
             found = list(row) if are_named[index] else row
             raise Refusal(
                 400,
-                f"instances[{index}]: expected an object with {', '.join(names)}, "
-                f"found {quoted_value(found)}",
+                f"instances[{index}] must be an object with {', '.join(names)}, not "
+                f"{quoted_value(found)}.",
             )
     return {
         spec.name: _read_tensor([row[spec.name] for row in rows], spec, f"instances[].{spec.name}")
@@ -171,14 +175,14 @@ def _read_rows(rows: Any, specs: Sequence[TensorSpec]) -> dict[str, Array]:
 
 
 def _read_columns(columns: Any, specs: Sequence[TensorSpec]) -> dict[str, Array]:
-    """The inputs in `inputs`: one tensor, or an object with one for each input."""
+    """Read `inputs`, which is a tensor or an object with a tensor for each input."""
     names = [spec.name for spec in specs]
     if not isinstance(columns, Mapping) and len(specs) == 1:
         return {names[0]: _read_tensor(columns, specs[0], "inputs")}
     if not isinstance(columns, Mapping) or sorted(columns) != sorted(names):
         found = list(columns) if isinstance(columns, Mapping) else columns
         raise Refusal(
-            400, f"inputs: expected an object with {', '.join(names)}, found {quoted_value(found)}"
+            400, f"inputs must be an object with {', '.join(names)}, not {quoted_value(found)}."
         )
     return {
         spec.name: _read_tensor(columns[spec.name], spec, f"inputs.{spec.name}") for spec in specs

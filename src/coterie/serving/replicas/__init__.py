@@ -1,1 +1,1 @@
-"""Several processes, here and on other machines, that answer the requests to one address."""
+"""Serves one address with several replica processes, on this machine and on others."""

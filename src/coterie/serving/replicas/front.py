@@ -1,6 +1,6 @@
-"""The ASGI application at the address that clients know: replicas answer what it gets.
+"""The ASGI application that receives clients' requests and forwards them to replicas.
 
-It reads and checks no tensors, so that one process keeps many replicas busy.
+It does not parse or validate tensors, so one process can keep many replicas busy.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from coterie.serving.http.routes import LIVE_PATHS, OPEN_PATHS, READY_PATHS, hea
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Request, response_from_frames
 
-# What replicas need not know: the front has checked it.
+# The front has already handled these headers.
 DROPPED_HEADERS = frozenset({b"host", b"authorization", b"content-length", b"connection"})
 
 
 class FrontApp:
-    """Forwards requests to a pool, which `open_pool` opens for as long as the server runs."""
+    """Forwards requests to a pool, which `open_pool` keeps open while the server runs."""
 
     def __init__(
         self,
@@ -44,16 +44,15 @@ class FrontApp:
         self.is_ready = True  # until the server ends
         self.figures = ServingFigures()
         self.failure: Exception | None = None  # why the pool could not be opened
-        self.pool: ReplicaPool | None = None  # before the server begins
+        self.pool: ReplicaPool | None = None  # None until the server starts
         self._model, self._open_pool = model, open_pool
         self._bodies, self._access = bodies, access
 
     def replica_figures(self) -> dict[str, dict[str, Any]]:
-        """What each replica has to do, and how fast it has answered."""
+        """Return each replica's load and response time."""
         return {} if self.pool is None else self.pool.figures()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        """Answer a request."""
         if scope["type"] != "http":
             await self._live(receive, send)
             return
@@ -61,7 +60,7 @@ class FrontApp:
 
     async def _respond(self, scope: Message, receive: Receive) -> Response:
         path, headers = scope["path"], dict(scope["headers"])
-        assert self.pool is not None, "a server begins before it answers"
+        assert self.pool is not None, "the lifespan starts before the first request"
         if path in LIVE_PATHS:
             return health_response("live", bool(self.pool.routing.loads) or not self.pool.hung)
         if path in READY_PATHS:
@@ -70,7 +69,7 @@ class FrontApp:
             self._access.check(headers)
         if path == "/metrics":
             return Response(*render_page(self._metrics))
-        compression = headers.pop(b"content-encoding", None)  # undone by the replica
+        compression = headers.pop(b"content-encoding", None)  # The replica decompresses.
         body = await self._bodies.read(headers, receive)
         start_s = time.perf_counter()
         kept = [(name, value) for name, value in headers.items() if name not in DROPPED_HEADERS]
@@ -92,15 +91,15 @@ class FrontApp:
         yield from request_metrics(self.figures, self._model)
         assert self.pool is not None
         retries = CounterMetricFamily(
-            "coterie_retries", "Requests that were sent again.", labels=["model"]
+            "coterie_retries", "Requests that were retried.", labels=["model"]
         )
         retries.add_metric([self._model], self.pool.num_retries)
         yield retries
         responses = CounterMetricFamily(
-            "coterie_replica_answers", "Answers of each replica.", labels=["model", "replica"]
+            "coterie_replica_answers", "Responses of each replica.", labels=["model", "replica"]
         )
         waiting = GaugeMetricFamily(
-            "coterie_replica_open", "Requests that a replica has now.", labels=["model", "replica"]
+            "coterie_replica_open", "Pending requests of each replica.", labels=["model", "replica"]
         )
         for name, figures in self.replica_figures().items():
             responses.add_metric([self._model, name], figures["answered"])
@@ -109,7 +108,7 @@ class FrontApp:
         yield waiting
 
     async def _live(self, receive: Receive, send: Send) -> None:
-        """Begin and end with the server."""
+        """Handle the ASGI lifespan protocol, which opens and closes the pool."""
         await receive()
         try:
             async with self._open_pool() as self.pool:

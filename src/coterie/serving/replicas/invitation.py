@@ -1,4 +1,4 @@
-"""Machines that join a server with `coterie join`: they are admitted, and get its model."""
+"""Admits machines that join a server with `coterie join`, and sends them the model's weights."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ POLL_S = 1.0
 
 @dataclass(frozen=True)
 class Invitation:
-    """Lets other machines join; `on_open` gets the address and the key that they need.
+    """Lets other machines join. `on_open` receives the address and the key that they need.
 
-    Raises JobError for a model that no job describes.
+    Raises:
+        JobError: If no job file describes the model.
     """
 
     listen: str
@@ -44,14 +45,14 @@ class Invitation:
     def __post_init__(self) -> None:
         if self.source.spec is None:
             raise JobError(
-                "expected the run of a job file, from which other machines build the model, found "
-                f"{self.source.path}; leave out --listen"
+                f"Other machines build the model from a job file, and {self.source.path} has none "
+                "that describes it. Remove --listen."
             )
 
     def open(
         self, keys: CoordinatorKeys, model: str, address: str, is_taken: Callable[[str], bool]
     ) -> ReplicaAdmission:
-        """Admit machines, which are told the run's job and answer the calls of `address`."""
+        """Start admitting machines, and tell them the job and the `address` to connect to."""
         assert self.source.job is not None
         job = self.source.job.model_copy(update={"root": self.source.root})
         code = read_sources(job)
@@ -72,7 +73,7 @@ class Invitation:
 
 
 class ReplicaAdmission:
-    """The port to which machines connect; a thread admits those that have the key."""
+    """Listens for joining machines in a thread, and admits those that have the key."""
 
     def __init__(
         self,
@@ -91,7 +92,7 @@ class ReplicaAdmission:
         self._thread.start()
 
     def close(self) -> None:
-        """Admit no more, and close the port."""
+        """Stop admitting machines, and close the port."""
         self._wakeup_writer.close()
         self._thread.join()
         self._control.close()
@@ -110,7 +111,9 @@ class ReplicaAdmission:
             self._control.refuse(identity, str(message))
         elif isinstance(message, Hello):
             if self._is_taken(message.name):
-                reason = f"the server has a replica {message.name} already; choose another --name"
+                reason = (
+                    f"The server already has a replica named {message.name}. Choose another --name."
+                )
                 self._control.refuse(identity, reason)
             else:
                 self._control.send(identity, self._welcome)
@@ -120,23 +123,23 @@ class ReplicaAdmission:
 
 @dataclass
 class WeightsSender:
-    """Sends a run's weights to replicas that have joined, and newer ones as soon as there are."""
+    """Sends a run's weights to joined replicas, and sends newer weights when they appear."""
 
     source: Source
     step: str
     server: CallServer
-    on_loaded: Callable[[str], object]  # gets the name of a replica that can answer
+    on_loaded: Callable[[str], object]  # called with the name of a replica that is ready
     _versions: dict[str, str] = field(default_factory=dict)  # by replica
 
     async def send(self, name: str) -> None:
-        """Send the weights as they are now."""
+        """Send the current weights to a replica."""
         try:
             files = await asyncio.to_thread(ModelFiles.read, self.source, self.step)
             await self.server.call(name, files.frames())
         except CallLost:
             return
         except CoterieError as error:
-            _LOGGER.warning("%s gets no weights: %s", name, quoted(error))
+            _LOGGER.warning("The weights could not be sent to %s: %s", name, quoted(error))
             return
         is_new = name not in self._versions
         self._versions[name] = files.version
@@ -144,12 +147,12 @@ class WeightsSender:
             self.on_loaded(name)
 
     def forget(self, name: str) -> None:
-        """A replica is gone."""
+        """Stop sending weights to a replica that has left."""
         self._versions.pop(name, None)
 
     @asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
-        """Look for newer weights as long as the context lasts."""
+        """Poll for newer weights until the context exits."""
         task = asyncio.create_task(self._watch())
         try:
             yield

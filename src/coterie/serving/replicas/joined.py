@@ -1,4 +1,4 @@
-"""A replica on a machine that has joined: it gets the weights from the server that it answers."""
+"""A replica on a machine that has joined a server, and that gets its weights from that server."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ ABOUT = json.dumps({"model": "", "version": ""}).encode()  # it has no model yet
 
 @dataclass
 class JoinedReplica:
-    """Answers with the newest model that it was sent."""
+    """Serves the newest model that it has received."""
 
     open_model: Callable[[ModelFiles], ServedModel]
     limits: Limits
@@ -38,9 +38,9 @@ class JoinedReplica:
     _app: ServingApp | None = field(default=None, init=False)
 
     async def respond(self, frames: Sequence[Any]) -> Sequence[Any]:
-        """Open the model in some frames, or answer a forwarded request."""
+        """Load the model that the frames hold, or handle a forwarded request."""
         if bytes(frames[0]) != LOAD:
-            assert self._app is not None, "the server asks only who has a model"
+            assert self._app is not None, "only replicas with a model get requests"
             return await respond(self._app, frames)
         model = await asyncio.to_thread(self.open_model, ModelFiles.from_frames(frames))
         if self._app is None:
@@ -54,9 +54,12 @@ class JoinedReplica:
 def run_joined_replica(
     offer: Mapping[str, Any], root: Path, key: JoinKey, name: str, forwarder: str
 ) -> str:
-    """Answer for a server until it ends; `offer` is what it said, `root` the folder of the code.
+    """Serve as a replica until the server stops, and return the reason for stopping.
 
-    Returns why it ended; raises JoinError if the server is lost.
+    `offer` is the job from the server's welcome, and `root` is the folder of the user's code.
+
+    Raises:
+        JoinError: If the connection to the server is lost.
     """
     job = {**offer["run"], "root": str(root.resolve())}
     worker: StageWorker | JoinedReplica
@@ -77,9 +80,10 @@ def run_joined_replica(
 
 
 def open_sent(job: Mapping[str, Any], name: str, files: ModelFiles, **options: Any) -> ServedModel:
-    """The model of a run on another machine; `options` are those of `open_model`."""
+    """Open a model from files that another machine sent. `options` go to `open_model`."""
     with tempfile.TemporaryDirectory(prefix="coterie-") as folder:
-        run = Path(folder, "runs", "sent")  # code is looked for beside runs: no shared folder
+        # Code is imported from next to `runs`, so that must be a private folder.
+        run = Path(folder, "runs", "sent")
         run.mkdir(parents=True)
         (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
         opened = open_model(files.write(run), **options)

@@ -1,4 +1,4 @@
-"""The files that another machine needs to open a trained model: those of a small run folder."""
+"""The files that another machine needs to open a trained model, as a minimal run folder."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from coterie.runs.signature import SIGNATURE_EVENT
 from coterie.serving.source import Source
 
 EVENTS_FILE = "events.jsonl"
-LOAD = b"LOAD"  # in place of a request's method: files of a model that answers from now on
+LOAD = b"LOAD"  # sent in place of an HTTP method to load a new model
 
 
 @dataclass(frozen=True)
 class ModelFiles:
-    """The weights of a run with what it has kept of its data; the job is known already."""
+    """The weights and the model signature of a run. The receiver already has the job."""
 
     version: str
-    learner: str  # of several separate tasks
+    learner: str  # set for one of several separate tasks
     files: dict[str, Any]  # their contents by name
 
     @classmethod
     def read(cls, source: Source, step: str) -> ModelFiles:
-        """Those of a run as it is now."""
+        """Read the current files of a run."""
         weights, signature = source.weights(step), source.signature()
         event = {} if signature is None else signature.model_dump(mode="json")
         events = (
@@ -37,13 +37,13 @@ class ModelFiles:
         return cls(weights.version, source.learner, files)
 
     def frames(self) -> Sequence[Any]:
-        """What travels."""
+        """Serialise the files as frames."""
         head = json.dumps([self.version, self.learner, *self.files]).encode()
         return LOAD, head, *self.files.values()
 
     @classmethod
     def from_frames(cls, frames: Sequence[Any]) -> ModelFiles:
-        """The files in what has come.
+        """Restore the files from received frames.
 
         >>> files = ModelFiles("40", "", {"best.safetensors": b"..."})
         >>> ModelFiles.from_frames(files.frames()) == files
@@ -53,13 +53,13 @@ class ModelFiles:
         return cls(version, learner, dict(zip(names, frames[2:], strict=True)))
 
     def write(self, folder: Path) -> str:
-        """Write them into a run folder; what to open there."""
+        """Write the files into a run folder, and return the source to open."""
         for name, content in self.files.items():
             (folder / Path(name).name).write_bytes(content)
         return f"{folder}/{self.learner}" if self.learner else str(folder)
 
 
 def _mapped(path: Path) -> memoryview:
-    """The content of a file, which takes no memory of this process's own."""
+    """Memory-map a file, so that its contents need not be copied into this process."""
     with path.open("rb") as file:
         return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))

@@ -1,4 +1,4 @@
-"""Has requests answered by replicas, and by another one where a replica is lost."""
+"""Forwards requests to replicas, and retries on another replica if one is lost."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from coterie.serving.replicas.routing import Routing
 from coterie.serving.replicas.wire import Frames
 from coterie.transport.data.calls import CallLost
 
-MAX_LOST = 2  # replicas that a request may cost: it may be what ends them
+MAX_LOST = 2  # The request itself may be what crashes the replicas, so retries are limited.
 
 
 class ReplicaPool:
-    """The replicas that have joined; `call` sends a request to one of them.
+    """The replicas that have joined. `call` sends a request to one of them.
 
-    Requests are predictions or questions, so that each may be asked twice.
+    Requests have no side effects, so it is safe to send one twice.
     """
 
     def __init__(
@@ -32,20 +32,20 @@ class ReplicaPool:
         self._has_any = asyncio.Event()
 
     def join(self, name: str) -> None:
-        """A replica can answer from now on."""
+        """Start routing requests to a replica."""
         self.hung.discard(name)
         self.routing.join(name)
         self._has_any.set()
 
     def leave(self, name: str) -> None:
-        """A replica is gone; its calls fail by themselves."""
+        """Stop routing requests to a replica. Its pending calls fail by themselves."""
         self.hung.discard(name)
         self.routing.leave(name)
         if not self.routing.loads:
             self._has_any.clear()
 
     def set_hung(self, name: str, is_hung: bool) -> None:
-        """The model of a replica hangs, or has returned after all."""
+        """Take a replica out of rotation while its model hangs."""
         if is_hung and name in self.routing.loads:
             self.leave(name)
             self.hung.add(name)
@@ -53,7 +53,7 @@ class ReplicaPool:
             self.join(name)
 
     def figures(self) -> dict[str, dict[str, Any]]:
-        """What each replica has to do, and how fast it has answered."""
+        """Return each replica's load and response time."""
         return {
             name: {
                 "answered": load.num_answered,
@@ -64,9 +64,12 @@ class ReplicaPool:
         }
 
     async def forward(self, request: Frames, is_timed: Callable[[Frames], bool] = bool) -> Frames:
-        """The answer of the replica that is expected to be first; Refusal if there is none.
+        """Send a request to the replica that should respond first, and return the response.
 
-        `is_timed` tells whether an answer shows the speed of its replica.
+        `is_timed` decides whether a response counts towards the replica's measured speed.
+
+        Raises:
+            Refusal: With 503 if no replica is available, or 502 if two fail on this request.
         """
         lost: list[str] = []
         while len(lost) < MAX_LOST:
@@ -84,7 +87,8 @@ class ReplicaPool:
                 load.end(time.monotonic(), has_response)
             self.num_retries += 1
         raise Refusal(
-            502, f"expected an answer, found that {' and '.join(lost)} ended while computing it"
+            502,
+            f"The replicas {' and '.join(lost)} stopped while they were computing this request.",
         )
 
     async def _choose(self, lost: Collection[str]) -> str:
@@ -99,7 +103,7 @@ class ReplicaPool:
         except TimeoutError:
             raise Refusal(
                 503,
-                f"expected a replica within {self.max_wait_s:g} s, found none; try again in 1 s",
+                f"No replica became available within {self.max_wait_s:g} s. Try again in 1 s.",
                 [(b"retry-after", b"1")],
             ) from None
         return name

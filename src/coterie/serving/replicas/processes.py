@@ -1,4 +1,4 @@
-"""Replicas of a model as processes of this machine, which are started again when they end."""
+"""Runs replicas as local processes, and restarts them when they exit."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from coterie.machine.child_process import RestartCounter, describe_exit
 from coterie.machine.resources import VISIBLE_GPUS_VARIABLE, granted_cores, visible_gpus
 from coterie.transport.control.keys import JoinKey
 
-MAX_PAUSE_S = 30.0  # before a replica that keeps ending is started again
+MAX_PAUSE_S = 30.0  # the longest delay before a restart
 
 
 @dataclass(frozen=True)
 class ReplicaCommand:
-    """How a replica is started: its command, the secret that it reads, and its environment."""
+    """The arguments, standard input and environment with which a replica starts."""
 
     arguments: Sequence[str]
     standard_input: bytes
@@ -34,7 +34,7 @@ def parent_line(address: str, key: JoinKey) -> bytes:
 def share_machine(
     commands: Mapping[str, Sequence[str]], standard_input: bytes
 ) -> dict[str, ReplicaCommand]:
-    """Processes that share this machine: each gets its part of the cores, and a GPU if any."""
+    """Give each process an equal share of the CPU cores, and a GPU if there are any."""
     gpus, num_threads = visible_gpus(), max(1, int(granted_cores()) // len(commands))
     shared = {}
     for index, (name, arguments) in enumerate(commands.items()):
@@ -47,10 +47,10 @@ def share_machine(
 
 @dataclass(frozen=True)
 class ReplicaProcesses:
-    """Keeps a process for each command; `report` gets a replica's name and what happened to it.
+    """Keeps one process running for each command.
 
-    `has_served` tells whether all was well once: a process that keeps ending is then started again
-    and again, and otherwise given up.
+    `report` is called with a replica's name and the reason for its exit. A process that keeps
+    exiting is restarted indefinitely if `has_served()` is true, and is otherwise given up.
     """
 
     commands: Mapping[str, ReplicaCommand]
@@ -59,7 +59,7 @@ class ReplicaProcesses:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[asyncio.Future[list[None]]]:
-        """Keep them running; the future raises JobError if one says that it never can."""
+        """Run the processes. The future raises `JobError` if one cannot start."""
         tasks = [asyncio.create_task(self._keep(*each)) for each in self.commands.items()]
         all_tasks = asyncio.gather(*tasks)
         try:
@@ -76,18 +76,18 @@ class ReplicaProcesses:
             can_restart = starts.record_exit(time.monotonic()) and exit_code != EXIT_REFUSED
             if not can_restart and not self.has_served():
                 raise JobError(
-                    f"expected {name} to open the model, found that it {describe_exit(exit_code)}; "
-                    "it has said why"
+                    f"{name} {describe_exit(exit_code)} before it could open the model. See its "
+                    "output above for the reason."
                 )
             pause_s = restart_pause_s(starts.num_starts)
             again = f"in {pause_s:g} s" if pause_s else "now"
-            self.report(name, f"{describe_exit(exit_code)}; it is started again {again}")
+            self.report(name, f"{describe_exit(exit_code)}; restarting it {again}")
             await asyncio.sleep(pause_s)
             starts.record_start(time.monotonic())
 
 
 def restart_pause_s(num_starts: int) -> float:
-    """How long to wait after a replica has ended, by its number of quick ends in a row.
+    """Return the delay before a restart, given the number of quick exits in a row.
 
     >>> [restart_pause_s(num) for num in (1, 2, 3, 4, 99)]
     [0.0, 1.0, 2.0, 4.0, 30.0]
@@ -96,12 +96,12 @@ def restart_pause_s(num_starts: int) -> float:
 
 
 async def _run(command: ReplicaCommand) -> int:
-    """Run a replica until it ends, or kill it when this is cancelled."""
+    """Run a replica until it exits, and kill it if this task is cancelled."""
     process = await asyncio.create_subprocess_exec(
         *command.arguments,
         stdin=asyncio.subprocess.PIPE,
         env={**os.environ, **command.environment},
-        start_new_session=True,  # signals to this process's group are not for it
+        start_new_session=True,  # Signals to this process group must not reach it.
     )
     assert process.stdin is not None
     try:

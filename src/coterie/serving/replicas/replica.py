@@ -1,4 +1,4 @@
-"""Lets a model's application answer for a front server, to which this process connects."""
+"""Runs a model's application as a replica that connects to a front server."""
 
 from __future__ import annotations
 
@@ -20,26 +20,26 @@ from coterie.serving.replicas.wire import Frames, Request, response_frames
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.data.calls import CallAnswerer
 
-LAST_RESPONSES_S = 0.5  # in which a replica whose model hangs sends its refusals
+LAST_RESPONSES_S = 0.5  # the time that a hung replica gets to send its error responses
 
 
 def run_replica(
     app: ServingApp, address: str, key: JoinKey, name: str, forwarder: str = ""
 ) -> None:
-    """Answer requests that a front server forwards, until this process ends."""
+    """Handle the requests that a front server forwards, until this process exits."""
     about = orjson.dumps({"model": app.model.name, "version": app.model.version})
 
     async def run() -> None:
         async with ending_on_hang() as app.on_hang:
             await CallAnswerer(address, key, name, [about], forwarder).run(partial(respond, app))
 
-    with asyncio.Runner(loop_factory=auto_loop_factory()) as runner:  # the quickest there is
+    with asyncio.Runner(loop_factory=auto_loop_factory()) as runner:  # uvloop, if it is installed
         runner.run(run())
 
 
 @asynccontextmanager
 async def ending_on_hang() -> AsyncIterator[Callable[[bool], None]]:
-    """A callback for `on_hang` that ends the context, since only a new process cures a hang."""
+    """Yield an `on_hang` callback that exits the context, since only a restart fixes a hang."""
 
     def on_hang(is_hung: bool) -> None:
         deadline.reschedule(
@@ -54,25 +54,26 @@ async def ending_on_hang() -> AsyncIterator[Callable[[bool], None]]:
 
 
 def run_child_replica(app: ServingApp, name: str) -> None:
-    """As `run_replica`, for the process that has started this one."""
+    """Run a replica for the parent process."""
     address, key = read_parent()
     run_replica(app, address, key, name)
 
 
 def read_parent() -> tuple[str, JoinKey]:
-    """The address and the key of the process that has started this one, which ends with it.
+    """Read the parent's process ID, address and key from standard input.
 
-    They come on standard input, after that process's number.
+    From then on, this process exits together with its parent, and ignores SIGINT and SIGTERM.
     """
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)  # the front needs it until all are answered
+        # The front needs this replica to finish its requests.
+        signal.signal(number, signal.SIG_IGN)
     pid, address, key = sys.stdin.readline().split()
     die_with_parent(int(pid))
     return address, JoinKey.parse(key)
 
 
 async def respond(app: ServingApp, frames: Frames) -> Frames:
-    """The application's answer to a forwarded request, and the version of its model."""
+    """Run a forwarded request through the application, and append the model's version."""
     request = Request.from_frames(frames)
     start: Message = {}
     parts: list[bytes] = []

@@ -1,10 +1,13 @@
-"""Decides which replica gets the next request: the one that is expected to answer it first.
+"""Routes each request to the replica that is expected to respond first.
 
-A replica far away answers many requests in the time of one, and one nearby makes them wait:
-expected_s = max(the time of a request alone, (open requests + 1) · the time between its answers).
+A distant replica has a high latency but may have a high throughput, while a nearby one may have a
+queue. The estimate covers both:
 
-A request also delays later ones. While some replica has room, that time is therefore multiplied by
-the slowdown, μ / (μ − λp) in `planner.placement.offloading`, whose marginal costs this equalises.
+    expected_s = max(latency of a lone request, (pending requests + 1) * time per response)
+
+A request also delays later ones. While any replica has spare capacity, the estimate is therefore
+multiplied by the replica's slowdown. That is μ / (μ − λp) in `planner.placement.offloading`, so
+this rule equalises the marginal costs of that model.
 """
 
 from __future__ import annotations
@@ -14,45 +17,49 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-DECAY = 0.99  # of earlier answers in a replica's speed: large batches come at once
-# An idle replica is tried again when others have answered for so many times its own time: soon at
-# first, since a first answer is slow; in the end trials take a hundredth of all time.
+DECAY = 0.99  # discounts earlier responses slowly, because a batch returns many at once
+# An idle replica is retried after others have served for this multiple of its own latency. The
+# first retry comes soon, because a first response is slow. Later ones take 1% of the time.
 FIRST_PATIENCE, MAX_PATIENCE = 4, 100
-MAX_ROOM_SLOWDOWN = 1.5  # up to which a replica has room
+MAX_ROOM_SLOWDOWN = 1.5  # A replica has spare capacity up to this slowdown.
 
 
 @dataclass
 class ReplicaLoad:
-    """The open requests of a replica, and how fast it has answered."""
+    """The pending requests of a replica, and its measured speed."""
 
-    sent_s: deque[tuple[float, bool]] = field(default_factory=deque)  # and whether it was alone
-    alone_s: float = math.inf  # of a request that waits for no other, with its way there and back
-    busy_s: float = 0.0  # with open requests, until the last answer; both decay alike
+    # Send time, and whether it was alone.
+    sent_s: deque[tuple[float, bool]] = field(default_factory=deque)
+    alone_s: float = math.inf  # the round trip of a request that is not queued
+    busy_s: float = 0.0  # time with pending requests, which decays like `recent_responses`
     recent_responses: float = 0.0
-    since_s: float = 0.0  # the last answer, or the first request after a pause
-    num_answered: int = 0  # in all
-    slowdown: float = 1.0  # of recent requests, against one alone
-    passed_over_s: float = 0.0  # of the answers of others, since its last request
+    since_s: float = 0.0  # the time of the last response, or of the first request after a pause
+    num_answered: int = 0
+    slowdown: float = 1.0  # recent latency divided by `alone_s`
+    passed_over_s: float = 0.0  # how long others have served since its last request
     patience: float = FIRST_PATIENCE
 
     @property
     def num_open(self) -> int:
-        """Its requests that are not answered yet."""
+        """The number of pending requests."""
         return len(self.sent_s)
 
     @property
     def answer_s(self) -> float | None:
-        """The measured time for each answer under its load; None before the first."""
+        """The measured time per response under load, or None before the first one."""
         return self.busy_s / self.recent_responses if self.recent_responses else None
 
     def begin(self, now_s: float) -> None:
-        """A request was sent to it."""
+        """Record that a request was sent."""
         if not self.sent_s:
             self.since_s = now_s
         self.sent_s.append((now_s, not self.sent_s))
 
     def end(self, now_s: float, has_response: bool) -> None:
-        """A prediction was answered, about in order; or a request says nothing of its speed."""
+        """Record that a request has ended. Only a prediction updates the measured speed.
+
+        Responses are assumed to arrive roughly in the order of their requests.
+        """
         if not has_response:
             self.sent_s.pop()
             return
@@ -66,20 +73,20 @@ class ReplicaLoad:
         self.num_answered += 1
 
     def expected_s(self, unmeasured_s: float) -> float:
-        """The time of its next request; a new replica gets one at once."""
+        """Estimate the latency of the next request. A new replica is preferred."""
         if (answer_s := self.answer_s) is None:
             return self.num_open * unmeasured_s
         return max(self.alone_s, (self.num_open + 1) * answer_s)
 
     def try_again(self) -> None:
-        """Let its next answer count far more than all before."""
+        """Discount the earlier measurements, so that the next response dominates."""
         self.patience = min(2 * self.patience, MAX_PATIENCE)
         self.busy_s, self.recent_responses = 0.1 * (self.answer_s or 0.0), 0.1
 
 
 @dataclass
 class Routing:
-    """The replicas that can answer, by name.
+    """The load of each available replica, by name.
 
     >>> routing = Routing()
     >>> routing.join("fast"), routing.join("slow")
@@ -98,15 +105,13 @@ class Routing:
     loads: dict[str, ReplicaLoad] = field(default_factory=dict)
 
     def join(self, name: str) -> None:
-        """A replica can answer from now on."""
         self.loads[name] = ReplicaLoad()
 
     def leave(self, name: str) -> None:
-        """A replica is gone."""
         self.loads.pop(name, None)
 
     def choose(self, avoid: Collection[str] = ()) -> str | None:
-        """The replica that would answer first; one to `avoid` only if there is no other."""
+        """Choose the replica that should respond first, using `avoid` only as a last resort."""
         loads = {name: load for name, load in self.loads.items() if name not in avoid} or self.loads
         if len(loads) < 2:
             return next(iter(loads), None)

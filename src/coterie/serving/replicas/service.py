@@ -1,4 +1,4 @@
-"""Serves a model with several replicas behind one address, here and on machines that join."""
+"""Serves a model with several replicas behind one address, locally and on machines that join."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from coterie.transport.data.calls import Buffers, CallServer
 
 @dataclass(frozen=True)
 class ReplicaService:
-    """Opens a pool of replicas: `num` processes of a command, and machines that join.
+    """Opens a pool of `num` local replica processes and any machines that join.
 
-    `on_first` gets the name and version of the model once the first can answer, `on_change` a
-    replica, its new state and why.
+    `on_first` is called with the model's name and version once the first replica is ready.
+    `on_change` is called with a replica's name, its new state and the reason.
     """
 
-    command: Sequence[str]  # it gets the replica's name, and ends in `run_child_replica`
+    command: Sequence[str]  # gets the replica's name, and calls `run_child_replica`
     num: int
     on_first: Callable[[str, str], object]
     on_change: Callable[[str, str, str], object] = lambda name, state, reason: None
@@ -34,7 +34,7 @@ class ReplicaService:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[ReplicaPool]:
-        """A pool that answers; JobError if the model cannot be opened."""
+        """Yield the pool once it is ready, or raise `JobError` if the model cannot be opened."""
         keys = CoordinatorKeys.make()
         replicas = _Replicas(keys, self.on_change)
         secret = parent_line(replicas.server.address, keys.join_key)
@@ -59,7 +59,7 @@ class ReplicaService:
 
 @dataclass
 class _Replicas:
-    """Who has connected: those with a model answer, others get it first."""
+    """The connected replicas. Those without a model are sent one before they join the pool."""
 
     keys: CoordinatorKeys
     on_change: Callable[[str, str, str], object]
@@ -78,20 +78,20 @@ class _Replicas:
         self.first = asyncio.get_running_loop().create_future()
 
     def on_exit(self, name: str, what: str) -> None:
-        """A process of this machine has ended."""
+        """Record that a local process has exited."""
         self._reasons[name] = what
         self.server.forget(name)
         if name in self._reasons:  # it had not connected
             self._report_lost(name)
 
     async def close(self) -> None:
-        """Tell all that the server has ended, unless that was done."""
+        """Tell all replicas that the server has stopped. It is safe to call this twice."""
         self._is_closing = True
         await self.server.close()
 
     @asynccontextmanager
     async def inviting(self, invitation: Invitation | None, model: str) -> AsyncIterator[None]:
-        """Let other machines join as long as the context lasts; then all are told to end."""
+        """Let other machines join until the context exits, and then stop all replicas."""
         async with AsyncExitStack() as stack:
             if invitation is not None:
                 source, step = invitation.source, invitation.step

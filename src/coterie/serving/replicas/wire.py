@@ -1,4 +1,4 @@
-"""HTTP requests and answers as frames, for replicas behind a front server."""
+"""Serialises HTTP requests and responses as frames between a front server and its replicas."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import Any, NamedTuple
 
 from coterie.serving.http.response import Response
 
-Frames = Sequence[Any]  # bytes, or what has a buffer
+Frames = Sequence[Any]  # bytes or other buffers
 Headers = Sequence[tuple[bytes, bytes]]
 
-SEPARATOR = b"\n"  # which no method or header has
+SEPARATOR = b"\n"  # occurs in no method or header
 
 
 class Request(NamedTuple):
-    """An HTTP request that has come whole."""
+    """An HTTP request with its complete body."""
 
     method: str
     path: str
@@ -22,7 +22,7 @@ class Request(NamedTuple):
     body: Any = b""
 
     def frames(self) -> Frames:
-        """What travels.
+        """Serialise the request.
 
         >>> request = Request("POST", "/v2/models/digits/infer", [(b"accept", b"*/*")], b"{}")
         >>> Request.from_frames(request.frames()) == request
@@ -31,7 +31,7 @@ class Request(NamedTuple):
         return _packed([self.method.encode()], self.headers), self.path.encode(), self.body
 
     def was_predicted(self, response: Frames) -> bool:
-        """Whether the model has computed an answer: descriptions and refusals take no time.
+        """Check whether the model computed a response, unlike metadata or an error.
 
         >>> request = Request("POST", "/v2/models/digits/infer", [])
         >>> [request.was_predicted(response_frames(Response(b"", status=s))) for s in (200, 400)]
@@ -41,13 +41,13 @@ class Request(NamedTuple):
 
     @classmethod
     def from_frames(cls, frames: Frames) -> Request:
-        """The request in what has come."""
+        """Restore a request from received frames."""
         method, *headers = bytes(frames[0]).split(SEPARATOR)
         return cls(method.decode(), bytes(frames[1]).decode(), _pairs(headers), bytes(frames[2]))
 
 
 def response_frames(response: Response) -> Frames:
-    """What travels back.
+    """Serialise a response.
 
     >>> response = Response(b"{}", headers=[(b"allow", b"GET")], status=405)
     >>> response_from_frames(response_frames(response)) == response
@@ -59,7 +59,7 @@ def response_frames(response: Response) -> Frames:
 
 
 def response_from_frames(frames: Frames) -> Response:
-    """The answer in what has come."""
+    """Restore a response from received frames."""
     status, content_type, *headers = bytes(frames[0]).split(SEPARATOR)
     return Response(bytes(frames[1]), content_type, _pairs(headers), int(status))
 

@@ -1,1 +1,1 @@
-"""A model whose layers are on several devices: it is too large for one."""
+"""Serves a model that is too large for one device as a pipeline of stages."""

@@ -1,4 +1,4 @@
-"""Keeps a model in stages on the machines that are there: measures them, plans, and loads."""
+"""Keeps a model's pipelines running on the available machines by measuring, planning and loading."""
 
 from __future__ import annotations
 
@@ -21,22 +21,25 @@ from coterie.transport.data.calls import CallLost
 _LOGGER = logging.getLogger("coterie.serving")
 
 RETRY_S = 30.0
-RESTART_S = 60.0  # for which requests wait until the layers of a lost stage are loaded again
+RESTART_S = 60.0  # how long requests wait for a lost stage's layers to be reloaded
 
 
 @dataclass(frozen=True)
 class StageSettings:
-    """What is to be served, and by whom."""
+    """The model to serve in stages, and the machines that may serve it."""
 
     outline: Outline
-    num_stages: int | None  # None: as measured times advise
-    own_names: Collection[str]  # of this machine's processes
+    num_stages: int | None  # None chooses the number from measured times.
+    own_names: Collection[str]  # the names of the local processes
     can_grow: bool  # whether other machines may join
     limits: Limits = field(default_factory=Limits)
 
 
 class PipelineKeeper:
-    """Turns machines into the replicas of a pool; `on_change` gets a name, its state and why."""
+    """Forms pipelines from the connected machines, and adds them to a pool as replicas.
+
+    `on_change` is called with the name of a machine or pipeline, its new state and the reason.
+    """
 
     def __init__(
         self,
@@ -46,24 +49,24 @@ class PipelineKeeper:
     ) -> None:
         self.pool = ReplicaPool(lambda name, frames: self._running[name][1].call(frames), 0.0)
         self.stages: dict[str, RemoteStage] = {}
-        self.has_begun = asyncio.Event()  # it answers, or waits for other machines
+        self.has_begun = asyncio.Event()  # set once it serves or waits for other machines
         self._settings, self._weights, self._on_change = settings, weights, on_change
         self._measured: dict[str, MeasuredMachine] = {}
         self._own_devices: dict[str, str] = {}
         self._running: dict[str, tuple[PipelinePlan, Pipeline]] = {}
         self._is_changed = asyncio.Event()
-        self._lack = ""  # why no pipeline is possible, as it was said last
+        self._lack = ""  # the last reported reason why no pipeline is possible
 
     def join(self, stage: RemoteStage) -> None:
-        """A machine has connected."""
+        """Add a machine that has connected."""
         self.stages.setdefault(stage.name, stage)
         self._is_changed.set()
 
     def leave(self, name: str) -> None:
-        """A machine is gone: its pipeline gets no more requests."""
+        """Remove a machine, and stop routing requests to its pipeline."""
         if (stage := self.stages.pop(name, None)) is not None:
             stage.is_lost = True
-        if name not in self._settings.own_names:  # those come back as they were
+        if name not in self._settings.own_names:  # Local processes restart with the same speed.
             self._measured.pop(name, None)
         for plan, pipeline in self._running.values():
             if pipeline.lost:
@@ -71,25 +74,25 @@ class PipelineKeeper:
         self._is_changed.set()
 
     def use(self, weights: MappedWeights) -> None:
-        """Answer with other weights, one pipeline after another."""
+        """Switch to other weights, one pipeline at a time."""
         self._weights = weights
         self._is_changed.set()
 
     async def keep(self) -> None:
-        """Follow each change; JobError if this machine cannot begin."""
+        """Replan after each change, or raise `JobError` if the first plan cannot start."""
         while await self._is_changed.wait():
             self._is_changed.clear()
             try:
                 await self._follow()
             except CallLost:
-                continue  # its loss is the next change
+                continue  # The loss triggers another plan.
             except StageFailed as error:
                 if not self.has_begun.is_set():
-                    raise JobError(f"expected a stage to load, found {error}") from None
+                    raise JobError(f"A stage failed to load: {error}") from None
                 self._set_aside(error)
 
     def _set_aside(self, error: StageFailed) -> None:
-        """Plan without a machine; a process of this one is tried again later."""
+        """Plan without a failed machine. A local process is retried later."""
         stage, until = self.stages.get(error.name), "until it joins again"
         self.leave(error.name)
         if stage is not None and stage.name in self._settings.own_names:
@@ -132,14 +135,17 @@ class PipelineKeeper:
             )
         except JobError as error:
             if not settings.can_grow and not self.has_begun.is_set():
-                raise JobError(f"{error}; let other machines join, with --listen") from None
+                raise JobError(
+                    f"{str(error).rstrip('.')}. Let other machines join with --listen."
+                ) from None
             self._lack = str(error)
             if settings.can_grow and self._lack != said:
-                _LOGGER.warning("%s; the model answers when another machine has joined", error)
+                problem = self._lack.rstrip(".")
+                _LOGGER.warning("%s. Serving starts when another machine joins.", problem)
             return []
 
     async def _start(self, plan: PipelinePlan, stages: list[RemoteStage]) -> None:
-        """Let the machines of a plan answer with the newest weights, unless they do."""
+        """Start a plan's pipeline with the newest weights, unless it already has them."""
         outline, weights = self._settings.outline, self._weights
         versions = [p.version for same, p in self._running.values() if same == plan and not p.lost]
         if weights.version in versions:
@@ -152,7 +158,11 @@ class PipelineKeeper:
         except StageFailed as error:
             if not versions:
                 raise
-            _LOGGER.warning("%s; the weights of step %s go on answering", error, versions[0])
+            _LOGGER.warning(
+                "Sending newer weights failed (%s). Serving continues with step %s.",
+                error,
+                versions[0],
+            )
             return
         await self._finish(lambda other: not set(other.machines).isdisjoint(plan.machines))
         cuts = [layers[0] for layers in plan.stages[1:]]
@@ -177,7 +187,7 @@ class PipelineKeeper:
 
 
 async def _together(calls: Iterable[Awaitable[None]]) -> None:
-    """Wait for all, also where one fails: the next plan must find no call of this one."""
+    """Wait for all calls even if one fails, so that none is pending when the next plan starts."""
     for result in await asyncio.gather(*calls, return_exceptions=True):
         if result is not None:
             raise result

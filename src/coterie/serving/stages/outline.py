@@ -1,4 +1,4 @@
-"""A trained model without its weights: what it reads and returns, and where it can be cut."""
+"""Describes a model without loading its weights: its inputs, outputs and possible cut points."""
 
 from __future__ import annotations
 
@@ -32,16 +32,16 @@ NO_MEMORY, IN_MEMORY = "meta", "cpu"  # devices of torch
 
 @dataclass(frozen=True)
 class Outline:
-    """A model that takes no memory, and its layers, which are not timed yet."""
+    """A model on the meta device, and its layers, which have not been timed yet."""
 
     model: TorchModel
     chain: tuple[Layer, ...]
     weight_names: Mapping[str, tuple[str, ...]]  # by layer
-    in_bytes: int  # of a sample
+    in_bytes: int  # the input size of one sample
 
     @classmethod
     def open(cls, source: Source, model: str = "", use: Mapping[str, Any] | None = None) -> Outline:
-        """That of a source; JobError for a model that cannot be served in stages."""
+        """Outline a source's model, or raise `JobError` if it cannot be served in stages."""
         module = build_untrained(source, model, NO_MEMORY)
         opened = describe_model(
             TrainedModel(module, "", source, source.signature() or Signature()), use
@@ -50,8 +50,8 @@ class Outline:
             INPUT
         ]:
             raise JobError(
-                f"expected a model with one input to split, found {type(module).__name__}; serve "
-                "it whole, without --stages"
+                f"Only a model with one tensor input can be split, which {type(module).__name__} "
+                "is not. Serve it without --stages."
             )
         names, stored = _layers(module, opened.signature), module.state_dict()
         passes = list(pass_sample(module, opened.signature, names[1:]))
@@ -63,39 +63,39 @@ class Outline:
         return cls(opened, tuple(chain), weight_names, passes[0][1][0].nbytes)
 
     def check_stages(self, num: int) -> None:
-        """Raise JobError if the model has fewer layers."""
+        """Raise `JobError` if the model has fewer than `num` layers."""
         if len(self.chain) < num:
             raise JobError(
-                f"expected a model of at least {num} layers for as many stages, found "
-                f"{len(self.chain)} that torch can trace and that share no weights; choose fewer "
-                "--stages"
+                f"The model cannot be split into {num} stages, because it has only "
+                f"{len(self.chain)} layers that torch can trace and that share no weights. Choose "
+                "fewer --stages."
             )
 
 
 def build_untrained(source: Source, model: str, device: str) -> nn.Module:
-    """A run's model as it is made; `model` makes it if no job does."""
+    """Build a run's model without its weights. `model` overrides the job's model."""
     with fork_random_state(), torch.device(device):
         if model:
             return built_by_user(model, source).eval()
         if isinstance(source.spec, TaskSpec | SeparateTask):
             return built("model", model_source(source.spec.model, source.root)).eval()
     raise JobError(
-        f"expected the run of one task, or weights with --model, to split, found {source.path}; "
-        "serve it whole, without --stages"
+        f"{source.path} cannot be split, because it is neither a run with one task nor weights "
+        "with --model. Serve it without --stages."
     )
 
 
 def cut_model(module: nn.Module, signature: Signature, cuts: Sequence[str]) -> list[nn.Module]:
-    """The stages of a model that begin at these modules; JobError if it cannot be cut there."""
+    """Split a model before each module in `cuts`, or raise `JobError` if that is impossible."""
     example = arrange_inputs(make_up_inputs(module, signature, 2))
-    # Only modules that can learn count as layers, and none learns here.
+    # Only trainable modules count as layers, so frozen ones are unfrozen first.
     return [stage.module for stage in split_model(_unfrozen(module), cuts, example)]
 
 
 def pass_sample(
     module: nn.Module, signature: Signature, cuts: Sequence[str]
 ) -> Iterator[tuple[nn.Module, Sequence[Tensor], Any]]:
-    """Each stage of a model without memory, with what it reads and returns for one sample."""
+    """Yield each stage of a meta-device model, with its inputs and outputs for one sample."""
     inputs = (make_up_inputs(module, signature, 1)[INPUT].to(NO_MEMORY),)
     for stage in cut_model(module, signature, cuts):
         with torch.no_grad():
@@ -105,7 +105,7 @@ def pass_sample(
 
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """All tensors, also those that are neither parameters nor in the file of weights."""
+    """Return all tensors of a module, including those that are plain attributes."""
     others = {
         f"{prefix}.{name}".lstrip("."): value
         for prefix, part in module.named_modules()
@@ -116,7 +116,7 @@ def named_tensors(module: nn.Module) -> dict[str, Tensor]:
 
 
 def held_bytes(module: nn.Module) -> int:
-    """The memory that a module takes once it is loaded.
+    """Return the memory that a module takes once it is loaded.
 
     >>> held_bytes(nn.Linear(4, 2, device=NO_MEMORY))
     40
@@ -125,7 +125,7 @@ def held_bytes(module: nn.Module) -> int:
 
 
 def _layers(module: nn.Module, signature: Signature) -> list[str]:
-    """The first module, and those before which the model can be cut."""
+    """Return the first layer's name, and the names of the layers before which a cut is possible."""
     first, *others = layer_names(_unfrozen(module)) or (type(module).__name__,)
     with suppress(JobError):
         cut_model(module, signature, others)

@@ -1,4 +1,4 @@
-"""Stages that hold a model together, and count as one replica of it."""
+"""A pipeline of stages that together hold one model and act as one replica."""
 
 from __future__ import annotations
 
@@ -26,45 +26,42 @@ StageCall = Callable[[Sequence[Any]], Awaitable[Sequence[Any]]]
 
 @dataclass(frozen=True)
 class StagedModel:
-    """Prepares inputs here, and asks the stages; `outline` has no weights."""
+    """A model that preprocesses locally and computes on remote stages.
+
+    `outline` describes the model, and has no weights.
+    """
 
     name: str
     outline: TorchModel
     stages: tuple[StageCall, ...]
-    loop: asyncio.AbstractEventLoop  # in which the stages are asked
+    loop: asyncio.AbstractEventLoop  # the loop that calls the stages
 
     @property
     def version(self) -> str:
-        """The step of the weights."""
         return self.outline.version
 
     @property
     def inputs(self) -> tuple[TensorSpec, ...]:
-        """What people send."""
         return self.outline.inputs
 
     @property
     def outputs(self) -> tuple[TensorSpec, ...]:
-        """What they get."""
         return self.outline.outputs
 
     @property
     def class_names(self) -> tuple[str, ...]:
-        """The names of the classes that the first output scores."""
         return self.outline.class_names
 
     @property
     def logits(self) -> frozenset[str]:
-        """The outputs whose softmax is the probabilities of classes."""
         return self.outline.logits
 
     @property
     def batching(self) -> Batching:
-        """Whether requests can share a batch, and whether a batch can be divided."""
         return self.outline.batching
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
-        """The outputs for a batch; while a stage has one part of it, another has the next."""
+        """Split a batch into micro-batches, so that the stages compute in parallel."""
         data = self.outline.preprocessing.prepare(inputs)
         parts = data.tensor_split(1 if self.batching.obstacle else min(len(self.stages), len(data)))
         future = asyncio.run_coroutine_threadsafe(self._run_parts(parts), self.loop)
@@ -86,7 +83,7 @@ class StagedModel:
 
 
 async def with_batching(outline: TorchModel, stages: Sequence[RemoteStage]) -> TorchModel:
-    """The outline, with what trying its loaded stages has established about batches."""
+    """Test on the loaded stages whether requests can share batches, and record the result."""
     calls, loop = tuple(stage.run for stage in stages), asyncio.get_running_loop()
     batching = await asyncio.to_thread(
         model_batching, outline, lambda model: StagedModel(model.name, model, calls, loop)
@@ -95,7 +92,7 @@ async def with_batching(outline: TorchModel, stages: Sequence[RemoteStage]) -> T
 
 
 class Pipeline:
-    """Answers forwarded requests in batches, with stages that have loaded their weights."""
+    """Handles forwarded requests in batches, on stages that have loaded their weights."""
 
     def __init__(
         self,
@@ -112,11 +109,11 @@ class Pipeline:
 
     @property
     def lost(self) -> str:
-        """The name of a stage that is gone; empty while all are there."""
+        """The name of a lost stage, or "" while all are connected."""
         return next((stage.name for stage in self.stages if stage.is_lost), "")
 
     async def call(self, request: Frames) -> Frames:
-        """The answer to a request; CallLost if a stage has gone meanwhile."""
+        """Handle a request, or raise `CallLost` if a stage was lost in the meantime."""
         self._num_open += 1
         try:
             response = await respond(self._app, request)
@@ -128,7 +125,7 @@ class Pipeline:
         return response
 
     async def finish(self) -> None:
-        """Wait for the last answer; then the stages can take other weights."""
+        """Wait for the pending requests, after which the stages can load other weights."""
         while self._num_open:
             self._has_responded.clear()
             await self._has_responded.wait()

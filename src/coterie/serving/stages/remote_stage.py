@@ -1,4 +1,4 @@
-"""What a server asks of a machine that computes some layers."""
+"""The server's handle on a machine that computes some of a model's layers."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from coterie.serving.stages.stage import CLEAR, LOAD, MEASURE, PING, RUN, STORE,
 from coterie.transport.data.calls import CallLost
 
 NUM_PINGS = 5
-PROBE_BYTES = (1 << 16, 1 << 19, 1 << 22)  # the next is sent if one was too quick to be timed
+PROBE_BYTES = (1 << 16, 1 << 19, 1 << 22)  # A larger probe follows if one is too quick to time.
 MIN_PROBE_S = 0.2
 
 
 class StageFailed(Exception):
-    """A machine could not do what it was asked."""
+    """A command failed on a stage's machine."""
 
     def __init__(self, name: str, reason: str) -> None:
         super().__init__(f"{reason} on {name}")
@@ -29,21 +29,21 @@ class StageFailed(Exception):
 
 @dataclass
 class RemoteStage:
-    """One connection of a `StageWorker`; its methods raise CallLost and StageFailed."""
+    """One connection to a `StageWorker`. Its methods raise `CallLost` and `StageFailed`."""
 
     name: str
     call: Callable[[str, Frames], Awaitable[Frames]]
-    is_lost: bool = False  # a worker of this name that connects later holds other layers, or none
+    is_lost: bool = False  # This is final, since a machine that reconnects may hold other layers.
 
     async def measure_layers(self, outline: Outline) -> tuple[str, int, tuple[float, ...]]:
-        """Its device, the free bytes there, and its seconds for each layer that it can hold."""
+        """Return the device, its free bytes, and the time of each layer that fits."""
         cuts = [layer.name for layer in outline.chain[1:]]
         (found,) = await self._request(MEASURE, write_order(outline.model.signature, cuts))
         device, free_bytes, layers_s = json.loads(bytes(found))
         return device, free_bytes, tuple(layers_s)
 
     async def measure_link(self) -> tuple[float, float]:
-        """The latency in seconds, and the bytes a second to it."""
+        """Return the link's latency in seconds, and its bandwidth in bytes per second."""
         round_trip_s = min([await self._ping_s(0) for _ in range(NUM_PINGS)])
         for num_bytes in PROBE_BYTES:
             if (seconds := await self._ping_s(num_bytes)) > round_trip_s + MIN_PROBE_S:
@@ -51,17 +51,17 @@ class RemoteStage:
         return round_trip_s / 2, num_bytes / max(seconds - round_trip_s, seconds / 100)
 
     async def store(self, parts: Iterator[bytes]) -> None:
-        """Send weights, while it goes on answering with those that it has."""
+        """Send new weights, while the stage keeps serving with its current ones."""
         await self._request(CLEAR)
         while part := await asyncio.to_thread(next, parts, b""):
             await self._request(STORE, part)
 
     async def load(self, outline: Outline, cuts: Sequence[str], index: int) -> None:
-        """Let it become a stage, with the weights that were sent."""
+        """Make the machine stage number `index`, with the weights that were sent."""
         await self._request(LOAD, write_order(outline.model.signature, cuts, index))
 
     async def run(self, tensors: Frames) -> Frames:
-        """The outputs of its layers."""
+        """Run the stage's layers on serialised tensors."""
         return await self._request(RUN, *tensors)
 
     async def _ping_s(self, num_bytes: int) -> float:

@@ -1,4 +1,4 @@
-"""Serves a model whose layers are shared by processes of this machine, and machines that join."""
+"""Serves a model whose layers are split among local processes and machines that join."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from coterie.transport.data.calls import CallServer
 
 @dataclass(frozen=True)
 class StageService:
-    """Opens a pool of pipelines; its callbacks are those of `ReplicaService`."""
+    """Opens a pool of pipelines. See `ReplicaService` for `on_first` and `on_change`."""
 
-    command: Sequence[str]  # it gets the name of a process, which answers with a `StageWorker`
+    command: Sequence[str]  # gets the process's name, and runs a `StageWorker`
     settings: StageSettings
     newer: NewerModels[MappedWeights]
     on_first: Callable[[str, str], object]
@@ -33,7 +33,7 @@ class StageService:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[ReplicaPool]:
-        """A pool that answers, or waits for machines to join; JobError if it never can."""
+        """Yield a pool that is ready or waits for machines, or raise `JobError` if it fails."""
         keys, weights = CoordinatorKeys.make(), self.newer.open_newest()
         keeper = PipelineKeeper(self.settings, weights, self.on_change)
         soon = asyncio.get_running_loop().call_soon_threadsafe
@@ -51,7 +51,8 @@ class StageService:
             on_gone,
         )
         async with AsyncExitStack() as admitting, AsyncExitStack() as stack:
-            stack.push_async_callback(server.close)  # while the port still forwards its goodbye
+            # Runs while the port can still forward the goodbye.
+            stack.push_async_callback(server.close)
             processes = self._processes(server, keys, keeper)
             running = await stack.enter_async_context(processes.running())
             stack.callback(keeping.cancel)
@@ -62,7 +63,7 @@ class StageService:
                     keys, model, server.address, lambda name: name in {*own_names, *keeper.stages}
                 )
                 admitting.push_async_callback(asyncio.to_thread, admission.close)
-            keeping.add_done_callback(lambda task: task.cancelled() or task.result())  # logs it
+            keeping.add_done_callback(lambda task: task.cancelled() or task.result())  # logs errors
             with self.newer.replacing(weights, lambda new: soon(keeper.use, new)):
                 yield keeper.pool
 
@@ -79,7 +80,7 @@ class StageService:
 
 
 async def _until(event: asyncio.Event, *failing: asyncio.Future[Any]) -> None:
-    """Wait for an event, or raise what one of the others raises before."""
+    """Wait for an event, but raise at once if one of the futures fails first."""
     waiting = asyncio.create_task(event.wait())
     done, _ = await asyncio.wait([waiting, *failing], return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()

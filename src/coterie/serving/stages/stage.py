@@ -1,4 +1,4 @@
-"""A machine that computes some layers for a server: it gets the weights of those only."""
+"""Computes some of a model's layers for a server, and receives only the weights of those layers."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ from coterie.serving.stages.outline import (
 from coterie.serving.torch_model import name_outputs
 
 PING, MEASURE, CLEAR, STORE, LOAD, RUN = b"PING", b"MEASURE", b"CLEAR", b"STORE", b"LOAD", b"RUN"
-MEASURE_S = 0.5  # of all layers together: several periods of a container's CPU quota
+MEASURE_S = 0.5  # for all layers together, which spans several periods of a CPU quota
 
 
 class StageWorker:
-    """Does what a server asks, one call after another; `build` makes the model on a device.
+    """Runs a server's commands one at a time. `build` creates the model on a given device.
 
-    Weights wait on disk while those before them answer, so the device never holds both.
+    New weights wait on disk while the old ones are in use, so the device never holds both.
     """
 
     def __init__(self, build: Callable[[str], nn.Module], device: str = "") -> None:
         self.module: nn.Module = nn.Identity()
         self._build, self._device = build, device or best_device()
         self._file = tempfile.TemporaryFile()  # noqa: SIM115, it lasts as long as the process
-        self._stored_bytes: list[int] = []  # of each part in the file
+        self._stored_bytes: list[int] = []  # the size of each part in the file
         self._thread = ThreadPoolExecutor(1)
         self._commands: dict[bytes, Callable[..., Frames | None]] = {
             PING: lambda _: None,
@@ -55,11 +55,11 @@ class StageWorker:
         }
 
     async def respond(self, frames: Frames) -> Frames:
-        """For a command and its arguments: why it failed, or an empty frame and its results."""
+        """Run a command. The first frame of the reply is its error, or empty on success."""
         command, loop = self._commands[bytes(frames[0])], asyncio.get_running_loop()
         try:
             return [b"", *(await loop.run_in_executor(self._thread, command, *frames[1:]) or ())]
-        except Exception as error:  # of the user's model, a full disk or a full device
+        except Exception as error:  # The user's model may fail, or the disk or device may be full.
             return [quoted(error).encode()]
 
     def _measure(self, order: Any) -> Frames:
@@ -87,7 +87,11 @@ class StageWorker:
         self._stored_bytes.append(self._file.write(part))
 
     def _load(self, order: Any) -> None:
-        """Other stages take no memory, unless this has tensors that only building it gives."""
+        """Load this stage's weights.
+
+        The model is built on the meta device, so other stages take no memory. It is built in memory
+        only if this stage has tensors that are not among the stored weights.
+        """
         self._unload()
         signature, cuts, index = _read_order(order)
         for place in (NO_MEMORY, IN_MEMORY):
@@ -103,7 +107,7 @@ class StageWorker:
 
     def _unload(self) -> None:
         was_traced, self.module = isinstance(self.module, fx.GraphModule), nn.Identity()
-        if was_traced:  # it refers to itself
+        if was_traced:  # A traced module has reference cycles.
             gc.collect()
 
     def _run(self, *frames: Any) -> Frames:
@@ -113,7 +117,7 @@ class StageWorker:
 
 
 def write_order(signature: Signature, cuts: Sequence[str], index: int = 0) -> bytes:
-    """Tells a worker what the model reads, where to cut it, and which stage to take."""
+    """Serialise the model's signature, its cut points, and the index of the stage to load."""
     return json.dumps([signature.model_dump(mode="json"), list(cuts), index]).encode()
 
 
@@ -123,7 +127,7 @@ def _read_order(order: Any) -> tuple[Signature, list[str], int]:
 
 
 def _time_layer(layer: nn.Module, inputs: Sequence[Tensor], device: str, seconds: float) -> float:
-    """The mean time of a layer without memory, with made-up weights and inputs on a device."""
+    """Measure the mean time of a meta-device layer, with synthetic weights and inputs."""
 
     def make_up(like: Tensor) -> Tensor:
         return torch.full_like(like, 0.01 if like.is_floating_point() else 0, device=device)
@@ -140,7 +144,7 @@ def _time_layer(layer: nn.Module, inputs: Sequence[Tensor], device: str, seconds
 
 
 def pack_tensors(tensors: Mapping[str, Tensor]) -> Sequence[Any]:
-    """Named tensors as frames.
+    """Serialise named tensors as frames.
 
     >>> frames = pack_tensors({"x": torch.tensor([[1.5]], dtype=torch.bfloat16)})
     >>> unpack_tensors(frames)
@@ -156,7 +160,7 @@ def pack_tensors(tensors: Mapping[str, Tensor]) -> Sequence[Any]:
 
 
 def unpack_tensors(frames: Sequence[Any]) -> dict[str, Tensor]:
-    """The tensors in what has come."""
+    """Restore named tensors from received frames."""
     tensors = {}
     for (name, dtype, shape), data in zip(json.loads(bytes(frames[0])), frames[1:], strict=True):
         raw = torch.frombuffer(bytearray(data), dtype=torch.uint8) if len(data) else torch.empty(0)

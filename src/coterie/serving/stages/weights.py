@@ -1,4 +1,4 @@
-"""The weights of a model that no machine holds whole: they are read in parts."""
+"""Reads a model's weights in parts, so that no machine has to hold them all."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from coterie.serving.build_model import fitting_weights
 from coterie.serving.load import read_stored
 from coterie.serving.source import Source
 
-PART_BYTES = 4 << 20  # requests wait behind a part on the link
+PART_BYTES = 4 << 20  # Parts are small, because requests queue behind them on the link.
 
 
 @dataclass(frozen=True)
 class MappedWeights:
-    """Tensors that are mapped from their file: they stay readable when a run deletes it."""
+    """Memory-mapped tensors, which stay readable after a run deletes their file."""
 
     version: str
     tensors: Mapping[str, Tensor]
 
     @classmethod
     def open(cls, source: Source, step: str, module: nn.Module) -> MappedWeights:
-        """Those of a source as it is now; CheckpointError if they are another model's."""
+        """Map a source's weights, or raise `CheckpointError` if they do not fit `module`."""
         stored, weights = read_stored(source, step)
         fitting = fitting_weights(module, weights)
         own = module.state_dict().items()
         return cls(stored.version, {name: fitting[name].to(like.dtype) for name, like in own})
 
     def parts(self, names: Iterable[str]) -> Iterator[bytes]:
-        """Some of the tensors as safetensors, small ones together."""
+        """Yield the named tensors in safetensors format, grouping the small ones."""
         part: dict[str, Tensor] = {}
         for name in names:
             part[name] = self.tensors[name].clone()  # safetensors refuses shared memory
