@@ -29,7 +29,7 @@ def parse_command(command: Any, words: Sequence[str]) -> dict[str, Any]:
         if name in ("--help", "--version") or (name not in inner and _runs_alone(command, name)):
             return {}
         if name not in inner:
-            raise JobError(unknown("a command of Coterie", name, inner, "see coterie --help"))
+            raise JobError(unknown("a command of Coterie", name, inner, "See coterie --help."))
         command = inner[name]
     if "--help" in words:
         return {}

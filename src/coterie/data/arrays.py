@@ -74,10 +74,11 @@ def fit_array(values: Any, spec: TensorSpec, num_samples: int | None = None) -> 
     except ValueError:  # lists of unequal length
         found = np.empty(0, object)
     if found.dtype.kind not in "biuf":
+        is_text = found.dtype.kind in "US"
+        other = "texts" if is_text else "other values, or lists of unequal length"
         raise JobError(
-            f"The input {spec.name} needs numbers, but the file has "
-            f"{'texts' if found.dtype.kind in 'US' else 'other values, or lists of unequal length'}. "
-            f"Give samples of shape {_text(spec.shape[1:])}."
+            f"The input {spec.name} needs numbers, but the file has {other}. Give samples of "
+            f"shape {_text(spec.shape[1:])}."
         )
     shaped = _fit_shape(found, spec)
     if num_samples not in (None, len(shaped)):

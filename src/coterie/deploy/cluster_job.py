@@ -1,4 +1,4 @@
-"""A job as it runs where a cluster starts its agents."""
+"""Adapts a job to a cluster that starts its agents."""
 
 from __future__ import annotations
 
@@ -8,27 +8,28 @@ from coterie.config.task_specs import MultiSpec
 from coterie.errors import JobError
 from coterie.sync.parser import parse
 
-JOIN_TIMEOUT_S = 86_400.0  # nodes may have to be started, or become free
+JOIN_TIMEOUT_S = 86_400.0  # Nodes may first have to start or become free.
 
 
 def count_agents(job: Job, wanted: int | None) -> int:
-    """How many agents to start; JobError if that is too few or too many for the job."""
+    """Return the number of agents to start, or raise `JobError` if the strategy needs more."""
     least = min_agents(job)
     num_agents = wanted or job.agents.num_requested or max(least, 2)
     if num_agents < least:
         raise JobError(
-            f"expected at least {least} agents for {job.strategy}, found {num_agents}; take more"
+            f"The strategy {job.strategy} needs at least {least} agents, not {num_agents}. "
+            "Request more agents."
         )
     return num_agents
 
 
 def min_agents(job: Job) -> int:
-    """The fewest with which its strategy works."""
+    """Return the fewest agents with which the job's strategy works."""
     return 1 if job.strategy == "auto" else parse(job.strategy).min_members
 
 
 def cluster_job(job: Job, root: str, num_awaited: int, on_ray: bool = False) -> Job:
-    """The job without what concerns this machine; it begins once so many agents have come."""
+    """Remove a job's local settings, and make it start once `num_awaited` agents have joined."""
     if isinstance(job.task, MultiSpec) and not isinstance(job.task.place, str):
         raise JobError(unsupported("deploy/task.place"))
     data = job.model_dump(by_alias=True, mode="json") | {"root": root, "keys_folder": None}

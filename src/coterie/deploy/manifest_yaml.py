@@ -1,4 +1,4 @@
-"""Reads and writes YAML as kubectl reads it: version 1.1, several documents in a file."""
+"""Reads and writes YAML as kubectl understands it: version 1.1, with several documents per file."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ else:  # definitions of custom resources have megabytes
 
 Fields = dict[str, Any]
 
-MAX_VALUES = 1_000_000  # of a file, with all aliases written out
+MAX_VALUES = 1_000_000  # per file, with all aliases expanded
 _TAG = "tag:yaml.org,2002:"
 _NO_TEXT_TO_KUBECTL = re.compile(r"[yYnN]|[-+]?(0[oOxXbB]\w+|[\d_]*\.?[\d_]+([eE][-+]?\d+)?)")
 
 
 def write_documents(documents: Iterable[Fields]) -> str:
-    """The text of a file; fields that are None are left out.
+    """Serialise documents, omitting the fields that are None.
 
     >>> write_documents([{"a": "n", "b": None}, {"c": "1e3"}])
     "a: 'n'\\n---\\nc: '1e3'\\n"
@@ -35,18 +35,18 @@ def write_documents(documents: Iterable[Fields]) -> str:
 
 
 def read_documents(path: Path) -> list[Any]:
-    """The documents of a file; null counts as absent, as in Kubernetes. Raises JobError."""
+    """Read a file's documents, treating null as absent, or raise `JobError`."""
     try:
         documents = yaml.load_all(decode_text(path.read_bytes()), Loader=_Loader)
         allowance = iter(range(MAX_VALUES))
         return [_without_nulls(each, allowance) for each in documents if each is not None]
     except OSError as error:
-        raise JobError(f"expected a file, found: {error.strerror}; check its name") from None
+        raise JobError(f"The file cannot be read: {error.strerror}. Check its name.") from None
     except UnicodeDecodeError:
-        raise JobError("expected UTF-8, found another encoding; save it as UTF-8") from None
+        raise JobError("The file has an unknown encoding. Save it as UTF-8.") from None
     except (yaml.YAMLError, ValueError, RecursionError) as error:
         found = " ".join(str(error).replace('in "<unicode string>",', "in").split())
-        raise JobError(f"expected YAML, found: {found}") from None
+        raise JobError(f"The file is not valid YAML: {found}") from None
 
 
 def _without_nulls(value: Any, allowance: Iterator[int]) -> Any:
@@ -64,7 +64,7 @@ class _Loader(SafeLoader):
         seen = set()
         for key in (key for key, _ in node.value if isinstance(key, yaml.ScalarNode)):
             if key.value in seen:
-                raise ValueError(f"the key {key.value!r} again in line {key.start_mark.line + 1}")
+                raise ValueError(f"duplicate key {key.value!r} in line {key.start_mark.line + 1}")
             seen.add(key.value)
         return super().construct_mapping(node, deep)
 
@@ -72,7 +72,7 @@ class _Loader(SafeLoader):
 class _Dumper(yaml.SafeDumper):
     def represent_str(self, data: str) -> yaml.ScalarNode:
         style = "|" if "\n" in data else "'" if _NO_TEXT_TO_KUBECTL.fullmatch(data) else None
-        if re.search("[\x85\u2028\u2029]", data):  # readers take them for ends of lines
+        if re.search("[\x85\u2028\u2029]", data):  # Parsers treat these as line breaks.
             style = '"'
         return self.represent_scalar(f"{_TAG}str", data, style)
 

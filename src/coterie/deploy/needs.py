@@ -1,4 +1,4 @@
-"""What to ask a cluster for, from what a job or model was seen to use."""
+"""Estimates the resources to request from a cluster, from what a job or model has used."""
 
 from __future__ import annotations
 
@@ -10,16 +10,17 @@ from coterie.deploy.quantities import GIB, MIB, format_bytes
 from coterie.runs.event_text import Event
 
 HEADROOM = 1.25
-STEP_BYTES = 128 * MIB  # so that measuring again seldom changes a file
+# Memory is rounded up to this, so that a new measurement rarely changes a file.
+STEP_BYTES = 128 * MIB
 COORDINATOR_BYTES = 512 * MIB  # with a parameter server, which loads torch
 CUDA_BYTES = 2 * GIB  # assumed, for its libraries in main memory
-STATE_BYTES = 24  # of a parameter in an agent's state: Adam, an outer optimizer, a residual
-EXCHANGE_BYTES = 16  # of a parameter, for local steps and a codec
+STATE_BYTES = 24  # per parameter, for Adam, an outer optimizer and a residual
+EXCHANGE_BYTES = 16  # per parameter, for local steps and a codec
 
 
 @dataclass(frozen=True)
 class Needs:
-    """What one agent or server is given, and why."""
+    """The resources for one agent or server, and the basis of the estimate."""
 
     memory_bytes: int
     cores: int
@@ -28,7 +29,7 @@ class Needs:
 
     @classmethod
     def from_use(cls, used_bytes: float, cores: int, model_bytes: int, basis: str) -> Needs:
-        """With room above what was used.
+        """Add headroom to the measured memory use.
 
         >>> Needs.from_use(420 * MIB, 1, 0, "measured").describe()
         'memory 640Mi, cores 1 (measured)'
@@ -36,25 +37,27 @@ class Needs:
         return cls(_rounded(used_bytes * HEADROOM), cores, model_bytes, basis)
 
     def describe(self) -> str:
-        """For people."""
         return f"memory {format_bytes(self.memory_bytes)}, cores {self.cores} ({self.basis})"
 
     def checkpoint_bytes(self, num_agents: int) -> int:
-        """The weights, and the state of each agent; without a known model, half of its memory."""
+        """Estimate the size of the weights plus the state of every agent.
+
+        If the model's size is unknown, an agent's state is assumed to be half of its memory.
+        """
         state_bytes = self.model_bytes // 4 * STATE_BYTES or self.memory_bytes // 2
         return self.model_bytes + num_agents * state_bytes
 
     def coordinator_bytes(self, num_agents: int) -> int:
-        """Its memory, which holds a checkpoint while that is saved."""
+        """Estimate the coordinator's memory, which holds a checkpoint while saving."""
         return _rounded(COORDINATOR_BYTES + self.checkpoint_bytes(num_agents))
 
     def volume_bytes(self, num_agents: int, num_kept: int) -> int:
-        """For the checkpoints of twice as many agents, one more that is written, and logs."""
+        """Estimate the volume for logs and `num_kept` + 1 checkpoints of twice the agents."""
         return _rounded(GIB + (num_kept + 1) * self.checkpoint_bytes(2 * num_agents), GIB)
 
 
 def needs_of_run(events: Iterable[Event], name: str) -> Needs | None:
-    """The most that an agent of a run has used; None if none has trained and reported it."""
+    """Derive the needs from a run's peak use, or return None if no agent has reported any."""
     used_bytes = num_parameters = 0
     cpu_s = wall_s = 0.0
     last_work: dict[str, Event] = {}
@@ -66,7 +69,7 @@ def needs_of_run(events: Iterable[Event], name: str) -> Needs | None:
                 num_parameters = event.get("num_parameters") or 0
             case "work" if "cpu_s" in event:
                 before, last_work[event["member"]] = last_work.get(event["member"]), event
-                if before and event["cpu_s"] >= before["cpu_s"]:  # else it was started again
+                if before and event["cpu_s"] >= before["cpu_s"]:  # Otherwise it has restarted.
                     cpu_s += event["cpu_s"] - before["cpu_s"]
                     wall_s += event["time_s"] - before["time_s"]
             case "run":

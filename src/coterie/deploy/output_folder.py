@@ -1,4 +1,4 @@
-"""Writes generated files, but never over what somebody has written or changed."""
+"""Writes generated files without overwriting any that the user has written or changed."""
 
 from __future__ import annotations
 
@@ -20,19 +20,20 @@ Files = Mapping[str, str]  # texts by path
 def write_folder(
     folder: Path, make_files: Callable[[Files], Files], guests: Sequence[str], force: bool
 ) -> Files:
-    """Write keys, unless the folder has them, and the files that are made with them.
+    """Create any missing keys, and write the files that `make_files` generates from them.
 
     Files of an earlier call that are no longer needed are removed.
     """
     trial_keys = make_key_files(guests)
-    names = [*make_files(trial_keys), *IGNORED]  # what is refused leaves nothing behind
+    # A dry run, so that an error leaves no files behind.
+    names = [*make_files(trial_keys), *IGNORED]
     try:
         unchanged = _unchanged_files(folder)
         changed = [name for name in names if (folder / name).exists() and name not in unchanged]
         if changed and not force:
             raise JobError(
-                f"expected to replace only generated files in {folder}, found your own or changed "
-                f"ones ({', '.join(changed)}); choose another --out, or replace them with --force"
+                f"{folder} has files that you wrote or changed ({', '.join(changed)}). Choose "
+                "another --out, or replace them with --force."
             )
         write_key_files(folder / KEYS_FOLDER, guests)
         keys = {name: (folder / KEYS_FOLDER / name).read_text().strip() for name in trial_keys}
@@ -42,7 +43,7 @@ def write_folder(
             (folder / name).unlink()
     except OSError as error:
         raise JobError(
-            f"expected to write to {folder}, found: {error.strerror}; choose another --out"
+            f"Cannot write to {folder}: {error.strerror}. Choose another --out."
         ) from None
     return files
 

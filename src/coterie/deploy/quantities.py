@@ -1,4 +1,4 @@
-"""Amounts as Kubernetes writes them."""
+"""Parses and formats Kubernetes quantities, such as 500m and 4Gi."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ FACTORS = {
 
 
 def parse_quantity(quantity: str | float) -> float:
-    """The amount in cores or bytes; raises JobError.
+    """Return a quantity in cores or bytes, or raise `JobError` if it is invalid.
 
     >>> parse_quantity("700m"), parse_quantity("2Ki"), parse_quantity(3)
     (0.7, 2048.0, 3.0)
     """
     found = re.fullmatch(r"\+?((?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d{1,2})?)(\w*)", str(quantity))
     if not found or found[2] not in FACTORS:
-        raise JobError(f"expected an amount such as 512Mi or 4Gi, found {quantity!r}; correct it")
+        raise JobError(f"{quantity!r} is not a valid quantity. Write it like 512Mi or 4Gi.")
     return round(float(found[1]) * FACTORS[found[2]], 9)
 
 
 def format_bytes(num_bytes: float) -> str:
-    """At least so many bytes.
+    """Format a number of bytes, rounded up to whole MiB.
 
     >>> format_bytes(4e8), format_bytes(2 * GIB)
     ('382Mi', '2Gi')

@@ -1,4 +1,4 @@
-"""The files of `coterie deploy slurm`, as texts."""
+"""Generates the files of `coterie deploy slurm`."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ SAVE_S = 120  # before the time limit
 
 @dataclass(frozen=True)
 class Allocation:
-    """What Slurm is asked for."""
+    """The resources to request from Slurm."""
 
     nodes: int | None = None
-    gpus: int = 0  # of each node
+    gpus: int = 0  # per node
     minutes: int = 240
-    options: Sequence[str] = ()  # further ones of sbatch
+    options: Sequence[str] = ()  # additional sbatch options
 
 
 @dataclass(frozen=True)
@@ -35,12 +35,12 @@ class Places:
     """Absolute paths, which all nodes share."""
 
     python: str
-    folder: Path  # of the job file and the keys
+    folder: Path  # holds the job file and the keys
     runs: Path
 
 
 def slurm_files(job: Job, needs: Needs, allocation: Allocation, places: Places) -> dict[str, str]:
-    """The batch script and its job file."""
+    """Return the batch script and its job file, by name."""
     if job.federation is not None:
         raise JobError(unsupported("federation/cluster"))
     per_node = max(1, allocation.gpus)
@@ -73,13 +73,14 @@ def _directives(needs: Needs, allocation: Allocation, num_nodes: int) -> Iterato
         found = re.fullmatch(r'(?:--)?([a-z][-a-z]+)(?:=([^"\\]+))?', option)
         if not found or not option.isprintable():
             raise JobError(
-                f"expected for --sbatch a long option such as partition=gpu, found {option!r}; "
-                "correct it"
+                f"{option!r} is not valid for --sbatch. Give a long option such as partition=gpu."
             )
         yield f'--{found[1]}="{found[2]}"' if found[2] else f"--{found[1]}"
 
 
 def _quoted(text: str) -> str:
     if not text.isprintable():
-        raise JobError(f"expected a path on one line, found {text!r}; rename it")
+        raise JobError(
+            f"The path {text!r} has a line break or another control character. Rename it."
+        )
     return shlex.quote(text)

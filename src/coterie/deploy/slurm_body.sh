@@ -1,19 +1,19 @@
 
 set -u
-job=${SLURM_JOB_ID:?expected a job of Slurm, found none; submit this script with sbatch}
-# Set COTERIE_HOST to the address of this node in another network, such as InfiniBand.
+job=${SLURM_JOB_ID:?This script must run as a Slurm job. Submit it with sbatch.}
+# To use another network, such as InfiniBand, set COTERIE_HOST to this node's address in it.
 host=${COTERIE_HOST:-$(scontrol show node "$SLURMD_NODENAME" | sed -n 's/.*NodeAddr=\([^ ]*\).*/\1/p')}
 port=${COTERIE_PORT:-$((20000 + job % 10000))}
 cd "$code" || exit 2
 
-# Runs in each task, on a GPU of its own. An agent that dies is started again, unless it was refused.
+# Each task runs one agent on its own GPU. An agent that crashes is restarted, unless it was refused.
 # shellcheck disable=SC2317  # srun calls it
 agent() {
   IFS=, read -ra gpus <<<"${CUDA_VISIBLE_DEVICES:-}"
   if ((${#gpus[@]} > 1)); then
     export CUDA_VISIBLE_DEVICES=${gpus[SLURM_LOCALID % ${#gpus[@]}]}
   fi
-  # Slurm may signal this shell alone, and kills the agent as soon as this shell has ended.
+  # Forward SIGTERM and wait: Slurm may signal only this shell, and kills the agent once it exits.
   trap 'kill -TERM "$!" 2>/dev/null; while kill -0 "$!" 2>/dev/null; do wait; done; exit 143' TERM
   for _ in 1 2 3 4; do
     "$@" --name "$SLURMD_NODENAME-$SLURM_LOCALID" &
@@ -43,12 +43,12 @@ srun --export=ALL --no-kill --kill-on-bad-exit=0 --wait=0 --label \
   --threads "$SLURM_CPUS_PER_TASK" --allow '*' --wait &
 agents=$!
 
-# Without agents the coordinator has a minute to finish; it would hold the nodes for nothing.
+# Once all agents have exited, the coordinator gets a minute to finish, so that no nodes sit idle.
 alone_s=0
 while kill -0 "$coordinator" 2>/dev/null; do
   if [[ -z $stopped_by ]] && ! kill -0 "$agents" 2>/dev/null; then
     wait "$agents"
-    if (($? == 143)); then # When the grace time of a preemption begins, only tasks get SIGTERM.
+    if (($? == 143)); then # At the start of a preemption's grace time, only tasks get SIGTERM.
       stop preemption
     elif ((++alone_s == 60)); then
       echo "All agents have ended. Their output above gives the reason." >&2

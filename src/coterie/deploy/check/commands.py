@@ -1,4 +1,4 @@
-"""Checks that containers run commands of this version, and have what those name."""
+"""Checks that containers run valid Coterie commands, and have the files and ports that these need."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ from coterie.machine.addresses import LOOPBACK_HOSTS, parse_join_address, parse_
 from coterie.transport.control.key_files import make_key_files
 
 FILE_OPTIONS = ("path", "key", "token_file", "tls_cert", "tls_key")
-MOUNTED_FOLDERS = (at.JOB, at.KEYS, at.RUNS)  # an image has nothing in them
+MOUNTED_FOLDERS = (at.JOB, at.KEYS, at.RUNS)  # The image has no files in these.
 
 
 @dataclass(frozen=True)
 class Program:
-    """What this version of Coterie accepts; the functions raise JobError."""
+    """What this version of Coterie accepts. The parsers raise `JobError` for anything else."""
 
-    parse_command: Callable[[Sequence[str]], Fields]  # the options in the words after `coterie`
+    parse_command: Callable[[Sequence[str]], Fields]  # parses the words after `coterie`
     parse_application: Callable[[Fields], object]  # the args for Ray Serve
-    probe_paths: Collection[str]  # that answer without a token
+    probe_paths: Collection[str]  # the paths that need no token
 
 
 def check_commands(manifest: Manifest, namespace: Namespace, program: Program) -> Iterator[Problem]:
-    """The problems of an object that has passed its schema."""
+    """Yield the problems with the commands of an object that has passed its schema."""
     for pod in manifest.pods:
         for fields in pod.containers:
             yield from _Container(pod, fields, namespace, program).check()
@@ -49,7 +49,7 @@ def check_commands(manifest: Manifest, namespace: Namespace, program: Program) -
 
 
 def own_arguments(words: Sequence[str]) -> Sequence[str] | None:
-    """What a command line passes to Coterie; None if it runs something else.
+    """Return the arguments that a command line passes to Coterie, or None if it is not run.
 
     >>> own_arguments(["tini", "--", "python", "-m", "coterie.cli", "top"]), own_arguments(["ls"])
     (['top'], None)
@@ -62,16 +62,16 @@ def own_arguments(words: Sequence[str]) -> Sequence[str] | None:
         case ["coterie", *rest] | [_, "-m", "coterie.cli", *rest]:
             return rest
         case [name, *_] if get_close_matches(name, ["coterie"], cutoff=0.8):
-            raise JobError(unknown("a program", name, ["coterie"]))
+            raise JobError(unknown("a known program", name, ["coterie"]))
     return None
 
 
 def _shell_words(line: str) -> list[str]:
-    """Those of one plain command; none of a script, which only a shell understands."""
+    """Split a simple command into words. A shell script is not analysed, and gives none."""
     try:
         return [] if re.search(r"[\n;&|<>$`]", line) else shlex.split(line.removeprefix("exec "))
     except ValueError as error:
-        raise JobError(f"expected a command line, found {line!r:.80}: {error}") from None
+        raise JobError(f"The command line {line!r:.80} cannot be parsed: {error}.") from None
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,8 @@ class _Container:
         values = {each["name"]: each.get("value") for each in fields.get("env", ())}
 
         def expand(found: re.Match[str]) -> str:
-            return (values.get(found[1]) or "1") if found[1] else "$"  # 1 is a name and a number
+            # "1" is valid as both a name and a number.
+            return (values.get(found[1]) or "1") if found[1] else "$"
 
         is_script = command[1:2] == ["-c"]
         return [word if is_script else VARIABLE.sub(expand, word) for word in (*command, *args)]
@@ -120,11 +121,11 @@ class _Container:
     def _mount_of(self, path: str) -> Fields | None:
         mounts = [m for m in self.fields.get("volumeMounts", ()) if _holds(m["mountPath"], path)]
         if not mounts and any(_holds(folder, path) for folder in MOUNTED_FOLDERS):
-            raise JobError(f"expected a volume for {path}, found none; add it to volumeMounts")
+            raise JobError(f"No volume provides {path}. Add one to volumeMounts.")
         return max(mounts, key=lambda mount: len(mount["mountPath"]), default=None)
 
     def _read(self, path: str) -> str | None:
-        """A file's text, if a ConfigMap has it; JobError if it is certain to be missing."""
+        """Return a file's text if a ConfigMap has it, and raise if it is certainly missing."""
         if (mount := self._mount_of(path)) is None:
             return None
         volume = {v["name"]: v for v in self.pod.spec.get("volumes", ())}.get(mount["name"], {})
@@ -139,7 +140,7 @@ class _Container:
         inner = posixpath.relpath(path, mount["mountPath"])
         name = posixpath.normpath(posixpath.join(mount.get("subPath", ""), inner))
         if name not in files:
-            raise JobError(unknown(f"a file that {kind}/{target.name} gives it", name, files))
+            raise JobError(unknown(f"a file that {kind}/{target.name} provides", name, files))
         return files[name] if kind == "ConfigMap" else None
 
     def _check_job(self, options: Fields) -> None:
@@ -147,7 +148,7 @@ class _Container:
         if not path.endswith((".yaml", ".yml")) or (text := self._read(path)) is None:
             return
         if not isinstance(data := read_yaml(text, path), dict):
-            raise JobError(f"{path}: expected the keys of a job, found none; correct it")
+            raise JobError(f"{path} does not hold the keys of a job. Correct it.")
         changes = options.get("overrides") or options.get("changed_keys") or ()
         data = {key: value for key, value in data.items() if not key.startswith("x-")}
         job = parse_job(with_overrides(data, [each for each in changes if "=" in each]), path)
@@ -160,9 +161,9 @@ class _Container:
     def _check_port(self, host: str, port: int) -> None:
         ports = ports_of([self.fields])
         if port and ports and host in LOOPBACK_HOSTS:
-            raise JobError(unknown("an address that other pods reach", host, (), "take 0.0.0.0"))
+            raise JobError(unknown("reachable from other pods", host, (), "Listen on 0.0.0.0."))
         if port and ports and port not in ports:
-            raise JobError(unknown("it to listen on one of its ports", port, ports))
+            raise JobError(unknown("one of the container's ports", port, ports))
 
     def _check_probes(self) -> None:
         for path, probe in mappings_in(self.fields):
@@ -174,7 +175,8 @@ class _Container:
         if not options.get("endpoint"):
             return
         host, port = parse_join_address(options["endpoint"])
-        if not re.fullmatch(r"(?!localhost$)[a-z][-a-z0-9]*", host):  # so not of this namespace
+        # The host is outside this namespace.
+        if not re.fullmatch(r"(?!localhost$)[a-z][-a-z0-9]*", host):
             return
         field = f"container {self.fields['name']}"
         yield from self.namespace.dangling(self.pod.owner, field, "Service", host)
@@ -216,9 +218,9 @@ def _check_applications(
         if not get_close_matches(path, [at.RAY_APPLICATION], cutoff=0.8):
             continue
         if path != at.RAY_APPLICATION:
-            yield service.problem(field, unknown("an import_path", path, [at.RAY_APPLICATION]))
+            yield service.problem(field, unknown("a known import_path", path, [at.RAY_APPLICATION]))
         if not isinstance(args := application.get("args"), dict) or "token_file" not in args:
-            raise JobError("expected token_file in the args of serveConfigV2, found none; add it")
+            raise JobError("The args of serveConfigV2 have no token_file. Add it.")
         program.parse_application(args)
         for worker in _ray_containers(service, "workerGroupSpecs", namespace, program):
             worker.check_files(args)

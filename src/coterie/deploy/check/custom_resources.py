@@ -1,4 +1,4 @@
-"""Turns definitions of custom resources into JSON Schema, and evaluates their rules in CEL."""
+"""Converts CustomResourceDefinitions to JSON Schema, and evaluates their CEL rules."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ RULES = "x-kubernetes-validations"
 
 
 class UndecidedRule(ValidationError):  # type: ignore[misc]
-    """A rule that could not be evaluated: the API server has functions beyond those of CEL."""
+    """A rule that could not be evaluated, since the API server extends CEL."""
 
 
 def defined_schemas(definition: Manifest) -> dict[tuple[str, str], Fields]:
-    """The schemas of a CustomResourceDefinition, by apiVersion and kind."""
+    """Return the schemas of a CustomResourceDefinition, by apiVersion and kind."""
     group, kind = definition.get("spec.group"), definition.get("spec.names.kind")
     return {
         (f"{group}/{each['name']}", kind): _closed(value_at(each, "schema.openAPIV3Schema", {}))
@@ -30,7 +30,7 @@ def defined_schemas(definition: Manifest) -> dict[tuple[str, str], Fields]:
 
 
 def _closed(schema: Fields) -> Fields:
-    """The schema that refuses unknown fields, as kubectl asks the server to."""
+    """Make a schema reject unknown fields, as kubectl's strict validation does."""
     closed = dict(schema)
     if "properties" in schema:
         closed["properties"] = {key: _closed(each) for key, each in schema["properties"].items()}
@@ -49,7 +49,7 @@ def _closed(schema: Fields) -> Fields:
 
 
 def with_defaults(value: Any, schema: Any) -> Any:
-    """The value as the server validates it: a required field may have a default.
+    """Fill in defaults, as the API server does before it checks for required fields.
 
     >>> with_defaults([{}], {"items": {"properties": {"replicas": {"default": 1}}}})
     [{'replicas': 1}]
@@ -64,7 +64,7 @@ def with_defaults(value: Any, schema: Any) -> Any:
 
 
 def broken_rules(_: Any, rules: list[Fields], value: Any, __: Any) -> Iterator[ValidationError]:
-    """The keyword for rules, as jsonschema calls it; those that compare updates do not apply."""
+    """Validate CEL rules as a jsonschema keyword, skipping the rules about updates."""
     import celpy  # takes a second
 
     for rule in rules:
@@ -73,10 +73,12 @@ def broken_rules(_: Any, rules: list[Fields], value: Any, __: Any) -> Iterator[V
         try:
             holds = _program(text).evaluate({"self": celpy.adapter.json_to_cel(value)})
         except (celpy.evaluation.CELEvalError, celpy.celparser.CELParseError, ValueError):
-            yield UndecidedRule(f"the rule {text} could not be evaluated; the cluster decides")
+            yield UndecidedRule(
+                f"The rule {text} could not be evaluated here. The cluster will check it."
+            )
         else:
             if not holds:
-                yield ValidationError(rule.get("message", f"expected {text}, found it false"))
+                yield ValidationError(rule.get("message", f"The rule {text} is violated."))
 
 
 @cache

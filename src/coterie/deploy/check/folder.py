@@ -14,11 +14,11 @@ from coterie.deploy.manifest_yaml import read_documents
 from coterie.errors import JobError
 
 KUSTOMIZATIONS = ("kustomization.yaml", "kustomization.yml", "Kustomization")
-RENDER = "for all that kustomize can do, check the file of: kubectl kustomize DIR > all.yaml"
+RENDER = "For other kustomize features, check the output of: kubectl kustomize DIR > all.yaml"
 
 
 class Kustomization(BaseModel):
-    """The keys of a kustomization that change no reference among its objects."""
+    """The kustomization keys that do not change references between objects."""
 
     model_config = ConfigDict(extra="forbid", frozen=True)
 
@@ -30,10 +30,10 @@ class Kustomization(BaseModel):
 
 
 def read_manifests(path: Path) -> tuple[list[Manifest], list[Problem]]:
-    """The objects at a path, and what could not be read; JobError if there is neither."""
+    """Return the objects at a path and the read errors, or raise if there are neither."""
     found = list(_read(path, "", ())) if path.exists() else []
     if not found:
-        raise JobError(f"expected objects of Kubernetes in {path}, found none; check the path")
+        raise JobError(f"There are no Kubernetes objects in {path}. Check the path.")
     manifests = [each for each in found if isinstance(each, Manifest)]
     return manifests, [each for each in found if isinstance(each, Problem)]
 
@@ -41,7 +41,7 @@ def read_manifests(path: Path) -> tuple[list[Manifest], list[Problem]]:
 def _read(path: Path, namespace: str, parents: tuple[Path, ...]) -> Iterator[Manifest | Problem]:
     try:
         if path.resolve() in parents:
-            raise JobError("expected other resources, found a folder that lists itself; remove it")
+            raise JobError("The folder lists itself as a resource. Remove that entry.")
         if path.is_dir():
             yield from _read_folder(path, namespace, (*parents, path.resolve()))
         else:
@@ -53,7 +53,7 @@ def _read(path: Path, namespace: str, parents: tuple[Path, ...]) -> Iterator[Man
 def _objects(documents: list[Any], path: Path, namespace: str) -> Iterator[Manifest]:
     for body in documents:
         if not isinstance(body, dict):
-            raise JobError(f"expected an object with a kind, found {quoted_value(body)}")
+            raise JobError(f"{quoted_value(body)} is not a Kubernetes object with a kind.")
         if body.get("kind") == "List" and isinstance(body.get("items"), list):
             yield from _objects(body["items"], path, namespace)
         else:
@@ -81,4 +81,4 @@ def _read_kustomization(path: Path) -> Kustomization:
     try:
         return validate(Kustomization, data, path.name, "a plain kustomization", "correct it")
     except JobError as error:
-        raise JobError(f"{error} ({RENDER})") from None
+        raise JobError(f"{str(error).rstrip('.')}. {RENDER}") from None

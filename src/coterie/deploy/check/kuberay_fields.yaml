@@ -1,5 +1,5 @@
 # The fields of KubeRay's resources that Coterie writes, as JSON Schema. This is not KubeRay's
-# definition: `coterie deploy check --crds` reads that, and then does without this file.
+# definition: `coterie deploy check --crds` reads that, and then ignores this file.
 x-closed: &closed {type: object, additionalProperties: false}
 x-text: &text {type: string}
 x-flag: &flag {type: boolean}

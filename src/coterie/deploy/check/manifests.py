@@ -1,4 +1,4 @@
-"""The objects that are checked, the pods in them, and how a problem is told."""
+"""The Kubernetes objects that are checked, the pods in them, and the problems that are found."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from coterie.deploy.manifest_yaml import Fields
 
 @dataclass(frozen=True)
 class Problem:
-    """A mistake, and where it is.
+    """A mistake in a manifest, and its location.
 
-    >>> print(Problem("a.yaml", "Service/a", "spec", "expected ports"))
-    a.yaml: Service/a: spec: expected ports
+    >>> print(Problem("a.yaml", "Service/a", "spec", "There are no ports."))
+    a.yaml: Service/a: spec: There are no ports.
     """
 
     file: str
@@ -30,7 +30,7 @@ class Problem:
 
 @dataclass(frozen=True)
 class Manifest:
-    """One object of Kubernetes."""
+    """One Kubernetes object."""
 
     file: str
     body: Fields
@@ -38,32 +38,30 @@ class Manifest:
 
     @property
     def kind(self) -> str:
-        """Such as Deployment."""
         return str(self.body.get("kind", "?"))
 
     @property
     def name(self) -> str:
-        """Its name in its namespace."""
         return str(self.get("metadata.name", "?"))
 
     def get(self, path: str, default: Any = None) -> Any:
-        """The value of a field."""
+        """Return the field at a dotted path."""
         return value_at(self.body, path, default)
 
     def problem(self, field: str, text: str) -> Problem:
-        """A problem in one of its fields."""
+        """Create a problem for one of the object's fields."""
         return Problem(self.file, f"{self.kind}/{self.name}", field.strip("."), text)
 
     @cached_property
     def pods(self) -> list[Pod]:
-        """The pods that it describes, wherever their templates stand."""
+        """The pods and pod templates anywhere in the object."""
         found = mappings_in(self.body)
         return [Pod(self, path, each) for path, each in found if value_at(each, "spec.containers")]
 
 
 @dataclass(frozen=True)
 class Pod:
-    """A pod, or a template of pods."""
+    """A pod or a pod template."""
 
     owner: Manifest
     path: str
@@ -71,34 +69,32 @@ class Pod:
 
     @property
     def spec(self) -> Fields:
-        """Containers, volumes and the rest."""
         return dict(self.template["spec"])
 
     @property
     def labels(self) -> Fields:
-        """What selectors see."""
         return dict(value_at(self.template, "metadata.labels", {}))
 
     @property
     def containers(self) -> list[Fields]:
-        """All of them, also those that run first."""
+        """All containers, including init containers."""
         return [*self.spec.get("initContainers", ()), *self.spec["containers"]]
 
     def problem(self, text: str, container: Fields | None = None) -> Problem:
-        """A problem of the pod, or of one container."""
+        """Create a problem for the pod, or for one of its containers."""
         return self.owner.problem(
             f"container {container['name']}" if container else self.path, text
         )
 
 
 def ports_of(containers: Iterable[Fields]) -> set[int | str]:
-    """The numbers and names of the containers' ports."""
+    """Return the numbers and names of the containers' ports."""
     ports = [port for container in containers for port in container.get("ports", ())]
     return {port[key] for port in ports for key in ("containerPort", "name") if key in port}
 
 
 def value_at(value: Any, path: str, default: Any = None) -> Any:
-    """A field of nested mappings.
+    """Return the field at a dotted path in nested mappings.
 
     >>> value_at({"a": {"b": 1}}, "a.b"), value_at({"a": 3}, "a.b")
     (1, None)
@@ -111,7 +107,7 @@ def value_at(value: Any, path: str, default: Any = None) -> Any:
 
 
 def mappings_in(value: Any, path: str = "") -> Iterator[tuple[str, Fields]]:
-    """Every mapping in a value, with its path."""
+    """Yield every mapping in a value, with its path."""
     if isinstance(value, dict):
         yield path, value
     if isinstance(value, dict | list):
@@ -119,12 +115,12 @@ def mappings_in(value: Any, path: str = "") -> Iterator[tuple[str, Fields]]:
             yield from mappings_in(inner, f"{path}.{key}")
 
 
-def unknown(what: str, found: object, known: Iterable[object], remedy: str = "correct it") -> str:
-    """The sentence for a name that is none of the known ones.
+def unknown(what: str, found: object, known: Iterable[object], remedy: str = "Correct it.") -> str:
+    """Say that a value is not `what`, and suggest a similar known value or else the remedy.
 
     >>> unknown("a port", "htpp", ["http"])
-    "expected a port, found 'htpp'; did you mean 'http'?"
+    "'htpp' is not a port. Did you mean 'http'?"
     """
     similar = get_close_matches(str(found), sorted(map(str, known)), n=1, cutoff=0.75)
-    advice = f"did you mean {similar[0]!r}?" if similar else remedy
-    return f"expected {what}, found {found!r:.80}; {advice}"
+    advice = f"Did you mean {similar[0]!r}?" if similar else remedy
+    return f"{found!r:.80} is not {what}. {advice}"

@@ -1,4 +1,4 @@
-"""Checks that pods find what they name: objects, keys, volumes, ports and variables."""
+"""Checks that the objects, keys, volumes, ports and variables that a pod refers to exist."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ VARIABLE = re.compile(r"\$\$|\$\(([A-Za-z_]\w*)\)")
 
 
 def check_pod(pod: Pod, namespace: Namespace) -> Iterator[Problem]:
-    """The problems of a pod that has passed its schema."""
+    """Yield the problems of a pod that has passed its schema."""
     yield from _check_objects(pod, namespace)
     volumes = [volume["name"] for volume in pod.spec.get("volumes", ())]
     yield from map(pod.problem, _repeated("volume", volumes))
@@ -33,7 +33,7 @@ def check_pod(pod: Pod, namespace: Namespace) -> Iterator[Problem]:
             yield pod.owner.problem(path, unknown("a container of the pod", name, names))
     for spread in pod.spec.get("topologySpreadConstraints", ()):
         if not namespace.selected(labels := spread.get("labelSelector", {})):
-            yield pod.problem(f"expected pods with {labels} to spread, found none; correct it")
+            yield pod.problem(f"No pods match the spread constraint {labels}. Correct it.")
     claims = pod.owner.get("spec.volumeClaimTemplates", ())
     volumes += [claim.get("metadata", {}).get("name") for claim in claims]
     for container in pod.containers:
@@ -42,7 +42,7 @@ def check_pod(pod: Pod, namespace: Namespace) -> Iterator[Problem]:
 
 
 def stored_values(manifest: Manifest) -> Fields:
-    """What a Secret or ConfigMap holds, by key."""
+    """Return the contents of a Secret or ConfigMap, by key."""
     parts = (manifest.get(field, {}) for field in ("data", "stringData", "binaryData"))
     return {key: value for part in parts for key, value in part.items()}
 
@@ -71,13 +71,13 @@ def _check_names(container: Fields, volumes: list[str]) -> Iterator[str]:
     for path, action in mappings_in(container):
         is_probe = path.endswith((".httpGet", ".tcpSocket"))
         if is_probe and action["port"] not in ports and (ports or isinstance(action["port"], str)):
-            yield unknown(f"one of its ports in {path[1:]}", action["port"], ports)
+            yield unknown(f"one of the container's ports, in {path[1:]}", action["port"], ports)
     variables = [variable["name"] for variable in container.get("env", ())]
     words = [*container.get("command", ()), *container.get("args", ())]
     for name in VARIABLE.findall(" ".join(words)):
-        # In small letters it is a command of a shell.
+        # A lower-case name is a shell's command substitution.
         if name.isupper() and name not in variables and "envFrom" not in container:
-            yield unknown("a variable of env", name, variables)
+            yield unknown("a variable in env", name, variables)
 
 
 def _check_resources(container: Fields) -> Iterator[str]:
@@ -85,12 +85,12 @@ def _check_resources(container: Fields) -> Iterator[str]:
     for name, request in resources.get("requests", {}).items():
         limit = resources.get("limits", {}).get(name)
         if "/" in name and (limit is None or parse_quantity(request) != parse_quantity(limit)):
-            yield f"expected a limit of {request} {name} as requested, found {limit}; correct it"
+            yield f"The limit of {name} is {limit}, but must equal the request. Set it to {request}."
         elif limit is not None and parse_quantity(request) > parse_quantity(limit):
-            yield f"expected a request of at most {limit} {name}, found {request}; raise the limit"
+            yield f"The request of {request} {name} exceeds the limit of {limit}. Raise the limit."
 
 
 def _repeated(what: str, names: list[str]) -> Iterator[str]:
     for name, count in Counter(names).items():
         if count > 1:
-            yield f"expected each {what} once, found {name!r} {count} times; rename one"
+            yield f"The {what} {name!r} occurs {count} times. Rename all but one."

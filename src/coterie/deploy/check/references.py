@@ -1,4 +1,4 @@
-"""Checks what objects of one namespace say about one another: names, labels and ports."""
+"""Checks the references between the objects of a namespace: names, labels and ports."""
 
 from __future__ import annotations
 
@@ -25,24 +25,24 @@ class Namespace:
     manifests: Sequence[Manifest]
 
     def find(self, kind: str, name: str) -> Manifest | None:
-        """An object of the files."""
+        """Return the object with this kind and name, or None."""
         return next((m for m in self.manifests if (m.kind, m.name) == (kind, name)), None)
 
     def selected(self, selector: Fields) -> list[Pod]:
-        """The pods that a label selector matches."""
+        """Return the pods that a label selector matches."""
         return [pod for m in self.manifests for pod in m.pods if matches(selector, pod.labels)]
 
     def dangling(self, user: Manifest, field: str, kind: str, name: str) -> Iterator[Problem]:
-        """A problem, unless an object is in the files or said to be in the cluster."""
+        """Yield a problem unless an object is in the files or is annotated as existing."""
         existing = user.get("metadata.annotations", {}).get(EXISTING, "").replace(",", " ").split()
         if not self.find(kind, name) and f"{kind}/{name}" not in existing:
             known = [each.name for each in self.manifests if each.kind == kind]
-            remedy = f"if the cluster has it, add {kind}/{name} to the annotation {EXISTING}"
-            yield user.problem(field, unknown(f"a {kind} of these files", name, known, remedy))
+            remedy = f"If the cluster has it, add {kind}/{name} to the annotation {EXISTING}."
+            yield user.problem(field, unknown(f"a {kind} in these files", name, known, remedy))
 
 
 def matches(selector: Fields, labels: Fields) -> bool:
-    """Whether a label selector matches.
+    """Check whether a label selector matches the labels.
 
     >>> matches({"matchExpressions": [{"key": "a", "operator": "NotIn", "values": ["1"]}]}, {})
     True
@@ -57,9 +57,9 @@ def matches(selector: Fields, labels: Fields) -> bool:
 
 
 def check_references(manifest: Manifest, namespace: Namespace) -> Iterator[Problem]:
-    """The problems of an object that has passed its schema, apart from those of its pods."""
+    """Yield an object's invalid references, apart from those of its pods."""
     if (first := namespace.find(manifest.kind, manifest.name)) and first is not manifest:
-        yield manifest.problem("", f"expected it once, found it in {first.file} too; remove one")
+        yield manifest.problem("", f"It is also defined in {first.file}. Remove one of the two.")
     selector = manifest.get("spec.selector", {})
     match manifest.kind:
         case "Deployment" | "DaemonSet" | "StatefulSet":
@@ -79,7 +79,7 @@ def check_references(manifest: Manifest, namespace: Namespace) -> Iterator[Probl
     for path, fields in mappings_in(manifest.body):
         least, most = fields.get("minReplicas"), fields.get("maxReplicas")
         if isinstance(least, int) and isinstance(most, int) and least > most:
-            text = f"expected minReplicas of at most {most}, found {least}; raise maxReplicas"
+            text = f"minReplicas is {least}, but maxReplicas is only {most}. Raise maxReplicas."
             yield manifest.problem(path, text)
 
 
@@ -90,12 +90,10 @@ def _selects(
     namespace: Namespace,
     ports: Sequence[int | str] = (),
 ) -> Iterator[Problem]:
-    """A selector has to find pods, and these the ports."""
+    """Check that a selector matches some pods, and that these have the ports."""
     if not (pods := namespace.selected(selector)):
         labels = selector.get("matchLabels", selector)
-        yield manifest.problem(
-            field, f"expected pods with {labels}, found none; correct the labels"
-        )
+        yield manifest.problem(field, f"No pods have {labels}. Correct the labels.")
         return
     known = ports_of(container for pod in pods for container in pod.containers)
     for port in ports:
@@ -127,5 +125,5 @@ def _check_autoscaler(autoscaler: Manifest, namespace: Namespace) -> Iterator[Pr
         name = metric["resource"]["name"]
         for each in containers:
             if not any(value_at(each, f"resources.{key}.{name}") for key in ("requests", "limits")):
-                text = f"expected a request of {name} in container {each['name']}, found none"
-                yield autoscaler.problem("spec.metrics", f"{text}; utilization is a part of it")
+                text = f"The container {each['name']} has no request for {name}."
+                yield autoscaler.problem("spec.metrics", f"{text} Add one to measure utilization.")

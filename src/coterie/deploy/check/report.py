@@ -17,7 +17,7 @@ from coterie.errors import JobError
 
 @dataclass(frozen=True)
 class CheckReport:
-    """What a check has found."""
+    """The problems and notes that a check has found."""
 
     kubernetes: str
     num_objects: int
@@ -25,7 +25,7 @@ class CheckReport:
     notes: list[Problem]
 
     def describe(self) -> list[str]:
-        """A line for each finding, and the result."""
+        """Return a line for each finding, followed by a summary."""
         counts = f"Objects: {self.num_objects}. Problems: {len(self.problems) or 'none'}"
         return [
             *(f"note: {note}" for note in self.notes),
@@ -37,7 +37,7 @@ class CheckReport:
 def check_folder(
     path: Path, program: Program, version: str = "", definitions: Sequence[Path] = ()
 ) -> CheckReport:
-    """Check the objects of a folder or file; no cluster is asked."""
+    """Check the objects in a folder or file, without contacting a cluster."""
     manifests, found = read_manifests(path)
     given = [each for source in definitions for each in read_definitions(source)]
     schemas = Schemas.load(version, [*given, *manifests])
@@ -49,7 +49,7 @@ def check_folder(
 
 
 def check_together(manifests: Sequence[Manifest], program: Program) -> Iterator[Problem]:
-    """The problems of references and commands in objects that have passed their schemas."""
+    """Check the references and commands of objects that have passed their schemas."""
     for manifest in manifests:
         namespace = Namespace([each for each in manifests if each.namespace == manifest.namespace])
         yield from check_references(manifest, namespace)
@@ -59,13 +59,13 @@ def check_together(manifests: Sequence[Manifest], program: Program) -> Iterator[
 
 
 def read_definitions(path: Path) -> list[Manifest]:
-    """The definitions of custom resources in a file or folder; JobError if there are none."""
+    """Read the CustomResourceDefinitions at a path, or raise `JobError` if there are none."""
     manifests, problems = read_manifests(path)
     if problems:
         raise JobError(str(problems[0]))
     if definitions := [each for each in manifests if each.kind == DEFINITION]:
         return definitions
     raise JobError(
-        f"expected a {DEFINITION} in {path}, found none; write those of a cluster with: "
-        "kubectl get crd -o yaml > crds.yaml"
+        f"There is no {DEFINITION} in {path}. Export those of a cluster with: kubectl get crd -o "
+        "yaml > crds.yaml"
     )

@@ -23,8 +23,11 @@ from coterie.errors import JobError
 
 DEFINITION = "CustomResourceDefinition"
 RAY_API = "ray.io/v1"
-ADD_DEFINITIONS = "correct it, or give the resource's definition with --crds"
-NAME = {"title": "small letters, digits, '-' and '.'", "pattern": r"^[a-z0-9][-a-z0-9.:]{0,252}$"}
+ADD_DEFINITIONS = "Correct it, or pass the resource's definition with --crds."
+NAME = {
+    "title": "lower-case letters, digits, '-' and '.'",
+    "pattern": r"^[a-z0-9][-a-z0-9.:]{0,252}$",
+}
 NAMED = {
     "required": ["metadata"],
     "properties": {"metadata": {"required": ["name"], "properties": {"name": NAME}}},
@@ -62,13 +65,13 @@ class Schemas:
 
     @classmethod
     def load(cls, version: str = "", manifests: Iterable[Manifest] = ()) -> Schemas:
-        """Those of a version, by default the newest, and of the definitions among manifests."""
+        """Load a Kubernetes version's schemas, by default the newest, and any custom resources."""
         versions = list(dict.fromkeys(map(major_minor, all_versions())))
         chosen = major_minor(version.removeprefix("v")) or versions[-1]
         if chosen not in versions:
             raise JobError(
-                f"expected a version of Kubernetes from {versions[0]} to {versions[-1]}, found "
-                f"{version!r}; correct it, or upgrade kubernetes-validate"
+                f"Kubernetes {version!r} is not supported. Choose a version from {versions[0]} to "
+                f"{versions[-1]}, or upgrade kubernetes-validate."
             )
         built_in = {
             (f"{each['group']}/{each['version']}".lstrip("/"), each["kind"]): schema
@@ -79,7 +82,7 @@ class Schemas:
         return cls(chosen, built_in, {k: v for each in definitions for k, v in each.items()})
 
     def check(self, manifest: Manifest) -> Iterator[Problem]:
-        """The problems of an object, and notes."""
+        """Yield the problems and notes for an object."""
         body, key = manifest.body, (str(manifest.get("apiVersion", "?")), manifest.kind)
         if schema := self.built_in.get(key):
             yield from self._check(manifest, body, {"allOf": [schema, NAMED]})
@@ -92,7 +95,10 @@ class Schemas:
             schema = {"properties": {"spec": spec}, "required": ["spec"]}
             schema = _with_header({**schema, "additionalProperties": False})
             yield from self._check(manifest, body, schema, remedy=ADD_DEFINITIONS)
-            text = "checked by the fields that Coterie writes; --crds adds KubeRay's own rules"
+            text = (
+                "Only the fields that Coterie writes were checked. Add --crds for KubeRay's own "
+                "rules."
+            )
             yield Note(**vars(manifest.problem("", text)))
         else:
             known = map(" ".join, [*self.built_in, *self.defined])
@@ -105,13 +111,13 @@ class Schemas:
         value: Any,
         schema: Fields,
         path: str = "",
-        remedy: str = "correct it",
+        remedy: str = "Correct it.",
     ) -> Iterator[Problem]:
         # With an empty registry no reference is ever fetched.
         validator = _Validator({**schema, "$defs": _types(self.version)}, registry=Registry())
         for error in validator.iter_errors(value):
             field = ".".join(map(str, (path, *error.absolute_path)))
-            found = "something else" if manifest.kind == "Secret" else quoted_value(error.instance)
+            found = "the given value" if manifest.kind == "Secret" else quoted_value(error.instance)
             problem = manifest.problem(field, _sentence(error, found, remedy))
             is_note = isinstance(error, custom_resources.UndecidedRule)
             yield Note(**vars(problem)) if is_note else problem
@@ -121,7 +127,7 @@ def _read_definition(definition: Manifest) -> dict[tuple[str, str], Fields]:
     try:
         return custom_resources.defined_schemas(definition)
     except (AttributeError, KeyError, TypeError, ValueError):
-        text = "expected versions with names and schemas, found others; take it from a cluster"
+        text = "The versions lack names or schemas. Export the definition from a cluster."
         raise JobError(str(definition.problem("spec.versions", text))) from None
 
 
@@ -137,7 +143,7 @@ def _own_schemas(name: str) -> Fields:
 
 @cache
 def _types(version: str) -> dict[str, Fields]:
-    """All types of a version; `kubernetes_validate.validate` would stop at the first problem."""
+    """Load all types of a version. `kubernetes_validate.validate` would stop at the first problem."""
     release = [each for each in all_versions() if major_minor(each) == version][-1]
     folder = files("kubernetes_validate") / "kubernetes-json-schema" / f"v{release}-local-strict"
     types: dict[str, Fields] = json.loads((folder / "_definitions.json").read_bytes())["$defs"]
@@ -157,15 +163,18 @@ def _sentence(error: ValidationError, found: str, remedy: str) -> str:
             return unknown("a known field", min(value.keys() - known), known, remedy)
         case "required":
             missing = ", ".join(key for key in wanted if key not in value)
-            return f"expected the field {missing}, found none; add it"
+            return f"The field {missing} is missing. Add it."
         case "enum":
             return unknown(" or ".join(map(repr, wanted)), value, wanted)
         case "type":
             types = [wanted] if isinstance(wanted, str) else wanted
             words = " or ".join(TYPE_WORDS[each] for each in types if each in TYPE_WORDS)
             lacks_quotes = "string" in types and isinstance(value, int | float)
-            return f"expected {words}, found {found}; {'quote' if lacks_quotes else 'correct'} it"
+            return (
+                f"The field needs {words}, not {found}. {'Quote' if lacks_quotes else 'Correct'} "
+                "it."
+            )
         case custom_resources.RULES | "dependentRequired":
             return str(error.message)
     what = error.schema.get("title") or f"a value with {error.validator} {wanted!s:.80}"
-    return f"expected {what}, found {found}; correct it"
+    return f"The field needs {what}, not {found}. Correct it."

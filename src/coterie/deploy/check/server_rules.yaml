@@ -1,10 +1,10 @@
-# What the API server demands beyond its published schemas, which have neither choices nor ranges.
-# JSON Schema by the name of a type; a title completes the sentence "expected ...".
+# Rules that the API server enforces beyond its published schemas, which lack enums and ranges.
+# Each key names a type and holds a JSON Schema. A title completes "The field needs ...".
 x-label: &label
-  title: at most 63 small letters, digits and '-'
+  title: at most 63 lower-case letters, digits and '-'
   pattern: ^[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?$
 x-key: &key
-  title: a key of letters, digits, '-', '_' and '.', perhaps behind DOMAIN/
+  title: a key of letters, digits, '-', '_' and '.', optionally after DOMAIN/
   pattern: ^([a-z0-9]([-a-z0-9.]*[a-z0-9])?/)?[A-Za-z0-9]([-\w.]{0,61}[A-Za-z0-9])?$
 x-labels: &labels
   propertyNames: *key
@@ -70,7 +70,7 @@ ContainerPort:
     containerPort: *port
     hostPort: {<<: *port, minimum: 0}
     protocol: *protocol
-    name: {title: "at most 15 small letters, digits and '-'", pattern: '^[-a-z0-9]{1,15}$'}
+    name: {title: "at most 15 lower-case letters, digits and '-'", pattern: '^[-a-z0-9]{1,15}$'}
 EnvVarSource: {title: one source, minProperties: 1, maxProperties: 1}
 EnvFromSource:
   title: one of secretRef and configMapRef
@@ -163,7 +163,7 @@ PersistentVolumeClaimSpec:
 HorizontalPodAutoscaler: *with-spec
 HorizontalPodAutoscalerSpec: {properties: {minReplicas: *count, maxReplicas: *positive}}
 MetricSpec:
-  title: a type and the field of its name
+  title: a type and the matching field
   oneOf:
     - {required: [resource], properties: {type: {const: Resource}}}
     - {required: [containerResource], properties: {type: {const: ContainerResource}}}

@@ -1,6 +1,6 @@
-"""Names, paths and ports on which the image, the generated files and their check agree."""
+"""The names, paths and ports that the image, the generated files and their check share."""
 
-USER_ID = 10001  # of the image's user and group
+USER_ID = 10001  # the ID of the image's user and group
 COORDINATOR_PORT, HTTP_PORT, DASHBOARD_PORT = 7000, 8080, 8900
 
 CODE, DATA, JOB, KEYS, MODELS, RUNS = "/app", "/data", "/job", "/keys", "/models", "/runs"
@@ -10,8 +10,8 @@ TOKEN = f"{KEYS}/token"
 INSTANCE = "app.kubernetes.io/instance"
 COMPONENT = "app.kubernetes.io/component"
 PART_OF = "app.kubernetes.io/part-of"
-EXISTING = "coterie/existing"  # lists, as KIND/NAME, what the cluster has to have already
+EXISTING = "coterie/existing"  # lists the objects, as KIND/NAME, that must already exist
 
-CONTAINERS = ("coordinator", "agent", "guest", "server", "dashboard")  # whose args are a command
+CONTAINERS = ("coordinator", "agent", "guest", "server", "dashboard")  # run Coterie commands
 RAY_APPLICATION = "coterie.engines.ray.serve_app:build"
 RAY_DEPLOYMENT = "model"

@@ -1,4 +1,4 @@
-"""The files of `coterie deploy kubernetes`, as texts."""
+"""Generates the files of `coterie deploy kubernetes`."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def generate(
     contexts: Sequence[BuildContext],
     keys: Mapping[str, str],
 ) -> dict[str, str]:
-    """Objects, their kustomization and instructions, by path."""
+    """Return the manifests, their kustomization and the instructions, by path."""
     if isinstance(work, Training):
         objects = TRAINING[settings.using](settings, work, keys)
     else:
@@ -56,7 +56,7 @@ def generate(
 
 
 def _existing(settings: Settings, work: Training | Serving) -> str:
-    """What pods refer to, and the user provides."""
+    """List the claims and secrets that pods refer to and that the user has to provide."""
     origins = [settings.code, settings.data, *([work.weights] if isinstance(work, Serving) else [])]
     claims = {f"PersistentVolumeClaim/{each.name}" for each in origins if each.kind == "volume"}
     secrets = {f"Secret/{name}" for name in (settings.pull_secret, settings.store_secret) if name}

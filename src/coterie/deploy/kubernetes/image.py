@@ -1,4 +1,4 @@
-"""A Containerfile that adds the user's code or weights to Coterie's image, and none of the keys."""
+"""Generates a Containerfile that adds the user's code or weights to the image, but no keys."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from coterie.deploy.output_folder import RECORD_FILE
 from coterie.runs.find_run import EVENTS_FILE
 from coterie.transport.control.key_files import COORDINATOR_KEY_FILE
 
-# In folders of deployments, runs, keys and virtual environments.
+# These files mark the folders of deployments, runs, keys and virtual environments.
 MARKERS = (RECORD_FILE, EVENTS_FILE, COORDINATOR_KEY_FILE, "pyvenv.cfg")
 
 
 @dataclass(frozen=True)
 class BuildContext:
-    """A folder of this machine, and what of it goes where in the image."""
+    """A local folder, the paths to copy from it, and their target in the image."""
 
     name: str
     folder: Path
@@ -28,7 +28,7 @@ class BuildContext:
 
 
 def public_paths(folder: Path, excluded: Collection[Path] = ()) -> list[Path]:
-    """The fewest paths that cover a folder without hidden files, keys, runs and deployments."""
+    """Cover a folder with the fewest paths, omitting hidden files, keys, runs and deployments."""
     paths = []
     for path in sorted(folder.iterdir()):
         if path in excluded or path.name.startswith((".", "__pycache__")) or path.suffix == ".key":
@@ -44,7 +44,7 @@ def public_paths(folder: Path, excluded: Collection[Path] = ()) -> list[Path]:
 
 
 def containerfile(contexts: Sequence[BuildContext]) -> str:
-    """Its text, with a line for each folder."""
+    """Return a Containerfile with a COPY line for each folder."""
     lines = ["ARG BASE=coterie", "FROM ${BASE}"]
     for context in contexts:
         by_folder: dict[Path, list[str]] = {}

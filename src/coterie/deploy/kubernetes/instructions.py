@@ -1,4 +1,4 @@
-"""Says what a deployment needs of its cluster, and how to start and use it."""
+"""Writes the README of a deployment: what it needs from the cluster, and how to use it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from coterie.deploy.kubernetes.training import Training, runs_claim
 def instructions(
     settings: Settings, work: Training | Serving, contexts: Sequence[BuildContext]
 ) -> str:
-    """A page in Markdown that reads well in a terminal too."""
+    """Return the README as Markdown that is also readable in a terminal."""
     kubectl = "kubectl" + (f" -n {settings.namespace}" if settings.namespace else "")
     if isinstance(work, Training):
         facts, uses = _training_facts(settings, work), _training_commands(settings, work, kubectl)
@@ -31,7 +31,7 @@ def instructions(
     lines = [
         *(f"# {settings.name} on Kubernetes", ""),
         *(f"- {fact}" for fact in (*_common_facts(settings), *facts)),
-        *("", "In this folder:", ""),
+        *("", "Run these commands in this folder:", ""),
         *(f"    {command}" for command in (*commands, *uses)),
     ]
     return "\n".join(lines) + "\n"
@@ -41,22 +41,31 @@ def _common_facts(settings: Settings) -> Iterator[str]:
     pull = "without a pull secret (--pull-secret)"
     if settings.pull_secret:
         pull = f"with the Secret {settings.pull_secret}, which has to exist"
-    yield f"Image: {settings.image} (--image), pulled {pull}. It needs the packages of your code."
+    yield (
+        f"Image: {settings.image} (--image) is pulled {pull}. It must contain the packages that "
+        "your code needs."
+    )
     yield f"Code: {_describe(settings, settings.code, at.CODE)} (--code)."
     if settings.data.kind == "image":
-        yield f"Data: what your code makes, fetches or finds in the image; --data fills {at.DATA}."
+        yield (
+            "Data: your code generates it, downloads it or finds it in the image. Use --data to "
+            f"mount a folder at {at.DATA}."
+        )
     else:
         yield f"Data: {_describe(settings, settings.data, at.DATA)} (--data)."
     yield f"Resources for the model, in each pod: {settings.needs.describe()}."
-    yield "Keys: keys/ and secret.yaml are secret, and git ignores them."
+    yield "Keys: keep keys/ and secret.yaml secret. Git ignores them."
     if settings.using == "kuberay":
-        yield f"KubeRay: needs operator 1.7, and the extra ray (Ray {RAY_VERSION}) in the image."
+        yield (
+            "KubeRay: the cluster needs operator 1.7, and the image needs the ray extra (Ray "
+            f"{RAY_VERSION})."
+        )
 
 
 def _describe(settings: Settings, origin: Origin, folder: str) -> str:
     match origin.kind:
         case "files" if not settings.sources:
-            return "no files of yours are named"
+            return "the job names none of your files"
         case "files":
             return f"{', '.join(settings.sources)}, and no other file, from a ConfigMap at {folder}"
         case "volume":
@@ -82,19 +91,23 @@ def _build_commands(settings: Settings, contexts: Sequence[BuildContext]) -> Ite
 
 def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
     yield (
-        f"Run folder: {at.RUNS}/{training.job.name} on the claim {runs_claim(settings.name)}. "
-        "A new coordinator goes on from it. `kubectl delete -k` deletes it too."
+        f"Run folder: {at.RUNS}/{training.job.name} on the claim {runs_claim(settings.name)}. A "
+        "restarted coordinator resumes from it. `kubectl delete -k` also deletes it."
     )
     if training.job.federation is None:
         return
     if training.address:
-        yield f"Guests connect to {training.address}, which has to lead to the Service."
+        yield f"Guests connect to {training.address}, which must route to the Service."
     else:
-        yield "Guests reach the Service only within the cluster, or by EdgeMesh; see --address."
+        yield (
+            "Guests can reach the Service only within the cluster or through EdgeMesh. Use "
+            "--address for other guests."
+        )
     if settings.using == "kubeedge":
         yield (
-            f"Edge nodes: each learns from its {training.guest_data} (--guest-data), and answers "
-            f"at port {at.HTTP_PORT} with the token in the Secret {settings.name}-edge-GUEST."
+            f"Edge nodes: each trains on its {training.guest_data} (--guest-data), and serves the "
+            f"model on port {at.HTTP_PORT} with the token in the Secret "
+            f"{settings.name}-edge-GUEST."
         )
 
 
@@ -108,26 +121,33 @@ def _training_commands(settings: Settings, training: Training, kubectl: str) -> 
         yield f"{kubectl} port-forward deployment/{name}-dashboard {at.DASHBOARD_PORT}"
     if not federation and not settings.using:
         scale = f"{kubectl} scale deployment/{name}-agent --replicas"
-        yield f"{scale} {2 * training.num_agents}  # they join by themselves"
-        yield f"{scale} 0  # after the end: agents would wait for another run"
+        yield f"{scale} {2 * training.num_agents}  # New agents join the run automatically."
+        yield f"{scale} 0  # Do this after the run, or the agents wait for another one."
 
 
 def _serving_facts(settings: Settings, serving: Serving) -> Iterator[str]:
     yield f"Weights: {_describe(settings, serving.weights, serving.folder)} (--weights)."
     if serving.training_claim and not settings.shared_volume:
-        yield "Nodes: all replicas run on the one that has that volume; see --shared-volume."
-    yield f"Clients: ask /v2/models/{serving.model_name}/infer with the token in keys/token."
+        yield (
+            "Nodes: all replicas run on the node with that volume, unless you pass --shared-volume."
+        )
+    yield (
+        f"Clients: send requests to /v2/models/{serving.model_name}/infer with the token in "
+        "keys/token."
+    )
     scaling = f"Autoscaling: {serving.min_replicas} to {serving.max_replicas} replicas"
     if settings.using == "kubeedge":
-        yield f"Edge nodes: each answers at its port {at.HTTP_PORT}."
+        yield f"Edge nodes: each serves the model on port {at.HTTP_PORT}."
     elif settings.using == "kuberay":
-        yield f"{scaling}, on outstanding requests, which Ray Serve counts by itself."
+        yield f"{scaling}, based on the pending requests that Ray Serve counts."
     else:
-        yield f"{scaling}, on their use of CPUs, which needs metrics-server."
-        verb = "Also on" if serving.scales_on_requests else "--scale-on-requests adds"
+        yield f"{scaling}, based on CPU utilization. This needs metrics-server."
+        verb = (
+            "It also scales" if serving.scales_on_requests else "Use --scale-on-requests to scale"
+        )
         yield (
-            f"{verb} outstanding requests. That needs Prometheus, which reads /metrics with the "
-            f"token, and prometheus-adapter, which offers {WAITING_METRIC} of pods."
+            f"{verb} on pending requests. That needs Prometheus to scrape /metrics with the "
+            f"token, and prometheus-adapter to expose the pod metric {WAITING_METRIC}."
         )
 
 

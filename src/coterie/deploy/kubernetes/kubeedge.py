@@ -1,4 +1,4 @@
-"""The objects for KubeEdge: pods that stay, learn and answer while their node is cut off."""
+"""The objects for KubeEdge, whose pods keep training and serving while their node is offline."""
 
 from __future__ import annotations
 
@@ -25,10 +25,11 @@ from coterie.deploy.manifest_yaml import Fields
 from coterie.deploy.quantities import MIB
 from coterie.transport.control.key_files import guest_key_file
 
-GUEST_LABEL = "coterie/guest"  # of the node that has a guest's data
+GUEST_LABEL = "coterie/guest"  # marks the node that has a guest's data
 STATE_FOLDER = "/var/lib/coterie/runs"
 AUTONOMY = {"app-offline.kubeedge.io": "autonomy"}
-# Without a time, or Kubernetes evicts the pods of a node that is silent for five minutes.
+# These have no time limit. Otherwise Kubernetes evicts the pods of a node after five minutes
+# offline.
 TOLERATIONS = [
     {"key": key, "operator": "Exists"}
     for key in (EDGE_NODE, "node.kubernetes.io/unreachable", "node.kubernetes.io/not-ready")
@@ -39,7 +40,7 @@ PRESENT_IMAGE = {"imagePullPolicy": "IfNotPresent"}  # a restart must not need t
 def edge_training_objects(
     settings: Settings, training: Training, keys: Mapping[str, str]
 ) -> objects.ObjectFiles:
-    """A federation's owner in the cloud, and a pod for each guest with its own key alone."""
+    """Return a federation's owner in the cloud, and a pod and key for each guest."""
     assert training.job.federation is not None
     assert training.guest_job is not None
     files = training_objects(settings, training, keys)
@@ -60,7 +61,7 @@ def edge_training_objects(
 def edge_serving_objects(
     settings: Settings, serving: Serving, keys: Mapping[str, str]
 ) -> objects.ObjectFiles:
-    """A server on every edge node."""
+    """Return the objects that run a server on every edge node."""
     nodes = {EDGE_NODE: ""}
     template = server_template(settings, serving, nodeSelector=nodes, tolerations=TOLERATIONS)
     return {
@@ -71,7 +72,7 @@ def edge_serving_objects(
 
 
 def guest_label(guest: str) -> str:
-    """A guest's name as it can stand in labels and names; different guests stay different.
+    """Convert a guest's name to a valid label, keeping different names distinct.
 
     >>> guest_label("north"), guest_label("St_Mary")[:8]
     ('north', 'st-mary-')
@@ -127,7 +128,7 @@ def _guest(settings: Settings, training: Training, guest: str) -> Fields:
 
 
 def _allowances(job: Job) -> list[str]:
-    """Options for the installed modules that a job names."""
+    """Return the `--allow` options for the installed modules that a job names."""
     modules = dict.fromkeys(call.partition(":")[0] for call in called_names(job))
     installed = [module for module in modules if not any(module_files(Path(job.root), module))]
     others = [m for m in installed if not re.match(r"(coterie|torch\.nn|torch\.optim)\b", m)]
@@ -135,7 +136,7 @@ def _allowances(job: Job) -> list[str]:
 
 
 def _take_folder(settings: Settings, state: mounts.Mount) -> Fields:
-    """A node makes the folder for root, and fsGroup does not apply to it."""
+    """Return an init container that chowns a hostPath folder, which `fsGroup` does not do."""
     may_chown = {"capabilities": {"drop": ["ALL"], "add": ["CHOWN"]}}
     return pods.container(
         settings,

@@ -1,4 +1,4 @@
-"""The objects for KubeRay: a RayJob trains, on its own or a RayCluster; a RayService answers."""
+"""The objects for KubeRay: a RayJob and optionally a RayCluster to train, or a RayService to serve."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from coterie.deploy.kubernetes.training import Training, coordinator_mounts, run
 from coterie.deploy.manifest_yaml import Fields
 from coterie.deploy.quantities import GIB, MIB
 
-RAY_VERSION = "2.60.0"  # of constraints.txt, from which the image is built
+RAY_VERSION = "2.60.0"  # as in constraints.txt, from which the image is built
 HEAD_BYTES, WORKER_BYTES = 2 * GIB, GIB  # assumed, for Ray's own processes
 PORTS = {"gcs-server": 6379, "dashboard": 8265, "serve": 8000}
 MAX_RESTARTS = 3  # each makes a new cluster
-MAX_GROWTH = 10  # how far workers can be scaled, in times their first number
+MAX_GROWTH = 10  # Workers can scale up to this multiple of their initial number.
 
 
 def ray_training_objects(
     settings: Settings, training: Training, keys: Mapping[str, str]
 ) -> objects.ObjectFiles:
-    """The coordinator runs on the head, which has the volume, and an agent on each worker."""
+    """Run the coordinator on the head, with the volume, and an agent on each worker."""
     num = training.num_agents
     head_bytes = settings.needs.coordinator_bytes(num)
     head = _head(settings, coordinator_mounts(settings, training), head_bytes)
@@ -59,7 +59,7 @@ def ray_training_objects(
 def ray_serving_objects(
     settings: Settings, serving: Serving, keys: Mapping[str, str]
 ) -> objects.ObjectFiles:
-    """Ray Serve scales replicas on outstanding requests, and Ray a worker for each."""
+    """Let Ray Serve scale replicas on pending requests, with a worker for each."""
     worker = _worker(settings, model_mounts(settings, serving))
     least, most = serving.min_replicas, serving.max_replicas
     cluster = _cluster(

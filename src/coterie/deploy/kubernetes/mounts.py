@@ -1,4 +1,4 @@
-"""How code, data, weights and keys reach a pod."""
+"""The volumes through which code, data, weights and keys reach a pod."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ class Mount:
     is_writable: bool = False
     sub_path: str = ""
     download: str = ""  # what rclone copies into it first
-    content: str = ""  # whose change has to restart the pod
+    content: str = ""  # A change to this text restarts the pod.
 
 
 def folder_from(origin: Origin, name: str, path: str) -> list[Mount]:
-    """A folder to read; one in the image needs no mount."""
+    """Return the read-only mount for an origin, or nothing if the folder is in the image."""
     match origin.kind:
         case "volume":
             claim = {"persistentVolumeClaim": {"claimName": origin.name}}
@@ -45,7 +45,7 @@ def folder_from(origin: Origin, name: str, path: str) -> list[Mount]:
 
 
 def code_and_data(settings: Settings, part: str = "code") -> list[Mount]:
-    """What every container needs that builds the user's model."""
+    """Return the mounts for a container that builds the user's model."""
     code = folder_from(settings.code, "code", CODE)
     if settings.code.kind == "files" and settings.sources:
         code = [config_mount(settings, part, CODE, settings.sources)]
@@ -53,25 +53,25 @@ def code_and_data(settings: Settings, part: str = "code") -> list[Mount]:
 
 
 def code_config(settings: Settings, part: str = "code") -> list[Fields]:
-    """The ConfigMap with the code, if it travels so."""
+    """Return the ConfigMap with the user's code, if the code is delivered that way."""
     has_files = settings.code.kind == "files" and settings.sources
     return [config_map(settings, part, settings.sources)] if has_files else []
 
 
 def config_map(settings: Settings, part: str, files: Mapping[str, str]) -> Fields:
-    """Texts by their paths; JobError if they are too large."""
+    """Return a ConfigMap of files by path, or raise `JobError` if they are too large."""
     text = json.dumps(files)
-    num_bytes = len(text) + 5 * len(re.findall("[<>&]", text))  # which Go escapes
+    num_bytes = len(text) + 5 * len(re.findall("[<>&]", text))  # Go escapes these characters.
     if num_bytes > MAX_CONFIG_BYTES:
         raise JobError(
-            f"expected at most {MAX_CONFIG_BYTES // 1000} kB of {part} for a ConfigMap, found "
-            f"{num_bytes // 1000} kB; take --code image, a volume or an object store"
+            f"The {part} has {num_bytes // 1000} kB, but a ConfigMap holds at most "
+            f"{MAX_CONFIG_BYTES // 1000} kB. Use --code image, a volume or an object store."
         )
     return make_object(settings, "ConfigMap", part, data={_key(p): t for p, t in files.items()})
 
 
 def config_mount(settings: Settings, part: str, path: str, files: Mapping[str, str]) -> Mount:
-    """The files of `config_map`, in their folders."""
+    """Mount the files of a `config_map` at their original paths."""
     source: Fields = {"name": f"{settings.name}-{part}"}
     if any(_key(name) != name for name in files):
         source["items"] = [{"key": _key(name), "path": name} for name in files]
@@ -79,14 +79,15 @@ def config_mount(settings: Settings, part: str, path: str, files: Mapping[str, s
 
 
 def keys_mount(settings: Settings, only: str = "", part: str = "keys") -> Mount:
-    """All keys of a Secret, or one."""
+    """Mount all keys of a Secret, or only the one named `only`."""
     items = [{"key": only, "path": only}] if only else None
     source = {"secretName": f"{settings.name}-{part}", "defaultMode": 0o440, "items": items}
     return Mount("keys", KEYS, {"secret": source})
 
 
 def _key(path: str) -> str:
-    """
+    """Convert a path to a valid ConfigMap key.
+
     >>> _key("nets/größe.py")
     'nets.gr-f6-dfe.py'
     """

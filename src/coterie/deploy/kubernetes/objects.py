@@ -1,4 +1,4 @@
-"""The kinds of objects that several deployments have."""
+"""Builds the Kubernetes objects that several kinds of deployment share."""
 
 from __future__ import annotations
 
@@ -24,34 +24,37 @@ API_VERSIONS = {
 
 
 def make_object(settings: Settings, kind: str, part: str = "", **fields: Any) -> Fields:
-    """An object that is called NAME, or NAME-PART."""
+    """Return an object named NAME, or NAME-PART."""
     name = f"{settings.name}-{part}" if part else settings.name
     metadata = {"name": name, "labels": {PART_OF: "coterie", INSTANCE: settings.name}}
     return {"apiVersion": API_VERSIONS[kind], "kind": kind, "metadata": metadata, **fields}
 
 
 def selector(settings: Settings, component: str = "") -> Fields:
-    """Selects the pods of a component, or all of the deployment."""
+    """Return a selector for the pods of one component, or of the whole deployment."""
     labels = {INSTANCE: settings.name, **({COMPONENT: component} if component else {})}
     return {"matchLabels": labels}
 
 
 def workload(settings: Settings, kind: str, template: Fields, **spec: Any) -> Fields:
-    """A Deployment or DaemonSet, named after the component of its pods."""
+    """Return a Deployment or DaemonSet that is named after the component of its pods."""
     component = template["metadata"]["labels"][COMPONENT]
     spec |= {"selector": selector(settings, component), "template": template}
     return make_object(settings, kind, "" if component == "server" else component, spec=spec)
 
 
 def service(settings: Settings, component: str, port: Fields, kind: str = "ClusterIP") -> Fields:
-    """The deployment's one Service; its port leads to the container's of the same name."""
+    """Return the deployment's Service, which targets the container port of the same name."""
     labels = selector(settings, component)["matchLabels"]
     spec = {"type": kind, "selector": labels, "ports": [{**port, "targetPort": port["name"]}]}
     return make_object(settings, "Service", spec=spec)
 
 
 def network_policy(settings: Settings, open_ports: Sequence[int], among_pods: bool) -> Fields:
-    """Closes the pods, but for ports that ask for a key or token, and perhaps for one another."""
+    """Block ingress, except to `open_ports` and optionally between the pods themselves.
+
+    Only ports that require a key or token should be opened.
+    """
     rules: list[Fields] = [{"from": [{"podSelector": selector(settings)}]}] if among_pods else []
     if open_ports:
         rules.append({"ports": [{"port": port} for port in open_ports]})
@@ -60,6 +63,6 @@ def network_policy(settings: Settings, open_ports: Sequence[int], among_pods: bo
 
 
 def secret(settings: Settings, keys: Mapping[str, str], part: str = "keys") -> Fields:
-    """Key files by their names."""
+    """Return a Secret that holds key files by name."""
     data = {name: base64.b64encode(text.encode()).decode() for name, text in keys.items()}
     return make_object(settings, "Secret", part, data=data)

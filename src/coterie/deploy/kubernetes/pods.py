@@ -1,4 +1,4 @@
-"""Templates of pods that meet the Pod Security Standard "restricted"."""
+"""Builds pod templates that meet the "restricted" Pod Security Standard."""
 
 from __future__ import annotations
 
@@ -24,19 +24,22 @@ POD_SECURITY = {
     "seccompProfile": {"type": "RuntimeDefault"},
 }
 TMP = Mount("tmp", "/tmp", {"emptyDir": {}}, is_writable=True)
-# Workers of a DataLoader pass batches through it, and a container's own has 64 MB.
+# DataLoader workers pass batches through /dev/shm, which has only 64 MB by default.
 SHARED_MEMORY = Mount("shm", "/dev/shm", {"emptyDir": {"medium": "Memory"}}, is_writable=True)
 
 
 def resources(memory_bytes: int, cores: float, gpu: bool = False) -> Fields:
-    """Twice the memory may be used. Cores have no limit: a throttled agent delays all others."""
+    """Request memory and cores, with a memory limit of twice the request.
+
+    There is no CPU limit, because a throttled agent delays all others.
+    """
     limits = {"memory": format_bytes(2 * memory_bytes), "nvidia.com/gpu": 1 if gpu else None}
     cpu = f"{cores:g}" if cores >= 1 else f"{1000 * cores:g}m"
     return {"requests": {"cpu": cpu, "memory": format_bytes(memory_bytes)}, "limits": limits}
 
 
 def container(settings: Settings, name: str, args: Sequence[object], **fields: Any) -> Fields:
-    """A container of the image, whose entry point is `coterie`; by default it holds the model."""
+    """Return a container that runs `coterie`, by default with the resources for the model."""
     needs = settings.needs
     return {
         "name": name,
@@ -49,12 +52,12 @@ def container(settings: Settings, name: str, args: Sequence[object], **fields: A
 
 
 def threads(settings: Settings) -> list[Fields]:
-    """Variables that keep torch from starting a thread for each core of the node."""
+    """Return the variables that keep torch from starting a thread for each core of the node."""
     return [{"name": "OMP_NUM_THREADS", "value": str(settings.needs.cores)}]
 
 
 def http_probe(path: str, period_s: int, num_failures: int, port: str = "http") -> Fields:
-    """A probe that is patient with a busy process."""
+    """Return an HTTP probe whose timeout tolerates a busy process."""
     timing = {"periodSeconds": period_s, "timeoutSeconds": 5, "failureThreshold": num_failures}
     return {"httpGet": {"path": path, "port": port}, **timing}
 
@@ -66,7 +69,7 @@ def pod_template(
     mounts: Sequence[Mount],
     **spec: Any,
 ) -> Fields:
-    """Pods whose containers all have these mounts, and a temporary folder."""
+    """Return a pod template whose containers all have `mounts` and a temporary folder."""
     mounts = _sharing_claims([*mounts, TMP])
     metadata = {"labels": {PART_OF: "coterie", **selector(settings, component)["matchLabels"]}}
     if content := "".join(mount.content for mount in mounts).encode():
@@ -86,7 +89,7 @@ def pod_template(
 
 
 def volume_mounts(mounts: Sequence[Mount]) -> list[Fields]:
-    """As a container lists them."""
+    """Return a container's `volumeMounts` field."""
     return [
         {
             "name": mount.name,
@@ -99,13 +102,13 @@ def volume_mounts(mounts: Sequence[Mount]) -> list[Fields]:
 
 
 def with_labels(template: Fields, labels: Fields) -> Fields:
-    """The template with further labels."""
+    """Return the template with additional labels."""
     metadata = template["metadata"]
     return {**template, "metadata": {**metadata, "labels": metadata["labels"] | labels}}
 
 
 def near_volume(settings: Settings, template: Fields, claim: str) -> Fields:
-    """The template, on the node of all other pods with this claim, unless nodes can share it."""
+    """Schedule all pods that use a claim on one node, unless nodes can share the volume."""
     if settings.shared_volume or not claim:
         return template
     label, spec = {"coterie/volume": claim}, template["spec"]
@@ -116,7 +119,7 @@ def near_volume(settings: Settings, template: Fields, claim: str) -> Fields:
 
 
 def _sharing_claims(mounts: Sequence[Mount]) -> list[Mount]:
-    """One volume for each claim: a pod that lists a claim twice may never start."""
+    """Use one volume for each claim, since a pod that lists a claim twice may never start."""
     names: dict[str, str] = {}
     return [
         replace(mount, name=names.setdefault(claim["claimName"], mount.name))

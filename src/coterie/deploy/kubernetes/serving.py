@@ -1,4 +1,4 @@
-"""The objects of a served model: replicas that scale, and are replaced without a failed request."""
+"""The objects that serve a model, with autoscaling and rolling updates that drop no request."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from coterie.deploy.kubernetes import mounts, objects, pods
 from coterie.deploy.kubernetes.settings import Origin, Settings
 from coterie.deploy.manifest_yaml import Fields
 
-UNLIST_S = 10  # until all nodes have stopped sending requests to a pod that ends
-FINISH_S = 50  # for the requests that it has by then
+UNLIST_S = 10  # the time until all nodes stop routing to a terminating pod
+FINISH_S = 50  # to finish the pending requests
 LOAD_S = 600  # for opening the model
 WAITING_METRIC, WAITING_TARGET = "coterie_waiting_rows", 16
 CPU_TARGET_PERCENT = 70
@@ -20,11 +20,11 @@ CPU_TARGET_PERCENT = 70
 
 @dataclass(frozen=True)
 class Serving:
-    """Which model answers, and on how many pods."""
+    """The model to serve, and the number of replicas."""
 
     model_name: str
     weights: Origin
-    folder: str  # at which pods have them
+    folder: str  # where the weights are mounted
     source: str  # that folder, or what in it is served
     step: str = "best"
     model: str = ""
@@ -32,11 +32,11 @@ class Serving:
     min_replicas: int = 2
     max_replicas: int = 10
     scales_on_requests: bool = False
-    training_claim: str = ""  # if the weights are those that a deployed training writes
+    training_claim: str = ""  # set if the weights come from a deployed training run
 
     @property
     def options(self) -> list[str]:
-        """Those of `coterie serve` that choose the model."""
+        """The options of `coterie serve` that select the model."""
         return [
             *("--name", self.model_name, "--step", self.step),
             *(("--model", self.model) if self.model else ()),
@@ -48,13 +48,13 @@ class Serving:
 def serving_objects(
     settings: Settings, serving: Serving, keys: Mapping[str, str]
 ) -> objects.ObjectFiles:
-    """A Deployment behind a Service, with autoscaler and disruption budget."""
+    """Return a Deployment behind a Service, with an autoscaler and a disruption budget."""
     own_pods = objects.selector(settings, "server")
     spread = {"maxSkew": 1, "topologyKey": pods.HOSTNAME, "whenUnsatisfiable": "ScheduleAnyway"}
     template = server_template(
         settings, serving, topologySpreadConstraints=[{**spread, "labelSelector": own_pods}]
     )
-    # Without `replicas`: applying that again would undo what the autoscaler has decided.
+    # `replicas` is omitted, because applying it again would override the autoscaler.
     deployment = objects.workload(
         settings,
         "Deployment",
@@ -83,19 +83,19 @@ def serving_objects(
 
 
 def model_objects(settings: Settings, keys: Mapping[str, str]) -> objects.ObjectFiles:
-    """The clients' token and the code, whatever starts the servers."""
+    """Return the Secret with the clients' token, and the ConfigMap with the code."""
     token = objects.secret(settings, {"token": keys["token"]})
     return {"secret": [token], "config": mounts.code_config(settings)}
 
 
 def model_mounts(settings: Settings, serving: Serving) -> list[mounts.Mount]:
-    """Code, data, weights and the token."""
+    """Return the mounts for the code, data, weights and token."""
     weights = mounts.folder_from(serving.weights, "weights", serving.folder)
     return [*mounts.code_and_data(settings), *weights, mounts.keys_mount(settings)]
 
 
 def server_template(settings: Settings, serving: Serving, **spec: Any) -> Fields:
-    """Pods that get requests only while they can answer them."""
+    """Return a template for pods that receive requests only while they are ready."""
     container = server_container(
         settings,
         [serving.source, *serving.options],
@@ -110,7 +110,7 @@ def server_template(settings: Settings, serving: Serving, **spec: Any) -> Fields
 
 
 def server_container(settings: Settings, model_args: Sequence[str], **fields: Any) -> Fields:
-    """`coterie serve`; an edge node answers at a port of its own, which needs no cloud."""
+    """Return a `coterie serve` container. On an edge node, it also gets a host port."""
     listen = ["--host", "0.0.0.0", "--port", at.HTTP_PORT, "--token-file", at.TOKEN]
     host_port = at.HTTP_PORT if settings.using == "kubeedge" else None
     return pods.container(

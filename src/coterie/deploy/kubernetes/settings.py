@@ -10,7 +10,7 @@ from pathlib import PurePosixPath
 from coterie.deploy.needs import Needs
 from coterie.errors import JobError
 
-MAX_NAME_LENGTH = 34  # leaves room for our endings, and for those of Kubernetes and KubeRay
+MAX_NAME_LENGTH = 34  # leaves room for the suffixes of Coterie, Kubernetes and KubeRay
 OBJECT_NAME = r"[a-z0-9](?:[-a-z0-9.]{0,251}[a-z0-9])?"
 ORIGINS = {  # how each kind is written, and a pattern of its name and path
     "files": ("files", r"files()()"),
@@ -26,12 +26,12 @@ class Origin:
     """Where pods get a folder from."""
 
     kind: str  # a key of ORIGINS
-    name: str = ""  # of a claim, or the scheme of an object store
+    name: str = ""  # the name of a claim, or the scheme of an object store
     path: str = ""
 
     @classmethod
     def parse(cls, text: str, option: str, kinds: Collection[str]) -> Origin:
-        """The value of an option; JobError if it is of none of these kinds.
+        """Parse an option's value, or raise `JobError` if it is not one of `kinds`.
 
         >>> Origin.parse("volume:sets/digits", "--data", ORIGINS)
         Origin(kind='volume', name='sets', path='digits')
@@ -41,7 +41,7 @@ class Origin:
             if found and ".." not in PurePosixPath(text).parts:
                 return cls(kind, found[1], (found[2] or "").rstrip("/"))
         forms = ", ".join(ORIGINS[kind][0] for kind in kinds)
-        raise JobError(f"expected for {option} one of {forms}, found {text!r}; correct it")
+        raise JobError(f"{text!r} is not valid for {option}. Use one of {forms}.")
 
 
 @dataclass(frozen=True)
@@ -52,7 +52,7 @@ class Settings:
     image: str
     needs: Needs
     code: Origin
-    sources: Mapping[str, str] = field(default_factory=dict)  # of the code, by path
+    sources: Mapping[str, str] = field(default_factory=dict)  # the code's files, by path
     data: Origin = Origin("image")
     using: str = ""
     namespace: str = ""
@@ -64,7 +64,7 @@ class Settings:
 
 
 def to_name(text: str) -> str:
-    """The nearest name that every kind of object may have.
+    """Convert a text to a name that is valid for every kind of object.
 
     >>> to_name("My_Run.2"), to_name("04_own_loop")
     ('my-run-2', 'run-04-own-loop')
@@ -73,7 +73,7 @@ def to_name(text: str) -> str:
     name = name if name[:1].isalpha() else f"run-{name}".strip("-")
     if len(name) > MAX_NAME_LENGTH:
         raise JobError(
-            f"expected a name of at most {MAX_NAME_LENGTH} characters, found {name!r}; give a "
-            "shorter one with --name"
+            f"The name {name!r} is longer than {MAX_NAME_LENGTH} characters. Choose a shorter one "
+            "with --name."
         )
     return name

@@ -1,4 +1,4 @@
-"""The objects of a training run: a coordinator that keeps its folder, agents that come and go."""
+"""The objects of a training run: a coordinator with a persistent run folder, and scalable agents."""
 
 from __future__ import annotations
 
@@ -38,26 +38,26 @@ FAILURE_RULES = [
 
 @dataclass(frozen=True)
 class Training:
-    """What is trained, and by how many."""
+    """The job to train, and the number of agents."""
 
     job: Job
     num_agents: int
     address: str = ""  # HOST:PORT at which guests outside the cluster reach the coordinator
     dashboard: bool = False
-    keep_cluster: bool = False  # of Ray, after the run
-    guest_job: Job | None = None  # what the guests of a federation learn of the job
+    keep_cluster: bool = False  # whether to keep the Ray cluster after the run
+    guest_job: Job | None = None  # the part of the job that a federation's guests receive
     guest_data: str = "/var/lib/coterie/data/data.yaml"  # on each edge node
 
     @property
     def num_awaited(self) -> int:
-        """Agents that every start waits for; a repeatable run needs all."""
+        """The number of agents that each start waits for. A deterministic run needs all."""
         return self.num_agents if self.job.deterministic else min_agents(self.job)
 
 
 def training_objects(
     settings: Settings, training: Training, keys: Mapping[str, str]
 ) -> objects.ObjectFiles:
-    """Those of a run with agents, or of a federation's owner."""
+    """Return the objects of a run with agents, or of a federation's owner."""
     has_guests = training.job.federation is not None
     open_ports = [at.COORDINATOR_PORT] if has_guests else []
     policy = objects.network_policy(settings, open_ports, among_pods=not has_guests)
@@ -71,7 +71,7 @@ def training_objects(
 
 
 def run_objects(settings: Settings, training: Training) -> objects.ObjectFiles:
-    """Job, code, volume and dashboard, whatever starts the agents."""
+    """Return the job's ConfigMaps, the volume and the dashboard."""
     num_bytes = settings.needs.volume_bytes(training.num_agents, training.job.keep_checkpoints)
     claim = {
         "accessModes": ["ReadWriteMany" if settings.shared_volume else "ReadWriteOnce"],
@@ -87,12 +87,12 @@ def run_objects(settings: Settings, training: Training) -> objects.ObjectFiles:
 
 
 def runs_claim(name: str) -> str:
-    """The name of the claim with a deployment's run folder."""
+    """Return the name of the claim that holds a deployment's run folder."""
     return f"{name}-runs"
 
 
 def coordinator_mounts(settings: Settings, training: Training) -> list[mounts.Mount]:
-    """The job, its code and data, and the run folder."""
+    """Return the mounts for the job, its code and data, and the run folder."""
     job = mounts.config_mount(settings, "job", at.JOB, _job_files(settings, training))
     return [job, *mounts.code_and_data(settings), _runs_mount(settings)]
 
@@ -120,7 +120,7 @@ def _coordinator(settings: Settings, training: Training) -> Fields:
     needs, has_guests = settings.needs, training.job.federation is not None
     args = ["up", at.JOB_FILE, "--wait", training.num_awaited, "--listen", LISTEN]
     resources = pods.resources(needs.coordinator_bytes(training.num_agents), 0.5)
-    if has_guests:  # the owner scores the model, and holds an update of each
+    if has_guests:  # The owner evaluates the model, and holds an update from each guest.
         args = ["federate", at.JOB_FILE, "--set", f"listen={LISTEN}"]
         update_bytes = 2 * training.num_agents * needs.model_bytes
         resources = pods.resources(needs.memory_bytes + update_bytes, needs.cores)
@@ -139,7 +139,7 @@ def _coordinator(settings: Settings, training: Training) -> Fields:
         "coordinator",
         [container],
         [*coordinator_mounts(settings, training), mounts.keys_mount(settings)],
-        restartPolicy="Never",  # the Job makes a new pod, by its rules
+        restartPolicy="Never",  # The Job creates a new pod according to its failure policy.
         terminationGracePeriodSeconds=SAVE_S,
         affinity=_in_the_cloud(settings),
     )
@@ -155,7 +155,7 @@ def _agents(settings: Settings, num_agents: int) -> Fields:
     args = [
         *("join", f"{settings.name}:{at.COORDINATOR_PORT}", "--key", f"{at.KEYS}/join.key"),
         *("--root", at.CODE, "--threads", settings.needs.cores, "--wait"),
-        *("--allow", "*"),  # as all agents that a run's owner starts
+        *("--allow", "*"),  # as for all agents that a run's owner starts
     ]
     container = pods.container(settings, "agent", args, livenessProbe=LIVENESS)
     folders = [*mounts.code_and_data(settings), mounts.keys_mount(settings, "join.key")]
@@ -166,7 +166,7 @@ def _agents(settings: Settings, num_agents: int) -> Fields:
         [*folders, pods.SHARED_MEMORY],
         terminationGracePeriodSeconds=SAVE_S,
     )
-    # Agents of two versions cannot learn together, and new ones would wait for the old ones' GPUs.
+    # Agents of two versions cannot train together, and new pods would wait for the old ones' GPUs.
     strategy = {"type": "Recreate"}
     return objects.workload(
         settings, "Deployment", template, replicas=num_agents, strategy=strategy

@@ -1,4 +1,4 @@
-"""Keeps a model's pipelines running on the available machines by measuring, planning and loading."""
+"""Measures the available machines, plans a model's pipelines on them, and loads the weights."""
 
 from __future__ import annotations
 

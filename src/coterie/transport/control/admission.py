@@ -1,9 +1,8 @@
-"""Which agents the control channel admits, and by which names: holders of the run's keys.
+"""Decides which agents the control channel admits, and under which names.
 
-There is one for the processes that the run starts, one for others, and one for others for a time.
-
-ZeroMQ accepts a guest's key at any time, as guests that were admitted reconnect after a broken
-connection. They are recognised by their process's secret identity.
+A run has up to three keys: one for its own processes, one for other agents, and a temporary one,
+which is stored as `guest.key`. ZeroMQ keeps accepting the temporary key after it expires, because
+agents that it admitted have to reconnect. They are recognised by their secret process identity.
 """
 
 from __future__ import annotations
@@ -19,67 +18,63 @@ from coterie.errors import JoinError
 from coterie.transport.control.agent_name import check_agent_name
 from coterie.transport.control.keys import JoinKey, write_secret
 
-# In the run folder.
+# These files are in the run folder.
 RUN_KEY_FILE, GUEST_KEY_FILE, ADMITTED_FILE = "join.key", "guest.key", "guests"
-OWN_KEY_FILE = "own.key"  # of the processes that the run starts by itself
+OWN_KEY_FILE = "own.key"  # for the processes that the run starts itself
 
 
 @dataclass
 class Admission:
-    """Admits holders of `join_keys`, and guests that first connect before `guest_until_s`.
+    """Admits holders of `join_keys`, and of `guest_key` if they connect by `guest_until_s`.
 
     >>> admission = Admission(frozenset({b"own"}), guest_key=b"guest", guest_until_s=100.0)
     >>> admission.refusal(b"ann", b"guest", now_s=99.0), admission.refusal(b"ann", b"guest", 101.0)
     ('', '')
     >>> admission.refusal(b"bob", b"own", now_s=101.0)
     ''
-    >>> admission.refusal(b"bob", b"guest", now_s=190.0).partition(";")[0]
-    'expected a valid guest key, found one that expired 1.5 minutes ago'
+    >>> admission.refusal(b"bob", b"guest", now_s=190.0)
+    'The temporary key expired 1.5 minutes ago. Ask the owner of the run for a new one.'
     """
 
     join_keys: frozenset[bytes]  # valid for the whole run
     guest_key: bytes | None = None
     guest_until_s: float = math.inf  # on the monotonic clock, which a machine's processes share
-    admitted_file: Path | None = None  # lets a restarted coordinator recognise admitted guests
+    admitted_file: Path | None = None  # lets a restarted coordinator recognise admitted agents
     admitted_ids: set[bytes] = field(default_factory=set)
-    own_key: bytes | None = None  # of the run's own processes, which may have any name
-    own_names: frozenset[str] = frozenset()  # which others may not have
+    own_key: bytes | None = None  # for the run's own processes, which may use any name
+    own_names: frozenset[str] = frozenset()  # names that other agents may not use
 
     def callback(self, domain: str, key: bytes) -> bool:
-        """Called by pyzmq's authenticator with a client's public key in Z85."""
+        """Tell pyzmq's authenticator whether a client's public key, in Z85, is known."""
         return key in self.join_keys or key in filter(None, (self.guest_key, self.own_key))
 
     def refusal(self, identity: bytes, key: bytes, now_s: float) -> str:
-        """Why an agent is refused; empty if it is admitted."""
+        """Return the reason for refusing an agent, or "" if it is admitted."""
         if self.guest_key is None or key != self.guest_key or identity in self.admitted_ids:
             return ""
         if now_s > self.guest_until_s:
             return (
-                "expected a valid guest key, found one that expired "
-                f"{(now_s - self.guest_until_s) / 60:.1f} minutes ago; ask for a new one where the "
-                "run was started"
+                f"The temporary key expired {(now_s - self.guest_until_s) / 60:.1f} minutes ago. "
+                "Ask the owner of the run for a new one."
             )
         self.admitted_ids.add(identity)
-        with suppress(OSError):  # a full disk does not end the run; the next admission tries again
+        with suppress(OSError):  # A full disk must not stop the run. The next admission retries.
             self._save()
         return ""
 
     def name_refusal(self, name: str, key: bytes) -> str:
-        """Why an agent may not have its name; empty if it may.
+        """Return the reason why an agent may not use a name, or "" if it may.
 
         >>> admission = Admission(frozenset(), own_key=b"own", own_names=frozenset({"agent-0"}))
         >>> admission.name_refusal("agent-0", b"own"), admission.name_refusal("ann", b"other")
         ('', '')
         >>> admission.name_refusal("agent-0", b"other")
-        'expected a name that no agent of this run has, found agent-0; choose another with --name'
+        'This run already has an agent named agent-0. Choose another name with --name.'
         """
         if self.own_key is not None and key == self.own_key:
             return ""
         if name in self.own_names:
-            return (
-                f"expected a name that no agent of this run has, found {name}; choose another "
-                "with --name"
-            )
+            return f"This run already has an agent named {name}. Choose another name with --name."
         try:
             check_agent_name(name)
         except JoinError as error:
@@ -100,7 +95,7 @@ class Admission:
         is_new_run: bool,
         own_names: Collection[str] = (),
     ) -> Admission:
-        """The admission of a run, with a guest key if agents may join for some minutes only."""
+        """Set up a run's admission, with a temporary key if `minutes` is given."""
         admission = cls._for_others(join_key, run, minutes, is_new_run)
         if is_new_run:
             JoinKey.for_same_server(join_key).write(run / OWN_KEY_FILE)
@@ -131,6 +126,6 @@ class Admission:
             )
         except (OSError, ValueError) as error:
             raise JoinError(
-                f"expected the admitted guests in {run / ADMITTED_FILE}, found {error}; start the "
-                "run again from a checkpoint with --resume"
+                f"Cannot read the admitted agents from {run / ADMITTED_FILE} ({error}). Resume "
+                "the run from a checkpoint with --resume."
             ) from error

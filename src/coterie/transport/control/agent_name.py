@@ -1,4 +1,4 @@
-"""Names of agents: they stand in file names, strategies and event logs, and on screens."""
+"""Validates agent names, which appear in file names, strategies, event logs and on screens."""
 
 from __future__ import annotations
 
@@ -9,33 +9,33 @@ from coterie.runs.process_logs import COORDINATOR
 from coterie.transport.control.messages import SERVER
 
 MAX_NAME_LENGTH = 64
-RESERVED_NAMES = (SERVER, COORDINATOR)  # of the run's own processes
+RESERVED_NAMES = (SERVER, COORDINATOR)  # used by the run's own processes
 _NAME_PATTERN = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9._-]{{0,{MAX_NAME_LENGTH - 1}}}")
 
 
 def check_agent_name(name: str) -> None:
-    """Raise JoinError for a name that no agent may have.
+    """Raise `JoinError` if a name is invalid or reserved.
 
     >>> check_agent_name("lab-3.local")
     >>> check_agent_name("lab/../../box")
     Traceback (most recent call last):
-    coterie.errors.JoinError: expected the name of an agent as letters, digits, '.', '-' and '_' \
-(64 at most), found 'lab/../../box'; choose another with --name
+    coterie.errors.JoinError: 'lab/../../box' is not a valid agent name. ...
     """
     if name in RESERVED_NAMES:
         raise JoinError(
-            f"expected the name of an agent, found {name!r}, which is that of another process of "
-            "every run; choose another with --name"
+            f"The name {name!r} is reserved for a process of the run itself. Choose another name "
+            "with --name."
         )
     if not _NAME_PATTERN.fullmatch(name):
         raise JoinError(
-            f"expected the name of an agent as letters, digits, '.', '-' and '_' "
-            f"({MAX_NAME_LENGTH} at most), found {name!r:.80}; choose another with --name"
+            f"{name!r:.80} is not a valid agent name. Choose one with --name that has at most "
+            f"{MAX_NAME_LENGTH} letters, digits, '.', '-' and '_', and does not start with '.' or "
+            "'-'."
         )
 
 
 def to_agent_name(host: str, max_length: int = MAX_NAME_LENGTH) -> str:
-    """The name of a machine as that of its agent.
+    """Convert a host name to a valid agent name.
 
     >>> to_agent_name("Ann's laptop"), to_agent_name("hub"), to_agent_name("-")
     ('Ann-s-laptop', 'hub-node', 'agent')

@@ -1,7 +1,8 @@
 """The control channel between agents and the coordinator: ZeroMQ on one port, secured by CURVE.
 
-Agents connect, and reconnect automatically. A thread of each agent sends heartbeats while the main
-thread computes, and fills an inbox whose urgent messages interrupt collective operations.
+Agents connect, and reconnect automatically. Each agent has a thread that sends heartbeats while the
+main thread computes. That thread also fills an inbox, whose urgent messages interrupt collective
+operations.
 """
 
 from __future__ import annotations
@@ -49,15 +50,15 @@ from coterie.transport.control.messages import (
 )
 from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
 
-# ZeroMQ pings idle connections and reconnects without an answer: TCP alone would wait for minutes.
+# ZeroMQ pings idle connections and reconnects if no reply comes. TCP alone would wait for minutes.
 PING_INTERVAL_MS, PING_TIMEOUT_MS, CONNECT_TIMEOUT_MS, RECONNECT_MS = 2000, 8000, 1000, 200
 LINGER_MS = 1000  # to send queued messages after closing
-ENCRYPTION_BYTES = 1 << 10  # at most, around a frame
-MAX_QUEUED_MESSAGES = 64  # received from one agent; it then waits before it sends more
+ENCRYPTION_BYTES = 1 << 10  # the most that encryption adds to a frame
+MAX_QUEUED_MESSAGES = 64  # An agent has to wait while this many of its messages are unread.
 CLOSE_FRAME = b""  # no message has an empty frame
 REPEAT_S = 1.0  # between requests for a shared value
-COORDINATOR_TIMEOUT_S = 120.0  # without any message, after which an agent gives up
-CONNECT_TIMEOUT_S = 15.0  # without a connection, after which nothing is expected at an address
+COORDINATOR_TIMEOUT_S = 120.0  # An agent gives up after this long without a message.
+CONNECT_TIMEOUT_S = 15.0  # After this long without a connection, nothing is listening.
 
 _PROCESS_TOKEN = secrets.token_hex(8)  # identifies this process when it reconnects
 
@@ -65,7 +66,7 @@ MAX_UNSENT_BYTES = 1 << 14
 
 
 class Inbox:
-    """Received messages in order, and a condition variable that other waits can share."""
+    """A queue of received messages, with a condition variable that other waits can share."""
 
     def __init__(self) -> None:
         self._messages: deque[Any] = deque()
@@ -83,21 +84,21 @@ class Inbox:
             self._condition.notify_all()
 
     def get(self, timeout_s: float | None = None) -> Any | None:
-        """The next message, or None after `timeout_s`."""
+        """Return the next message, or None after `timeout_s`."""
         with self._condition:
             self._condition.wait_for(lambda: bool(self._messages), timeout_s)
             return self._messages.popleft() if self._messages else None
 
     def has_message(self, kind: type = object) -> bool:
-        """Whether there is a message, of this kind if one is given."""
+        """Check whether a message is waiting, optionally of a given type."""
         return any(isinstance(message, kind) for message in list(self._messages))
 
     def has_urgent(self) -> bool:
-        """Whether there is a message that aborts a synchronisation."""
+        """Check whether a waiting message aborts the current synchronisation."""
         return any(getattr(message, "at_once", False) for message in list(self._messages))
 
     def wait(self, done: Callable[[], bool], timeout_s: float | None = None) -> bool:
-        """Wait for `done()`, an urgent message or the timeout; returns `done()`."""
+        """Wait for `done()`, an urgent message or the timeout, and return `done()`."""
         with self._condition:
             self._condition.wait_for(lambda: done() or self.has_urgent(), timeout_s)
             return done()
@@ -109,7 +110,7 @@ class ControlClient:
     def __init__(self, endpoint: str, key: JoinKey, identity: str) -> None:
         self.inbox = Inbox()
         self.disconnect_reason = ""  # why this end gave up the connection, if it did
-        self.dismissed = threading.Event()  # answers a LeaveRequest, also while computing
+        self.dismissed = threading.Event()  # set by the reply to a LeaveRequest
         self.computing_since_s: float | None = None  # on the monotonic clock, while computing
         self.last_received_s = time.monotonic()
         self.memory_bytes: Callable[[], int] = lambda: 0  # for heartbeats; 0 discloses nothing
@@ -123,25 +124,25 @@ class ControlClient:
         self._stop_reason = ""  # why this agent has to leave at once
         self._is_closed = False
         self._newest_membership = (0, False)  # its version, and whether it was urgent
-        self._was_accepted = False  # once, so the key is valid
+        self._was_accepted = False  # true after the first handshake, which proves the key
         self._is_connected = False
         self._thread = threading.Thread(target=self._run, args=(key, identity), daemon=True)
         self._thread.start()
 
     @property
     def is_connected(self) -> bool:
-        """Whether the coordinator's process answers pings, although it may be too busy to send."""
+        """Whether the coordinator replies to pings, even if it is too busy to send."""
         return self._is_connected and not self._is_closed
 
     def send(self, message: WireMessage) -> None:
-        """Queue a message from any thread; never blocks. After `close` it is discarded."""
+        """Queue a message from any thread without blocking. After `close`, it is discarded."""
         frames = encode(message)
         with self._send_lock:
             if not self._is_closed:
                 self._outgoing.send_multipart(frames)
 
     def send_and_wait(self, message: WireMessage) -> None:
-        """Send a message, and wait until it has left the queue, which has no limit."""
+        """Send a message, and wait until it has left the unbounded queue."""
         *frames, last = encode(message)
         tracked = zmq.Frame(last, track=True, copy=False)
         tracker = zmq.MessageTracker(tracked)
@@ -152,17 +153,18 @@ class ControlClient:
         tracker.wait()
 
     def next_message(self, timeout_s: float | None = None) -> Any | None:
-        """The next message; None if there is neither one nor a connection after `timeout_s`.
+        """Return the next message, or None if still disconnected after `timeout_s`.
 
-        A coordinator that is connected may only be slow; if it is silent for long, that ends with
-        an urgent `Stop`.
+        While connected, this keeps waiting, because the coordinator may only be slow. A long
+        silence
+        produces an urgent `Stop`.
         """
         while (message := self.inbox.get(timeout_s)) is None and self._is_connected:
             continue
         return message
 
     def share_value(self, own: SharedValue) -> str:
-        """The value that all agents agree on, once there is one; any thread may wait for it."""
+        """Wait for the value that all agents agree on. Any thread may call this."""
         while own.key not in self._shared_values:
             if self._stop_reason:
                 raise TrainingError(self._stop_reason)
@@ -235,11 +237,11 @@ class ControlClient:
         elif result is Handshake.DISCONNECTED:
             self._is_connected = False
         elif result is Handshake.KEY_REFUSED:
-            self._give_up("the coordinator refused this agent's key; use its join.key file")
+            self._give_up("The coordinator refused this agent's key. Use the run's join.key file.")
         elif result is Handshake.WRONG_LISTENER and not self._was_accepted:
             self._give_up(
-                f"what listens on {self._endpoint} is another run, whose key differs, or another "
-                "program; check the address, and copy that run's join.key again"
+                f"Another run or another program is listening on {self._endpoint}. Check the "
+                "address, and copy the run's join.key again."
             )
 
     def _receive(self, frames: list[bytes]) -> None:
@@ -253,7 +255,8 @@ class ControlClient:
             if newest <= self._newest_membership:
                 return  # the coordinator repeats it in case a broken connection lost it
             self._newest_membership = newest
-        if isinstance(message, SharedValue):  # not in order: the worker may wait for its reader
+        # This bypasses the inbox, because the worker may be waiting for the thread that needs it.
+        if isinstance(message, SharedValue):
             with self._has_shared_value:
                 self._shared_values[message.key] = message.value
                 self._has_shared_value.notify_all()
@@ -268,8 +271,8 @@ class ControlClient:
         if time.monotonic() - self.last_received_s > COORDINATOR_TIMEOUT_S:
             self.last_received_s = time.monotonic()
             self._give_up(
-                f"no message from the coordinator at {self._endpoint} for "
-                f"{COORDINATOR_TIMEOUT_S:.0f} s"
+                f"There was no message from the coordinator at {self._endpoint} for "
+                f"{COORDINATOR_TIMEOUT_S:.0f} s. Check that it is running and reachable."
             )
 
     def _give_up(self, reason: str) -> None:
@@ -285,12 +288,12 @@ class ControlClient:
 
 
 def make_identity(name: str) -> str:
-    """The identity of this process on the channel, by which it is recognised on reconnecting."""
+    """Return the identity by which this process is recognised when it reconnects."""
     return f"{name}:{os.getpid()}:{_PROCESS_TOKEN}"
 
 
 def name_of_agent(identity: bytes) -> str:
-    """The name in the identity of an agent or the parameter server.
+    """Extract the name from the identity of an agent or the parameter server.
 
     >>> name_of_agent(make_identity("ann").encode()), name_of_agent(b"hub:7")
     ('ann', 'hub')
@@ -299,9 +302,9 @@ def name_of_agent(identity: bytes) -> str:
 
 
 def check_join_key(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> None:
-    """Raise JoinError if the run does not admit this key: a quick check before loading torch.
+    """Raise `JoinError` if the run does not accept a key. This runs before torch is loaded.
 
-    The coordinator answers the heartbeat of an unknown agent with a question or a refusal.
+    The coordinator replies to an unknown agent's heartbeat with `WhoAreYou` or a refusal.
     """
     client = ControlClient(endpoint, key, make_identity(name))
     try:
@@ -309,16 +312,16 @@ def check_join_key(endpoint: str, key: JoinKey, name: str, timeout_s: float) -> 
     finally:
         client.close()
     if isinstance(reply, Stop):
-        raise JoinError(f"expected to join the run at {endpoint}, found: {reply.reason}")
+        raise JoinError(f"Cannot join the run at {endpoint}: {reply.reason}")
     if reply is None:
         raise JoinError(
-            f"expected a coordinator at {endpoint} that knows this key, found none within "
-            f"{timeout_s:.0f} s; check the address, and copy join.key again"
+            f"No coordinator that knows this key responded at {endpoint} within {timeout_s:.0f} "
+            "s. Check the address, and copy join.key again."
         )
 
 
 class ControlServer:
-    """The coordinator's end: one port, open to agents that `admission` admits."""
+    """The coordinator's end of the control channel, open to those that `admission` admits."""
 
     def __init__(
         self, listen: str, keys: CoordinatorKeys, admission: Admission | None = None
@@ -351,7 +354,7 @@ class ControlServer:
         poller.poll(int(1000 * timeout_s))
 
     def receive(self) -> tuple[bytes, Any] | None:
-        """The next identity with its message, or with a BadMessage; None if there is none."""
+        """Return the next sender and its message or `BadMessage`, or None if none waits."""
         while True:
             try:
                 first, *rest = self._socket.recv_multipart(zmq.NOBLOCK, copy=False)
@@ -373,11 +376,11 @@ class ControlServer:
         return identity, BadMessage(refusal) if refusal else message
 
     def send(self, identity: bytes, message: WireMessage) -> None:
-        """Send a message to an agent; it is discarded if the agent is gone."""
+        """Send a message to an agent, or discard it if the agent is gone."""
         self._socket.send_multipart([identity, *encode(message)])
 
     def refuse(self, identity: bytes, reason: str) -> None:
-        """Ask an agent to leave, whatever its version."""
+        """Tell an agent to leave, in a form that every version understands."""
         self._socket.send_multipart([identity, *encode_refusal(reason)])
 
     def close(self) -> None:
@@ -395,16 +398,16 @@ def _send_if_connected(dealer: zmq.Socket[bytes], frames: list[bytes] | list[zmq
 
 
 def _unbounded_context() -> zmq.Context[zmq.Socket[bytes]]:
-    """A context with unlimited queues: by default the 1001st message blocks or is lost."""
+    """Create a context with unlimited queues. By default, they hold 1000 messages."""
     context = zmq.Context()
     context.setsockopt(zmq.SNDHWM, 0)
     return context
 
 
 def limit_unsent_bytes(descriptor: int) -> None:
-    """Have a TCP connection accept data only as it sends them, where the system can.
+    """Keep the kernel from queueing megabytes of a file ahead of later messages.
 
-    Unlike a small send buffer, this leaves the bytes on their way unlimited, and so the speed.
+    Unlike a small send buffer, this does not limit the bytes in flight, so it costs no throughput.
     """
     if (option := getattr(socket, "TCP_NOTSENT_LOWAT", None)) is None:
         return

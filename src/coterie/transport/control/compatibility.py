@@ -1,6 +1,6 @@
-"""Whether an agent that introduces itself has a compatible version of Coterie.
+"""Checks that a joining agent runs a compatible version of Coterie.
 
-Messages may differ between release series, so this is read before a message is validated.
+Messages may differ between release series, so the version is read before a message is validated.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Any
 import coterie
 
 _INTRODUCTION = re.compile(rb'\{"kind":"(hello|reconnected)"')
-UNKNOWN_VERSION = "0+unknown"  # of a checkout that was never installed
+UNKNOWN_VERSION = "0+unknown"  # the version of a checkout that was never installed
 
 
 def release_series(release: str) -> str:
-    """The part of a release number that compatible releases share.
+    """Return the part of a version number that compatible releases share.
 
     >>> release_series("2.13.0+cpu")
     '2.13'
@@ -25,10 +25,10 @@ def release_series(release: str) -> str:
 
 
 def incompatibility(frame: bytes, own_version: str = coterie.__version__) -> str:
-    """Why the sender of a message cannot take part; empty if it can, or does not say who it is.
+    """Return why a sender's version is refused, or "" if it is accepted or not stated.
 
     >>> incompatibility(b'{"kind":"hello","name":"ann","version":"0.3.1"}', "0.1.0")
-    'expected Coterie 0.1 (this run has 0.1.0), found 0.3.1; install the same version everywhere'
+    'This run uses Coterie 0.1.0, but the agent has 0.3.1. Install Coterie 0.1 on every machine.'
     >>> incompatibility(b'{"kind":"hello","name":"ann","version":"0.1.7"}', "0.1.0")
     ''
     """
@@ -39,8 +39,8 @@ def incompatibility(frame: bytes, own_version: str = coterie.__version__) -> str
     if len(series) == 1 or UNKNOWN_VERSION in series:
         return ""
     return (
-        f"expected Coterie {release_series(own_version)} (this run has {own_version}), found "
-        f"{found or 'an older version'}; install the same version everywhere"
+        f"This run uses Coterie {own_version}, but the agent has {found or 'an older version'}. "
+        f"Install Coterie {release_series(own_version)} on every machine."
     )
 
 

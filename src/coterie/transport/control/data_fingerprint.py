@@ -1,4 +1,4 @@
-"""The summary of a script's training data that agents send, and how two of them are compared."""
+"""A summary of a script's training data, by which agents detect that their datasets differ."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from pydantic import Field
 from coterie.transport.control.message_base import Count, WireMessage
 
 NUM_PROBED_SAMPLES = 16
-MAX_FIELDS = 16  # of a sample
+MAX_FIELDS = 16  # per sample
 TOLERANCE = 1e-3  # machines may round differently when they decode or normalise samples
 MIN_DIFFERING_FRACTION = 0.25  # a rare augmentation may go unnoticed and change a few samples
 
 
 class DataFingerprint(WireMessage):
-    """Which samples a dataset selects, and for each field a number per probed sample."""
+    """A digest of a dataset's indices, and a number for each field of each probed sample."""
 
     selection: Count = 0
     fields: dict[str, tuple[float, ...]] = Field(default_factory=dict)
 
     def difference(self, other: DataFingerprint) -> str:
-        """Describe how two datasets differ; empty if they seem to be the same.
+        """Describe how two datasets differ, or return "" if they seem equal.
 
         >>> DataFingerprint(fields={"[1]": (0, 1)}).difference(
         ...     DataFingerprint(fields={"[1]": (1, 1)}))

@@ -13,7 +13,7 @@ MAX_PARALLEL = 32
 
 
 def dial(endpoints: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> dict[str, bool]:
-    """Which endpoints (host:port#key) accept a connection within the timeout, by the given keys.
+    """Test which endpoints (host:port#key) accept a connection in time, keeping their names.
 
     >>> with socket.create_server(("127.0.0.1", 0)) as server:
     ...     dial({"ann": f"127.0.0.1:{server.getsockname()[1]}"})
@@ -25,10 +25,10 @@ def dial(endpoints: Mapping[str, str], timeout_s: float = TIMEOUT_S) -> dict[str
         return {}
     deadline_s = time.monotonic() + timeout_s
     with ThreadPoolExecutor(min(MAX_PARALLEL, len(endpoints))) as threads:
-        answers = threads.map(
+        results = threads.map(
             lambda endpoint: _accepts_connection(endpoint, deadline_s), endpoints.values()
         )
-        return dict(zip(endpoints, answers, strict=True))
+        return dict(zip(endpoints, results, strict=True))
 
 
 def _accepts_connection(endpoint: str, deadline_s: float) -> bool:

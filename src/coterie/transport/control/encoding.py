@@ -1,4 +1,4 @@
-"""Messages as frames: one of JSON each; `StateChunk` carries its bytes in a second one."""
+"""Encodes each message as one JSON frame. A `StateChunk` carries its bytes in a second frame."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class BadMessage(CoterieError):
 
 
 def encode(message: WireMessage) -> list[bytes]:
-    """A message as frames; raises TrainingError if it is larger than the other side accepts.
+    """Encode a message, or raise `TrainingError` if it is larger than the receiver accepts.
 
     >>> from coterie.transport.control.messages import FinishSync
     >>> encode(FinishSync(group_version=3))
@@ -41,14 +41,14 @@ def encode(message: WireMessage) -> list[bytes]:
     frames = [message.model_dump_json().encode()]
     if len(frames[0]) > MAX_FRAME_BYTES:
         raise TrainingError(
-            f"expected a message of at most {MAX_FRAME_BYTES >> 20} MB, found a "
-            f"{type(message).__name__} of {len(frames[0]) >> 20} MB; pass less at once"
+            f"A {type(message).__name__} message of {len(frames[0]) >> 20} MB exceeds the limit "
+            f"of {MAX_FRAME_BYTES >> 20} MB. Pass less data at once."
         )
     return [*frames, message.blob] if isinstance(message, StateChunk) else frames
 
 
 def encode_refusal(reason: str) -> list[bytes]:
-    """That an agent has to leave, without fields that another version may not know.
+    """Encode an order to leave, without any field that another version may not know.
 
     >>> encode_refusal("the run has ended")
     [b'{"kind":"stop","reason":"the run has ended","at_once":true}']
@@ -58,12 +58,12 @@ def encode_refusal(reason: str) -> list[bytes]:
 
 
 def decode_from_agent(frames: Sequence[bytes]) -> Any:
-    """The message that an agent sent; raises BadMessage for anything else."""
+    """Decode a message from an agent, or raise `BadMessage`."""
     return _decode(_AGENT_MESSAGE, frames)
 
 
 def decode_from_coordinator(frames: Sequence[bytes]) -> Any:
-    """The message that the coordinator sent; raises BadMessage for anything else."""
+    """Decode a message from the coordinator, or raise `BadMessage`."""
     return _decode(_COORDINATOR_MESSAGE, frames)
 
 
@@ -74,12 +74,14 @@ def _decode(adapter: TypeAdapter[Any], frames: Sequence[bytes]) -> Any:
         first = error.errors()[0]
         where = ".".join(map(str, first["loc"])) or "its first frame"
         raise BadMessage(
-            f"expected a message of this protocol, found in {where}: {first['msg']:.150}; "
-            "run the same version of Coterie everywhere"
+            f"A message is invalid in {where}: {first['msg']:.150}. Run the same version of "
+            "Coterie everywhere."
         ) from error
     except IndexError:
-        raise BadMessage("expected a message of this protocol, found no frame") from None
+        raise BadMessage("A message is invalid, because it has no frame.") from None
     num_frames = 2 if isinstance(message, StateChunk) else 1
     if len(frames) != num_frames:
-        raise BadMessage(f"expected {num_frames} frames for {message.kind}, found {len(frames)}")
+        raise BadMessage(
+            f"The {message.kind} message has {len(frames)} frames instead of {num_frames}."
+        )
     return message.model_copy(update={"blob": bytes(frames[1])}) if num_frames == 2 else message

@@ -13,7 +13,7 @@ from coterie.transport.control.messages import CHUNK_BYTES, StateChunk
 def split_file(
     ticket: int, file: str, *buffers: FileData | memoryview, chunk_bytes: int = CHUNK_BYTES
 ) -> Iterator[StateChunk]:
-    """A file, given as several buffers, as chunks of one size but for the last.
+    """Split a file, given as several buffers, into chunks of `chunk_bytes`.
 
     >>> [len(chunk.blob) for chunk in split_file(0, "model", b"head", bytes(CHUNK_BYTES))]
     [65536, 4]
@@ -32,11 +32,12 @@ def split_file(
 
 @dataclass
 class _PartialFile:
-    """Grows chunk by chunk: joining gigabytes at the end would stall the receiver for seconds."""
+    """A file that grows by chunks, since joining gigabytes at once would stall for seconds."""
 
     data: io.BytesIO = field(default_factory=io.BytesIO)
-    starts_bytes: list[int] = field(default_factory=list)  # of the chunks in `data`
-    early: dict[int, bytes] = field(default_factory=dict)  # by index
+    starts_bytes: list[int] = field(default_factory=list)  # the offset of each chunk in `data`
+    # Chunks that arrived out of order, by index.
+    early: dict[int, bytes] = field(default_factory=dict)
 
     def add(self, index: int, blob: bytes) -> None:
         """Add a chunk, or replace one that is sent again."""
@@ -61,7 +62,7 @@ class FileAssembler:
     _partial: dict[tuple[str, int], _PartialFile] = field(default_factory=dict)
 
     def add(self, chunk: StateChunk) -> None:
-        """Add a chunk; a complete file appears in `files`."""
+        """Add a chunk, and put its file into `files` once that is complete."""
         partial = self._partial.setdefault((chunk.file, chunk.total), _PartialFile())
         partial.add(chunk.index, chunk.blob)
         if len(partial.starts_bytes) == chunk.total:

@@ -1,6 +1,6 @@
-"""Tells connections to the parameter server from those to the coordinator, on a shared port.
+"""Distinguishes connections to the parameter server and to the coordinator on a shared port.
 
-ZeroMQ starts a connection with ten bytes in clear: 0xFF, the length of the client's identity plus
+ZeroMQ starts a connection with ten plaintext bytes: 0xFF, the length of the client's identity plus
 one as eight bytes (for ZMTP 1.0), and 0x7F. Clients of the parameter server use the longest
 identity that ZeroMQ allows.
 """
@@ -10,11 +10,11 @@ from __future__ import annotations
 import re
 
 SIGNATURE_BYTES = 10
-MAX_IDENTITY_BYTES = 255  # of ZeroMQ
+MAX_IDENTITY_BYTES = 255  # ZeroMQ's limit
 
 
 def padded_identity(name: str) -> bytes:
-    """The ZeroMQ identity of a client of the parameter server.
+    """Return the ZeroMQ identity for a client of the parameter server.
 
     >>> len(padded_identity("ann")), name_of_identity(padded_identity("ann"))
     (255, 'ann')
@@ -23,12 +23,12 @@ def padded_identity(name: str) -> bytes:
 
 
 def name_of_identity(identity: bytes) -> str:
-    """The name in an identity; bytes that are not UTF-8 are replaced."""
+    """Extract the name from an identity, replacing bytes that are not UTF-8."""
     return identity.rstrip(b"\0").decode(errors="replace")
 
 
 def is_zmtp_prefix(received: bytes) -> bool:
-    """Whether a ZeroMQ connection can start with these bytes.
+    """Check whether a ZeroMQ connection can start with these bytes.
 
     >>> is_zmtp_prefix(bytes([0xFF, 0])), is_zmtp_prefix(b"GET / HTTP")
     (True, False)
@@ -37,7 +37,7 @@ def is_zmtp_prefix(received: bytes) -> bool:
 
 
 def is_for_server(signature: bytes) -> bool:
-    """Whether a connection with this signature is for the parameter server.
+    """Check whether a connection with this signature is for the parameter server.
 
     >>> is_for_server(bytes([0xFF, 0, 0, 0, 0, 0, 0, 1, 0, 0x7F]))
     True
@@ -46,7 +46,7 @@ def is_for_server(signature: bytes) -> bool:
 
 
 def server_port(address: str) -> int:
-    """The port in a parameter server's host:port#key; 0 if there is none.
+    """Return the port in a parameter server's host:port#key, or 0 if there is none.
 
     >>> server_port("127.0.0.1:4123#" + "k" * 40), server_port("nonsense")
     (4123, 0)

@@ -1,7 +1,7 @@
-"""The channel between a federation and its guests: ZeroMQ, secured by CURVE, one key a guest.
+"""The channel between a federation and its guests: ZeroMQ with CURVE, and a key for each guest.
 
-A guest is known by the key of its connection, never by what it says. Messages are bytes of a
-limited length. They travel in chunks, so that a slow link is not taken for a silent one.
+A guest is identified by the key of its connection, never by what it claims. Messages are byte
+strings of limited length. They are sent in chunks, so that a slow link does not look silent.
 """
 
 from __future__ import annotations
@@ -31,30 +31,30 @@ from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, op
 CHUNK_BYTES = 1 << 16
 HEARTBEAT_S = 1.0
 PING_TIMEOUT_MS = 30_000
-CONNECT_TIMEOUT_MS = 5000  # else TCP tries a link that has returned only a minute later
-QUEUED_MESSAGES = 4  # for a guest that does not read; further ones are discarded
-# ZeroMQ limits frames, but keeps any number of them until their message ends. More than its queue
-# and the buffers of TCP hold.
+CONNECT_TIMEOUT_MS = 5000  # Otherwise TCP notices a restored link only after a minute.
+QUEUED_MESSAGES = 4  # Further messages to a guest that does not read are discarded.
+# ZeroMQ limits the size of a frame, but buffers any number of frames until their message ends. This
+# limit is larger than what its queue and the TCP buffers hold.
 MAX_UNREAD_BYTES = 64 << 20
-_OF_AGENTS = b'{"kind":'  # how messages of the control channel begin, and no chunk does
+_OF_AGENTS = b'{"kind":'  # Control messages start with this, and no chunk does.
 _POSITION = struct.Struct("!QQ")  # a chunk's offset, and the length of its message
 
 
 def chunks_of(message: bytes) -> Iterator[bytes]:
-    """A message in parts that say where they belong."""
+    """Split a message into chunks, each prefixed with its offset and the total length."""
     for offset in range(0, len(message), CHUNK_BYTES):
         yield _POSITION.pack(offset, len(message)) + message[offset : offset + CHUNK_BYTES]
 
 
 class Oversized(NamedTuple):
-    """A message that was not read, because of its length."""
+    """A message that was discarded because it is too long."""
 
     num_bytes: int
 
 
 @dataclass
 class ChunkJoiner:
-    """Joins the chunks of one sender; a message that lost some to a broken connection is dropped.
+    """Reassembles one sender's messages, and drops any whose chunks were partly lost.
 
     >>> [ChunkJoiner(max_bytes).add(next(chunks_of(b"hello"))) for max_bytes in (5, 4)]
     [b'hello', Oversized(num_bytes=5)]
@@ -64,7 +64,7 @@ class ChunkJoiner:
     _received: bytearray = field(default_factory=bytearray)
 
     def add(self, chunk: bytes) -> bytes | Oversized | None:
-        """The message, if this chunk completes one."""
+        """Add a chunk, and return the message if it is now complete."""
         if len(chunk) <= _POSITION.size:  # a heartbeat
             return None
         offset, num_bytes = _POSITION.unpack_from(chunk)
@@ -82,15 +82,15 @@ class ChunkJoiner:
 
 
 class Arrival(NamedTuple):
-    """A sign of life of a guest, with its message if one is complete."""
+    """A chunk or heartbeat from a guest, with its message if that is now complete."""
 
     guest: str
-    connection: bytes  # to answer to: two processes may hold one key
+    connection: bytes  # where to reply, since two processes may hold the same key
     message: bytes | Oversized | None
 
 
 class GuestServer:
-    """The federation's end: one port, open to the holders of some keys."""
+    """The federation's end of the channel, open only to the holders of the given keys."""
 
     def __init__(
         self, listen: str, secret: bytes, names: Mapping[bytes, str], max_bytes: int
@@ -111,7 +111,7 @@ class GuestServer:
         self.endpoint = self._forwarder.endpoint
 
     def receive(self, timeout_s: float) -> Arrival | None:
-        """What arrives next; None after the timeout."""
+        """Return the next arrival, or None after the timeout."""
         if not self._socket.poll(int(1000 * timeout_s)):
             return None
         connection, chunk = (self._socket.recv(copy=False) for _ in range(2))
@@ -121,14 +121,16 @@ class GuestServer:
         with suppress(OSError, zmq.ZMQError):  # the connection is gone
             self._forwarder.mark_read(_source_port(chunk))
         if chunk.bytes.startswith(_OF_AGENTS):
-            refusal = encode_refusal("a federation, which takes guests only; add --data FILE")
+            refusal = encode_refusal(
+                "This is a federation, which accepts only guests. Add --data FILE."
+            )
             self._socket.send_multipart([connection, *refusal])
             return None
         name = self._names[str(chunk.get("User-Id")).encode()]
         return Arrival(name, connection.bytes, self._joiners[name].add(chunk.bytes))
 
     def send(self, connection: bytes, message: bytes) -> None:
-        """Send without waiting; a message for a guest that is gone is discarded."""
+        """Send a message without blocking, or discard it if the guest is gone."""
         for chunk in chunks_of(message):
             self._socket.send_multipart([connection, chunk])
 
@@ -141,7 +143,7 @@ class GuestServer:
 
 
 class GuestClient:
-    """A guest's end: one outbound connection, which a thread keeps alive and renews."""
+    """A guest's end of the channel: one outbound connection, which a thread keeps alive."""
 
     def __init__(self, endpoint: str, key: JoinKey, max_bytes: int) -> None:
         self.joiner = ChunkJoiner(max_bytes)
@@ -154,14 +156,14 @@ class GuestClient:
         self._thread.start()
 
     def receive(self, timeout_s: float) -> bytes | Oversized | Handshake | None:
-        """The next message, or change of the connection; None after the timeout."""
+        """Return the next message or connection event, or None after the timeout."""
         try:
             return self._inbox.get(timeout=timeout_s)
         except queue.Empty:
             return None
 
     def send(self, message: bytes) -> None:
-        """Send without waiting; a broken connection may lose the message."""
+        """Send a message without blocking. It may be lost if the connection breaks."""
         self._outgoing.send(message)
 
     def close(self) -> None:
@@ -212,7 +214,7 @@ def _source_port(frame: zmq.Frame) -> int:
     try:
         return int(source.getpeername()[1]) if source.family == socket.AF_INET else 0
     finally:
-        source.detach()  # it is ZeroMQ's
+        source.detach()  # ZeroMQ owns the descriptor.
 
 
 def _make_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:

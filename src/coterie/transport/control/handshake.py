@@ -1,4 +1,4 @@
-"""Whether a ZeroMQ connection was accepted, read from the events of its socket."""
+"""Reads a ZeroMQ socket's monitor events to find out whether its connection was accepted."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 import zmq
 import zmq.utils.monitor
 
-MAX_FAILURES = 3  # handshakes in a row, after which the listener is taken for another program
+MAX_FAILURES = 3  # After this many failed handshakes in a row, the listener counts as wrong.
 
 
 class Handshake(Enum):
@@ -23,9 +23,9 @@ class Handshake(Enum):
 
 
 class HandshakeMonitor:
-    """Interprets the events of a client's socket; `socket` is to be polled for them.
+    """Interprets the events of a client's socket. Poll `socket` to wait for them.
 
-    `on_connection` gets the descriptor of each new TCP connection.
+    `on_connection` is called with the file descriptor of each new TCP connection.
     """
 
     def __init__(
@@ -42,11 +42,11 @@ class HandshakeMonitor:
         self._num_failures = 0  # in a row
 
     def read(self) -> Handshake:
-        """The next event."""
+        """Read the next event."""
         return self._interpret(zmq.utils.monitor.recv_monitor_message(self.socket))
 
     async def next(self) -> Handshake:
-        """Wait for the next event; for a client of `zmq.asyncio`."""
+        """Await the next event of a `zmq.asyncio` socket."""
         return self._interpret(await zmq.utils.monitor.recv_monitor_message(self.socket))
 
     def _interpret(self, message: Mapping[str, Any]) -> Handshake:

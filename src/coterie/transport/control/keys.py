@@ -1,7 +1,7 @@
-"""Keys of the control channel: one pair for the coordinator, one for its agents.
+"""The keys of the control channel: one pair for the coordinator, and one for its agents.
 
-CURVE (Bernstein 2011, as in ZeroMQ's RFC 26) encrypts and authenticates both ways. The join key is
-all that an agent needs: the coordinator's public key and the agents' secret key.
+CURVE (ZeroMQ RFC 26) encrypts and authenticates both directions. An agent needs only the join key,
+which holds the coordinator's public key and the agents' secret key.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ import zmq
 from coterie.config.text_encoding import decode_text
 from coterie.errors import JoinError
 
-KEY_LENGTH = 40  # of a CURVE key in Z85
+KEY_LENGTH = 40  # the length of a CURVE key in Z85
 
 
 @dataclass(frozen=True)
 class JoinKey:
-    """The key that lets agents join a run: as secret as a password.
+    """The key that lets agents join a run. It has to be kept as secret as a password.
 
     >>> JoinKey.parse(CoordinatorKeys.make().join_key.text()).text()[:8]
     'coterie:'
@@ -37,23 +37,23 @@ class JoinKey:
 
     @classmethod
     def for_same_server(cls, other: JoinKey) -> JoinKey:
-        """A new key for the coordinator of another join key."""
+        """Create a new key for the same coordinator as `other`."""
         _, agent_secret = zmq.curve_keypair()
         return cls(other.server_public, agent_secret)
 
     def text(self) -> str:
-        """The key as one line."""
+        """Format the key as one line."""
         return f"coterie:{(self.server_public + self.agent_secret).decode()}"
 
     @classmethod
     def parse(cls, text: str) -> JoinKey:
-        """The key in a line of text; raises JoinError if it is not one."""
+        """Parse a line of text, or raise `JoinError` if it is not a key."""
         head, _, body = text.strip().partition(":")
         server_public, agent_secret = body[:KEY_LENGTH].encode(), body[KEY_LENGTH:].encode()
         if head != "coterie" or not (is_key(server_public) and is_key(agent_secret)):
             raise JoinError(
-                "expected a join key (the one line of the run's join.key file), found something "
-                "else; copy that file from the coordinator's run folder"
+                "This is not a valid join key. Copy the file join.key, which has one line, from "
+                "the coordinator's run folder."
             )
         return cls(server_public, agent_secret)
 
@@ -63,18 +63,18 @@ class JoinKey:
 
     @classmethod
     def read(cls, path: Path) -> JoinKey:
-        """The key in a file; raises JoinError if it is missing or not a key."""
+        """Read a key file, or raise `JoinError` if it is missing or invalid."""
         try:
             return cls.parse(decode_text(path.read_bytes(), errors="replace"))
         except OSError as error:
             raise JoinError(
-                f"expected a join key in {path}, found {error.strerror}; "
-                "copy join.key from the coordinator's run folder"
+                f"Cannot read the join key in {path}: {error.strerror}. Copy join.key from the "
+                "coordinator's run folder."
             ) from error
 
 
 def write_secret(path: Path, text: str) -> None:
-    """Write a file that only its owner can read; an interruption leaves the previous one."""
+    """Atomically write a file that only its owner can read."""
     descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")  # mode 0600
     try:
         with os.fdopen(descriptor, "w") as file:
@@ -86,7 +86,7 @@ def write_secret(path: Path, text: str) -> None:
 
 
 def is_key(text: bytes) -> bool:
-    """Whether this is a CURVE key in Z85.
+    """Check whether this is a CURVE key in Z85.
 
     >>> is_key(b"0" * 40), is_key(b"0" * 39)
     (True, False)
@@ -106,7 +106,7 @@ class CoordinatorKeys:
 
     @classmethod
     def make(cls) -> CoordinatorKeys:
-        """New keys from the system's randomness."""
+        """Generate new random keys."""
         server_public, server_secret = zmq.curve_keypair()
         _, agent_secret = zmq.curve_keypair()
         return cls(server_secret, JoinKey(server_public, agent_secret))
@@ -125,17 +125,17 @@ class CoordinatorKeys:
 
     @classmethod
     def read(cls, path: Path, join_key: JoinKey) -> CoordinatorKeys:
-        """The keys of the previous coordinator; raises JoinError if they are missing or differ."""
+        """Read the previous coordinator's key, or raise `JoinError` if it does not match."""
         try:
             secret = decode_text(path.read_bytes(), errors="replace").strip().encode()
         except OSError as error:
             raise JoinError(
-                f"expected the previous coordinator's key in {path}, found {error.strerror}; "
-                "start the run again from a checkpoint with --resume"
+                f"Cannot read the previous coordinator's key in {path}: {error.strerror}. Resume "
+                "the run from a checkpoint with --resume."
             ) from error
         if not is_key(secret) or zmq.curve_public(secret) != join_key.server_public:
             raise JoinError(
-                f"expected the key that belongs to join.key in {path}, found another; "
-                "start the run again from a checkpoint with --resume"
+                f"The key in {path} does not belong to join.key. Resume the run from a checkpoint "
+                "with --resume."
             )
         return cls(secret, join_key)

@@ -1,7 +1,4 @@
-"""The base of all messages, and types of their fields.
-
-Figures that no agent can have measured are rejected on arrival.
-"""
+"""The base class of all messages, and field types that reject impossible values on arrival."""
 
 from __future__ import annotations
 
@@ -14,19 +11,19 @@ def _check_file_path(path: str) -> str:
     is_below = not {"", ".", ".."}.intersection(path.split("/"))
     if is_below and path.isprintable() and "\\" not in path:
         return path
-    raise ValueError("expected the path of a file below a folder")
+    raise ValueError("the path must name a file below a folder")
 
 
 Count = Annotated[int, Field(ge=0, lt=1 << 62)]
 PositiveCount = Annotated[int, Field(gt=0, lt=1 << 62)]
 NonNegative = Annotated[float, Field(ge=0, lt=1e30, allow_inf_nan=False)]
 Positive = Annotated[float, Field(gt=1e-30, lt=1e30, allow_inf_nan=False)]
-LayerFields = tuple[str, NonNegative, Count, NonNegative, NonNegative]  # of `world.Layer`
-FilePath = Annotated[str, AfterValidator(_check_file_path)]  # of a file in a checkpoint
+LayerFields = tuple[str, NonNegative, Count, NonNegative, NonNegative]  # see `world.Layer`
+FilePath = Annotated[str, AfterValidator(_check_file_path)]  # a file within a checkpoint
 Endpoint = Annotated[str, Field(pattern=r"^([^\s:/#]+:[0-9]{1,5}(#.+)?)?$")]  # host:port#key
 
 
 class WireMessage(BaseModel):
-    """A message between processes; unknown or mistyped fields are rejected."""
+    """A message between processes. Unknown or mistyped fields are rejected."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, ser_json_inf_nan="constants")

@@ -1,5 +1,6 @@
-"""The messages between agents and the coordinator: typed, validated on arrival, never pickled.
-Orders carry the group version that they were given in, so that outdated ones are recognised.
+"""The messages between agents and the coordinator, which are validated on arrival and not pickled.
+
+An order carries the group version in which it was given, so that outdated orders are recognised.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from coterie.transport.control.message_base import (
 )
 from coterie.transport.control.message_base import WireMessage as WireMessage
 
-CHUNK_BYTES = 1 << 16  # a slow link sends it between two heartbeats
+CHUNK_BYTES = 1 << 16  # small enough for a slow link to send between two heartbeats
 MAX_CHUNK_BYTES = 1 << 20
 ChunkBytes = Annotated[int, Field(gt=0, le=MAX_CHUNK_BYTES)]
 
@@ -42,7 +43,7 @@ OUT_OF_MEMORY = "out of memory"
 
 
 class StateChunk(WireMessage):
-    """Chunk `index` of `total` of a state file; both sides send it."""
+    """Chunk `index` of the `total` chunks of a state file. Both sides send it."""
 
     kind: Literal["state-chunk"] = "state-chunk"
     ticket: int  # the round of the request; -1 for a checkpoint that a run resumes from
@@ -54,12 +55,12 @@ class StateChunk(WireMessage):
     @model_validator(mode="after")
     def _check_index(self) -> StateChunk:
         if self.index >= self.total:
-            raise ValueError(f"expected an index below {self.total}, found {self.index}")
+            raise ValueError(f"the index {self.index} must be below {self.total}")
         return self
 
 
 class StateCopied(WireMessage):
-    """The state is copied, which paused training for `pause_s`; its chunks follow."""
+    """The agent has copied its state, which paused training for `pause_s`. Chunks follow."""
 
     kind: Literal["state-copied"] = "state-copied"
     ticket: int
@@ -67,13 +68,14 @@ class StateCopied(WireMessage):
 
 
 class SendState(WireMessage):
-    """Send the member's state."""
+    """Asks an agent to send its state."""
 
     kind: Literal["send-state"] = "send-state"
     group_version: int
     ticket: int
     includes_model: bool
-    next_epoch: int | None = None  # where training is over; then these are as in `Block`
+    # Set after training has ended. This and the next two fields are as in `Block`.
+    next_epoch: int | None = None
     epoch_loss: float | None = None
     epoch_scores: dict[str, float] = Field(default_factory=dict)
     held_frozen: str = ""  # digest of the frozen weights that need not be sent
@@ -92,27 +94,27 @@ class Hello(WireMessage):
     cores: Positive
     memory_bytes: Count
     device: str
-    endpoint: Endpoint  # of its address store; of the parameter server, where it listens
+    endpoint: Endpoint  # where the agent's address store or the parameter server listens
     torch_version: str = ""
     machine_id: str = ""  # tells apart machines in separate networks that share an address
     version: str = ""  # of Coterie
 
 
 class TaskReady(WireMessage):
-    """The task is built."""
+    """The agent has built the task."""
 
     kind: Literal["task-ready"] = "task-ready"
     names: tuple[str, ...]  # of the parameters
     shapes: tuple[tuple[Count, ...], ...]
     num_train: PositiveCount
     needs_closure: bool
-    order_digest: int = 0  # differs where samples are ordered differently
+    order_digest: int = 0  # differs between agents that order their samples differently
     batch: PositiveCount | None = None  # samples per step of all agents, if a user's loop sets it
-    # with several data sources: the tasks that share one, and its number of samples
+    # For each of several data sources, the tasks that share it and its number of samples.
     sources: tuple[tuple[tuple[str, ...], Count], ...] = ()
     rates_fall: bool = False  # learning rates decay, so later steps cannot undo an overshoot
-    schedule_follows: Literal["nothing", "loss", "scores"] = "nothing"  # of each epoch
-    signature: Signature = Signature()  # for those who use the model
+    schedule_follows: Literal["nothing", "loss", "scores"] = "nothing"  # per epoch
+    signature: Signature = Signature()  # stored for prediction, export and serving
     data: DataFingerprint | None = None  # of a script's training data
 
 
@@ -125,7 +127,7 @@ class JobRefused(WireMessage):
 
 
 class Heartbeat(WireMessage):
-    """The sender is alive; both sides send it."""
+    """The sender is alive. Both sides send it."""
 
     kind: Literal["heartbeat"] = "heartbeat"
     computing_s: NonNegative = 0.0  # how long an agent's current computation has taken so far
@@ -133,7 +135,7 @@ class Heartbeat(WireMessage):
 
 
 class StepProfile(WireMessage):
-    """Times of single steps and the memory that they used."""
+    """The measured time and memory of single training steps."""
 
     kind: Literal["step-profile"] = "step-profile"
     timings: tuple[tuple[PositiveCount, Positive], ...]  # (batch size, seconds)
@@ -142,12 +144,12 @@ class StepProfile(WireMessage):
     chain: tuple[LayerFields, ...] = ()  # if the model is sequential
     cores: NonNegative | None = None  # granted during the measurement, see RoundReport
     warning: str = ""  # why the measurement may be inaccurate
-    frozen_digest: str = ""  # of the weights that are not trained, if there are many
+    frozen_digest: str = ""  # a digest of the frozen weights, if they are large
     frozen_bytes: Count = 0
 
 
 class LinkMeasurements(WireMessage):
-    """Measured links from this member: (peer, latency in s, bytes per s)."""
+    """An agent's measured links, as (peer, latency in seconds, bytes per second)."""
 
     kind: Literal["link-measurements"] = "link-measurements"
     group_version: Count
@@ -162,46 +164,45 @@ class HostReachability(WireMessage):
 
 
 class RoundAborted(WireMessage):
-    """A synchronisation was aborted; the member keeps its contribution for the next group."""
+    """A synchronisation was aborted. The agent keeps its contribution for the next group."""
 
     kind: Literal["round-aborted"] = "round-aborted"
     group_version: Count
 
 
 class GroupFormed(WireMessage):
-    """The member has connected to the group; its last committed round is `round`."""
+    """The agent has connected to the group. Its last committed round is `round`."""
 
     kind: Literal["group-formed"] = "group-formed"
     group_version: Count
     round: Count
-    last_valid_round: Count = 0  # up to which orders of earlier groups still hold
+    last_valid_round: Count = 0  # Orders from earlier groups hold up to this round.
     has_restored_state: bool
     seconds: NonNegative
 
 
 class RoundReport(WireMessage):
-    """What a member did in rounds `first_round` to `last_round`."""
+    """What an agent did in rounds `first_round` to `last_round`."""
 
     kind: Literal["round-report"] = "round-report"
     group_version: Count
     first_round: Count
     last_round: Count
-    cohort: tuple[str, ...]  # the members that contributed
+    cohort: tuple[str, ...]  # the agents that contributed
     num_samples: Count
     num_steps: Count
     loss: float
     compute_s: NonNegative
     exchange_s: NonNegative
     regroup_gap_s: NonNegative = 0.0  # between the commits before and after a change of membership
-    # of the last round: |own|², |agreed|², own·agreed, own samples, their fraction of all weight
+    # For the last round: |own|², |agreed|², own·agreed, own samples, and their share of the weight.
     norms: tuple[float, float, float, float, float] | None = None
     compute_timings: tuple[tuple[Count, Count, NonNegative], ...] = ()  # latest (samples, steps, s)
     cores: NonNegative | None = None  # cores at full clock that the machine grants now, if known
-    digest: int | None = None  # of the agreed state after the last round, if requested
+    digest: int | None = None  # a digest of the state after the last round, if requested
     edits_gradients: bool = False  # whether the user's own loop changes gradients before a step
-    cpu_s: NonNegative | None = None  # of the agent's process, since its report before
-    learning_rate: float | None = None  # of the first parameter group
-
+    cpu_s: NonNegative | None = None  # the agent's CPU time since its previous report
+    learning_rate: float | None = None  # the first parameter group's rate
 
 class Reconnected(WireMessage):
     """An agent introduces itself to a restarted coordinator, with its state and reports."""
@@ -215,7 +216,7 @@ class Reconnected(WireMessage):
 
 
 class RoundSkipped(WireMessage):
-    """The member's contribution was not finite, so it contributes nothing to this round."""
+    """The agent's contribution was not finite, so it contributes nothing to this round."""
 
     kind: Literal["round-skipped"] = "round-skipped"
     round: Count
@@ -224,7 +225,7 @@ class RoundSkipped(WireMessage):
 
 
 class Rejection(WireMessage):
-    """The parameter server rejected what a member sent."""
+    """The parameter server rejected what an agent sent."""
 
     kind: Literal["rejection"] = "rejection"
     member: str
@@ -232,13 +233,13 @@ class Rejection(WireMessage):
 
 
 class Scores(WireMessage):
-    """Metrics of the agreed model on held-out data after `round`."""
+    """The evaluation metrics of the synchronised model after `round`."""
 
     kind: Literal["scores"] = "scores"
     round: Count
     metrics: dict[str, float]
     seconds: NonNegative
-    has_best_weights: bool = False  # which follow as chunks of a file
+    has_best_weights: bool = False  # If true, the weights follow as file chunks.
 
 
 class RunFailed(WireMessage):
@@ -284,7 +285,7 @@ class Goodbye(WireMessage):
 
 
 class LeaveRequest(WireMessage):
-    """The agent has received SIGTERM, and works on until it is dismissed."""
+    """The agent has received SIGTERM, and keeps training until it is dismissed."""
 
     REASON: ClassVar[str] = "it received SIGTERM"
 
@@ -318,64 +319,64 @@ class WhoAreYou(WireMessage):
 
 
 class ProbeSteps(WireMessage):
-    """Time single steps of these batch sizes on a copy of the model, for `seconds` each."""
+    """Asks an agent to time steps of these batch sizes on a model copy, for `seconds` each."""
 
     kind: Literal["probe-steps"] = "probe-steps"
     batch_sizes: tuple[int, ...]
     seconds: float
-    cuts: tuple[str, ...] = ()  # of the requested pipeline, whose stages are timed too
+    cuts: tuple[str, ...] = ()  # the requested pipeline's cuts, whose stages are timed too
 
 
 class EndProbe(WireMessage):
-    """Others wait: report what is timed so far, where steps are long."""
+    """Asks an agent with slow steps to report its timings so far, because others are waiting."""
 
     kind: Literal["end-probe"] = "end-probe"
 
 
 class ProbeHosts(WireMessage):
-    """Try to connect to these hosts."""
+    """Asks an agent to test whether it can connect to these hosts."""
 
     kind: Literal["probe-hosts"] = "probe-hosts"
-    endpoints: dict[str, str]  # of an address store on each, by host
+    endpoints: dict[str, str]  # the address store of each host
 
 
 class Membership(WireMessage):
-    """The members from now on; `at_once` aborts a synchronisation of the previous group."""
+    """Announces the group's agents. `at_once` aborts the previous group's synchronisation."""
 
     kind: Literal["membership"] = "membership"
     version: int
     members: tuple[str, ...]
-    store_endpoint: str  # of the first member's address store
-    spare_store_endpoint: str = ""  # of the second member's, in case the first one dies
-    devices: tuple[str, ...] = ()  # of the members, as in `Hello`
+    store_endpoint: str  # the first agent's address store
+    spare_store_endpoint: str = ""  # the second agent's, in case the first one dies
+    devices: tuple[str, ...] = ()  # each agent's device, as in `Hello`
     server_address: str = ""  # of the parameter server, if the group uses it
-    is_asynchronous: bool = False  # whether members synchronise with the server only
-    names: tuple[str, ...] = ()  # of the parameters, as the server builds no model
+    is_asynchronous: bool = False  # whether agents synchronise only with the server
+    names: tuple[str, ...] = ()  # parameter names, since the server builds no model
     shapes: tuple[tuple[int, ...], ...] = ()
-    strategy: str = ""  # that the server carries out
-    needs_equal_optimizers: bool = False  # as all will step on the same gradient
-    last_issued_round: int = 0  # which a server that was started later has not received
+    strategy: str = ""  # the strategy that the server runs
+    needs_equal_optimizers: bool = False  # true if all agents step on the same gradient
+    last_issued_round: int = 0  # A server that started later has not seen this round.
     at_once: bool = False
-    discards_work: bool = False  # whether the receiver drops what it has of unfinished rounds
-    only_probes: bool = False  # the group measures its links and no more: no state is sent
+    discards_work: bool = False  # whether the receiver discards its unfinished rounds
+    only_probes: bool = False  # The group only measures its links, so no state is sent.
 
 
 class FinishSync(WireMessage):
-    """Wait for a synchronisation that overlaps with local steps, and report."""
+    """Asks an agent to finish a synchronisation that overlaps with local steps, and to report."""
 
     kind: Literal["finish-sync"] = "finish-sync"
     group_version: int
 
 
 class ProbeLinks(WireMessage):
-    """Measure the link to every other member, one pair at a time."""
+    """Asks an agent to measure its link to every other agent, one pair at a time."""
 
     kind: Literal["probe-links"] = "probe-links"
     group_version: int
 
 
 class Block(WireMessage):
-    """The next rounds: positions of samples, shares of the members, and the strategy."""
+    """Assigns the next rounds: the sample positions, each agent's share, and the strategy."""
 
     kind: Literal["block"] = "block"
     term: int  # the group version
@@ -385,35 +386,35 @@ class Block(WireMessage):
     shares: dict[str, int]
     every: int  # steps per round
     strategy: str
-    batch: int | None = None  # of every member, if members differ in steps and not in batch size
+    batch: int | None = None  # a common batch size, if agents differ only in their steps
     epoch_loss: float | None = None  # mean loss of the previous epoch, for ReduceLROnPlateau
-    epoch_scores: dict[str, float] = Field(default_factory=dict)  # of its end, if awaited
-    trust: dict[str, float] = Field(default_factory=dict)  # weights of samples, by member, if not 1
+    epoch_scores: dict[str, float] = Field(default_factory=dict)  # its metrics, if needed
+    trust: dict[str, float] = Field(default_factory=dict)  # sample weights other than 1, by agent
     digest: bool = False  # whether to report a digest of the state after the last round
-    tells: int = 0  # the round after which all report; 0: the last one
-    parts: tuple[EpochPart, ...] = ()  # of the positions, with owners, if not all own everything
-    least: int = MIN_MEMBER_SAMPLES  # samples per member, where others can take them over
+    tells: int = 0  # the round after which all agents report, or 0 for the last
+    parts: tuple[EpochPart, ...] = ()  # the owners of positions, if agents hold different data
+    least: int = MIN_MEMBER_SAMPLES  # the fewest samples per agent, if others can take them over
     hands_out: bool = True  # whether gradients are reduced as they are computed, or all at the end
 
     @cached_property
     def rounds(self) -> Sequence[dict[str, Lease]]:
-        """Each round's leases by member, in order."""
+        """The leases of each round, by agent."""
         return cut_block(self.spans, self.shares, self.every, self.batch, self.parts, self.least)
 
 
 class Evaluate(WireMessage):
-    """Score the agreed model on held-out data, and send its weights if they are the best."""
+    """Asks an agent to evaluate the model, and to send the weights if they are the best so far."""
 
     kind: Literal["evaluate"] = "evaluate"
     group_version: int
     wanted: WantedWeights | None = None
-    holds_best: bool = False  # whether they wait for the next SendState or Membership
+    holds_best: bool = False  # whether to hold the weights until the next SendState or Membership
     held_frozen: str = ""  # see SendState
     chunk_bytes: ChunkBytes = CHUNK_BYTES
 
 
 class OfferEpoch(WireMessage):
-    """All earlier epochs are complete; report whether the user's own loop starts this one."""
+    """Asks whether the user's loop starts this epoch, now that the earlier ones are complete."""
 
     kind: Literal["offer-epoch"] = "offer-epoch"
     group_version: int
@@ -422,21 +423,21 @@ class OfferEpoch(WireMessage):
 
 
 class Stop(WireMessage):
-    """Leave the run; `at_once` aborts a synchronisation."""
+    """Tells an agent to leave the run. `at_once` aborts a synchronisation."""
 
     kind: Literal["stop"] = "stop"
     reason: str
     at_once: bool = False
-    should_rejoin: bool = False  # as a new agent: the run continues from its checkpoint
+    should_rejoin: bool = False  # If true, it rejoins as a new agent, since the run resumes.
 
 
 # -- user scripts and user errors ------------------------------------------------------------------
 
 
 class SharedValue(WireMessage):
-    """A value of one script for the others; the coordinator answers with that of the first.
+    """A value that one script proposes to the others. The coordinator replies with the first's.
 
-    Repeated until the answer comes, since the first agent may have left.
+    The message is repeated until the reply arrives, because the first agent may have left.
     """
 
     kind: Literal["shared-value"] = "shared-value"
@@ -460,15 +461,15 @@ class ScriptEndedEarly(WireMessage):
 
 
 class CodeRaised(WireMessage):
-    """The user's own code raised an exception. The agent keeps its state, and awaits orders."""
+    """The user's code raised an exception. The agent keeps its state and waits for orders."""
 
     kind: Literal["code-raised"] = "code-raised"
     reason: str  # the exception in one line
     remedy: str = ""  # what to do about it, if that is known
     traceback: str = ""
-    place: str  # where it was raised: the same on all agents if the code is at fault
+    place: str  # where it was raised, which is equal on all agents if the code is at fault
     is_certain_elsewhere: bool = False  # whether other agents will raise it too, perhaps late
-    # Of the batch that did not fit into memory; 0 if unknown, None where none was in progress.
+    # The fraction of the batch that fits into memory: 0 if unknown, and None outside a batch.
     fitting_fraction: NonNegative | None = None
 
 

@@ -1,6 +1,6 @@
 """Forwards connections from one public port to the coordinator and to the parameter server.
 
-It reads the first bytes of a connection, which are in clear, and copies the encrypted rest.
+It reads the first bytes of a connection, which are plaintext, and copies the encrypted rest.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from coterie.transport.control.greeting import (
 
 LOOPBACK = "127.0.0.1"  # where coordinator and parameter server listen
 SIGNATURE_TIMEOUT_S = 5.0  # for a client to send its first bytes
-MAX_UNIDENTIFIED = 64  # clients that have not; beyond it the oldest is disconnected
+MAX_UNIDENTIFIED = 64  # Beyond this many such clients, the oldest is disconnected.
 COPY_BYTES = 1 << 18  # buffered in each direction of a connection
-TARGET_TIMEOUT_S = 15.0  # in which a server that died is replaced
+TARGET_TIMEOUT_S = 15.0  # the time in which a dead server is replaced
 STALL_TIMEOUT_S = 60.0  # for a peer to accept data; ZeroMQ itself gives up earlier
 DRAIN_TIMEOUT_S = 1.0  # to deliver the rest after one end has closed
 RETRY_S = 0.1
 
 
 def open_listen_socket(address: str) -> socket.socket:
-    """A socket that listens on HOST:PORT; raises JobError if that is not possible.
+    """Listen on HOST:PORT, or raise `JobError` if that is not possible.
 
     >>> with open_listen_socket("127.0.0.1:0") as listener:
     ...     listener.getsockname()[0]
@@ -42,13 +42,15 @@ def open_listen_socket(address: str) -> socket.socket:
         return socket.create_server(host_and_port)
     except OSError as error:
         raise JobError(
-            f"expected to listen on {address}, found: {error.strerror or error}; "
-            "choose another port with --set listen=HOST:PORT (port 0 takes a free one)"
+            f"Cannot listen on {address}: {error.strerror or error}. Choose another port with "
+            "--set listen=HOST:PORT, where port 0 means any free port."
         ) from error
 
 
 class PortForwarder:
-    """Forwards each connection to a port of this machine.
+    """Forwards each connection to a local port.
+
+    A client is disconnected once it has sent `max_unread_bytes` since its last `mark_read`.
 
     >>> forwarder = PortForwarder(open_listen_socket("127.0.0.1:0"), control_port=4123)
     >>> forwarder.endpoint.partition(":")[0]
@@ -59,7 +61,6 @@ class PortForwarder:
     def __init__(
         self, listen_socket: socket.socket, control_port: int, max_unread_bytes: float = math.inf
     ) -> None:
-        """A client is cut off once it has sent `max_unread_bytes` since its last `mark_read`."""
         self._max_unread_bytes = max_unread_bytes
         self._from_clients: dict[int, _OneWayCopy] = {}  # by the port that the target sees
         self._listen_socket, self._control_port = listen_socket, control_port
@@ -76,19 +77,19 @@ class PortForwarder:
         self._thread.start()
 
     def forward_to_server(self, address: str) -> None:
-        """Set the parameter server, which listens on this machine, by its host:port#key.
+        """Set the host:port#key of the local parameter server.
 
         Connections to it wait until there is one.
         """
         self._server_port = server_port(address)
 
     def mark_read(self, port: int) -> None:
-        """The target has read a whole message of the client that it sees at this port."""
+        """Record that the target has read a whole message from the client at `port`."""
         if (copy := self._from_clients.get(port)) is not None:
             copy.allowed_bytes = self._max_unread_bytes
 
     def close(self) -> None:
-        """Accept no more connections, deliver what is on its way, and close the others."""
+        """Stop accepting connections, deliver the data in flight, and close them all."""
         if self._thread.is_alive():
             self._loop.call_soon_threadsafe(self._closing.set)
             self._thread.join()
@@ -134,7 +135,7 @@ class PortForwarder:
                     await self._copy_both_ways(client, target)
 
     async def _read_signature(self, client: socket.socket) -> bytes:
-        """The first bytes of a ZeroMQ connection; empty for any other."""
+        """Read the first bytes of a connection, or nothing if it is not ZeroMQ."""
         received = b""
         while len(received) < SIGNATURE_BYTES:
             data = await self._loop.sock_recv(client, SIGNATURE_BYTES - len(received))
@@ -172,9 +173,9 @@ class PortForwarder:
 
 
 class _OneWayCopy:
-    """One direction of a connection: it reads no more while the sink does not accept data.
+    """Copies one direction of a connection, and stops reading while the sink is full.
 
-    By callbacks, which cost 0.55 CPU s/GB; coroutines cost 1.35.
+    It uses callbacks, which cost 0.55 CPU seconds per GB, where coroutines cost 1.35.
     """
 
     def __init__(

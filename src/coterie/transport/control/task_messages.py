@@ -1,6 +1,6 @@
-"""The messages between the coordinator and agents that learn separate tasks.
+"""The messages between the coordinator and agents that train separate tasks.
 
-There are no groups and no rounds here: agents receive learners, and report their progress.
+There are no groups or rounds. Agents are assigned learners, and report their progress.
 """
 
 from __future__ import annotations
@@ -17,18 +17,18 @@ from coterie.transport.control.messages import WireMessage
 
 
 class TaskCapabilities(WireMessage):
-    """The tasks that an agent can learn, and the learners that it holds."""
+    """The tasks that an agent can train, and the learners that it holds."""
 
     kind: Literal["task-capabilities"] = "task-capabilities"
     step_s: dict[str, NonNegative]  # seconds per step, by task
     refused: dict[str, str] = Field(default_factory=dict)  # reasons, by task
-    traceback: str = ""  # of the user's code, for the last of these
+    traceback: str = ""  # the user's traceback for the last refusal
     holds: dict[str, Count] = Field(default_factory=dict)  # steps done, by learner
-    signatures: dict[str, Signature] = Field(default_factory=dict)  # by task, for those who use it
+    signatures: dict[str, Signature] = Field(default_factory=dict)  # by task, stored for serving
 
 
 class LearnerProgress(WireMessage):
-    """How far a learner is, and how many bytes of knowledge updates it sent and received."""
+    """A learner's progress, and the bytes of knowledge updates that it sent and received."""
 
     kind: Literal["learner-progress"] = "learner-progress"
     pupil: str
@@ -53,10 +53,10 @@ class TransferOutcome(WireMessage):
     currency: str  # the transfer method
     num_bytes: Count
     num_steps: Count  # of the student
-    reason: str = ""  # of a rejection
-    gain: float = 0.0  # of held-out utility, by all updates applied together
+    reason: str = ""  # why it was rejected, if it was
+    gain: float = 0.0  # the gain in held-out utility from all updates applied together
     gain_error: float = 0.0
-    weight: NonNegative = 0.0  # among these, 0 to 1
+    weight: NonNegative = 0.0  # this update's share among them, from 0 to 1
 
 
 class UpdateStoreLost(WireMessage):
@@ -69,7 +69,7 @@ class UpdateStoreLost(WireMessage):
 
 
 class AffinityReport(WireMessage):
-    """How well other learners' models predict this one's samples: (affinity, standard error)."""
+    """How well other learners predict this one's samples, as (affinity, standard error)."""
 
     kind: Literal["affinity-report"] = "affinity-report"
     pupil: str
@@ -79,7 +79,7 @@ class AffinityReport(WireMessage):
 
 
 class StateSent(WireMessage):
-    """All files of a learner's state after `num_steps` were sent."""
+    """The agent has sent all files of a learner's state after `num_steps`."""
 
     kind: Literal["state-sent"] = "state-sent"
     pupil: str
@@ -95,7 +95,7 @@ class LearnerReleased(WireMessage):
 
 
 class LearnerFailed(WireMessage):
-    """A learner cannot continue; the agent's other learners do."""
+    """A learner cannot continue. The agent's other learners keep training."""
 
     kind: Literal["learner-failed"] = "learner-failed"
     pupil: str
