@@ -1,4 +1,4 @@
-"""Checks that containers run valid Coterie commands, and have the files and ports that these need."""
+"""Checks that containers run valid Coterie commands, and have the files and ports they need."""
 
 from __future__ import annotations
 

@@ -85,7 +85,7 @@ def _check_resources(container: Fields) -> Iterator[str]:
     for name, request in resources.get("requests", {}).items():
         limit = resources.get("limits", {}).get(name)
         if "/" in name and (limit is None or parse_quantity(request) != parse_quantity(limit)):
-            yield f"The limit of {name} is {limit}, but must equal the request. Set it to {request}."
+            yield f"The limit of {name} must equal its request of {request}, not {limit}."
         elif limit is not None and parse_quantity(request) > parse_quantity(limit):
             yield f"The request of {request} {name} exceeds the limit of {limit}. Raise the limit."
 

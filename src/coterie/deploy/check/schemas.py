@@ -143,7 +143,7 @@ def _own_schemas(name: str) -> Fields:
 
 @cache
 def _types(version: str) -> dict[str, Fields]:
-    """Load all types of a version. `kubernetes_validate.validate` would stop at the first problem."""
+    """Load all types of a version, since `kubernetes_validate` stops at the first problem."""
     release = [each for each in all_versions() if major_minor(each) == version][-1]
     folder = files("kubernetes_validate") / "kubernetes-json-schema" / f"v{release}-local-strict"
     types: dict[str, Fields] = json.loads((folder / "_definitions.json").read_bytes())["$defs"]

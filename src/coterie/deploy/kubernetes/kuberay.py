@@ -1,4 +1,4 @@
-"""The objects for KubeRay: a RayJob and optionally a RayCluster to train, or a RayService to serve."""
+"""The objects for KubeRay: a RayJob or RayCluster for training, and a RayService for serving."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The objects of a training run: a coordinator with a persistent run folder, and scalable agents."""
+"""The objects of a training run: a coordinator with a persistent run folder, and its agents."""
 
 from __future__ import annotations
 
