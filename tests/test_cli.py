@@ -619,10 +619,10 @@ class TestJoin:
             (":7000", "pi", "is not HOST:PORT"),
             ("[::1]:7000", "pi", "looks like an IPv6 address"),
             ("http://10.0.0.1:7000", "pi", "is a URL"),
-            ("10.0.0.1:7000", "x" * 300, "64 at most"),
-            ("10.0.0.1:7000", "pi\udcff", "choose another with --name"),
-            ("10.0.0.1:7000", "", "choose another with --name"),
-            ("10.0.0.1:7000", "hub", "choose another with --name"),
+            ("10.0.0.1:7000", "x" * 300, "at most 64"),
+            ("10.0.0.1:7000", "pi\udcff", "with --name"),
+            ("10.0.0.1:7000", "", "with --name"),
+            ("10.0.0.1:7000", "hub", "with --name"),
         ],
     )
     def test_an_invalid_address_or_name_is_refused_at_once(

@@ -51,7 +51,7 @@ def test_an_image_with_a_channel_axis_is_not_split_into_rows():
 def test_texts_and_pixels():
     texts = TensorSpec("input", "BYTES", (-1,), "text")
     assert fit_array(["one", "two"], texts).tolist() == ["one", "two"]
-    with pytest.raises(JobError, match="Expected texts"):
+    with pytest.raises(JobError, match="needs texts"):
         fit_array([1, 2], texts)
     images = TensorSpec("input", "BYTES", (-1,), "image")
     pixels = np.zeros((2, 8, 8, 3), np.uint8)

@@ -32,10 +32,10 @@ def test_the_same_numbers_in_other_spellings(text):
 @pytest.mark.parametrize(
     ("text", "found"),
     [
-        ("size,age\n1.5,\n", "found an empty cell in line 2, column age"),
-        ("size,age\n1.5,NaN\n", "found 'NaN' in line 2, column age"),
-        ("size,age\n1.5,1e999\n", "found '1e999' in line 2, column age"),
-        ("size,age\n1.5,1 2345\n", "found '1 2345' in line 2, column age"),
+        ("size,age\n1.5,\n", "has an empty cell in line 2, column age"),
+        ("size,age\n1.5,NaN\n", "has 'NaN' in line 2, column age"),
+        ("size,age\n1.5,1e999\n", "has '1e999' in line 2, column age"),
+        ("size,age\n1.5,1 2345\n", "has '1 2345' in line 2, column age"),
         ("size;age\n1,234;31\n", "1,234 in line 2, column size is ambiguous"),
         ("size;age\n980;31\n1.250;40\n", "1.250 in line 3, column size .* 1.25 or 1250"),
         ("size;age\n1,5;3.25\n", r"points \(3.25 in line 2, column age\) and decimal commas"),

@@ -23,8 +23,11 @@ def test_a_table_as_a_spreadsheet_saves_it(tmp_path, encoding):
     [
         ("age,label\n1,no", "no column size among age, label"),
         ("age,size,label\n1,,no", "line 2, column size"),
-        ("age,size,label\n1,2,no\n1,2,1", "classes no, yes, found '1' in line 3"),
-        ("age,size,label\n1,1e39,no", "range of float32, found 1e.39 in line 2, column size"),
+        ("age,size,label\n1,2,no\n1,2,1", "'1' in line 3.* classes no, yes"),
+        (
+            "age,size,label\n1,1e39,no",
+            "range of float32, but the file has 1e.39 in line 2, column size",
+        ),
         ('age,size,label,note\n1,2,no,"a\n3,4,yes,b\n', "quote in line 2 is not closed"),
         ("age;size;label\n1;1.250;no", "1.250 in line 2, column size is ambiguous"),
         ("age,size,label\n", "no rows below its header"),
@@ -47,7 +50,7 @@ def test_parquet(tmp_path):
     with pytest.raises(JobError, match="row 2, column age"):
         read(path)
     path.write_text("age,size")
-    with pytest.raises(JobError, match="expected a Parquet file"):
+    with pytest.raises(JobError, match="not valid Parquet"):
         read(path)
 
 

@@ -23,5 +23,5 @@ def test_text_stays_text(tmp_path, encoding):
 
 def test_a_value_that_contains_itself_is_refused(tmp_path):
     (tmp_path / "a").write_text("a: &a [*a]")
-    with pytest.raises(JobError, match="expected YAML"):
+    with pytest.raises(JobError, match="not valid YAML"):
         read_documents(tmp_path / "a")

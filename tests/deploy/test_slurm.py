@@ -55,7 +55,7 @@ def test_what_is_no_option_or_has_no_agents_is_refused(tmp_path):
 def test_it_does_not_start_outside_slurm(tmp_path):
     write(tmp_path)
     done = subprocess.run(["bash", tmp_path / "train.sbatch"], env={}, capture_output=True)
-    assert b"submit this script with sbatch" in done.stderr
+    assert b"Submit it with sbatch" in done.stderr
 
 
 @pytest.mark.skipif(not shutil.which("shellcheck"), reason="needs shellcheck")

@@ -397,7 +397,9 @@ def test_only_agents_with_the_key_are_admitted(desk: Any) -> None:
     ]
     refusals = [desk.finish(other_key) for other_key in strangers]
     for refusal, texts in zip(
-        refusals, ("is another run", "refused this agent's key", "a join key"), strict=True
+        refusals,
+        ("Another run or another program", "refused this agent's key", "not a valid join key"),
+        strict=True,
     ):
         assert_refused(refusal, (texts, "join.key"))
     guest = desk.start("join", endpoint, "--key", key, "--name", "guest")

@@ -68,13 +68,13 @@ def test_an_adapter_opens_on_its_base_and_holds_nothing_of_it(base: Path, tmp_pa
 def test_an_adapter_of_another_base_is_refused(base: Path, tmp_path: Path) -> None:
     model = load(base)
     nn.init.zeros_(model.transformer.wpe.weight)
-    with pytest.raises(JobError, match=r"found others in .*wpe\.weight"):
+    with pytest.raises(JobError, match=r"the trained weights of .*wpe\.weight"):
         export_folder(fine_tuned(with_adapter(model), tmp_path), tmp_path / "out")
     assert not list(tmp_path.glob("*out*"))
 
 
 def test_an_adapter_of_a_base_without_a_name_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(JobError, match="a base without a name"):
+    with pytest.raises(JobError, match="so it has no name"):
         export_folder(fine_tuned(with_adapter(gpt2()), tmp_path), tmp_path / "out")
 
 
@@ -89,4 +89,4 @@ def test_the_command_writes_a_folder_and_refuses_other_models(tmp_path: Path) ->
     save_file({}, weights[0])
     refused = CliRunner().invoke(app, [*words, *weights])
     assert refused.exit_code == 2
-    assert "expected a model of transformers or peft, found Identity" in refused.output
+    assert "Identity is not a transformers or peft model" in refused.output

@@ -142,7 +142,9 @@ def test_json_numbers_are_read_exactly_and_gaps_are_refused(read, rows, suffix, 
     if all(value is not None and math.isfinite(value) for row in rows for value in row):
         assert read(reader, suffix, text, encoding) == rows
     else:
-        with pytest.raises(JobError, match=r"Expected a number, found \w+ in (line|record) \d"):
+        with pytest.raises(
+            JobError, match=r"has \w+ in (line|record) \d.*where a number is needed"
+        ):
             read(reader, suffix, text, encoding)
 
 

@@ -19,7 +19,7 @@ def test_a_task_without_test_samples_needs_a_file(monkeypatch, tmp_path):
     monkeypatch.setattr(held_out.Source, "find", lambda run, runs: source)
     monkeypatch.setattr(held_out, "TorchModel", SimpleNamespace)
     monkeypatch.setattr(held_out, "from_spec", lambda name, spec, root: object())
-    with pytest.raises(JobError, match="expected a file with samples, found none"):
+    with pytest.raises(JobError, match="No input file was given"):
         next(held_out.predict_test_samples(SimpleNamespace(), "pole", tmp_path))
 
 

@@ -40,5 +40,5 @@ def test_weights_of_another_model_are_refused(train):
 
 
 def test_unknown_devices_are_refused(train):
-    with pytest.raises(coterie.JobError, match="name another, such as cpu"):
+    with pytest.raises(coterie.JobError, match="Choose another, such as cpu"):
         coterie.load(train(), device="toaster")

@@ -35,4 +35,4 @@ def test_a_version_that_cannot_be_opened_is_tried_again_more_and_more_seldom(cap
     used, waited_s = replace(["2"] * 5, open_newest)
     assert used == ["2"]
     assert waited_s == [1.0, 2.0, 4.0, 1.0, 1.0, 1.0]
-    assert "OSError: no such file; those of step 1 go on answering" in caplog.text
+    assert "(OSError: no such file). The server keeps those of step 1" in caplog.text

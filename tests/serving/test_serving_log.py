@@ -35,7 +35,7 @@ def test_where_nothing_can_be_written_the_server_goes_on(tmp_path, caplog):
     (tmp_path / "runs").write_text("a file")
     with ServingLog.open(tmp_path / "runs", "digits") as log:
         log.write("run", name="digits")
-    assert "the server's figures are not kept" in caplog.text
+    assert "The server runs without an event log" in caplog.text
 
 
 def test_figures_are_written_while_requests_come(tmp_path, monkeypatch):

@@ -27,7 +27,7 @@ def test_one_of_several_tasks(scripts):
     source = Source.find("scripts/ann", scripts.parent)
     assert (source.name, source.task, source.learner) == ("scripts-ann", "ann", "ann")
     assert "newest are used" in source.weights().note
-    with pytest.raises(coterie.JobError, match="expected one of the tasks of scripts"):
+    with pytest.raises(coterie.JobError, match=r"scripts has (no task|several tasks)"):
         Source.find("scripts", scripts.parent)
     with pytest.raises(coterie.JobError, match="found eve"):
         Source.find("scripts/eve", scripts.parent)
@@ -47,5 +47,5 @@ def test_the_log_of_a_server_is_neither_suggested_nor_taken(scripts):
         pass
     with pytest.raises(coterie.JobError, match=r"the newest there are scripts$"):
         Source.find("script", scripts.parent)
-    with pytest.raises(coterie.JobError, match="found the log of a server"):
+    with pytest.raises(coterie.JobError, match="is the log of a server"):
         Source.find("serve-scripts", scripts.parent)

@@ -77,7 +77,7 @@ def fit_array(values: Any, spec: TensorSpec, num_samples: int | None = None) -> 
         is_text = found.dtype.kind in "US"
         other = "texts" if is_text else "other values, or lists of unequal length"
         raise JobError(
-            f"The input {spec.name} needs numbers, but the file has {other}. Give samples of "
+            f"The model needs numbers for {spec.name}, but the file has {other}. Give samples of "
             f"shape {_text(spec.shape[1:])}."
         )
     shaped = _fit_shape(found, spec)
@@ -130,7 +130,7 @@ def _fit_objects(values: Any, spec: TensorSpec, num_samples: int | None) -> NDAr
     found = np.atleast_1d(np.asarray(values, object))
     if not all(isinstance(item, str | bytes) for item in found.flat):
         wanted = "pixels from 0 to 255 (uint8)" if spec.content == "image" else "texts"
-        raise JobError(f"The input {spec.name} needs {wanted}. Convert the values in the file.")
+        raise JobError(f"The model needs {wanted} for {spec.name}. Convert the file's values.")
     if len(spec.shape) > 1:
         if _fits(found.shape[1:], spec.shape[1:]):
             return found

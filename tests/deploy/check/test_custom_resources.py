@@ -64,5 +64,5 @@ def test_schema_and_rules_are_checked(tmp_path, spec, said):
 
 @pytest.mark.parametrize("text", ["kind: Pod", "a: [", DEFINITIONS.replace("- name:", "- nam:")])
 def test_other_files_are_no_definitions(tmp_path, text):
-    with pytest.raises(JobError, match="expected"):
+    with pytest.raises(JobError, match=r"no CustomResourceDefinition|lack names|not valid YAML"):
         check(tmp_path, "{}", text)

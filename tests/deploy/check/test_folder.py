@@ -9,7 +9,7 @@ import pytest
             "kustomization",
             "server.yaml",
             "servers.yaml",
-            "servers.yaml: expected a file",
+            "servers.yaml: The file cannot be read",
         ),
         ("serving", "kustomization", "server.yaml", ".", "lists itself"),
         (
@@ -19,9 +19,9 @@ import pytest
             "namePrefix: a\nresources:",
             "kubectl kustomize",
         ),
-        ("serving", "scaling", "minReplicas", "maxReplicas", "'maxReplicas' again in line"),
-        ("serving", "scaling", "---", "---\n- 1\n---", "expected an object"),
-        ("serving", "scaling", "  minReplicas", "\tminReplicas", "expected YAML"),
+        ("serving", "scaling", "minReplicas", "maxReplicas", "duplicate key 'maxReplicas' in line"),
+        ("serving", "scaling", "---", "---\n- 1\n---", "not a Kubernetes object"),
+        ("serving", "scaling", "  minReplicas", "\tminReplicas", "not valid YAML"),
     ],
 )
 def test_what_cannot_be_read_is_named(problems_after, case, file, old, new, said):

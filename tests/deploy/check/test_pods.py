@@ -4,10 +4,10 @@ import pytest
 @pytest.mark.parametrize(
     ("case", "file", "old", "new", "said"),
     [
-        ("training", "agents", "key: join.key", "key: joinkey", "did you mean 'join.key'?"),
-        ("training", "agents", "memory: 2Gi", "memory: 1G", "raise the limit"),
-        ("training", "agents", "- '1'", "- $(CORES)", "a variable of env"),
-        ("training", "agents", "/dev/shm", "/tmp", "each mountPath once"),
+        ("training", "agents", "key: join.key", "key: joinkey", "Did you mean 'join.key'?"),
+        ("training", "agents", "memory: 2Gi", "memory: 1G", "Raise the limit"),
+        ("training", "agents", "- '1'", "- $(CORES)", "a variable in env"),
+        ("training", "agents", "/dev/shm", "/tmp", "'/tmp' occurs 2 times"),
         (
             "training-store",
             "agents",

@@ -11,12 +11,12 @@ import pytest
             "component: agent",
             "a port of the selected",
         ),
-        ("training", "secret", "metadata:", "metadata:\n  namespace: b", "a Secret of these files"),
-        ("training", "kustomization", "- volume.yaml", "- agents.yaml", "expected it once"),
+        ("training", "secret", "metadata:", "metadata:\n  namespace: b", "a Secret in these files"),
+        ("training", "kustomization", "- volume.yaml", "- agents.yaml", "also defined in"),
         ("serving", "network", "  - port: 8080", "  - port: 8081", "NetworkPolicy/digits-serve"),
-        ("serving", "scaling", "minReplicas: 2", "minReplicas: 11", "raise maxReplicas"),
-        ("serving", "server", "cpu: '1'", "", "a request of cpu"),
-        ("ray-cluster", "kustomization", "- raycluster.yaml", "", "a RayCluster of these files"),
+        ("serving", "scaling", "minReplicas: 2", "minReplicas: 11", "Raise maxReplicas"),
+        ("serving", "server", "cpu: '1'", "", "no request for cpu"),
+        ("ray-cluster", "kustomization", "- raycluster.yaml", "", "a RayCluster in these files"),
     ],
 )
 def test_what_leads_nowhere_is_named(problems_after, case, file, old, new, said):

@@ -8,13 +8,13 @@ from coterie.errors import JobError
 @pytest.mark.parametrize(
     ("old", "new", "said"),
     [
-        ("replicas:", "replcas:", "spec: expected a known field, found 'replcas'; did you mean"),
-        ("- '1'", "- 1", "args.7: expected text, found 1; quote it"),
-        ("memory: 1Gi", "memory: 1GB", "expected a quantity such as"),
+        ("replicas:", "replcas:", "spec: 'replcas' is not a known field. Did you mean"),
+        ("- '1'", "- 1", "args.7: The field needs text, not 1. Quote it"),
+        ("memory: 1Gi", "memory: 1GB", "needs a quantity such as"),
         ("replicas: 2", "minReadySeconds: 600", "progressDeadlineSeconds"),
-        ("Recreate", "recreate", "did you mean 'Recreate'?"),
-        ("apps/v1", "app/v1", "did you mean 'apps/v1 Deployment'?"),
-        ("      volumes:\n", "      volumes:\n      -\n", "volumes.0: expected a mapping"),
+        ("Recreate", "recreate", "Did you mean 'Recreate'?"),
+        ("apps/v1", "app/v1", "Did you mean 'apps/v1 Deployment'?"),
+        ("      volumes:\n", "      volumes:\n      -\n", "volumes.0: The field needs a mapping"),
     ],
 )
 def test_a_problem_says_where_and_what_to_do(problems_after, old, new, said):
@@ -22,12 +22,12 @@ def test_a_problem_says_where_and_what_to_do(problems_after, old, new, said):
 
 
 def test_a_node_port_needs_a_service_of_that_type(problems_after):
-    assert "the field type" in problems_after("edge-training", "network.yaml", "type: NodePort", "")
+    assert "The field type" in problems_after("edge-training", "network.yaml", "type: NodePort", "")
 
 
 def test_a_secret_is_never_printed(problems_after):
     said = problems_after("training", "secret.yaml", "token: ", "token: hunter2!")
-    assert "expected base64" in said
+    assert "needs base64" in said
     assert "hunter2" not in said
 
 
@@ -36,7 +36,7 @@ def test_the_version_decides():
     body = {"apiVersion": "v1", "kind": "Service", "metadata": {"name": "a"}, "spec": spec}
     assert not list(Schemas.load().check(Manifest("a.yaml", body)))
     assert list(Schemas.load("v1.27.3").check(Manifest("a.yaml", body)))
-    with pytest.raises(JobError, match="expected a version of Kubernetes from"):
+    with pytest.raises(JobError, match=r"not supported. Choose a version from"):
         Schemas.load("1.3")
 
 

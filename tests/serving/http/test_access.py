@@ -21,7 +21,7 @@ def test_a_missing_token_file_is_made_once_for_its_owner_only(tmp_path):
 def test_what_cannot_be_a_token_is_refused(tmp_path, content):
     path = tmp_path / "token"
     path.write_text(content)
-    with pytest.raises(JobError, match="expected a token of at least 8"):
+    with pytest.raises(JobError, match="must have at least 8"):
         Access.choose("127.0.0.1", path)
 
 
@@ -32,5 +32,5 @@ def test_without_a_token_names_of_this_machine_are_answered(host):
 
 @pytest.mark.parametrize("host", [b"example.com", b"127.0.0.1.example.com:80"])
 def test_without_a_token_other_names_are_not(host):
-    with pytest.raises(Refusal, match="expected a Host of this machine"):
+    with pytest.raises(Refusal, match="is not a local name"):
         Access().check({b"host": host})

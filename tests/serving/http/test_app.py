@@ -73,22 +73,26 @@ def test_requests_of_tensorflow_serving_are_answered_in_their_form(app, body, an
 @pytest.mark.parametrize(
     ("path", "body", "named"),
     [
-        (INFER, b"{", "expected JSON"),
-        (INFER, b"", "an empty body"),
-        (INFER, {"inputs": [{**ROW, "name": "x"}]}, "inputs[0].name: expected 'input', found 'x'"),
-        (INFER, {"inputs": [{**ROW, "datatype": "INT8"}]}, "inputs[0].datatype: expected FP32"),
-        (INFER, {"inputs": [{**ROW, "shape": [3]}]}, "inputs[0].shape: expected [-1, 3]"),
+        (INFER, b"{", "not valid JSON"),
+        (INFER, b"", "It is empty"),
+        (INFER, {"inputs": [{**ROW, "name": "x"}]}, "inputs[0].name must be 'input', not 'x'"),
+        (INFER, {"inputs": [{**ROW, "datatype": "INT8"}]}, "inputs[0].datatype must be FP32"),
+        (
+            INFER,
+            {"inputs": [{**ROW, "shape": [3]}]},
+            "inputs[0].shape must have the dimensions [-1, 3]",
+        ),
         (INFER, {"inputs": [{**ROW, "shape": [0, 3]}]}, "inputs[0].shape[0]"),
-        (INFER, {"inputs": [{**ROW, "data": [1, 2]}]}, "inputs[0].data: expected 3 values"),
-        (INFER, {"inputs": [{**ROW, "data": [1, "2", 3]}]}, "found '2' at position 1"),
-        (INFER, {"inputs": []}, "inputs: expected 'input', found none"),
-        (INFER, {"input": [ROW]}, "expected the field inputs, found none"),
+        (INFER, {"inputs": [{**ROW, "data": [1, 2]}]}, "inputs[0].data must have 3 values"),
+        (INFER, {"inputs": [{**ROW, "data": [1, "2", 3]}]}, "has '2' at position 1"),
+        (INFER, {"inputs": []}, "inputs 'input', but the request has none"),
+        (INFER, {"input": [ROW]}, "The field inputs is missing"),
         (INFER, {"inputs": [ROW], "outputs": [{"name": "y"}]}, "outputs[0].name"),
-        (PREDICT, {"instances": [[1, 2]]}, "instances: expected [-1, 3]"),
-        (PREDICT, {"instances": [[1, 2, 3], [1]]}, "instances: expected rows of one length"),
-        (PREDICT, {"instances": []}, "instances: expected a list of samples"),
-        (PREDICT, {"data": [[1, 2, 3]]}, "expected one of the fields instances and inputs"),
-        (PREDICT, [1], "expected an object"),
+        (PREDICT, {"instances": [[1, 2]]}, "instances must have the dimensions [-1, 3]"),
+        (PREDICT, {"instances": [[1, 2, 3], [1]]}, "rows of instances must have equal"),
+        (PREDICT, {"instances": []}, "instances must be a list of samples"),
+        (PREDICT, {"data": [[1, 2, 3]]}, "exactly one of the fields instances and inputs"),
+        (PREDICT, [1], "must be an object"),
     ],
 )
 def test_a_bad_request_gets_400_that_names_the_field(app, path, body, named):
@@ -107,7 +111,7 @@ def test_a_body_over_the_limit_gets_413_although_most_of_it_is_not_kept(app):
     app = ServingApp(SumModel(), Limits(max_body_bytes=1000))
     answer = answer_of(app, "POST", INFER, b" " * 5000, chunk_bytes=100)
     assert answer.status == 413
-    assert "at most 1,000 bytes, found 5,000 bytes" in answer.json["error"]
+    assert "5,000 bytes exceeds the limit of 1,000 bytes" in answer.json["error"]
     assert (b"connection", b"close") in answer.headers.items()
 
 

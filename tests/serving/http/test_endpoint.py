@@ -13,7 +13,7 @@ from coterie.serving.http.endpoint import Endpoint
 def test_a_port_in_use_is_named():
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(JobError, match=f"found 127.0.0.1:{port}: Address already in use"):
+        with pytest.raises(JobError, match=f"listen on 127.0.0.1:{port}: Address already in use"):
             Endpoint.open("127.0.0.1", port)
 
 
@@ -22,7 +22,7 @@ def test_files_that_are_no_certificate_are_named(tmp_path):
     with pytest.raises(JobError, match="No such file"):
         Endpoint.open("127.0.0.1", 0, path)
     path.write_text("text")
-    with pytest.raises(JobError, match=r"in .*cert.pem; correct --tls-cert"):
+    with pytest.raises(JobError, match=r"from .*cert.pem: .* Correct --tls-cert"):
         Endpoint.open("127.0.0.1", 0, path)
-    with pytest.raises(JobError, match="add --tls-cert"):
+    with pytest.raises(JobError, match="Add --tls-cert"):
         Endpoint.open("127.0.0.1", 0, None, path)

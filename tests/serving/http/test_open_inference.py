@@ -45,10 +45,10 @@ def test_outputs_are_binary_or_json_one_by_one():
 @pytest.mark.parametrize(
     ("num_bytes", "num_sent", "length", "message"),
     [
-        (8, 8, None, "binary_data_size: expected 12 for FP32 [1, 3], found 8"),
-        (12, 11, None, "expected 12 bytes behind the JSON"),
-        (12, 12, b"9999", "Inference-Header-Content-Length: expected the length"),
-        (12, 12, b"-1", "Inference-Header-Content-Length: expected the length"),
+        (8, 8, None, "binary_data_size must be 12 for FP32 [1, 3], not 8"),
+        (12, 11, None, "binary_data_size adds up to 12"),
+        (12, 12, b"9999", "Inference-Header-Content-Length must be the length"),
+        (12, 12, b"-1", "Inference-Header-Content-Length must be the length"),
     ],
 )
 def test_lengths_that_do_not_fit_are_refused(num_bytes, num_sent, length, message):

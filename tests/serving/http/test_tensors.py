@@ -55,17 +55,17 @@ def test_bytes_are_the_same_after_both_ways(values):
     [
         ([1, True], "INT8", "expected whole numbers for INT8, found True at position 1"),
         ([1.5], "INT8", "expected whole numbers"),
-        ([300], "UINT8", "expected numbers that UINT8 holds"),
-        ([[1], 2], "FP32", "expected rows of one length, found a value and 1 values"),
+        ([300], "UINT8", "does not fit into UINT8"),
+        ([[1], 2], "FP32", "equal lengths, but they have a value and 1 values"),
         ([{"b64": "?"}], "BYTES", "with base64"),
     ],
 )
 def test_values_of_another_type_are_named(data, datatype, message):
-    with pytest.raises(Refusal, match=r"^data: ") as refused:
+    with pytest.raises(Refusal, match=r"^(The rows of )?data ") as refused:
         array_from_json(data, datatype, "data")
     assert message in str(refused.value)
 
 
 def test_elements_that_do_not_fill_their_bytes_are_refused():
-    with pytest.raises(Refusal, match="expected 2 elements"):
+    with pytest.raises(Refusal, match="exactly 2 elements"):
         from_binary(b"\x01\0\0\0a", "BYTES", (2,))

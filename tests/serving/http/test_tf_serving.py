@@ -45,10 +45,10 @@ def test_several_outputs_have_names():
 @pytest.mark.parametrize(
     ("body", "named"),
     [
-        ({"instances": [{"age": 1, "photo": "x"}, {"age": 1}]}, "instances[1]: expected an object"),
-        ({"instances": [{"age": "1", "photo": "x"}]}, "instances[].age: expected numbers"),
-        ({"inputs": {"age": [1]}}, "inputs: expected an object with age, photo"),
-        ({"inputs": {}, "signature_name": "other"}, "signature_name: expected serving_default"),
+        ({"instances": [{"age": 1, "photo": "x"}, {"age": 1}]}, "instances[1] must be an object"),
+        ({"instances": [{"age": "1", "photo": "x"}]}, "instances[].age must hold numbers"),
+        ({"inputs": {"age": [1]}}, "inputs must be an object with age, photo"),
+        ({"inputs": {}, "signature_name": "other"}, "signature_name must be serving_default"),
     ],
 )
 def test_what_is_missing_is_named(body, named):

@@ -38,7 +38,7 @@ def test_the_holder_of_the_key_is_told_what_to_answer(admission):
 
 
 def test_a_name_is_given_once(admission):
-    with pytest.raises(JoinError, match="has a replica pi already; choose another --name"):
+    with pytest.raises(JoinError, match=r"already has a replica named pi. Choose another --name"):
         join(*admission, "pi")
 
 
@@ -49,5 +49,5 @@ def test_another_key_is_refused(admission):
 
 def test_weights_alone_cannot_be_shared(tmp_path):
     source = Source(tmp_path / "net.safetensors", "net")
-    with pytest.raises(JobError, match="expected the run of a job file"):
+    with pytest.raises(JobError, match="build the model from a job file"):
         Invitation("127.0.0.1:0", source, "best", {}, False, print)

@@ -40,7 +40,7 @@ def test_a_request_is_asked_once_more_where_a_replica_is_lost():
 
 
 def test_a_request_that_ends_two_replicas_is_given_up():
-    with pytest.raises(Refusal, match="found that a and b ended while computing it") as refusal:
+    with pytest.raises(Refusal, match="a and b stopped while they were computing") as refusal:
         ask("abc", losses="abc")
     assert refusal.value.status == 502
 

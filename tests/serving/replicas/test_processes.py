@@ -31,10 +31,10 @@ def run(monkeypatch, has_served, num_ends):
 
 
 def test_what_never_answered_is_given_up(monkeypatch):
-    with pytest.raises(JobError, match="a to open the model, found that it ended with code 3"):
+    with pytest.raises(JobError, match="a ended with code 3 before it could open"):
         run(monkeypatch, has_served=False, num_ends=99)
 
 
 def test_what_has_answered_is_started_again_and_again(monkeypatch):
     reports = run(monkeypatch, has_served=True, num_ends=6)
-    assert reports[0] == ("a", "ended with code 3; it is started again now")
+    assert reports[0] == ("a", "ended with code 3; restarting it now")

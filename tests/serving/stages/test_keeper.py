@@ -99,7 +99,7 @@ def test_a_model_that_fits_on_no_machine_answers_once_two_are_there(serve, caplo
 
 
 def test_without_other_machines_it_is_refused(serve):
-    with pytest.raises(JobError, match="let other machines join, with --listen"):
+    with pytest.raises(JobError, match="Let other machines join with --listen"):
         serve(lambda machines: machines.pipelines(1), None, ONE_LAYER_BYTES, can_grow=False)
 
 

@@ -33,5 +33,5 @@ def test_layers_that_share_weights_stay_together(tmp_path):
 
 
 def test_more_stages_than_layers_are_refused(tmp_path):
-    with pytest.raises(JobError, match="at least 2 layers for as many stages, found 1"):
+    with pytest.raises(JobError, match="into 2 stages, because it has only 1 layers"):
         outline_of(lambda: nn.Linear(6, 3), tmp_path).check_stages(2)

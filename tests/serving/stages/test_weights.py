@@ -21,5 +21,5 @@ def test_only_named_tensors_are_read_also_of_a_deleted_file(weights_file):
 
 
 def test_those_of_another_model_are_refused_before_any_is_sent(weights_file):
-    with pytest.raises(CheckpointError, match="weights of another model"):
+    with pytest.raises(CheckpointError, match="weights do not fit"):
         MappedWeights.open(Source.find(weights_file), "best", nn.Linear(2, 2))

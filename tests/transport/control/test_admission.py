@@ -53,7 +53,7 @@ def test_a_restarted_coordinator_recognises_admitted_guests(tmp_path: Path) -> N
 def test_a_damaged_list_of_guests_is_refused(tmp_path: Path) -> None:
     Admission.for_run(KEYS.join_key, tmp_path, 5.0, is_new_run=True)
     (tmp_path / ADMITTED_FILE).write_text("yesterday")
-    with pytest.raises(JoinError, match="expected the admitted guests"):
+    with pytest.raises(JoinError, match="Cannot read the admitted agents"):
         Admission.for_run(KEYS.join_key, tmp_path, 5.0, is_new_run=False)
 
 
@@ -80,6 +80,6 @@ def test_names_of_the_run_s_own_processes_need_its_own_key(name: str, tmp_path: 
     assert admission.callback("*", own)
     assert admission.name_refusal(name, own) == ""
     refusal = admission.name_refusal(name, KEYS.join_key.agent_public)
-    assert "choose another with --name" in refusal
+    assert "with --name" in refusal
     assert len(refusal) < 300
     assert admission.name_refusal("ann", KEYS.join_key.agent_public) == ""

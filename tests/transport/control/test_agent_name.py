@@ -26,7 +26,7 @@ INVALID = [
 
 @pytest.mark.parametrize("name", [*INVALID, "x" * 5000, "lab\udcff", "a\x1b[31m"])
 def test_names_that_no_agent_may_have(name):
-    with pytest.raises(JoinError, match="choose another with --name") as refused:
+    with pytest.raises(JoinError, match="with --name") as refused:
         check_agent_name(name)
     assert str(refused.value).isprintable()
     assert len(str(refused.value)) < 300

@@ -311,12 +311,15 @@ def hello(name: str, **fields: object) -> list[bytes]:
 @pytest.mark.parametrize(
     ("frames", "reason"),
     [
-        (hello("ann", version="99.1", colour="blue"), "(this run has .*), found 99.1; install"),
+        (
+            hello("ann", version="99.1", colour="blue"),
+            "uses Coterie .*, but the agent has 99.1. Install",
+        ),
         (hello("ann", store="127.0.0.1:9"), "found an older version; install"),
-        (hello("hub", version=coterie.__version__), "that of another process of every run"),
-        (hello("agent-0", version=coterie.__version__), "that no agent of this run has"),
-        (hello("lab/../../box", version=coterie.__version__), "the name of an agent as letters"),
-        (hello("", version=coterie.__version__), "the name of an agent as letters"),
+        (hello("hub", version=coterie.__version__), "is reserved"),
+        (hello("agent-0", version=coterie.__version__), "already has an agent named"),
+        (hello("lab/../../box", version=coterie.__version__), "not a valid agent name"),
+        (hello("", version=coterie.__version__), "not a valid agent name"),
     ],
 )
 def test_strangers_of_another_version_or_name_are_refused(
@@ -371,8 +374,11 @@ def assert_given_up(client: ControlClient, why: str) -> None:
             JoinKey(KEYS.join_key.server_public, OTHER.join_key.agent_secret),
             "refused this agent's key",
         ),
-        (JoinKey(OTHER.join_key.server_public, KEYS.join_key.agent_secret), "is another run"),
-        (OTHER.join_key, "is another run"),
+        (
+            JoinKey(OTHER.join_key.server_public, KEYS.join_key.agent_secret),
+            "Another run or another program",
+        ),
+        (OTHER.join_key, "Another run or another program"),
     ],
     ids=["other-agent", "other-coordinator", "other-run"],
 )
@@ -393,7 +399,7 @@ def test_a_refused_client_closes_without_lingering(
 ) -> None:
     monkeypatch.setattr(channel, "LINGER_MS", int(10_000 * DEADLINE_S))
     intruder = ControlClient(server.endpoint, OTHER.join_key, "intruder")
-    assert_given_up(intruder, "is another run")
+    assert_given_up(intruder, "Another run or another program")
     leaving = threading.Thread(target=intruder.close, daemon=True)
     leaving.start()
     leaving.join(DEADLINE_S)
@@ -425,7 +431,7 @@ def test_an_expired_guest_key_admits_only_earlier_guests(
             if received is not None and received[1] == Goodbye():
                 came.add(received[0])
         assert came == {b"early", b"own"}
-        assert stop.reason.startswith("expected a valid guest key, found one that expired")
+        assert stop.reason.startswith("The temporary key expired")
     finally:
         server.close()
 
@@ -539,7 +545,7 @@ def test_an_invalid_message_from_the_coordinator_ends_the_connection(dial: Dial)
         client = dial(f"127.0.0.1:{port}")
         identity, *_ = odd.recv_multipart()
         odd.send_multipart([identity, b"nonsense"])
-        assert_given_up(client, "expected a message of this protocol")
+        assert_given_up(client, "A message is invalid")
 
 
 def test_a_silent_coordinator_is_given_up(
@@ -582,7 +588,7 @@ def test_an_unavailable_address_is_refused(
     server: ControlServer, listen: Listen, address: str
 ) -> None:
     address = server.endpoint if address == "taken" else address
-    with pytest.raises(JobError, match=rf"expected to listen on {address}, found: .+; choose"):
+    with pytest.raises(JobError, match=rf"Cannot listen on {address}: .+ Choose"):
         listen(address)
 
 

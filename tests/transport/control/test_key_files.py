@@ -16,7 +16,7 @@ def test_keys_are_kept_and_added_to(tmp_path):
     assert before == ann != bob
     assert {path.stat().st_mode & 0o077 for path in tmp_path.iterdir()} == {0}
     shutil.copy(tmp_path / "ann.guest.key", tmp_path / "bob.guest.key")
-    with pytest.raises(JoinError, match="found a copy"):
+    with pytest.raises(JoinError, match="have the same key"):
         read_key_files(tmp_path, ["ann", "bob"])
 
 

@@ -63,7 +63,7 @@ NO_KEYS = {
 
 @pytest.mark.parametrize("text", NO_KEYS.values(), ids=NO_KEYS)
 def test_invalid_keys_are_refused(text: str) -> None:
-    with pytest.raises(JoinError, match=r"copy that file from the coordinator's run folder"):
+    with pytest.raises(JoinError, match=r"not a valid join key. Copy the file join.key"):
         JoinKey.parse(text)
 
 
@@ -80,7 +80,7 @@ def test_a_missing_file_is_reported(tmp_path: Path) -> None:
 
 def test_a_file_of_bytes_is_no_key(tmp_path: Path) -> None:
     (tmp_path / "join.key").write_bytes(b"\xff\xfe\x00" * 30)
-    with pytest.raises(JoinError, match="expected a join key"):
+    with pytest.raises(JoinError, match="join key"):
         JoinKey.read(tmp_path / "join.key")
 
 

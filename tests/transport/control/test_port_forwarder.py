@@ -263,7 +263,7 @@ def test_closing_delivers_data_on_its_way(
 @pytest.mark.parametrize("listen", ["taken", "203.0.113.1:0"])
 def test_an_unavailable_address_is_refused(targets: Targets, listen: str) -> None:
     listen = targets.forwarder.endpoint if listen == "taken" else listen
-    with pytest.raises(JobError, match=rf"expected to listen on {listen}, found: .+; choose"):
+    with pytest.raises(JobError, match=rf"Cannot listen on {listen}: .+ Choose"):
         open_listen_socket(listen)
 
 
