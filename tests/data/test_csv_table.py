@@ -213,3 +213,9 @@ def test_spaces_do_not_split_grouped_digits_or_texts():
 def test_a_row_that_is_commented_out_is_not_read_as_a_sample():
     with pytest.raises(JobError, match="Line 1 has 3 cells"):
         parse_csv("# 5 6\n1 2\n3 4\n")
+
+
+def test_a_comment_with_the_wanted_names_is_a_header_whatever_else_it_says():
+    table = parse_csv("# age size in 2024\n31 1.5\n40 2.5\n", WANTED).select(WANTED)
+    assert table.numbers().tolist() == [[1.5, 31], [2.5, 40]]
+    assert "shifted values" in table.notes[0]

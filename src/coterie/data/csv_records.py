@@ -45,7 +45,9 @@ class CsvText:
     first_line: int = 1
 
     @classmethod
-    def candidates(cls, text: str, has_text: bool = False) -> list[CsvText]:
+    def candidates(
+        cls, text: str, wanted: Sequence[str] = (), has_text: bool = False
+    ) -> list[CsvText]:
         """Return the text with each possible separator, the preferred one first.
 
         Spaces are never a separator if the table `has_text`.
@@ -56,7 +58,7 @@ class CsvText:
             return [cls(lines[1:], stated[1], first_line=2)]
         found = [cls(lines, separator) for separator in SEPARATORS]
         if not has_text and _is_space_separated(lines):
-            found.append(cls(_with_single_spaces(lines), " "))
+            found.append(cls(_with_single_spaces(lines, wanted), " "))
         if text.startswith("# "):  # numpy.savetxt writes its header as a comment.
             names = lines[0][2:]
             if not any(map(is_number, re.split(f"[{SEPARATORS}]", names))):
@@ -142,17 +144,19 @@ def _is_space_separated(lines: Sequence[str]) -> bool:
     return 2 * len(rows) >= len(top) and not all(map(is_number, rows))
 
 
-def _with_single_spaces(lines: Sequence[str]) -> list[str]:
-    """Normalise the spaces, and blank the comments, except for one that names the columns.
+def _with_single_spaces(lines: Sequence[str], wanted: Sequence[str]) -> list[str]:
+    """Normalise the spaces, and blank the comments, except those that may name the columns.
 
     A comment that holds only numbers stays, because it may be a sample.
     """
-    rows = [line.split() for line in lines]
+    rows, names = [line.split() for line in lines], {name.casefold() for name in wanted}
     first = next(n for n, line in enumerate(lines) if line.strip() and not line.startswith("#"))
     for n, line in enumerate(lines):
         if line.startswith("#") and any(map(_is_word, words := line[1:].split())):
             is_header = n == first - 1 and len(words) == len(rows[first])
-            rows[n] = words if is_header and not any(map(is_number, words)) else []
+            is_header = is_header and not any(map(is_number, words))
+            has_name = n < first and not names.isdisjoint(map(str.casefold, words))
+            rows[n] = words if is_header or has_name else []
     return [" ".join(row) + "\n" for row in rows]
 
 

@@ -169,7 +169,7 @@ def parse_csv(
     >>> table.select(["size", "age"]).numbers()
     array([[ 1.5, 31. ]])
     """
-    candidates = CsvText.candidates(text, has_text=bool(texts))
+    candidates = CsvText.candidates(text, wanted, has_text=bool(texts))
     source = max(candidates, key=lambda each: _fitness(each.preview(), wanted))
     records = list(source.records())
     filled = [record for record in records if not record.is_empty]
