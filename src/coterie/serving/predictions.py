@@ -93,8 +93,8 @@ def describe_outputs(
     """Yield each sample's outputs, preceded by the class and probability for logits.
 
     >>> scores = np.log([[0.1, 0.9]])
-    >>> [answer] = describe_outputs({"output": scores}, ("cat", "dog"), frozenset({"output"}))
-    >>> answer["prediction"], round(answer["probability"], 6)
+    >>> [row] = describe_outputs({"output": scores}, ("cat", "dog"), frozenset({"output"}))
+    >>> row["prediction"], round(row["probability"], 6)
     ('dog', 0.9)
     """
     chosen: dict[str, list[Any]] = {}

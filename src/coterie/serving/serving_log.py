@@ -163,7 +163,7 @@ class ServingReport:
             for name, each in replicas.items()
         }
         self._answered = {name: each["answered"] for name, each in replicas.items()}
-        members = {
+        per_replica = {
             name: {
                 "per_s": max(0.0, rates[name]),
                 "open": each["open"],
@@ -174,5 +174,5 @@ class ServingReport:
         return {
             **found,
             "waiting": sum(each["open"] for each in replicas.values()),
-            "replicas": members,
+            "replicas": per_replica,
         }

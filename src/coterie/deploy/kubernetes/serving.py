@@ -25,7 +25,7 @@ class Serving:
     model_name: str
     weights: Origin
     folder: str  # where the weights are mounted
-    source: str  # that folder, or what in it is served
+    source: str  # the path to serve, which is that folder or inside it
     step: str = "best"
     model: str = ""
     use: Sequence[str] = ()

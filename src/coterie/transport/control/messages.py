@@ -97,14 +97,14 @@ class Hello(WireMessage):
     endpoint: Endpoint  # where the agent's address store or the parameter server listens
     torch_version: str = ""
     machine_id: str = ""  # tells apart machines in separate networks that share an address
-    version: str = ""  # of Coterie
+    version: str = ""  # Coterie's version
 
 
 class TaskReady(WireMessage):
     """The agent has built the task."""
 
     kind: Literal["task-ready"] = "task-ready"
-    names: tuple[str, ...]  # of the parameters
+    names: tuple[str, ...]  # parameter names
     shapes: tuple[tuple[Count, ...], ...]
     num_train: PositiveCount
     needs_closure: bool
@@ -115,7 +115,7 @@ class TaskReady(WireMessage):
     rates_fall: bool = False  # learning rates decay, so later steps cannot undo an overshoot
     schedule_follows: Literal["nothing", "loss", "scores"] = "nothing"  # per epoch
     signature: Signature = Signature()  # stored for prediction, export and serving
-    data: DataFingerprint | None = None  # of a script's training data
+    data: DataFingerprint | None = None  # set for a script's training data
 
 
 class JobRefused(WireMessage):
@@ -123,7 +123,7 @@ class JobRefused(WireMessage):
 
     kind: Literal["job-refused"] = "job-refused"
     reason: str
-    traceback: str = ""  # of the user's code, if it raised
+    traceback: str = ""  # set if the user's code raised
 
 
 class Heartbeat(WireMessage):
@@ -247,7 +247,7 @@ class RunFailed(WireMessage):
 
     kind: Literal["run-failed"] = "run-failed"
     reason: str
-    traceback: str = ""  # of the user's script, if it raised
+    traceback: str = ""  # set if the user's script raised
 
 
 class UserEpochStarted(WireMessage):
@@ -307,7 +307,7 @@ class Welcome(WireMessage):
     kind: Literal["welcome"] = "welcome"
     job: dict[str, Any]
     num_files: int = 0  # state files that follow, to resume from
-    code_digests: dict[str, str] = Field(default_factory=dict)  # of the user's files, by path
+    code_digests: dict[str, str] = Field(default_factory=dict)  # by path of the user's files
     source_files: dict[str, str] = Field(default_factory=dict)  # their text, if it is shipped
 
 
@@ -349,7 +349,7 @@ class Membership(WireMessage):
     store_endpoint: str  # the first agent's address store
     spare_store_endpoint: str = ""  # the second agent's, in case the first one dies
     devices: tuple[str, ...] = ()  # each agent's device, as in `Hello`
-    server_address: str = ""  # of the parameter server, if the group uses it
+    server_address: str = ""  # set if the group uses the parameter server
     is_asynchronous: bool = False  # whether agents synchronise only with the server
     names: tuple[str, ...] = ()  # parameter names, since the server builds no model
     shapes: tuple[tuple[int, ...], ...] = ()

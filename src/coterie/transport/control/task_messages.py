@@ -52,7 +52,7 @@ class TransferOutcome(WireMessage):
     teacher: str
     currency: str  # the transfer method
     num_bytes: Count
-    num_steps: Count  # of the student
+    num_steps: Count  # the student's steps
     reason: str = ""  # why it was rejected, if it was
     gain: float = 0.0  # the gain in held-out utility from all updates applied together
     gain_error: float = 0.0
@@ -100,7 +100,7 @@ class LearnerFailed(WireMessage):
     kind: Literal["learner-failed"] = "learner-failed"
     pupil: str
     reason: str
-    traceback: str = ""  # of the user's code, if that raised
+    traceback: str = ""  # set if the user's code raised
 
 
 # -- coordinator to agent ------------------------------------------------------------------------
@@ -117,7 +117,7 @@ class AssignLearners(WireMessage):
     groups: tuple[tuple[str, ...], ...] = ()  # learners that exchange knowledge updates
     idle: tuple[str, ...] = ()  # failed, finished or not started: do not wait for them
     seeking_affinity: tuple[str, ...] = ()  # learners whose related tasks are still to be measured
-    store_address: str = ""  # of the store of knowledge updates
+    store_address: str = ""  # where knowledge updates are stored
 
 
 LearnerMessage = (
