@@ -630,7 +630,7 @@ class TestJoin:
     ) -> None:
         result = coterie("join", endpoint, "--key", "k", "--name", name)
         assert (result.exit_code, calls) == (2, [])
-        assert result.stderr.startswith("coterie: expected ")
+        assert result.stderr.startswith("coterie: ")
         assert result.stderr.count("\n") == 1
         assert reason in result.stderr
 

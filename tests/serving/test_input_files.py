@@ -64,9 +64,9 @@ def test_several_files_name_each_answer(train):
     [
         ("a.json", b"[[1, 2], [3]]", r"record 2 has the shape \[1\]"),
         ("a.json", b"{", "not valid JSON"),
-        ("a.json", b'["one"]', 'found "one" in record 1'),
+        ("a.json", b'["one"]', 'has "one" in record 1'),
         ("a.csv", b"1,2,3\n", r"samples of shape \[1, 2, 2\]"),
-        ("a.csv", b"1,2,3,x\n4,5,6,7\n", "found 'x' in line 1"),
+        ("a.csv", b"1,2,3,x\n4,5,6,7\n", "has 'x' in line 1"),
         ("a.npy", b"no array", "numpy.save"),
         ("a.xlsx", b"", "Save it as .npy"),
         ("a.png", b"", "--use content=image"),
@@ -105,8 +105,8 @@ def test_columns_are_found_by_name(tmp_path, name, text, encoding):
 @pytest.mark.parametrize(
     ("reader", "name", "text", "error"),
     [
-        (NUMBERS, "a.json", "[[1, 2], [NaN, 4]]", "found NaN in record 2"),
-        (NUMBERS, "a.json", "[[1, 2], [1e39, 4]]", r"float32, found 1e\+39 in sample 2"),
+        (NUMBERS, "a.json", "[[1, 2], [NaN, 4]]", "has NaN in record 2"),
+        (NUMBERS, "a.json", "[[1, 2], [1e39, 4]]", r"float32, but the file has 1e\+39 in sample 2"),
         (NUMBERS, "a.jsonl", "1\n2\n", "Put one sample in each row"),
         (NUMBERS, "a.csv", "x\n1\n2\n", "Put one sample in each row"),
         (NUMBERS, "a.jsonl", "[1, 2]\r\n[3, 4]\r\n[5,\r\n", "Line 3 is not valid JSON"),
@@ -115,7 +115,7 @@ def test_columns_are_found_by_name(tmp_path, name, text, encoding):
         (NAMED, "a.json", '[{"Größe": 1, "b": 2}, {"Größe": 1}]', "no field b in record 2"),
         (NAMED, "a.json", '[{"Größe": 1, "b": 2, "b": 3}]', "'b' occurs twice"),
         (TEXTS, "a.json", '[["a", "b"], ["c", "d"]]', "one text per sample"),
-        (TEXTS, "a.json", '[{"text": "a"}, {"text": 7}]', "found 7 in record 2, field text"),
+        (TEXTS, "a.json", '[{"text": "a"}, {"text": 7}]', "has 7 in record 2, field text"),
         (PAIRS, "a.txt", "x\ny\n", "2 texts per sample, but each sample has 1"),
         (TEXTS, "a.txt", "a text\0with a NUL\n", "NUL byte in line 1"),
         (FileReader(TEXTS.specs, "ab"), "a.csv", "a,b\nx,y\n", "one text per sample"),

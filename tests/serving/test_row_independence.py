@@ -146,7 +146,7 @@ def test_models_that_cannot_be_tried_run_alone():
         return torch.tensor([{"C": 12.0, "O": 16.0}[text]])
 
     picky = opened(lambda x: x, (1,), preprocessing=transform_samples(molecule, "text"))
-    assert "fails on a batch of made-up samples" in picky.batching.obstacle
+    assert "fails on a batch of synthetic samples" in picky.batching.obstacle
     assert ask_together(picky, [["C"], ["O"]]) == [[[12]], [[16]]]
     assert "random" in opened(torch.rand_like).batching.obstacle
 

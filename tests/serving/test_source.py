@@ -29,7 +29,7 @@ def test_one_of_several_tasks(scripts):
     assert "newest are used" in source.weights().note
     with pytest.raises(coterie.JobError, match=r"scripts has (no task|several tasks)"):
         Source.find("scripts", scripts.parent)
-    with pytest.raises(coterie.JobError, match="found eve"):
+    with pytest.raises(coterie.JobError, match="has no task eve"):
         Source.find("scripts/eve", scripts.parent)
 
 

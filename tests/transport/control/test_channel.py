@@ -315,7 +315,7 @@ def hello(name: str, **fields: object) -> list[bytes]:
             hello("ann", version="99.1", colour="blue"),
             "uses Coterie .*, but the agent has 99.1. Install",
         ),
-        (hello("ann", store="127.0.0.1:9"), "found an older version; install"),
+        (hello("ann", store="127.0.0.1:9"), "has an older version. Install"),
         (hello("hub", version=coterie.__version__), "is reserved"),
         (hello("agent-0", version=coterie.__version__), "already has an agent named"),
         (hello("lab/../../box", version=coterie.__version__), "not a valid agent name"),
@@ -464,7 +464,7 @@ def test_checking_a_key_reports_whether_it_is_valid(
 
 
 def test_checking_a_key_fails_without_a_coordinator() -> None:
-    with pytest.raises(JoinError, match="check the address, and copy"):
+    with pytest.raises(JoinError, match="Check the address, and copy"):
         check_join_key(free_port(), KEYS.join_key, "ann", timeout_s=0.01)
 
 

@@ -29,13 +29,13 @@ def test_releases_of_one_series_are_compatible(found, own, is_refused):
 
 
 def test_the_first_release_does_not_say_its_version():
-    assert "found an older version" in incompatibility(frame(store="a:1"), "0.1.0")
+    assert "has an older version" in incompatibility(frame(store="a:1"), "0.1.0")
 
 
 def test_the_version_is_read_where_an_agent_introduces_itself_again():
     hello = {"kind": "hello", "version": "0.3.0", "colour": "blue"}
     again = json.dumps({"kind": "reconnected", "hello": hello}, separators=(",", ":")).encode()
-    assert "found 0.3.0" in incompatibility(again, "0.1.0")
+    assert "has 0.3.0" in incompatibility(again, "0.1.0")
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,7 @@ def test_a_refusal_does_not_quote_the_key() -> None:
 
 
 def test_a_missing_file_is_reported(tmp_path: Path) -> None:
-    with pytest.raises(JoinError, match=r"join\.key, found No such file"):
+    with pytest.raises(JoinError, match=r"join\.key: No such file"):
         JoinKey.read(tmp_path / "join.key")
 
 

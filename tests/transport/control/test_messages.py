@@ -224,7 +224,9 @@ def test_figures_and_paths_that_cannot_be_are_rejected(
 
 
 def test_a_message_that_is_too_large_is_not_sent() -> None:
-    with pytest.raises(TrainingError, match="at most 8 MB, found a SharedValue of 9 MB"):
+    with pytest.raises(
+        TrainingError, match="SharedValue message of 9 MB exceeds the limit of 8 MB"
+    ):
         encode(SharedValue(key="a", value="x" * (9 << 20)))
 
 
@@ -303,7 +305,7 @@ def test_a_wrong_number_of_frames_is_rejected(decode: Decode, message: WireMessa
     frames = encode(message)
     with pytest.raises(BadMessage):
         decode(frames[:-1])
-    with pytest.raises(BadMessage, match=f"frames for {message.kind}"):  # type: ignore[attr-defined]
+    with pytest.raises(BadMessage, match=f"{message.kind} message .* frames"):  # type: ignore[attr-defined]
         decode([*frames, b""])
 
 

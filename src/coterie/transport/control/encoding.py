@@ -41,7 +41,7 @@ def encode(message: WireMessage) -> list[bytes]:
     frames = [message.model_dump_json().encode()]
     if len(frames[0]) > MAX_FRAME_BYTES:
         raise TrainingError(
-            f"A {type(message).__name__} message of {len(frames[0]) >> 20} MB exceeds the limit "
+            f"The {type(message).__name__} message of {len(frames[0]) >> 20} MB exceeds the limit "
             f"of {MAX_FRAME_BYTES >> 20} MB. Pass less data at once."
         )
     return [*frames, message.blob] if isinstance(message, StateChunk) else frames
