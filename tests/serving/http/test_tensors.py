@@ -53,11 +53,11 @@ def test_bytes_are_the_same_after_both_ways(values):
 @pytest.mark.parametrize(
     ("data", "datatype", "message"),
     [
-        ([1, True], "INT8", "expected whole numbers for INT8, found True at position 1"),
-        ([1.5], "INT8", "expected whole numbers"),
+        ([1, True], "INT8", "must hold whole numbers for INT8, but it has True at position 1"),
+        ([1.5], "INT8", "must hold whole numbers"),
         ([300], "UINT8", "does not fit into UINT8"),
         ([[1], 2], "FP32", "equal lengths, but they have a value and 1 values"),
-        ([{"b64": "?"}], "BYTES", "with base64"),
+        ([{"b64": "?"}], "BYTES", "with valid base64"),
     ],
 )
 def test_values_of_another_type_are_named(data, datatype, message):
