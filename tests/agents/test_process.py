@@ -134,7 +134,7 @@ class TestCode:
 
 def test_a_big_endian_machine_is_refused() -> None:
     _check_byte_order("little")
-    with pytest.raises(JoinError, match="leave this machine out"):
+    with pytest.raises(JoinError, match="Leave it out of the run"):
         _check_byte_order("big")
 
 

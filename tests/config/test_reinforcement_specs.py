@@ -25,7 +25,7 @@ def test_an_algorithm_brings_its_batch_and_optimizer() -> None:
     )
     assert parse({"algorithm": "sac"}, batch=8).batch == 8
     assert parse({"algorithm": "coterie.tasks.reinforcement.dqn:DQN"}).batch == 256
-    assert describe_work(job) == "a: learns to act in CartPole-v1, until return 475"
+    assert describe_work(job) == "a: trains a policy in CartPole-v1, until return 475"
 
 
 def test_a_job_is_written_and_read_again() -> None:

@@ -72,7 +72,7 @@ def test_a_round_continues_without_non_finite_contributions(
     assert len(broken) == 1
     (offence,) = run.of("offence")
     assert offence["member"] == "b"
-    assert "expected a finite loss" in offence["reason"]
+    assert "The loss is nan" in offence["reason"]
     assert run.of("error") == []
     assert_exact(run, 4)
     (round_of_it,) = [e for e in run.of("committed") if e["first_round"] == broken[0]] or [None]

@@ -118,7 +118,7 @@ AT_ONCE: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     "fewer samples than agents": ({"batch": 1}, ("1 is too small for 2 agents", "Raise `batch`")),
     "an unknown strategy": (
         {"strategy": "all_reduce()"},
-        ("'all_reduce()'", "did you mean all-reduce?"),
+        ("'all_reduce()'", "Did you mean all-reduce?"),
     ),
     "a strategy that lacks a part": (
         {"strategy": "chain(Every(4), Reduce())"},
@@ -279,7 +279,7 @@ def test_a_non_finite_loss_ends_the_run_and_keeps_the_last_checkpoint(desk: Any)
         saved = [event["path"] for event in desk.events(run) if event["kind"] == "checkpoint"]
         assert finished.code == 1
         message = finished.err.splitlines()[-1]
-        assert "expected a finite loss, found nan" in message
+        assert "The loss is nan" in message
         assert f"The last good checkpoint is {saved[-1]}" in message
         assert Path(saved[-1], "meta.json").exists()
         assert "Traceback" not in finished.err
@@ -409,7 +409,7 @@ def test_only_agents_with_the_key_are_admitted(desk: Any) -> None:
     assert joined.code == 0
     assert joined.out.splitlines()[:2] == [
         f"joined the run at {endpoint} as guest",
-        "small: learns shop:net from shop:from_disk, until steps 30",
+        "small: trains shop:net on shop:from_disk, until steps 30",
     ]
     found = [event for event in desk.events() if event["kind"] == "agent"]
     assert {event["member"] for event in found} == {"agent-0", "guest"}

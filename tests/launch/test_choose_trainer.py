@@ -81,7 +81,7 @@ def test_a_resumed_run_uses_the_same_folder(
 @pytest.mark.parametrize(
     ("change", "kind", "message"),
     [
-        ({"strategy": "all-reduc"}, StrategyError, "expected"),
+        ({"strategy": "all-reduc"}, StrategyError, "Unknown strategy"),
         ({"task": {"model": "nowhere:net"}}, JobError, "The module nowhere is neither"),
         ({"task": {"model": "torch.nn:Liner"}}, JobError, "Did you mean Linear"),
         ({"optimizer": "torch.optim:SDG"}, JobError, "Did you mean SGD"),
@@ -130,7 +130,7 @@ def test_a_failed_run_has_a_reason_and_keeps_its_folder(
     given["task"]["train"] = given["task"]["train"].replace("pairs", "broken")
     result = start(given, tmp_path / "runs")
     assert result.exit_code == 1
-    assert "expected a finite loss, found nan at step 1" in result.summary["error"]
+    assert "The loss is nan at step 1" in result.summary["error"]
     assert read(result.folder / "events.jsonl")[-1]["ok"] is False
 
 

@@ -286,7 +286,7 @@ def test_a_task_that_diverges_is_reported_and_the_others_continue() -> None:
     setups = {name: setup(name, samples(i)) for i, name in enumerate(("bob", "eve"))}
     run = Run(job(**knowledge()), {"ann": setup("ann", broken), **setups})
     warnings = [event["text"] for event in run.log.of("warning")]
-    assert any("ann" in text and "expected a finite loss" in text for text in warnings)
+    assert any("ann" in text and "The loss is nan" in text for text in warnings)
     assert (run.steps["bob"], run.steps["eve"]) == (60, 60)
 
 

@@ -232,9 +232,7 @@ def test_a_non_finite_loss_ends_the_run_and_keeps_the_last_checkpoint(tmp_path: 
     broken[SampleOrder(NUM_TRAIN, 0).indices(0, [(20, 21)])] = float("nan")
     then = solo(tmp_path, {"epochs": 4.0}, setup(inputs=broken))
     then.restore(checkpoint.load(tmp_path))
-    with pytest.raises(
-        TrainingError, match="expected a finite loss, found nan at step 3"
-    ) as caught:
+    with pytest.raises(TrainingError, match="The loss is nan at step 3") as caught:
         then.train()
     assert "step-2" in then.run.fail(str(caught.value)).summary["error"]
     assert checkpoint.load(tmp_path).step == 2
@@ -279,7 +277,7 @@ def test_torch_loads_the_weights_of_a_checkpoint(tmp_path: Path) -> None:
     ("made", "message"),
     [
         (setup(model=lambda: nn.Sequential(nn.Linear(4, 2))), "a checkpoint of another model"),
-        (setup(SGD), "optimizer SGD, found that of Adam"),
+        (setup(SGD), "optimizer Adam, but the job uses SGD"),
         (setup(inputs=INPUTS[:20]), "expected the 30 training samples of the checkpoint, found 20"),
     ],
     ids=["model", "optimizer", "dataset"],

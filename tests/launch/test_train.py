@@ -171,7 +171,7 @@ def test_a_loss_that_is_not_finite_is_a_result_not_an_exception(tmp_path: Path) 
     broken = TensorDataset(INPUTS * float("nan"), PAIRS.tensors[1])
     result = run(tmp_path, Supervised("small", lambda: nn.Linear(3, 2), broken, PAIRS))
     assert result.exit_code == 1
-    assert "lower the learning rate" in result.summary["error"]
+    assert "Lower the learning rate" in result.summary["error"]
 
 
 @pytest.mark.parametrize("agents", [2, {"local": 0, "remote": 1}], ids=["two", "one elsewhere"])

@@ -266,7 +266,7 @@ def test_memory_that_holds_the_batch_only_together_keeps_them_together():
     [
         (World((), (), 8, 100), "found none"),
         (World((Device("a", 0.0, 0.1, 4),), (), 8, 100), "memory for 4"),
-        (World(tuple(unequal(2)), (), 8, 100), "links that reach 2 members"),
+        (World(tuple(unequal(2)), (), 8, 100), "of 2 agents"),
     ],
     ids=["no device", "no room", "no link"],
 )

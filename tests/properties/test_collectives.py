@@ -413,7 +413,7 @@ def test_members_of_weight_zero_do_not_contribute(
     "strategy", [s for s in PEER_TO_PEER if s.exchange.has_consensus], ids=repr
 )
 def test_a_round_without_contributions_fails_on_all_members(strategy: Strategy) -> None:
-    with pytest.raises(TrainingError, match="a member with finite values, found none"):
+    with pytest.raises(TrainingError, match="No agent produced a finite update"):
         play_round(strategy, dict.fromkeys(MEMBERS, 0.0))
 
 

@@ -205,7 +205,7 @@ def test_a_round_without_samples_is_rejected(exchange: Exchange) -> None:
 
 @every_exchange
 def test_two_messages_of_one_member_are_rejected(exchange: Exchange) -> None:
-    with pytest.raises(TrainingError, match="several of ann"):
+    with pytest.raises(TrainingError, match="Several messages came from ann"):
         exchange.combine([*MESSAGES, MESSAGES[0]])
 
 

@@ -35,7 +35,7 @@ def test_a_model_that_only_the_training_process_had_needs_its_name(train):
 
 
 def test_weights_of_another_model_are_refused(train):
-    with pytest.raises(coterie.CheckpointError, match=r"expected weight of shape \(1, 1\)"):
+    with pytest.raises(coterie.CheckpointError, match=r"shape of weight is \(1, 1\) in the model"):
         coterie.load(train(), model=torch.nn.Linear(1, 1))
 
 

@@ -19,7 +19,7 @@ def test_updates_are_applied_unchanged() -> None:
 
 def test_peer_to_peer_synchronisation_is_rejected() -> None:
     context = RoundContext("a", ("a",), {"a": 1.0}, torch.zeros(1), None, StepContext())
-    with pytest.raises(TrainingError, match="found a peer-to-peer synchronisation"):
+    with pytest.raises(TrainingError, match="needs a parameter server"):
         next(Push().synchronize(Message("a", torch.zeros(1), 1.0), None, context))
 
 
@@ -32,5 +32,5 @@ def test_cost_does_not_depend_on_the_number_of_members() -> None:
 
 @pytest.mark.parametrize("staleness", [0, -1, 2.0, True, None])
 def test_invalid_staleness_is_rejected(staleness: object) -> None:
-    with pytest.raises(StrategyError, match="at least one update"):
+    with pytest.raises(StrategyError, match="`max_staleness` must be a positive integer"):
         Push(max_staleness=staleness)  # type: ignore[arg-type]

@@ -29,33 +29,33 @@ def test_reduce_can_weight_members_equally() -> None:
 
 def test_reduce_rejects_two_messages_of_one_member() -> None:
     twice = [Message("a", torch.ones(1), 1), Message("a", torch.zeros(1), 1)]
-    with pytest.raises(TrainingError, match="several of a"):
+    with pytest.raises(TrainingError, match="Several messages came from a"):
         Reduce().combine(twice)
 
 
 def test_reduce_rejects_an_empty_round() -> None:
-    with pytest.raises(TrainingError, match="found none"):
+    with pytest.raises(TrainingError, match="no rows to aggregate"):
         Reduce().combine([])
 
 
 @pytest.mark.parametrize("rule", [1, False, Median, "Median()"])
 def test_reduce_rejects_what_is_no_aggregation_rule(rule: object) -> None:
-    with pytest.raises(StrategyError, match="expected an aggregation rule"):
+    with pytest.raises(StrategyError, match="is not an aggregation rule"):
         Reduce(rule)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"weighted": 1}, "weighted=True, False"),
-        ({"weighted": "samples"}, "weighted=True, False"),
-        ({"transport": "sea"}, 'transport="peer-to-peer" or transport="server"'),
-        ({"road": "sea"}, 'transport="peer-to-peer" or transport="server"'),
-        ({"transport": "server", "road": "ring"}, "each argument once"),
-        ({"rule": Median(), "law": Krum()}, "each argument once"),
-        ({"quorum": 2}, "only with a parameter server"),
-        ({"quorum": -1, "transport": "server"}, "a quorum of at least one"),
-        ({"quorum": 1.0, "transport": "server"}, "a quorum of at least one"),
+        ({"weighted": 1}, "`weighted` must be True, False"),
+        ({"weighted": "samples"}, "`weighted` must be True, False"),
+        ({"transport": "sea"}, '`transport` must be "peer-to-peer" or "server"'),
+        ({"road": "sea"}, '`transport` must be "peer-to-peer" or "server"'),
+        ({"transport": "server", "road": "ring"}, "both its current and its former name"),
+        ({"rule": Median(), "law": Krum()}, "both its current and its former name"),
+        ({"quorum": 2}, "needs a parameter server"),
+        ({"quorum": -1, "transport": "server"}, "quorum in .* must be a positive integer"),
+        ({"quorum": 1.0, "transport": "server"}, "quorum in .* must be a positive integer"),
     ],
 )
 def test_reduce_rejects_invalid_arguments(arguments: dict[str, object], message: str) -> None:
@@ -129,7 +129,7 @@ def test_one_member_alone_costs_nothing(payload: Payload) -> None:
     assert Reduce().price(payload, 1, ()) == 0.0
 
 
-@pytest.mark.parametrize(("links", "found"), [((), "0 reached"), (TRIANGLE[:1], r"\(a, b\)")])
+@pytest.mark.parametrize(("links", "found"), [((), "only 0 of"), (TRIANGLE[:1], r"\(a, b\)")])
 def test_a_member_without_a_link_is_rejected(links: tuple[Link, ...], found: str) -> None:
     with pytest.raises(JobError, match=found):
         Reduce().price(DENSE, 3, links)

@@ -100,5 +100,5 @@ def test_cost_grows_with_the_number_of_peers(exchange: NeighbourExchange, num_pe
 
 @pytest.mark.parametrize("pull", [0.0, -0.5, 1.5, True, "1"])
 def test_invalid_pull_is_rejected(pull: object) -> None:
-    with pytest.raises(StrategyError, match="a pull above 0"):
+    with pytest.raises(StrategyError, match="must be above 0 and at most 1"):
         Pairs(pull)  # type: ignore[arg-type]

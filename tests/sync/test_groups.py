@@ -37,7 +37,7 @@ def test_named_groups_lose_absent_members() -> None:
 
 
 def test_a_member_without_a_group_is_an_error() -> None:
-    with pytest.raises(JobError, match="found none for c"):
+    with pytest.raises(JobError, match="No group contains c"):
         Islands((("a",), ("b",))).worker_groups(["a", "b", "c"])
 
 
@@ -51,7 +51,7 @@ def test_crew_order_is_kept_when_a_member_leaves() -> None:
 
 def test_a_pipeline_needs_a_member_for_each_stage() -> None:
     assert Pipeline(("1", "2")).min_members == 3
-    with pytest.raises(JobError, match="expected 3 members for the 3 stages"):
+    with pytest.raises(JobError, match="has 3 stages and needs 3 agents"):
         Pipeline(("1", "2")).worker_groups(["a", "b"])
 
 
@@ -74,7 +74,7 @@ def test_grouping_leaves_the_update_unchanged() -> None:
 
 @pytest.mark.parametrize("islands", [0, -1, True, 1.5, (), ((),), (("a",), "b"), ((1,),), "ab"])
 def test_invalid_groups_are_rejected(islands: object) -> None:
-    with pytest.raises(StrategyError, match="a number of groups, or the names in each"):
+    with pytest.raises(StrategyError, match="a number of groups, or the agents of each"):
         Islands(islands)  # type: ignore[arg-type]
 
 
@@ -86,5 +86,5 @@ def test_invalid_cuts_are_rejected(cuts: object) -> None:
 
 @pytest.mark.parametrize("crew", ["ab", ("a", "a"), ("",), (1,), ["a"]])
 def test_invalid_crew_is_rejected(crew: object) -> None:
-    with pytest.raises(StrategyError, match="names of members in the order of their stages"):
+    with pytest.raises(StrategyError, match="distinct agents in the order of their stages"):
         Pipeline(("1",), crew=crew)  # type: ignore[arg-type]

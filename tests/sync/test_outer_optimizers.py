@@ -101,9 +101,9 @@ def test_low_momentum_recovers_the_cost_of_few_local_steps() -> None:
         ((0.0,), "learning rate"),
         ((math.inf,), "learning rate"),
         (("1",), "learning rate"),
-        ((1.0, 1.0), "momentum of at least 0"),
-        ((1.0, -0.1), "momentum of at least 0"),
-        ((1.0, 0.0, True), "only with a momentum"),
+        ((1.0, 1.0), "momentum in .* must be at least 0"),
+        ((1.0, -0.1), "momentum in .* must be at least 0"),
+        ((1.0, 0.0, True), "True needs a momentum"),
         ((1.0, 0.9, 1), "True or False"),
     ],
 )
@@ -213,7 +213,7 @@ def test_delayed_nesterov_recovers_as_much_as_nesterov() -> None:
     ("arguments", "message"),
     [
         ((0.0,), "learning rate"),
-        ((1.0, 0.9, 0.99, 0.0), "eps above zero"),
+        ((1.0, 0.9, 0.99, 0.0), "eps in .* must be positive"),
         ((1.0, 1.0), "b1 and b2"),
         ((1.0, 0.9, -0.1), "b1 and b2"),
         ((math.nan,), "learning rate"),
@@ -230,9 +230,9 @@ def test_adaptive_optimizers_reject_invalid_arguments(
     ("arguments", "message"),
     [
         ((0.0,), "learning rate"),
-        ((1.0, 1.0), "momentum of at least 0"),
-        ((1.0, 0.9, 0), "number of updates"),
-        ((1.0, 0.9, 2.0), "number of updates"),
+        ((1.0, 1.0), "momentum in .* must be at least 0"),
+        ((1.0, 0.9, 0), "`every` must be a positive integer"),
+        ((1.0, 0.9, 2.0), "`every` must be a positive integer"),
     ],
 )
 def test_delayed_nesterov_rejects_invalid_arguments(

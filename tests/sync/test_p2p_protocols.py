@@ -83,7 +83,7 @@ def test_part_bytes_equal_those_of_real_parts(codec: Codec | None, size: int, nu
 
 
 def test_a_round_without_contributions_is_an_error() -> None:
-    with pytest.raises(TrainingError, match="found none"):
+    with pytest.raises(TrainingError, match="No agent produced"):
         checked_result(torch.zeros(1), {"a": 0.0, "b": 0.0}, None)
 
 

@@ -54,34 +54,37 @@ def test_parse_reads_recipes_and_expressions(text: str, strategy: Strategy) -> N
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("", "check its brackets"),
-        ("chain(Reduce()", "check its brackets"),
-        ("local-sgd(8", "check its brackets"),
-        ("(" * 400, "check its brackets"),
-        ("chain(Reduce())\0", "check its brackets"),
-        ("all-reduc", "found 'all-reduc'; did you mean all-reduce?"),
-        ("alreduce", "found 'alreduce'"),
-        ("Reduce()", "expected chain(...) or a recipe"),
-        ("8", "expected chain(...) or a recipe"),
-        ("chain(Redcue())", "found 'Redcue'"),
-        ("chain(Reduce)", "found 'Reduce'"),
-        ("chain(Every(2 + 2), Reduce(), Outer(1.0))", "found '2 + 2'"),
-        ("chain(*[1])", "found '*[1]'"),
-        ("chain(**{})", "found 'chain(**{})'"),
-        ("local-sgd", "expected local-sgd(h), found 'local-sgd'"),
-        ("all-reduce(3)", "expected all-reduce(), found 'all-reduce(3)'"),
-        ("chain(Reduce(), Outer())", "expected Outer(lr, momentum, nesterov)"),
-        ("chain(Clip(size=3), Reduce())", "expected Clip(norm)"),
-        ("local-sgd(0)", "at least one"),
-        ("chain(Every(4), Reduce())", "did you mean"),
-        ("chain(chain(Reduce()))", "expected transforms"),
-        ("chain(ErrorFeedback(Reduce()), Reduce())", "a codec inside"),
-        ("chain(Int7(), Reduce())", "found 'Int7'"),
+        ("", "Check its brackets"),
+        ("chain(Reduce()", "Check its brackets"),
+        ("local-sgd(8", "Check its brackets"),
+        ("(" * 400, "Check its brackets"),
+        ("chain(Reduce())\0", "Check its brackets"),
+        ("all-reduc", "Unknown strategy 'all-reduc'. Did you mean all-reduce?"),
+        ("alreduce", "Unknown strategy 'alreduce'"),
+        ("Reduce()", "is not a strategy"),
+        ("8", "is not a strategy"),
+        ("chain(Redcue())", "Unknown name 'Redcue'"),
+        ("chain(Reduce)", "'Reduce' in the strategy"),
+        ("chain(Every(2 + 2), Reduce(), Outer(1.0))", "'2 + 2' in the strategy"),
+        ("chain(*[1])", "'*[1]' in the strategy"),
+        ("chain(**{})", "'chain(**{})' has wrong arguments"),
+        ("local-sgd", "argument: 'h'. Write local-sgd(h)."),
+        ("all-reduce(3)", "arguments. Write all-reduce()."),
+        ("chain(Reduce(), Outer())", "Write Outer(lr, momentum, nesterov)"),
+        ("chain(Clip(size=3), Reduce())", "Write Clip(norm)"),
+        ("local-sgd(0)", "must be a positive integer"),
+        ("chain(Every(4), Reduce())", "Did you mean"),
+        ("chain(chain(Reduce()))", "is not a transform"),
+        ("chain(ErrorFeedback(Reduce()), Reduce())", "ErrorFeedback needs a codec"),
+        ("chain(Int7(), Reduce())", "Unknown name 'Int7'"),
         ("chain(Int7(), Reduce())", "Int8, "),
         ("gossip(4, 'star')", "exponential, ring, complete"),
-        ("chain(Reduce(Medain()))", "found 'Medain'"),
-        ("chain(Reduce(weighted='loss'))", 'weighted=True, False or "score"'),
-        ("chain(Every(9, fragments=2), Reduce(), Outer(1.0))", "divides the local steps"),
+        ("chain(Reduce(Medain()))", "Unknown name 'Medain'"),
+        ("chain(Reduce(weighted='loss'))", '`weighted` must be True, False or "score"'),
+        (
+            "chain(Every(9, fragments=2), Reduce(), Outer(1.0))",
+            "must divide the number of local steps",
+        ),
     ],
 )
 def test_parse_errors_are_helpful(text: str, message: str) -> None:
@@ -100,7 +103,7 @@ def test_parse_errors_are_helpful(text: str, message: str) -> None:
     ],
 )
 def test_parse_calls_only_transforms(text: str) -> None:
-    with pytest.raises(StrategyError, match="check its spelling"):
+    with pytest.raises(StrategyError, match="Check its spelling"):
         parse(text)
 
 
@@ -125,5 +128,5 @@ print(sorted({"torch", "numpy", "ray"} & set(sys.modules)))
     [("dilco(32)", "diloco"), ("all-reduc", "all-reduce"), ("chain(Evry(4), Reduce())", "Every")],
 )
 def test_a_mistyped_name_gets_a_suggestion(text: str, meant: str) -> None:
-    with pytest.raises(StrategyError, match=f"did you mean {meant}[?]"):
+    with pytest.raises(StrategyError, match=f"Did you mean {meant}[?]"):
         parse(text)

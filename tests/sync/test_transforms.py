@@ -70,13 +70,13 @@ def test_efficiency_falls_with_local_steps() -> None:
 
 @pytest.mark.parametrize("num_steps", [0, -3, 2.0, True, "8"])
 def test_every_rejects_invalid_num_steps(num_steps: object) -> None:
-    with pytest.raises(StrategyError, match="at least one"):
+    with pytest.raises(StrategyError, match="must be a positive integer"):
         Every(num_steps)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("norm", [0, -1.0, math.inf, math.nan, True, "1"])
 def test_clip_rejects_an_invalid_norm(norm: object) -> None:
-    with pytest.raises(StrategyError, match="above zero"):
+    with pytest.raises(StrategyError, match="must be a positive number"):
         Clip(norm)  # type: ignore[arg-type]
 
 

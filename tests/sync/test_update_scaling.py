@@ -79,7 +79,7 @@ def test_inputs_are_not_modified(transform: Transform) -> None:
 
 @pytest.mark.parametrize("value", [0.0, -1.0, math.nan, math.inf, "1", True])
 def test_invalid_numbers_are_rejected(value: object) -> None:
-    with pytest.raises(StrategyError, match="exponent above zero"):
+    with pytest.raises(StrategyError, match=r"exponent in .* must be a positive number"):
         Discount(value)  # type: ignore[arg-type]
-    with pytest.raises(StrategyError, match="mu above zero"):
+    with pytest.raises(StrategyError, match=r"mu in .* must be a positive number"):
         Prox(value)  # type: ignore[arg-type]

@@ -67,27 +67,30 @@ def test_valid_strategies_are_accepted(strategy: Strategy) -> None:
 @pytest.mark.parametrize(
     ("transforms", "message"),
     [
-        ((), "found none in chain(), so members would never synchronise"),
-        ((Clip(1.0),), "found none in chain(Clip(1.0)), so members would never synchronise"),
-        ((Reduce(), Reduce()), "found 2 in chain(Reduce(), Reduce())"),
-        ((Every(2), Reduce(), Gossip(), Outer(1.0)), "found 2 in chain(Every(2)"),
-        ((Clip(1.0), Every(2), Reduce(), Outer(1.0)), "Every(2) away from the start, in"),
-        ((Every(2), Every(2), Reduce(), Outer(1.0)), "each local transform only once"),
-        ((Every(2), DyLU(2), Reduce(), Outer(1.0)), "each local transform only once"),
-        ((Every(2), Islands(2), Pipeline(("1",)), Reduce(), Outer(1.0)), "keep one of each"),
-        ((Islands(2), Reduce()), "did you mean chain(Every(8), Islands(2), Reduce())?"),
-        ((Prox(0.1), Every(2), Reduce(), Outer(1.0)), "expected Every(...) before Prox(0.1)"),
-        ((Reduce(), Every(2)), "local* map* pack? exchange map*, found Every(2) after"),
-        ((Int8(), Clip(1.0), Reduce()), "found Int8() away from the exchange"),
-        ((Reduce(), Int8()), "found Int8() away from the exchange"),
-        ((Fp16(), ErrorFeedback(Int8()), Reduce()), "put one codec just before it"),
-        ((Reduce(), Only("trunk.*")), "found Only('trunk.*') after the exchange; put it before"),
-        ((Every(2), Reduce(), Even(), Outer(1.0)), "found Even() after the exchange"),
-        ((Every(2), Discount(), Push(), Outer(1.0)), "found Discount() before the exchange"),
-        ((Every(2), Outer(1.0), Reduce()), "found Outer(1.0) before the exchange; put it after"),
-        (("Reduce()",), "expected transforms in a chain, found 'Reduce()'"),
-        ((Reduce,), "expected transforms in a chain, found <class"),
-        ((Median(), Reduce()), "expected transforms in a chain, found Median()"),
+        ((), "chain() has no exchange, so the agents would never synchronise"),
+        ((Clip(1.0),), "chain(Clip(1.0)) has no exchange, so the agents would never synchronise"),
+        ((Reduce(), Reduce()), "chain(Reduce(), Reduce()) has 2 exchanges"),
+        ((Every(2), Reduce(), Gossip(), Outer(1.0)), "Gossip(), Outer(1.0)) has 2 exchanges"),
+        (
+            (Clip(1.0), Every(2), Reduce(), Outer(1.0)),
+            "Every(2) comes after a transform that is not local",
+        ),
+        ((Every(2), Every(2), Reduce(), Outer(1.0)), "repeats a kind of local transform"),
+        ((Every(2), DyLU(2), Reduce(), Outer(1.0)), "repeats a kind of local transform"),
+        ((Every(2), Islands(2), Pipeline(("1",)), Reduce(), Outer(1.0)), "Keep one of each"),
+        ((Islands(2), Reduce()), "Did you mean chain(Every(8), Islands(2), Reduce())?"),
+        ((Prox(0.1), Every(2), Reduce(), Outer(1.0)), "Prox(0.1) applies to local steps"),
+        ((Reduce(), Every(2)), "Every(2) is after the exchange. Put it first"),
+        ((Int8(), Clip(1.0), Reduce()), "Int8() is not next to the exchange"),
+        ((Reduce(), Int8()), "Int8() is not next to the exchange"),
+        ((Fp16(), ErrorFeedback(Int8()), Reduce()), "Put one codec directly before the exchange"),
+        ((Reduce(), Only("trunk.*")), "Only('trunk.*') is after the exchange. Put it before"),
+        ((Every(2), Reduce(), Even(), Outer(1.0)), "Even() is after the exchange"),
+        ((Every(2), Discount(), Push(), Outer(1.0)), "Discount() is before the exchange"),
+        ((Every(2), Outer(1.0), Reduce()), "Outer(1.0) is before the exchange. Put it after"),
+        (("Reduce()",), "'Reduce()' in chain(Reduce()) is not a transform"),
+        ((Reduce,), "Reduce'>) is not a transform"),
+        ((Median(), Reduce()), "Median() in chain(Median(), Reduce()) is not a transform"),
     ],
 )
 def test_transforms_out_of_order_are_rejected(
@@ -100,14 +103,14 @@ def test_transforms_out_of_order_are_rejected(
 @pytest.mark.parametrize(
     ("transforms", "message"),
     [
-        ((Every(2), Reduce()), "did you mean chain(Every(2), Reduce(), Outer(1.0))?"),
-        ((Every(2), Gossip()), "did you mean chain(Every(2), Gossip(), Outer(1.0))?"),
+        ((Every(2), Reduce()), "Did you mean chain(Every(2), Reduce(), Outer(1.0))?"),
+        ((Every(2), Gossip()), "Did you mean chain(Every(2), Gossip(), Outer(1.0))?"),
         (
             (Reduce(), Outer(0.5)),
-            "did you mean chain(Every(8), Reduce(), Outer(0.5)), or chain(Reduce())?",
+            "Did you mean chain(Every(8), Reduce(), Outer(0.5)), or chain(Reduce())?",
         ),
-        ((Every(2), Reduce(), Outer(1.0), Outer(1.0)), "expected one outer optimizer, found 2"),
-        ((Every(2), Push(), Outer(1.0), OuterAdam(1.0)), "expected one outer optimizer, found 2"),
+        ((Every(2), Reduce(), Outer(1.0), Outer(1.0)), "has 2 outer optimizers"),
+        ((Every(2), Push(), Outer(1.0), OuterAdam(1.0)), "has 2 outer optimizers"),
     ],
 )
 def test_local_steps_need_one_outer_optimizer_and_gradients_none(
@@ -120,19 +123,19 @@ def test_local_steps_need_one_outer_optimizer_and_gradients_none(
 @pytest.mark.parametrize("pack", [Int8(), ErrorFeedback(Sign()), RandomK()], ids=repr)
 @pytest.mark.parametrize("exchange", [Gossip(), Pairs()], ids=repr)
 def test_codecs_need_an_exchange_with_consensus(pack: Transform, exchange: Transform) -> None:
-    with pytest.raises(StrategyError, match=re.escape(f"leave out {pack}")):
+    with pytest.raises(StrategyError, match=re.escape(f"Remove {pack}")):
         chain(Every(2), pack, exchange, Outer(1.0))
 
 
 @pytest.mark.parametrize(
     ("transforms", "message"),
     [
-        ((Gossip(),), "expected local steps with Gossip()"),
-        ((Pairs(),), "expected local steps with Pairs()"),
-        ((Push(),), "expected local steps before Push()"),
-        ((Every(2), Reduce(), Discount(), Outer(1.0)), "expected Push() with Discount"),
-        ((Every(2), Gossip(), Discount(), Outer(1.0)), "expected Push() with Discount"),
-        ((PowerSGD(), Reduce(Median())), "the peer-to-peer mean of Reduce() with PowerSGD()"),
+        ((Gossip(),), "Gossip() needs local steps"),
+        ((Pairs(),), "Pairs() needs local steps"),
+        ((Push(),), "Push() needs local steps"),
+        ((Every(2), Reduce(), Discount(), Outer(1.0)), "Discount needs Push()"),
+        ((Every(2), Gossip(), Discount(), Outer(1.0)), "Discount needs Push()"),
+        ((PowerSGD(), Reduce(Median())), "PowerSGD() is computed by all-reduces"),
         ((PowerSGD(), Reduce(transport="server")), "computed by all-reduces"),
         (
             (Every(2), ErrorFeedback(RandomK()), Push(), Outer(1.0)),
@@ -140,34 +143,34 @@ def test_codecs_need_an_exchange_with_consensus(pack: Transform, exchange: Trans
         ),
         (
             (Every(4, fragments=2), Gossip(), Outer(1.0)),
-            "overlap with a peer-to-peer",
+            "overlap need a peer-to-peer",
         ),
         (
             (Every(4, overlap=1), Push(), Outer(1.0)),
-            "overlap with a peer-to-peer",
+            "overlap need a peer-to-peer",
         ),
         (
             (Every(4, overlap=1), MEAN, Outer(1.0)),
-            "overlap with a peer-to-peer",
+            "overlap need a peer-to-peer",
         ),
         (
             (Every(4, fragments=2), Islands(2), Reduce(), Outer(1.0)),
-            "overlap without worker groups",
+            "overlap cannot be combined with Islands",
         ),
         (
             (Every(4, overlap=1), Only("a"), Reduce(), Outer(1.0)),
-            "overlap without worker groups",
+            "overlap cannot be combined with Islands",
         ),
         (
             (Every(4), Islands(2), Gossip(), Outer(1.0)),
-            "groups with a peer-to-peer",
+            "Pipeline need a peer-to-peer",
         ),
-        ((Every(4), Islands(2), Push(), Outer(1.0)), "groups with a peer-to-peer"),
+        ((Every(4), Islands(2), Push(), Outer(1.0)), "Pipeline need a peer-to-peer"),
         (
             (Every(4), Pipeline(("1",)), MEAN, Outer(1.0)),
-            "groups with a peer-to-peer",
+            "Pipeline need a peer-to-peer",
         ),
-        ((Every(4), Islands(2), Prox(0.1), Reduce(), Outer(1.0)), "leave out Prox(...)"),
+        ((Every(4), Islands(2), Prox(0.1), Reduce(), Outer(1.0)), "Remove Prox(...)"),
     ],
 )
 def test_conflicting_transforms_are_rejected(
@@ -184,22 +187,22 @@ def test_conflicting_transforms_are_rejected(
         ((MEAN, Noise(1.0)), "Clip(1.0) before it"),
         ((Clip(1.0), Even(), Noise(1.0), Reduce()), "nothing in between that raises the norm"),
         ((Clip(1.0), ErrorFeedback(Int8()), MEAN, Noise(1.0)), "nothing in between that raises"),
-        ((Clip(1.0), Reduce(), Noise(1.0)), "only right after a server's"),
+        ((Clip(1.0), Reduce(), Noise(1.0)), "must directly follow a server's"),
         (
             (Clip(1.0), Reduce(transport="server"), Noise(1.0)),
-            "only right after a server's",
+            "must directly follow a server's",
         ),
         (
             (Clip(1.0), Reduce(weighted=False), Noise(1.0)),
-            "only right after a server's",
+            "must directly follow a server's",
         ),
         (
             (Clip(1.0), Reduce(Median(), weighted=False, transport="server"), Noise(1.0)),
-            "only right after a server's",
+            "must directly follow a server's",
         ),
-        ((Clip(1.0), MEAN, Clip(1.0), Noise(1.0)), "only right after a server's"),
+        ((Clip(1.0), MEAN, Clip(1.0), Noise(1.0)), "must directly follow a server's"),
         ((Clip(1.0), Noise(1.0), MEAN, Noise(1.0)), "Clip(1.0) before it"),
-        ((Clip(1.0), Noise(1.0), Clip(1.0), MEAN, Noise(1.0)), "expected noise once"),
+        ((Clip(1.0), Noise(1.0), Clip(1.0), MEAN, Noise(1.0)), "Noise can be added only once"),
     ],
 )
 def test_noise_without_a_guarantee_is_rejected(
@@ -216,35 +219,34 @@ def test_noise_without_a_guarantee_is_rejected(
 @pytest.mark.parametrize(
     ("write", "message"),
     [
-        (lambda: Every(0), "at least one"),
-        (lambda: Every(10, fragments=3), "divides the local steps"),
-        (lambda: Every(10, fragments=0), "divides the local steps"),
-        (lambda: Every(8, overlap=8), "an overlap of 0 up to 7 steps"),
-        (lambda: Every(8, fragments=4, overlap=2), "an overlap of 0 up to 1 steps"),
-        (lambda: Every(8, overlap=-1), "an overlap of 0"),
-        (lambda: Every(8, mix=1.0), "a mix of at least 0"),
-        (lambda: DyLU(0), "at least one"),
-        (lambda: Reduce(quorum=2), "only with a parameter server"),
-        (lambda: Push(max_staleness=0), "at least one update"),
-        (lambda: Gossip("star"), "a graph of exponential, ring, complete"),
-        (lambda: Pairs(0.0), "a pull above 0"),
-        (lambda: Islands((("a", "b"), ("b",))), "every one once"),
+        (lambda: Every(0), "local steps in .* must be a positive integer"),
+        (lambda: Every(10, fragments=3), "must divide the number of local steps"),
+        (lambda: Every(10, fragments=0), "must divide the number of local steps"),
+        (lambda: Every(8, overlap=8), "must be between 0 and 7 steps"),
+        (lambda: Every(8, fragments=4, overlap=2), "must be between 0 and 1 steps"),
+        (lambda: Every(8, overlap=-1), "overlap in .* must be between 0"),
+        (lambda: Every(8, mix=1.0), "mix in .* must be at least 0"),
+        (lambda: DyLU(0), "must be a positive integer"),
+        (lambda: Reduce(quorum=2), "needs a parameter server"),
+        (lambda: Push(max_staleness=0), "`max_staleness` must be a positive integer"),
+        (lambda: Gossip("star"), "one of exponential, ring, complete"),
+        (lambda: Pairs(0.0), "must be above 0 and at most 1"),
+        (lambda: Islands((("a", "b"), ("b",))), "every name once"),
         (lambda: Islands(0), "a number of groups"),
         (lambda: Islands(()), "a number of groups"),
         (lambda: Pipeline(()), "names of the modules"),
-        (lambda: Pipeline(("1", "1")), "each once"),
-        (lambda: Pipeline(("1",), micro_batches=0), "at least one micro-batch"),
-        (lambda: TopK(0.0), "density above 0"),
-        (lambda: ChunkTopK(8, 9), "no more than the values of a chunk"),
+        (lambda: Pipeline(("1", "1")), "distinct names"),
+        (lambda: Pipeline(("1",), micro_batches=0), "number of micro-batches"),
+        (lambda: TopK(0.0), "density in .* must be above 0"),
+        (lambda: ChunkTopK(8, 9), "between 1 and the chunk size"),
         (lambda: Noise(0.0), "above zero"),
-        (lambda: ErrorFeedback(Clip(1.0)), "a codec inside"),
-        (lambda: ErrorFeedback(ErrorFeedback(Int8())), "a codec inside"),
+        (lambda: ErrorFeedback(Clip(1.0)), "ErrorFeedback needs a codec"),
+        (lambda: ErrorFeedback(ErrorFeedback(Int8())), "ErrorFeedback needs a codec"),
     ],
 )
 def test_invalid_arguments_are_rejected(write: Callable[[], object], message: str) -> None:
-    with pytest.raises(StrategyError, match=message) as refused:
+    with pytest.raises(StrategyError, match=message):
         write()
-    assert re.search("expected .* found .*; ?", str(refused.value), re.DOTALL)
 
 
 CODECS: list[Codec] = [
@@ -266,7 +268,7 @@ CODECS: list[Codec] = [
 def test_codecs_reject_non_finite_values(codec: Codec, broken: float) -> None:
     delta_N = torch.ones(10)
     delta_N[7] = broken
-    with pytest.raises(TrainingError, match=re.escape(f"finite values to compress with {codec}")):
+    with pytest.raises(TrainingError, match=re.escape(f"{codec} cannot compress")):
         codec.encode(delta_N, StepContext())
 
 
@@ -275,7 +277,7 @@ def test_codecs_reject_non_finite_values(codec: Codec, broken: float) -> None:
 def test_packets_of_another_length_are_rejected(codec: Codec, num_bytes: int) -> None:
     like_N = torch.zeros(10)
     packed = torch.zeros(codec.packet_bytes(10) + num_bytes, dtype=torch.uint8)
-    with pytest.raises(TrainingError, match=f"expected a packet of {codec.packet_bytes(10)} bytes"):
+    with pytest.raises(TrainingError, match=f"bytes instead of {codec.packet_bytes(10)}"):
         codec.decode(packed, like_N, StepContext())
 
 
@@ -284,5 +286,5 @@ def test_packets_of_another_length_are_rejected(codec: Codec, num_bytes: int) ->
 def test_sketches_reject_non_finite_values(sketch: RandomK | PowerSGD, broken: float) -> None:
     layout, delta_N = Layout(("w",), ((4, 5),)), torch.full((20,), broken)
     talk = sketch.synchronize(delta_N, 1.0, sketch.init(layout, delta_N), layout, StepContext())
-    with pytest.raises(TrainingError, match="finite values"):
+    with pytest.raises(TrainingError, match="NaN, infinity"):
         next(talk)

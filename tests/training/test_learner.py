@@ -223,9 +223,7 @@ def test_a_restored_learner_goes_on_as_if_undisturbed(name: str) -> None:
 def test_another_model_is_refused_by_its_first_difference() -> None:
     first = ModelLearner(setup(OPTIMIZERS["SGD"]))
     other = ModelLearner(setup(OPTIMIZERS["SGD"], model=lambda: nn.Sequential(nn.Linear(3, 2))))
-    with pytest.raises(
-        CheckpointError, match=r"expected 0.weight of shape \(2, 3\), found \(4, 3\)"
-    ):
+    with pytest.raises(CheckpointError, match=r"0.weight is \(2, 3\) in the model and \(4, 3\)"):
         other.restore(first.weights(), first.private_state())
 
 
@@ -237,7 +235,9 @@ def test_another_optimizer_is_refused_before_anything_changed(written: str, read
     )
     first.step(BATCHES[0])
     before_N = other.vector()
-    with pytest.raises(CheckpointError, match=f"optimizer {read}, found that of {written}; resume"):
+    with pytest.raises(
+        CheckpointError, match=f"optimizer {written}, but the job uses {read}. Resume"
+    ):
         other.restore(first.weights(), first.private_state())
     assert torch.equal(other.vector(), before_N)
 
@@ -246,6 +246,6 @@ def test_a_loss_that_is_not_finite_ends_it_before_the_step() -> None:
     learner = ModelLearner(setup(OPTIMIZERS["SGD"]))
     learner.load_vector(learner.vector() * float("nan"))
     for act in (learner.step, learner.gradient):
-        with pytest.raises(TrainingError, match="found nan at step 1; lower the learning rate"):
+        with pytest.raises(TrainingError, match=r"is nan at step 1. Lower the learning rate"):
             act(BATCHES[0])
     assert learner.num_steps == 0

@@ -36,9 +36,9 @@ def test_the_state_of_an_older_checkpoint_lacks_a_count() -> None:
 
 def test_the_state_of_another_optimizer_is_refused() -> None:
     state = optimizer_state(sgd(), None, Progress())
-    with pytest.raises(CheckpointError, match="the optimizer Adam, found that of SGD"):
+    with pytest.raises(CheckpointError, match="optimizer SGD, but the job uses Adam"):
         check_optimizer_kind(torch.optim.Adam([nn.Parameter(torch.ones(1))]), state)
-    with pytest.raises(CheckpointError, match="found one of other parameters"):
+    with pytest.raises(CheckpointError, match="belongs to other parameters"):
         load_optimizer_state(state, sgd(2), None, Progress())
 
 

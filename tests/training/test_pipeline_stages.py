@@ -152,19 +152,19 @@ def test_inputs_may_be_a_nest() -> None:
 
 # -- errors -----------------------------------------------------------------------------------
 
-PROPOSED = "cut at some of body.2, body.4, head"
+PROPOSED = "Possible cuts: body.2, body.4, head"
 
 
 @pytest.mark.parametrize(
     ("cuts", "said"),
     [
-        (["body.7"], f"found 'body.7'; {PROPOSED}$"),
-        ([""], f"found ''; {PROPOSED}$"),
-        (["body.4", "body.2"], "found body.4, body.2; write body.2, body.4$"),
-        (["body.2", "body.2"], f"different cuts, found body.2, body.2; {PROPOSED}$"),
-        (["body"], f"no trainable parameter in stage 1 of 2; {PROPOSED}$"),
-        (["body.3", "body.4"], f"no trainable parameter in stage 2 of 3; {PROPOSED}$"),
-        (["body", "body.2"], f"'body', which is not called, or holds a cut; {PROPOSED}$"),
+        (["body.7"], f"no module 'body.7' to cut at. {PROPOSED}$"),
+        ([""], f"no module '' to cut at. {PROPOSED}$"),
+        (["body.4", "body.2"], "body.4, body.2 are not in .* Write body.2, body.4.$"),
+        (["body.2", "body.2"], f"body.2, body.2 contain a duplicate. {PROPOSED}$"),
+        (["body"], f"stage 1 of 2 has no trainable parameter. {PROPOSED}$"),
+        (["body.3", "body.4"], f"stage 2 of 3 has no trainable parameter. {PROPOSED}$"),
+        (["body", "body.2"], f"'body' is not called or contains another cut. {PROPOSED}$"),
     ],
 )
 def test_a_bad_cut_is_refused_with_better_ones(cuts: list[str], said: str) -> None:
@@ -174,19 +174,19 @@ def test_a_bad_cut_is_refused_with_better_ones(cuts: list[str], said: str) -> No
 
 def test_many_places_to_cut_are_named_in_part() -> None:
     model = nn.Sequential(*[nn.Linear(2, 2) for _ in range(30)])
-    with pytest.raises(JobError, match=r"some of 1, 2, 3, .*, 12, \.\.\.$"):
+    with pytest.raises(JobError, match=r"Possible cuts: 1, 2, 3, .*, 12, \.\.\.$"):
         split_model(model, ["nowhere"], torch.ones(1, 2))
 
 
 def test_a_model_of_one_layer_has_no_place_to_cut() -> None:
-    with pytest.raises(JobError, match="this model has no place to cut"):
+    with pytest.raises(JobError, match="This model has no place to cut"):
         split_model(nn.Sequential(nn.Linear(2, 2)), ["1"], torch.ones(1, 2))
 
 
 def test_tied_weights_are_refused() -> None:
     model = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3), nn.Linear(3, 3))
     model[2].weight = model[0].weight
-    with pytest.raises(JobError, match=r"found 0\.weight shared by stages 1 and 2"):
+    with pytest.raises(JobError, match=r"0\.weight is shared by stages 1 and 2"):
         split_model(model, ["1"], torch.ones(1, 3))
 
 
@@ -200,7 +200,7 @@ def test_weights_tied_within_a_stage_are_its_own() -> None:
 def test_a_module_that_runs_twice_begins_no_stage() -> None:
     layer = nn.Linear(3, 3)
     model = nn.Sequential(nn.Linear(3, 3), layer, nn.ReLU(), layer)
-    with pytest.raises(JobError, match="found '1', which is called 2 times"):
+    with pytest.raises(JobError, match="'1' is called 2 times"):
         split_model(model, ["1"], torch.ones(1, 3))
 
 
@@ -218,19 +218,19 @@ class Odd(nn.Module):
 
 def test_a_forward_that_branches_around_the_cuts_is_refused() -> None:
     model = Odd(lambda value: 2.0 if value.sum() > 0 else 1.0)
-    with pytest.raises(JobError, match="can be traced down to the cuts right, found: TraceError"):
+    with pytest.raises(JobError, match="cannot be traced down to the cuts right: TraceError"):
         split_model(model, ["right"], torch.ones(1, 4))
 
 
 def test_a_number_does_not_cross_between_stages() -> None:
     model = Odd(lambda value: value.size(0))
-    with pytest.raises(JobError, match="expected tensors between stages 1 and 2, found a int"):
+    with pytest.raises(JobError, match="Stage 1 passes a int to stage 2"):
         split_model(model, ["right"], torch.ones(1, 4))
 
 
 def test_a_stage_that_cannot_run_is_refused() -> None:
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(3, 3))
-    with pytest.raises(JobError, match=r"expected stage 2 of 2 to run .* RuntimeError: mat1"):
+    with pytest.raises(JobError, match=r"Stage 2 of 2 failed .* RuntimeError: mat1"):
         split_model(model, ["1"], torch.ones(1, 4))
 
 

@@ -281,7 +281,7 @@ def test_a_nested_tensor_is_refused() -> None:
 def test_more_structure_than_safetensors_reads_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serialization, "_MAX_HEADER_BYTES", 1000)
     assert there_and_back(list(range(100)))
-    with pytest.raises(CheckpointError, match="store long lists of numbers as tensors"):
+    with pytest.raises(CheckpointError, match="Store long lists of numbers as tensors"):
         pack_state(list(range(1000)))
 
 
@@ -292,14 +292,14 @@ PACKED = pack_state(
 
 @pytest.mark.parametrize("num_bytes", range(0, len(PACKED), 7))
 def test_truncated_bytes_are_refused(num_bytes: int) -> None:
-    with pytest.raises(CheckpointError, match="expected a packed state"):
+    with pytest.raises(CheckpointError, match="are not a saved state"):
         unpack_state(PACKED[:num_bytes])
 
 
 @given(st.binary(max_size=64))
 @settings(max_examples=50, deadline=None)
 def test_garbage_is_refused(garbage: bytes) -> None:
-    with pytest.raises(CheckpointError, match="expected a packed state"):
+    with pytest.raises(CheckpointError, match="are not a saved state"):
         unpack_state(garbage)
 
 
@@ -316,12 +316,12 @@ def test_garbage_is_refused(garbage: bytes) -> None:
 )
 def test_a_structure_that_describes_nothing_is_refused(found: bytes, written: bytes) -> None:
     assert found in PACKED
-    with pytest.raises(CheckpointError, match="expected a packed state"):
+    with pytest.raises(CheckpointError, match="are not a saved state"):
         unpack_state(PACKED.replace(found, written.ljust(len(found))))
 
 
 def test_a_safetensors_file_of_another_program_is_named() -> None:
-    with pytest.raises(CheckpointError, match="of another program"):
+    with pytest.raises(CheckpointError, match="by another program"):
         unpack_state(safetensors.torch.save({"x": torch.ones(2)}))
 
 

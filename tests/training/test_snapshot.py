@@ -62,13 +62,11 @@ def test_each_member_reads_its_own_state_and_a_new_one_the_first() -> None:
 @pytest.mark.parametrize("missing", [MODEL_FILE, state_file("a")])
 def test_a_checkpoint_without_a_part_is_refused(missing: str) -> None:
     files = {name: data for name, data in snapshot().files("a").items() if name != missing}
-    with pytest.raises(
-        CheckpointError, match=r"expected model\.safetensors and a state file, found"
-    ):
+    with pytest.raises(CheckpointError, match=r"needs model\.safetensors and a state file, but"):
         Snapshot.from_files(files, "a")
 
 
 def test_garbage_in_place_of_weights_is_refused() -> None:
     files = {**snapshot().files("a"), MODEL_FILE: b"garbage"}
-    with pytest.raises(CheckpointError, match=r"expected weights in model\.safetensors"):
+    with pytest.raises(CheckpointError, match=r"Cannot read the weights in model\.safetensors"):
         Snapshot.from_files(files, "a")

@@ -1,4 +1,4 @@
-"""The weights that a learner does not train: they are sent only to those who lack them."""
+"""Frozen weights, which are not trained and are sent only to a receiver that lacks them."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from coterie.runs.weights_file import Frozen, WeightsFile
 from coterie.training.learner import ModelLearner
 from coterie.training.serialization import bytes_of
 
-MIN_FROZEN_BYTES = 1 << 20  # fewer are simply sent
+MIN_FROZEN_BYTES = 1 << 20  # smaller frozen weights are always sent
 
 
 def frozen_weights(learner: ModelLearner) -> dict[str, Tensor]:
-    """The parameters that members do not share, under each of their names; none if they are few."""
+    """Return the parameters that are not trained, under all their names, unless they are small."""
     shared = {id(parameter) for parameter in learner.trained.parameters}
     frozen: dict[str, Tensor] = {
         name: value
@@ -27,7 +27,7 @@ def frozen_weights(learner: ModelLearner) -> dict[str, Tensor]:
 
 
 def describe_frozen(learner: ModelLearner) -> Frozen:
-    """Names and digest of the frozen weights as they are now: a model may change them itself."""
+    """Compute the names and the current digest of the frozen weights, which a model may modify."""
     weights = frozen_weights(learner)
     distinct = {id(value): value for value in weights.values()}
     digests = {key: hashlib.sha256(bytes_of(value)).hexdigest() for key, value in distinct.items()}
@@ -39,7 +39,7 @@ def describe_frozen(learner: ModelLearner) -> Frozen:
 def weights_to_send(
     learner: ModelLearner, weights: Mapping[str, Tensor], held_digest: str
 ) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Tensors and metadata of a file for somebody who holds the frozen weights of a digest."""
+    """Return a weights file's tensors and metadata, without frozen weights the receiver has."""
     frozen = describe_frozen(learner)
     held = set(frozen.names if frozen.digest == held_digest else ())
     return {n: value for n, value in weights.items() if n not in held}, frozen.to_metadata()
@@ -48,13 +48,13 @@ def weights_to_send(
 def with_own_frozen(
     learner: ModelLearner, weights: dict[str, Tensor], file: bytes
 ) -> dict[str, Tensor]:
-    """The weights of a file, and the learner's own frozen ones where the file leaves them out."""
+    """Complete a file's weights with the learner's own frozen weights, if the file omits them."""
     parsed = WeightsFile.parse(file)
     if parsed is None or parsed.is_whole:
         return weights
     if parsed.frozen.digest != describe_frozen(learner).digest:
         raise CheckpointError(
-            "expected the frozen weights that this agent had when it was measured, found that they "
-            "have changed; start it again"
+            "The frozen weights of this agent have changed since it was measured. Restart the "
+            "agent."
         )
     return frozen_weights(learner) | weights

@@ -57,28 +57,29 @@ from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import Goodbye, Hello, JobRefused, StateChunk, Welcome
 
-SERVING = "serving"  # in place of a job's: the machine is to answer requests
+SERVING = "serving"  # the kind of job with which a model server welcomes its replicas
 
 
 @dataclass(frozen=True)
 class JoinSettings:
-    """How to join a run: the coordinator's address and key, and the task's code on this machine."""
+    """The settings for joining a run: the coordinator's address and key, and the local code."""
 
     endpoint: str
     key: Path | JoinKey
     root: Path = Path()  # it may differ from the coordinator's
     watch: ProcessWatchdog = field(default_factory=lambda: ProcessWatchdog(0))
     accepts_code: bool = False  # whether to run the code that the run ships instead
-    # Beside that code, the modules of this machine that the run may name.
+    # The local modules that the run may name in addition to that code.
     allowed_modules: tuple[str, ...] = (EVERY_MODULE,)
-    # Answers requests, where the run is a server: its offer, the folder of its code, key, name and
-    # the port to connect to; returns why it ended.
+    # Serves requests if the run is a model server. It receives the offer, the code's folder,
+    # the key, the name and the forwarder's endpoint, and returns why it ended.
     serve: Callable[[Mapping[str, Any], Path, JoinKey, str, str], str] | None = None
     is_preemptible: bool = False  # whether it handles SIGTERM, which needs the main thread
 
     @property
     def forwarder_endpoint(self) -> str:
-        """Through which the agent reaches the server; empty on the coordinator's own machine.
+        """The address through which the agent reaches the server, or "" on the coordinator's
+        machine.
 
         >>> JoinSettings("h:1", Path("join.key")).forwarder_endpoint
         'h:1'
@@ -94,13 +95,21 @@ def join_run(
     rest_s: Callable[[float], float],
     learner: ModelLearner | None = None,
 ) -> str:
-    """Take part in a run until it ends; the reason why it ended. JoinError if not admitted.
+    """Take part in a run until it ends, and return the reason why it ended.
 
-    `rest_s` returns how long to pause after some seconds of computing: a throttle without cgroups.
-    A learner that was built before saves time. Where the run restarts from its checkpoint, this
-    agent joins again as a new one.
+    If the run restarts from a checkpoint, this agent joins again as a new one.
+
+    Args:
+        name: The agent's name.
+        settings: How to reach the coordinator and where to find the code.
+        rest_s: Returns how long to pause after some seconds of computing. This throttles the agent
+            where cgroups are not available.
+        learner: A learner that was built in advance, to save time.
+
+    Raises:
+        JoinError: If the coordinator does not admit the agent.
     """
-    # Who started this process also starts the coordinator, and the watchdog sees if that ends.
+    # The parent process also starts the coordinator, and the watchdog notices if it ends.
     timeout_s = None if settings.watch.pid else CONNECT_TIMEOUT_S
     reason, should_rejoin = _join_once(name, settings, rest_s, learner, timeout_s)
     while should_rejoin:  # another coordinator is about to start
@@ -115,7 +124,7 @@ def _join_once(
     learner: ModelLearner | None,
     timeout_s: float | None,
 ) -> tuple[str, bool]:
-    """Take part once: why it ended, and whether to join again."""
+    """Take part once, and return why that ended and whether to join again."""
     _check_byte_order(sys.byteorder)
     key = settings.key if isinstance(settings.key, JoinKey) else JoinKey.read(settings.key)
     endpoint, forwarder = settings.endpoint, settings.forwarder_endpoint
@@ -184,7 +193,7 @@ def _run_job(
     except CoterieError as error:
         client.send(JobRefused(reason=str(error), traceback=traceback_of(error)))
         return _print_reason(str(error)), False
-    except Exception as error:  # of the user's own code, in its first steps
+    except Exception as error:  # raised by the user's code while the task is built
         client.send(message := describe_raised(error))
         print(hide_secrets(message.traceback), file=sys.stderr)
         raise AgentFailed(message.reason) from None
@@ -197,7 +206,7 @@ def _run_job(
 
 
 def _checked_end(client: ControlClient, reason: str) -> str:
-    """The reason why a run loop ended; TrainingError where the coordinator was lost."""
+    """Print and return why the run ended, or raise AgentFailed if the coordinator was lost."""
     if client.disconnect_reason:
         raise AgentFailed(client.disconnect_reason)
     return _print_reason(reason)
@@ -212,7 +221,7 @@ def _make_worker(learner: ModelLearner, hello: Hello, files: dict[str, bytes]) -
 
 
 def _print_reason(reason: str) -> str:
-    """Print before anything is closed: an agent may be killed as soon as it has left."""
+    """Print the reason before anything is closed, since an agent may be killed once it leaves."""
     print(printable(hide_secrets(reason)), flush=True)
     return reason
 
@@ -220,13 +229,13 @@ def _print_reason(reason: str) -> str:
 def _check_byte_order(byte_order: str) -> None:
     if byte_order != "little":
         raise JoinError(
-            "expected a little-endian machine, since numbers are sent in that order, found a "
-            "big-endian one; leave this machine out"
+            "This machine is big-endian, but agents exchange numbers in little-endian order. "
+            "Leave it out of the run."
         )
 
 
 def _code_folder(settings: JoinSettings, welcome: Welcome, client: ControlClient) -> Path:
-    """The folder of the run's code: this machine's if it is the same, or what the run ships."""
+    """Return the folder of the run's code: the verified local one, or a shipped copy."""
     try:
         if not settings.accepts_code:
             check_same_code(settings.root, welcome.code_digests)
@@ -244,12 +253,14 @@ def _code_folder(settings: JoinSettings, welcome: Welcome, client: ControlClient
 
 
 def _receive_files(client: ControlClient, num_files: int) -> dict[str, bytes]:
-    """The files of a checkpoint to resume from."""
+    """Receive the files of the checkpoint to resume from."""
     assembly = FileAssembler()
     while len(assembly.files) < num_files:
         chunk = client.next_message()
         if not isinstance(chunk, StateChunk):
-            raise JoinError("expected a checkpoint's files, found none; start this agent again")
+            raise JoinError(
+                "The coordinator did not send the checkpoint's files. Restart this agent."
+            )
         assembly.add(chunk)
     return assembly.files
 
@@ -267,9 +278,9 @@ def _build_learner(job: Job) -> ModelLearner:
 def main(
     name: str, settings: JoinSettings, num_threads: int, rest_s: Callable[[float], float]
 ) -> int:
-    """Run an agent process; its exit code.
+    """Run an agent process, and return its exit code.
 
-    With 0 threads, it uses as many as the cores that the kernel grants, which torch ignores.
+    With `num_threads` of 0, it uses one thread for each core of its CPU quota, which torch ignores.
     """
     _configure_torch(num_threads)
     return _run_with_exit_code(lambda: join_run(name, settings, rest_s))
@@ -281,10 +292,10 @@ def run_spare(
     num_threads: int,
     make_rest_s: Callable[[float], Callable[[float], float]],
 ) -> int:
-    """A warm spare: it builds the task, then waits for the name of an agent to replace.
+    """Run a warm spare, which builds the task and then waits to replace an agent.
 
-    Name and duty cycle come as a line of JSON on standard input; if that ends without one, the
-    spare was not needed.
+    The agent's name and duty cycle arrive as a line of JSON on standard input. If the input ends
+    without one, the spare was not needed.
     """
     _configure_torch(num_threads)
 

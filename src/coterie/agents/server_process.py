@@ -25,13 +25,12 @@ from coterie.transport.data.relay import RelayServer
 
 
 class ServerEffectExecutor:
-    """Carries out each effect of the server."""
+    """Carries out the parameter server's effects with real sockets and clocks."""
 
     def __init__(self, client: ControlClient, server: RelayServer) -> None:
         self._client, self._server = client, server
 
     def __call__(self, effect: Any) -> Any:
-        """Carry out an effect."""
         match effect:
             case effects.Now():
                 return time.perf_counter()
@@ -48,7 +47,9 @@ class ServerEffectExecutor:
         raise AssertionError(f"no such effect of a server: {effect}")
 
     def _receive_bytes(self, channel: str, timeout_s: float | None) -> tuple[str, bytes] | None:
-        """The time-out ends a grace window: unlike an agent's, it holds while bytes flow."""
+        """Wait for a message. The time-out ends a grace window, so it applies even while data
+        flows.
+        """
         inbox = self._client.inbox
         has_arrived = inbox.wait(lambda: self._server.has_message(channel), timeout_s)
         if inbox.has_urgent():
@@ -66,13 +67,13 @@ class ServerEffectExecutor:
 
 
 def _allowed_keys(run_folder: Path) -> list[bytes]:
-    """Public keys that may connect: those of the run's own agents, of others, and of guests."""
+    """Return the public keys that may connect: those of local, remote and invited agents."""
     paths = (run_folder / name for name in (OWN_KEY_FILE, RUN_KEY_FILE, GUEST_KEY_FILE))
     return [JoinKey.read(path).agent_public for path in paths if path.exists()]
 
 
 def serve(endpoint: str, key_path: Path, watch: ProcessWatchdog) -> str:
-    """Serve a run until it ends; the reason why it ended. JoinError if not admitted."""
+    """Serve a run until it ends, and return the reason. Raise JoinError if it is not admitted."""
     key = JoinKey.read(key_path)
     client = ControlClient(endpoint, key, make_identity(SERVER))
     watch.last_contact_s = lambda: client.last_received_s
@@ -94,14 +95,14 @@ def serve(endpoint: str, key_path: Path, watch: ProcessWatchdog) -> str:
 
 
 def _make_run_loop(hello: Hello, welcome: Welcome) -> effects.EffectGenerator[str]:
-    """What to serve: one group, or the knowledge updates of agents with separate tasks."""
+    """Return the loop that serves either a group or the knowledge updates of separate tasks."""
     if welcome.job.get("kind") == "separate":
         return serve_update_store(hello, CentralUpdateStore(float(welcome.job["max_age_s"])))
     return ParameterServer(hello).run_loop()
 
 
 def main(endpoint: str, key_path: str, parent_pid: str) -> int:
-    """Run a server process; its exit code."""
+    """Run a server process, and return its exit code."""
     # Agents need the server for their last rounds; the coordinator ends it afterwards.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     watch = ProcessWatchdog(int(parent_pid))

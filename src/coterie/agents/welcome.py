@@ -1,4 +1,4 @@
-"""Lets an agent or the parameter server join a run: it introduces itself, and is admitted."""
+"""The handshake with which an agent or the parameter server joins a run."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from coterie.transport.control.messages import Hello, Stop, Welcome, WhoAreYou
 
 
 def make_hello(name: str, endpoint: str, device: str) -> Hello:
-    """The first message to a coordinator: name, machine, and where others can connect."""
+    """Build the first message to the coordinator, with the name, the machine and the endpoint."""
     return Hello(
         name=name,
         pid=os.getpid(),
@@ -37,7 +37,7 @@ def make_hello(name: str, endpoint: str, device: str) -> Hello:
 def receive_welcome(
     client: ControlClient, hello: Hello, coordinator: str, timeout_s: float | None = None
 ) -> Welcome:
-    """Introduce this process to the coordinator at an address.
+    """Introduce this process to the coordinator, and return its response.
 
     Raises JoinError if it is not admitted, or if nobody accepts a connection for `timeout_s`.
     """
@@ -45,17 +45,17 @@ def receive_welcome(
     while isinstance(welcome := client.next_message(timeout_s), WhoAreYou):
         client.send(hello)  # the coordinator was restarted after the first one
     if isinstance(welcome, Stop):
-        raise JoinError(f"expected to join the run at {coordinator}, found: {welcome.reason}")
+        raise JoinError(f"Could not join the run at {coordinator}: {welcome.reason}")
     if not isinstance(welcome, Welcome):
         raise JoinError(
-            f"expected a coordinator at {coordinator} that knows this key, found none; check the "
-            "address, and copy join.key again"
+            f"No coordinator at {coordinator} accepted this key. Check the address, and copy "
+            "join.key again."
         )
     return welcome
 
 
 def may_connect_to_peers(job: Job) -> bool:
-    """Whether agents of a job may synchronise directly, and so have to listen for one another.
+    """Return whether a job's agents may synchronise directly, and so must listen for each other.
 
     >>> from coterie.config.job import TaskSpec
     >>> task = TaskSpec(model="shop:net", train="shop:orders", test="shop:last")
@@ -70,22 +70,22 @@ def may_connect_to_peers(job: Job) -> bool:
 
 
 def describe_work(job: Job) -> str:
-    """What an agent of a job does, for whoever lends the machine.
+    """Describe what an agent will do, for the owner of its machine.
 
     >>> from coterie.config.task_specs import TaskSpec
     >>> task = TaskSpec(model="shop:net", train="shop:orders", test="shop:last")
     >>> job = Job(name="x", task=task, optimizer="torch.optim:SGD", batch=8, until={"epochs": 3})
     >>> describe_work(job)
-    'x: learns shop:net from shop:orders, until epochs 3'
+    'x: trains shop:net on shop:orders, until epochs 3'
     """
     if job.script is not None:
         work = f"runs {' '.join((job.script.path, *job.script.args))}"
     elif isinstance(job.task, MultiSpec | SeparateSpec):
-        work = f"learns {', '.join(job.task.tasks)}"
+        work = f"trains {', '.join(job.task.tasks)}"
     elif isinstance(job.task, ReinforcementSpec):
-        work = f"learns to act in {job.task.environment_name}"
+        work = f"trains a policy in {job.task.environment_name}"
     else:
         assert job.task is not None
-        work = f"learns {job.task.model.call} from {job.task.train.call}"
+        work = f"trains {job.task.model.call} on {job.task.train.call}"
     limits = " or ".join(f"{name} {limit:g}" for name, limit in job.until.items())
     return printable(f"{job.name}: {work}" + (f", until {limits}" if limits else ""))

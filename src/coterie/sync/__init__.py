@@ -1,4 +1,7 @@
-"""Synchronisation strategies: how members combine what they learned. Needs no torch to import."""
+"""Synchronisation strategies, which define how agents combine their updates.
+
+This package does not import torch, so the coordinator can parse and price a strategy without it.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Aggregation rules, which combine members' updates: `Reduce(Median())`, `Reduce(TrimmedMean(2))`.
+"""Aggregation rules for `Reduce`, such as `Reduce(Median())` and `Reduce(TrimmedMean(2))`.
 
-The arithmetic is in `coterie.combine`; a rule holds its arguments and properties. Robust rules
-tolerate members that send wrong values, not wrong weights: where members could lie about their
-samples, write `Reduce(..., weighted=False)`. Legend of shape suffixes: N values of a row, M rows.
+A rule holds its arguments, and `coterie.combine` does the arithmetic. Robust rules tolerate wrong
+values but not wrong weights, so use `Reduce(..., weighted=False)` if agents could lie about their
+number of samples. Shape suffixes: N values of a row, M rows.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from coterie.sync.transforms import format_arguments, is_count, is_number
 if TYPE_CHECKING:
     from torch import Tensor
 
-MIN_VOTERS = 3  # of two members, neither can be outvoted
+MIN_VOTERS = 3  # of two agents, neither can be outvoted
 
 
 @dataclass(frozen=True, repr=False)
 class AggregationRule(abc.ABC):
-    """How an exchange combines rows into one.
+    """The base class of the rules that combine several updates into one.
 
     Subclasses are frozen dataclasses, so that they can be compared and sent, and print as the
     expression that makes them.
@@ -39,13 +39,21 @@ class AggregationRule(abc.ABC):
     @property
     @abc.abstractmethod
     def min_members(self) -> int:
-        """Fewest members that it is defined for."""
+        """The smallest number of agents that the rule works with."""
 
     @abc.abstractmethod
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-        """One new row of shape (N,) from M sorted, finite rows; those of weight zero are ignored.
+        """Combine updates into one.
 
-        Raises TrainingError when there are too few rows.
+        Args:
+            rows: M finite vectors of shape (N,), sorted by agent.
+            weight_M: The weight of each row. Rows with a weight of zero are ignored.
+
+        Returns:
+            A new vector of shape (N,).
+
+        Raises:
+            TrainingError: If there are too few rows.
         """
 
     def __repr__(self) -> str:
@@ -54,7 +62,7 @@ class AggregationRule(abc.ABC):
 
 @dataclass(frozen=True, repr=False)
 class Mean(AggregationRule):
-    """The weighted mean: the best choice when all members are correct.
+    """The weighted mean, which is the best choice when all agents can be trusted.
 
     >>> import torch
     >>> Mean().combine([torch.tensor([1.0]), torch.tensor([4.0])], [2, 1])
@@ -66,17 +74,15 @@ class Mean(AggregationRule):
 
     @property
     def min_members(self) -> int:
-        """One."""
         return 1
 
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-        """See `coterie.combine.mean`."""
         return combine.mean(rows, weight_M)
 
 
 @dataclass(frozen=True, repr=False)
 class Median(AggregationRule):
-    """The weighted median of each value (Yin et al. 2018): tolerates a minority of wrong rows.
+    """The coordinate-wise weighted median (Yin et al. 2018). It tolerates a faulty minority.
 
     >>> import torch
     >>> Median().combine([torch.tensor([v]) for v in (1.0, 2.0, 9e9)], [1, 1, 1])
@@ -87,17 +93,21 @@ class Median(AggregationRule):
 
     @property
     def min_members(self) -> int:
-        """Three: of two members, neither can be outvoted."""
         return MIN_VOTERS
 
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-        """See `coterie.combine.median`."""
         return combine.median(rows, weight_M)
 
 
 @dataclass(frozen=True, repr=False)
 class TrimmedMean(AggregationRule):
-    """The weighted mean without the `trim` smallest and largest of each value (Yin et al. 2018).
+    """The coordinate-wise trimmed mean (Yin et al. 2018). It needs `2 * trim + 1` agents.
+
+    Args:
+        trim: The number of smallest and of largest values to drop in each coordinate.
+
+    Raises:
+        StrategyError: If `trim` is not a non-negative integer.
 
     >>> TrimmedMean(2).min_members
     5
@@ -109,23 +119,27 @@ class TrimmedMean(AggregationRule):
     def __post_init__(self) -> None:
         if not _is_nonnegative_int(self.trim):
             raise StrategyError(
-                f"expected how many values to drop on each side, at least zero, found {self}; "
-                "write for example TrimmedMean(1)"
+                f"{self} needs a non-negative integer for the values to drop on each side, as in "
+                "TrimmedMean(1)."
             )
 
     @property
     def min_members(self) -> int:
-        """2·trim + 1, so that one value is left."""
         return 2 * self.trim + 1
 
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-        """See `coterie.combine.trimmed_mean`."""
         return combine.trimmed_mean(rows, weight_M, self.trim)
 
 
 @dataclass(frozen=True, repr=False)
 class Krum(AggregationRule):
-    """The row closest to the others, where up to `faulty` are arbitrary (Blanchard et al. 2017).
+    """Krum selects the update that is closest to the others (Blanchard et al. 2017).
+
+    Args:
+        faulty: The number of faulty agents to tolerate. The rule needs `2 * faulty + 3` agents.
+
+    Raises:
+        StrategyError: If `faulty` is not a non-negative integer.
 
     >>> Krum(), Krum(2).min_members
     (Krum(), 7)
@@ -139,17 +153,22 @@ class Krum(AggregationRule):
 
     @property
     def min_members(self) -> int:
-        """2·faulty + 3: the paper proves nothing for fewer."""
         return 2 * self.faulty + 3
 
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-        """See `coterie.combine.krum`."""
         return combine.krum(rows, weight_M, self.faulty)
 
 
 @dataclass(frozen=True, repr=False)
 class MultiKrum(AggregationRule):
-    """The mean of the `keep` rows of best Krum score, by default n − faulty (Blanchard 2017).
+    """Multi-Krum averages the updates with the best Krum scores (Blanchard et al. 2017).
+
+    Args:
+        faulty: The number of faulty agents to tolerate. The rule needs `2 * faulty + 3` agents.
+        keep: The number of updates to average. By default, all but `faulty` are kept.
+
+    Raises:
+        StrategyError: If `faulty` is negative, or `keep` is not a positive integer.
 
     >>> MultiKrum(2, keep=3), MultiKrum(2).min_members, MultiKrum(1, keep=9).min_members
     (MultiKrum(2, 3), 7, 9)
@@ -163,26 +182,32 @@ class MultiKrum(AggregationRule):
         _check_faulty(self, self.faulty)
         if self.keep is not None and not is_count(self.keep):
             raise StrategyError(
-                f"expected how many rows to keep, at least one, found {self}; "
-                "write for example MultiKrum(1, keep=3), or MultiKrum(1) for all but one"
+                f"In {self}, `keep` must be a positive integer, as in MultiKrum(1, keep=3). Leave "
+                "it out to keep all but the faulty updates."
             )
 
     @property
     def min_members(self) -> int:
-        """2·faulty + 3, or `keep` if that is more."""
         return max(2 * self.faulty + 3, self.keep or 1)
 
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-        """See `coterie.combine.multi_krum`."""
         return combine.multi_krum(rows, weight_M, self.faulty, self.keep)
 
 
 @dataclass(frozen=True, repr=False)
 class CentredClip(AggregationRule):
-    """A centre to which each row contributes at most `radius` (Karimireddy et al. 2021).
+    """Centred clipping limits each update's pull on the result (Karimireddy et al. 2021).
 
-    The default radius is the median distance. In the paper the centre is kept between rounds; here
-    each round starts at the median of each value, since rules have no memory.
+    The paper carries the centre over between rounds. Rules have no memory here, so each round
+    starts from the coordinate-wise median.
+
+    Args:
+        radius: The largest distance from the centre that counts. The default is the median
+            distance.
+        num_steps: The number of iterations that move the centre.
+
+    Raises:
+        StrategyError: If `radius` or `num_steps` is not positive.
 
     >>> CentredClip(), CentredClip(2.0, num_steps=1)
     (CentredClip(), CentredClip(2.0, 1))
@@ -195,30 +220,29 @@ class CentredClip(AggregationRule):
     def __post_init__(self) -> None:
         if self.radius is not None and not (is_number(self.radius) and self.radius > 0):
             raise StrategyError(
-                f"expected a finite radius above zero, found {self}; "
-                "write for example CentredClip(1.0), or CentredClip() for the median distance"
+                f"The radius in {self} must be a positive number. Leave it out to use the median "
+                "distance."
             )
         if not is_count(self.num_steps):
             raise StrategyError(
-                f"expected a whole number of steps, at least one, found {self}; "
-                "write for example CentredClip(num_steps=3)"
+                f"The number of steps in {self} must be a positive integer, as in "
+                "CentredClip(num_steps=3)."
             )
 
     @property
     def min_members(self) -> int:
-        """Three: of two members, neither can be outvoted."""
         return MIN_VOTERS
 
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-        """See `coterie.combine.centred_clip`."""
         return combine.centred_clip(rows, weight_M, self.radius, self.num_steps)
 
 
 @dataclass(frozen=True, repr=False)
 class Kin(AggregationRule):
-    """The mean, weighted also by the similarity of each update to the others.
+    """A mean that also weights each update by its similarity to the others.
 
-    Members that learn something different count less. It is no defence against attacks.
+    Agents whose data differ from the rest count less. This is not a defence against attacks. It
+    needs three agents, because two are always equally similar to each other.
 
     >>> Kin(), Kin().linear
     (Kin(), False)
@@ -228,11 +252,9 @@ class Kin(AggregationRule):
 
     @property
     def min_members(self) -> int:
-        """Three: two are equally similar to each other, which gives the plain mean."""
         return MIN_VOTERS
 
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
-        """See `coterie.combine.kin`."""
         return combine.kin(rows, weight_M)
 
 
@@ -244,6 +266,5 @@ def _check_faulty(rule: AggregationRule, faulty: object) -> None:
     if not _is_nonnegative_int(faulty):
         name = type(rule).__name__
         raise StrategyError(
-            f"expected how many members may be faulty, at least zero, found {rule}; "
-            f"write for example {name}(1)"
+            f"{rule} needs a non-negative integer for the number of faulty agents, as in {name}(1)."
         )

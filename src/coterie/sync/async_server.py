@@ -1,6 +1,7 @@
-"""The asynchronous exchange: a server holds the global parameters, and members do not wait.
+"""Asynchronous exchanges, in which a server holds the global parameters and agents do not wait.
 
-Legend of shape suffixes: N values of a vector, K of those that are shared.
+With `Merge`, a turn is the synchronisation of one fragment. Turns count from 1 and visit the
+fragments in order. The shape suffix F stands for the values of a fragment.
 """
 
 from __future__ import annotations
@@ -30,17 +31,22 @@ if TYPE_CHECKING:
 
     from coterie.types import Message
 
-LATE_RESULT_EFFICIENCY = 0.9  # prior, beside the same outer optimizer without a delay
+LATE_RESULT_EFFICIENCY = 0.9  # an estimate, relative to applying results without a delay
 
 
 @dataclass(frozen=True, repr=False)
 class Push(Exchange):
-    """Apply each member's update to the server's parameters on arrival, and return these.
+    """Send each update to a server, which applies it on arrival and returns its parameters.
 
-    Xie et al. 2019, Asynchronous Federated Optimization; Ho et al. 2013, Stale Synchronous
-    Parallel. An update that started from parameters more than `max_staleness` updates old is
-    rejected, and its samples are learned again. The server applies the transforms that follow,
-    such as Discount and an outer optimizer.
+    This is asynchronous SGD with bounded staleness (Ho et al. 2013; Xie et al. 2019). The server
+    applies the transforms that follow, such as `Discount` and the outer optimizer.
+
+    Args:
+        max_staleness: An update is rejected if the server has applied more than this many others
+            since the agent read the parameters. Its samples are then trained on again.
+
+    Raises:
+        StrategyError: If `max_staleness` is not a positive integer.
 
     >>> Push(max_staleness=16), Push().asynchronous
     (Push(max_staleness=16), True)
@@ -53,38 +59,46 @@ class Push(Exchange):
     def __post_init__(self) -> None:
         if not is_count(self.max_staleness):
             raise StrategyError(
-                f"expected a max_staleness of at least one update, found {self}; "
-                f"write for example {type(self).__name__}(max_staleness=16)"
+                f"In {self}, `max_staleness` must be a positive integer, as in "
+                f"{type(self).__name__}(max_staleness=16)."
             )
 
     def combine(self, messages: Sequence[Message]) -> list[Tensor]:
-        """Each update as it is: updates that arrive together are applied one after the other."""
+        """Return each update unchanged, because the server applies them one after the other."""
         sort_by_member(messages)
         return [message.payload for message in messages]
 
     def synchronize(
         self, own_message: Message, memory: Memory, context: RoundContext
     ) -> Collective[SyncResult]:
-        """Raise TrainingError: members synchronise with the server only."""
+        """Raise TrainingError, because agents exchange only with the server."""
         yield from ()  # a generator without requests
         raise TrainingError(
-            "expected a server to push to, found a peer-to-peer synchronisation; write Reduce()"
+            "This exchange needs a parameter server. Use Reduce() to synchronise peer to peer."
         )
 
     @with_former_arguments
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
-        """Up and down over the member's own link; no other member waits for it."""
+        """Predict the time of an upload and a download over the agent's own link."""
         return 2 * (link_speed.latency_s + payload.num_bytes / link_speed.bytes_per_s)
 
 
 @dataclass(frozen=True, repr=False)
 class Merge(Push):
-    """A server merges the updates of a fragment, weighted by the samples that each has learned.
+    """Merge fragments on a server while the agents keep training, as in Decoupled DiLoCo.
 
-    Douillard et al. 2026, Decoupled DiLoCo for Resilient Distributed Pre-training. A turn closes
-    once `quorum` members have brought theirs and the grace window is over, or as soon as nobody is
-    missing. The window is the part `grace` of the time in which no member needs the result yet.
-    An update that comes later is added on arrival.
+    A turn closes when a quorum has sent its updates and the grace window has passed, or as soon as
+    all agents have sent theirs. A later update is added when it arrives. Updates are weighted by
+    their samples (Douillard et al. 2026).
+
+    Args:
+        max_staleness: The largest number of merges that an update may lag behind.
+        quorum: The number of updates that a turn waits for.
+        grace: The length of the grace window, as a fraction of the time until an agent needs the
+            result.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> Merge(quorum=2), Merge().asynchronous
     (Merge(quorum=2), True)
@@ -98,29 +112,27 @@ class Merge(Push):
         super().__post_init__()
         if not is_count(self.quorum):
             raise StrategyError(
-                f"expected a quorum of at least one member, found {self}; "
-                "write for example Merge(quorum=2)"
+                f"The quorum in {self} must be a positive integer, as in Merge(quorum=2)."
             )
         if not (is_number(self.grace) and 0 <= self.grace <= 1):
             raise StrategyError(
-                f"expected a grace of 0 to 1, a part of the time that members can spare, found "
-                f"{self}; write for example Merge(grace=0.5)"
+                f"The grace in {self} must be a fraction between 0 and 1, as in Merge(grace=0.5)."
             )
 
     def combine(self, messages: Sequence[Message]) -> list[Tensor]:
-        """The weighted mean, once for each message."""
         return Reduce().combine(messages)
 
     def efficiency(self) -> float:
-        """Prior of applying each result a round late."""
         return LATE_RESULT_EFFICIENCY
 
     def closes_at_s(
         self, arrivals: Sequence[tuple[float, float]], num_missing: int
     ) -> float | None:
-        """When a turn closes, by the time and the slack of each arrival; None without a quorum.
+        """Return the time at which a turn closes, or None if it has no quorum yet.
 
-        `num_missing` members may still come. Without any, there is no reason to wait.
+        Args:
+            arrivals: For each update, its arrival time and the seconds that its agent can wait.
+            num_missing: The number of agents whose updates may still arrive.
 
         >>> merge, arrivals = Merge(quorum=2, grace=0.5), [(10.0, 4.0), (11.0, 8.0)]
         >>> merge.closes_at_s(arrivals, 1), merge.closes_at_s(arrivals, 0)
@@ -138,9 +150,9 @@ class Merge(Push):
 def partial_step(
     transforms: Sequence[Transform], mean_F: Tensor, memory: tuple[Memory, ...], share: float
 ) -> tuple[Tensor, tuple[Memory, ...]]:
-    """The part `share` of an outer step, and of its change to the memory.
+    """Take the fraction `share` of an outer step, and change the memory by the same fraction.
 
-    Members with a third of the samples take a third of a step. Else the outer learning rate and
+    Agents with a third of the samples take a third of a step. Else the outer learning rate and
     momentum would grow with the number of merges into which a turn happens to fall apart.
 
     >>> import torch

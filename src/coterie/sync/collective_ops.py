@@ -1,8 +1,8 @@
-"""The collective operations that a synchronisation requests of its transport.
+"""The collective operations that an exchange requests from its transport.
 
 A `Collective` is a generator of these requests. It neither sends nor waits, so the same code runs
-in memory, over networks and in virtual time. All members of a synchronisation request the same
-operations in the same order. Legend of shape suffixes: N values of a vector.
+in memory, over a network and in virtual time. All agents must request the same operations in the
+same order. The shape suffix N stands for the values of a vector.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class AllReduce:
-    """The sum of all members' vectors."""
+    """Sum the vectors of all agents."""
 
     vector_N: Tensor
-    among: tuple[str, ...] = ()  # members that take part, in the group's order; empty for all
+    among: tuple[str, ...] = ()  # agents that take part, in the group's order; empty for all
 
 
 @dataclass(frozen=True)
 class AllGather:
-    """Every member's vector, in the group's order; all have the same length and dtype."""
+    """Gather every agent's vector in the group's order. All have the same length and dtype."""
 
     vector_N: Tensor
     among: tuple[str, ...] = ()
@@ -33,9 +33,9 @@ class AllGather:
 
 @dataclass(frozen=True)
 class AllToAll:
-    """Send part j to the j-th member; returns the parts sent to this one, in the group's order.
+    """Send part j to agent j, and receive the parts for this agent in the group's order.
 
-    All parts for one member have the same length. The dtype is uint8 or that of the parameters.
+    All parts for one agent have the same length. Their dtype is uint8 or that of the parameters.
     """
 
     parts: tuple[Tensor, ...]
@@ -44,7 +44,7 @@ class AllToAll:
 
 @dataclass(frozen=True)
 class SendRecv:
-    """Send a vector to one member while receiving one of the same length from another."""
+    """Send a vector to one agent while receiving one of the same length from another."""
 
     to: str
     origin: str

@@ -1,6 +1,9 @@
-"""Exchanges: how members' updates are combined, by which transport, and how long that takes.
+"""Exchanges, which combine the agents' updates, and the peer-to-peer protocols of `Reduce`.
 
-Legend of shape suffixes: N values of a vector, K of those that are shared, M members.
+Every protocol runs on all agents and gives each of them the result of `Exchange.combine`. Messages
+carry their weight, so all agents know which of them contributed.
+
+Shape suffixes: N values of a vector, K the shared ones, P those of one part, M agents.
 """
 
 from __future__ import annotations
@@ -28,12 +31,12 @@ if TYPE_CHECKING:
 
 TransportKind = Literal["peer-to-peer", "server"]
 MEAN = Mean()
-P2P_BANDWIDTH_SHARE = 0.9  # of the probed bandwidth; measured on three and on four slow hosts
+P2P_BANDWIDTH_SHARE = 0.9  # measured on three and on four slow hosts
 
 
 @dataclass(frozen=True)
 class Payload:
-    """Size and properties of what each member sends, as far as the exchange's cost needs them.
+    """The size and the properties of what each agent sends, from which the cost is predicted.
 
     >>> packet = Payload(num_bytes=4_000, summable=False, divisible=True, grain_bytes=1_000)
     >>> packet.part_bytes(3), packet.in_parts(3), packet.in_parts(2)
@@ -47,44 +50,44 @@ class Payload:
     num_sums: int = 1  # consecutive all-reduces that a summable payload takes
 
     def part_bytes(self, num_members: int) -> int:
-        """Size of the part that each member combines: whole grains."""
+        """Return the size of the part that each agent combines, rounded up to whole grains."""
         return -(-self.num_bytes // (num_members * self.grain_bytes)) * self.grain_bytes
 
     def in_parts(self, num_members: int) -> bool:
-        """Whether exchanging parts twice moves fewer bytes than gathering whole payloads."""
+        """Return whether exchanging parts twice moves fewer bytes than gathering whole payloads."""
         return self.divisible and 2 * self.part_bytes(num_members) < self.num_bytes
 
 
 @dataclass(frozen=True)
 class RoundContext:
-    """A synchronisation; all members agree on everything except `own_name` and `ctx`."""
+    """The inputs of one exchange. Only `own_name` and `ctx` differ between the agents."""
 
     own_name: str
-    members: tuple[str, ...]  # of this group version, in the order of their ranks
-    weights: Mapping[str, float]  # planned samples of each member
+    members: tuple[str, ...]  # in the order of their ranks
+    weights: Mapping[str, float]  # planned samples of each agent
     like_K: Tensor  # size, dtype and device of the shared vector
     pack: Pack | None
     ctx: StepContext
 
     @property
     def codec(self) -> Codec | None:
-        """The codec that packs a vector, with or without error feedback."""
+        """The codec, without its error feedback, or None if there is none."""
         pack = without_feedback(self.pack)
         return pack if isinstance(pack, Codec) else None
 
 
 @dataclass(frozen=True)
 class SyncResult:
-    """The agreed vector, the weight that each member contributed, and the next memory."""
+    """The result of an exchange: the combined vector, each agent's weight, and the next memory."""
 
     vector_K: Tensor
     weights: Mapping[str, float]
     memory: Memory = None
-    private_P: Tensor | None = None  # what members reported about parameters they do not share
+    private_P: Tensor | None = None  # the sum of the parameters that are not shared
 
 
 class LinkSpeed(NamedTuple):
-    """Latency and bandwidth between two members."""
+    """Latency and bandwidth between two agents."""
 
     latency_s: float
     bytes_per_s: float
@@ -92,14 +95,14 @@ class LinkSpeed(NamedTuple):
 
 @with_former_attributes
 class Exchange(Transform, abc.ABC):
-    """The one transform of a strategy that combines updates of several members.
+    """The base class of the transforms that combine updates. Every strategy has exactly one.
 
     >>> isinstance(Reduce(), Exchange)
     True
     """
 
-    has_consensus: ClassVar[bool] = True  # whether all members get the same result
-    asynchronous: ClassVar[bool] = False  # whether each member synchronises with a server alone
+    has_consensus: ClassVar[bool] = True  # whether all agents get the same result
+    asynchronous: ClassVar[bool] = False  # whether each agent synchronises with a server alone
     merges_fragments: ClassVar[bool] = False  # whether that server says which fragment is due
     weighted: bool | Literal["score"] = True  # by samples, not at all, or by a score
     quorum: int = 0  # updates that a round waits for; 0 for all
@@ -109,26 +112,42 @@ class Exchange(Transform, abc.ABC):
 
     @abc.abstractmethod
     def combine(self, messages: Sequence[Message]) -> list[Tensor]:
-        """The result for the sender of each message, in the order of the messages.
+        """Combine decoded updates in memory. The result does not depend on their order.
 
-        Payloads are unpacked rows of shape (N,). The result does not depend on the order of
-        arrival, to the bit. Its entries may be one and the same tensor, so do not write to them.
-        Raises TrainingError for no message, two of one member, or invalid weights.
+        Args:
+            messages: One message for each agent, with a dense payload of shape (N,).
+
+        Returns:
+            The result for the sender of each message. The entries may be the same tensor, so do not
+                modify them.
+
+        Raises:
+            TrainingError: If there is no message, an agent has several, or a weight is invalid.
         """
 
     @abc.abstractmethod
     def synchronize(
         self, own_message: Message, memory: Memory, context: RoundContext
     ) -> Collective[SyncResult]:
-        """Synchronise by collective operations; the result equals `combine` of all messages.
+        """Compute the result of `combine` across the agents by yielding collective operations.
 
-        A member of weight zero does not contribute. Raises TrainingError if none does.
+        Args:
+            own_message: This agent's payload and weight. A weight of zero contributes nothing.
+            memory: The exchange's memory from the previous round.
+            context: The agents, their planned weights, and the codec.
+
+        Returns:
+            The combined vector, the weights that were counted, and the next memory.
+
+        Raises:
+            TrainingError: If no agent contributes.
         """
 
     def payload_of(
         self, pack: Pack | None, num_bytes: int, value_bytes: int = BYTES_PER_VALUE
     ) -> Payload:
-        """How payloads of this size can be combined: as a sum, in parts, or only whole.
+        """Describe whether payloads of this size can be summed, combined in parts, or only
+        gathered.
 
         >>> Reduce().payload_of(None, 400)
         Payload(num_bytes=400, summable=True, divisible=False, grain_bytes=1, num_sums=1)
@@ -145,9 +164,10 @@ class Exchange(Transform, abc.ABC):
         return Payload(num_bytes, summable=False)
 
     def price(self, payload: Payload, num_members: int, links: Sequence[Link]) -> float:
-        """Seconds that a synchronisation of `num_members` takes over `links`; 0 for one member.
+        """Predict the seconds that an exchange takes over `links`, which is 0 for a single agent.
 
-        Raises JobError when a member has no link.
+        Raises:
+            JobError: If an agent has no link.
         """
         if num_members <= 1:
             return 0.0
@@ -155,45 +175,53 @@ class Exchange(Transform, abc.ABC):
 
     @abc.abstractmethod
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
-        """Seconds that a synchronisation of two members or more takes at this link speed."""
+        """Predict the seconds that an exchange among several agents takes at this link speed."""
 
     def codec_passes(self, payload: Payload, num_members: int) -> tuple[float, float]:
-        """How many payloads' worth of values each member packs and unpacks."""
+        """Return how many whole payloads each agent encodes and decodes in a round."""
         return (1.0, 1.0) if num_members > 1 else (0.0, 0.0)
 
     def to_payload(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
-        """The payload of a member, from its update and the global parameters it started from."""
+        """Return what an agent sends, given its update and the parameters that it started from."""
         return delta_K
 
     def to_update(self, agreed_K: Tensor, global_params_K: Tensor) -> Tensor:
-        """The result as an update of the member's own global parameters."""
+        """Convert the result into an update of the agent's global parameters."""
         return agreed_K
 
     def payload_layout(self, layout: Layout) -> Layout:
-        """The layout of a payload, given that of an update."""
+        """Return the layout of the payload for an update with this layout."""
         return layout
 
     def with_quorum(self, num: int) -> Exchange:
-        """The same exchange with another quorum, if it has one."""
+        """Return this exchange with a quorum of `num`, or unchanged if it has no quorum."""
         return self
 
     def required_members(self) -> int:
-        """Fewest members that it is defined for."""
+        """Return the smallest number of agents that this exchange works with."""
         return 1
 
 
 @dataclass(frozen=True, repr=False, init=False)
 class Reduce(Exchange):
-    """All members get one combination of their updates: by default the weighted mean.
+    """Give all agents the same combination of their updates, by default the weighted mean.
 
-    Peer-to-peer, a dense mean is an all-reduce (Patarasuk and Yuan 2009, Bandwidth Optimal
-    All-reduce). Packets are gathered by all, or each member combines one part of them, packs the
-    result and sends it to all, whichever moves fewer bytes. With `transport="server"` a parameter
-    server combines. Given a `quorum`, it waits for that many updates only, and the samples of the
-    others are learned again: backup workers (Chen et al. 2016, Revisiting Distributed Synchronous
-    SGD). `weighted` is by samples, not at all, or by "score": the likelihood exp(−loss) of the
-    samples that a member has just learned from. `law` and `road` ("ring", "star") are the former
-    names of `rule` and `transport`.
+    Between peers, a dense mean is an all-reduce (Patarasuk and Yuan 2009). Compressed updates are
+    either gathered by all agents, or each agent combines one part of them and sends it to the
+    others, whichever moves fewer bytes.
+
+    Args:
+        rule: The aggregation rule, such as `Median()`.
+        weighted: True weights each update by its samples, and False weights all equally. `"score"`
+            weights it by exp(-loss) on the samples that the agent has just trained on.
+        transport: `"peer-to-peer"`, or `"server"` to combine on a parameter server.
+        quorum: The number of updates that the server waits for, or 0 for all. The samples of the
+            other agents are trained on again (backup workers, Chen et al. 2016).
+        law: The former name of `rule`.
+        road: The former name of `transport`, with the values `"ring"` and `"star"`.
+
+    Raises:
+        StrategyError: If an argument is invalid, or a quorum is given without a server.
 
     >>> import torch
     >>> from coterie.types import Message
@@ -219,8 +247,8 @@ class Reduce(Exchange):
     ) -> None:
         if (law is not None and rule != MEAN) or (road is not None and transport != "peer-to-peer"):
             raise StrategyError(
-                "expected each argument once, found it by its present and its former name; "
-                "write Reduce(rule=..., transport=...) without law and road"
+                "Reduce got an argument under both its current and its former name. Use `rule` "
+                "and `transport`, and remove `law` and `road`."
             )
         values = {
             "rule": rule if law is None else law,
@@ -235,22 +263,20 @@ class Reduce(Exchange):
     def _check(self) -> None:
         if not isinstance(self.rule, AggregationRule):
             raise StrategyError(
-                f"expected an aggregation rule, found {self.rule!r}; "
-                "write for example Reduce(TrimmedMean(1)), or Reduce() for the mean"
+                f"{self.rule!r} is not an aggregation rule. Write, for example, "
+                "Reduce(TrimmedMean(1)), or Reduce() for the mean."
             )
         if not isinstance(self.weighted, bool) and self.weighted != "score":
             raise StrategyError(
-                f'expected weighted=True, False or "score", found {self}; '
-                "write Reduce() to weight by samples"
+                f'In {self}, `weighted` must be True, False or "score". Leave it out to weight by '
+                "samples."
             )
         if self.transport not in ("peer-to-peer", "server"):
-            raise StrategyError(
-                f'expected transport="peer-to-peer" or transport="server", found {self}; choose one'
-            )
+            raise StrategyError(f'In {self}, `transport` must be "peer-to-peer" or "server".')
         if not is_count(self.quorum + 1) or (self.quorum and self.transport != "server"):
             raise StrategyError(
-                "expected a quorum of at least one member, and only with a parameter server, found "
-                f'{self}; write for example Reduce(transport="server", quorum=3)'
+                f"The quorum in {self} must be a positive integer and needs a parameter server, "
+                'as in Reduce(transport="server", quorum=3).'
             )
 
     @property
@@ -269,7 +295,7 @@ class Reduce(Exchange):
         return self.rule.coordinatewise
 
     def with_quorum(self, num: int) -> Reduce:
-        """The same exchange with another quorum, if it has one.
+        """Return this exchange with a quorum of `num`, or unchanged if it has no quorum.
 
         >>> Reduce(transport="server", quorum=3).with_quorum(2), Reduce().with_quorum(2)
         (Reduce(transport='server', quorum=2), Reduce())
@@ -277,19 +303,17 @@ class Reduce(Exchange):
         return replace(self, quorum=num) if self.quorum else self
 
     def required_members(self) -> int:
-        """As many as the rule needs, and at least the quorum."""
         return max(self.rule.min_members, self.quorum)
 
     def bound(self, norm: float | None) -> float | None:
-        """A mean is no longer than its longest row; other rules give no bound."""
+        """Return `norm` for a mean, which is no longer than its longest row, or else None."""
         return norm if self.linear else None
 
     def weigh(self, weight: float) -> float:
-        """The weight in the combination of a member with this many samples or this score."""
+        """Return the weight in the combination for an agent's number of samples or score."""
         return weight if self.weighted else float(weight > 0)
 
     def combine(self, messages: Sequence[Message]) -> list[Tensor]:
-        """The combination, once for each message."""
         ordered = [m for m in sort_by_member(messages) if m.weight != 0]  # the rule checks the rest
         weight_M = [self.weigh(message.weight) for message in ordered]
         agreed_N = self.rule.combine([message.payload for message in ordered], weight_M)
@@ -298,7 +322,6 @@ class Reduce(Exchange):
     def synchronize(
         self, own_message: Message, memory: Memory, context: RoundContext
     ) -> Collective[SyncResult]:
-        """One all-reduce, one gathering, or parts that one member each combines."""
         vector = own_message.payload
         payload = self.payload_of(context.pack, vector.nbytes, vector.itemsize)
         if payload.summable:
@@ -309,11 +332,11 @@ class Reduce(Exchange):
 
     @with_former_arguments
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
-        """2(n−1)·L + 2(n−1)/n·S/bw as a ring or in parts; (n−1)·(L + S/bw) to gather.
+        """Predict the seconds of an exchange from the latency L, the bandwidth B and the size S.
 
-        L is the largest latency and bw nine tenths of the smallest bandwidth, since a ring is as
-        fast as its slowest link. A sketch pays the latency of each of its all-reduces. With a
-        server, up and down, 2·(L + S/bw) at the full probed bandwidth.
+        A ring or an exchange in parts takes 2(n−1)·L + 2(n−1)/n·S/B, and gathering takes (n−1)·(L +
+        S/B), where B is 90 % of the slowest link's bandwidth. A sketch pays the latency for each of
+        its all-reduces. A server takes 2·(L + S/B) at the full bandwidth.
 
         >>> link_speed = LinkSpeed(latency_s=0.5, bytes_per_s=1000.0)
         >>> Reduce().price_at(Payload(900, summable=True), 2, link_speed)
@@ -333,7 +356,7 @@ class Reduce(Exchange):
         return hops * (latency_s + transfer_s)
 
     def codec_passes(self, payload: Payload, num_members: int) -> tuple[float, float]:
-        """Members unpack every gathered packet; in parts, only their own part of each, then all.
+        """Count the codec's work. An exchange in parts decodes less than gathering does.
 
         >>> packets = Payload(4_000, summable=False, divisible=True)
         >>> Reduce().codec_passes(packets, 2), Reduce().codec_passes(packets, 4)
@@ -347,7 +370,7 @@ class Reduce(Exchange):
 
 
 def sort_by_member(messages: Sequence[Message]) -> list[Message]:
-    """The messages by their members' names, so that the order of arrival changes nothing.
+    """Sort messages by the agent's name, so that the order of arrival has no effect.
 
     >>> sort_by_member([])
     []
@@ -356,44 +379,43 @@ def sort_by_member(messages: Sequence[Message]) -> list[Message]:
     duplicates = sorted(member for member, num in counts.items() if num > 1)
     if duplicates:
         raise TrainingError(
-            f"expected one message of each member, found several of {', '.join(duplicates)}; "
-            "give every agent its own name"
+            f"Several messages came from {', '.join(duplicates)}. Give every agent its own name."
         )
     return sorted(messages, key=lambda message: message.member)
 
 
 def bottleneck_speed(links: Sequence[Link], num_members: int) -> LinkSpeed:
-    """The largest latency and the smallest bandwidth among links that reach all members."""
+    """Return the largest latency and the smallest bandwidth of links that reach all agents."""
     reached = {end for link in links for end in (link.a, link.b)}
     if len(reached) < num_members:
         raise JobError(
-            f"expected links that reach {num_members} members, found {len(reached)} reached "
-            f"({', '.join(sorted(reached)) or 'none'}); probe the links of the others first"
+            f"The links reach only {len(reached)} of {num_members} agents "
+            f"({', '.join(sorted(reached)) or 'none'}). Measure the links of the others first."
         )
     for link in links:
         if not (math.isfinite(link.latency_s) and link.latency_s >= 0):
             raise JobError(
-                f"expected a latency of 0 s or more between {link.a} and {link.b}, found "
-                f"{link.latency_s} s; probe it again or leave one of them out"
+                f"The latency between {link.a} and {link.b} is invalid: {link.latency_s} s. "
+                "Measure it again, or leave one of them out."
             )
         if not link.bytes_per_s > 0:
             raise JobError(
-                f"expected a bandwidth above zero between {link.a} and {link.b}, "
-                f"found {link.bytes_per_s} bytes/s; probe it again or leave one of them out"
+                f"The bandwidth between {link.a} and {link.b} is invalid: {link.bytes_per_s} "
+                "bytes/s. Measure it again, or leave one of them out."
             )
     return LinkSpeed(max(link.latency_s for link in links), min(link.bytes_per_s for link in links))
 
 
 class NoContributions(TrainingError):
-    """No member of the round has a weight above zero; raised on all of them."""
+    """No agent has a weight above zero in this round. It is raised on all of them."""
 
 
 def checked_result(vector_K: Tensor, weights: Mapping[str, float], memory: Memory) -> SyncResult:
-    """The result, or NoContributions if all weights are zero."""
+    """Return the result, or raise NoContributions if all weights are zero."""
     if not any(weights.values()):
         raise NoContributions(
-            "expected a member with finite values, found none; lower the learning rate, "
-            "or look for broken samples"
+            "No agent produced a finite update. Lower the learning rate, or check the data for "
+            "invalid samples."
         )
     return SyncResult(vector_K, weights, memory)
 
@@ -401,7 +423,7 @@ def checked_result(vector_K: Tensor, weights: Mapping[str, float], memory: Memor
 def reduce_by_sum(
     exchange: Reduce, own_message: Message, context: RoundContext
 ) -> Collective[SyncResult]:
-    """A weighted mean by one all-reduce, with the members' weights appended."""
+    """Compute a weighted mean with one all-reduce, which also carries the agents' weights."""
     num_members = len(context.members)
     planned_weight = sum(map(exchange.weigh, context.weights.values()))
     weight = exchange.weigh(own_message.weight)
@@ -413,20 +435,20 @@ def reduce_by_sum(
         row[:size] *= weight / planned_weight
         row[size + context.members.index(context.own_name)] = weight
     else:
-        row[:size] = -0.0  # which changes no value of the others, not even the sign of a zero
+        row[:size] = -0.0  # adding it changes nothing, not even the sign of a zero
     total = yield AllReduce(row)
     weight_M = total[size:].tolist()
     received_weights = dict(zip(context.members, weight_M, strict=True))
     vector_K = total[:size]
     if abs(sum(weight_M) - planned_weight) > 1e-6 * planned_weight and any(weight_M):
-        vector_K = vector_K * (planned_weight / sum(weight_M))  # a planned member is missing
+        vector_K = vector_K * (planned_weight / sum(weight_M))  # a planned agent is missing
     return checked_result(vector_K, received_weights, None)
 
 
 def reduce_by_gather(
     exchange: Reduce, own_message: Message, context: RoundContext
 ) -> Collective[SyncResult]:
-    """All members gather all packets, and each combines them."""
+    """Gather all packets on every agent, and combine them there."""
     packets = yield AllGather(append_weight(own_message.payload, own_message.weight))
     messages = []
     for member, packet in zip(context.members, packets, strict=True):
@@ -443,9 +465,9 @@ def reduce_by_gather(
 def reduce_in_parts(
     exchange: Reduce, own_message: Message, memory: Memory, context: RoundContext
 ) -> Collective[SyncResult]:
-    """Member j combines part j of all vectors, packs the result and sends it to all.
+    """Let agent j combine part j of all vectors, encode the result, and send it to all.
 
-    The memory is what this second packing lost, of shape (K,): member j adds it to the next result.
+    The memory is the error of this second encoding, which agent j adds to its next result.
     """
     parts = _split_payload(own_message.payload, context)
     packets_for_own_part = yield AllToAll(
@@ -475,7 +497,7 @@ def reduce_by_sketch(
     layout: Layout,
     context: RoundContext,
 ) -> Collective[SyncResult]:
-    """An all-reduce of the weights, then those of the sketch."""
+    """All-reduce the weights, and then run the sketch's own all-reduces."""
     own_weight_M = own_message.payload.new_zeros(len(context.members))
     own_weight_M[context.members.index(context.own_name)] = exchange.weigh(own_message.weight)
     weight_M = (yield AllReduce(own_weight_M)).tolist()
@@ -493,7 +515,7 @@ def reduce_by_sketch(
 
 
 def append_weight(payload: Tensor, weight: float) -> Tensor:
-    """A payload with the weight at its end: as bytes in a packet, as a value in a dense vector.
+    """Append a weight to a payload, as bytes to a packet or as a value to a dense vector.
 
     >>> import torch
     >>> append_weight(torch.tensor([1.0, 2.0]), 3.0)
@@ -508,7 +530,7 @@ def append_weight(payload: Tensor, weight: float) -> Tensor:
 
 
 def split_weight(packet: Tensor) -> tuple[Tensor, float]:
-    """A payload, and the weight that was appended to it.
+    """Split a payload from the weight that `append_weight` added.
 
     >>> import torch
     >>> split_weight(append_weight(torch.tensor([7], dtype=torch.uint8), 0.5))
@@ -521,20 +543,20 @@ def split_weight(packet: Tensor) -> tuple[Tensor, float]:
 
 
 def _unpack_row(payload: Tensor, like: Tensor, weight: float, context: RoundContext) -> Tensor:
-    """The row in a payload; a payload of weight zero is not read."""
+    """Decode a payload. One with a weight of zero is not read."""
     if not weight > 0:
         return like
     return payload if context.codec is None else context.codec.decode(payload, like, context.ctx)
 
 
 def part_size(context: RoundContext) -> int:
-    """Values in each member's part: whole blocks; the last part may be padded."""
+    """Return the number of values in each agent's part, rounded up to whole blocks."""
     alignment = _part_alignment(context.codec)
     return -(-context.like_K.numel() // (len(context.members) * alignment)) * alignment
 
 
 def packet_grain_bytes(codec: Codec | None, value_bytes: int) -> int:
-    """A packet can be cut at multiples of this many bytes; without a codec, between any values.
+    """Return the number of bytes at whose multiples a payload can be cut.
 
     >>> from coterie.sync.codecs import Int8
     >>> packet_grain_bytes(Int8(), 4), packet_grain_bytes(None, 4)
@@ -548,7 +570,7 @@ def _part_alignment(codec: Codec | None) -> int:
 
 
 def _padded_part(vector_K: Tensor, owner: int, context: RoundContext) -> Tensor:
-    """The part that a member combines, padded with zeros to the common length."""
+    """Return the part that an agent combines, padded with zeros to the common length."""
     size = part_size(context)
     part = vector_K[owner * size : (owner + 1) * size]
     if part.numel() == size:
@@ -559,7 +581,7 @@ def _padded_part(vector_K: Tensor, owner: int, context: RoundContext) -> Tensor:
 
 
 def _split_payload(payload: Tensor, context: RoundContext) -> list[Tensor]:
-    """A payload cut into one for each member's part."""
+    """Split a payload into one payload for each agent's part."""
     num_members = len(context.members)
     if context.codec is None:
         return [_padded_part(payload, owner, context) for owner in range(num_members)]
@@ -571,7 +593,7 @@ def _split_payload(payload: Tensor, context: RoundContext) -> list[Tensor]:
 
 
 def _repack_part(part_P: Tensor, memory: Memory, context: RoundContext) -> tuple[Tensor, Memory]:
-    """The packet of the combined part, and the residual of shape (K,)."""
+    """Encode the combined part, and return its packet and the residual of shape (K,)."""
     if context.codec is None:
         return part_P, memory
     own_slice = _part_slice(context.members.index(context.own_name), context)
@@ -588,7 +610,7 @@ def _repack_part(part_P: Tensor, memory: Memory, context: RoundContext) -> tuple
 
 
 def _join_parts(packets: Sequence[Tensor], context: RoundContext) -> Tensor:
-    """The whole vector from the packets of its parts."""
+    """Decode the packets of all parts into one vector."""
     vector_K = context.like_K.new_empty(context.like_K.shape)
     for owner, packet in enumerate(packets):
         where = _part_slice(owner, context)
@@ -602,6 +624,6 @@ def _join_parts(packets: Sequence[Tensor], context: RoundContext) -> Tensor:
 
 
 def _part_slice(owner: int, context: RoundContext) -> slice:
-    """The position of a member's part; the last ones may be short or empty."""
+    """Return the position of an agent's part. The last parts may be short or empty."""
     size, num = part_size(context), context.like_K.numel()
     return slice(min(owner * size, num), min((owner + 1) * size, num))

@@ -1,6 +1,6 @@
-"""Parts of a flat vector: which parameters are synchronised in which round.
+"""Splits a flat vector into fragments, gradient buckets and slices.
 
-Legend of shape suffixes: N values of the whole vector, K of a part.
+Shape suffixes: N values of the whole vector, K those of a part.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ BUCKET_BYTES = 1 << 22  # small enough to start early, large enough that calls c
 LARGE_VALUES = (
     1 << 23
 )  # 32 MiB of float32: from there on, a copy counts and a message more does not
-NUM_SLICES = 16  # all copies of one are half as large as the vector; each costs a link's latency
-ALIGNMENT = 64  # values: vectorised arithmetic then rounds a slice as it rounds the whole
+NUM_SLICES = 16  # more slices save memory, but each one costs a link's latency
+ALIGNMENT = 64  # values, so that vectorised arithmetic rounds a slice exactly like the whole
 
 
 @lru_cache(maxsize=64)
 def split(layout: Layout, num: int) -> tuple[Layout, ...]:
-    """The layout in `num` parts of whole parameters, about equal in size, largest ones first.
+    """Split a layout into `num` fragments of whole parameters with about equal sizes.
 
     >>> layout = Layout(("a", "b", "c"), ((4,), (3,), (2,)))
     >>> [part.names for part in split(layout, 2)]
@@ -41,10 +41,11 @@ def split(layout: Layout, num: int) -> tuple[Layout, ...]:
 
 
 def buckets(layout: Layout, value_bytes: int) -> list[tuple[int, slice]]:
-    """The vector in parts, last parameters first, in the order in which backward computes them.
+    """Split a vector into buckets, in the order in which the backward pass fills them.
 
-    Each is the number of parameters that must have a gradient, counted from the last, and the
-    part's slice of the vector.
+    Returns:
+        For each bucket, the number of parameters that must have a gradient, counted from the last
+            one, and the bucket's slice of the vector.
 
     >>> buckets(Layout(("a", "b"), ((2,), (3,))), value_bytes=1 << 21)
     [(1, slice(2, 5, None)), (2, slice(0, 2, None))]
@@ -61,7 +62,7 @@ def buckets(layout: Layout, value_bytes: int) -> list[tuple[int, slice]]:
 
 
 def without(layout: Layout, part: Layout) -> Layout:
-    """A layout without a part of it.
+    """Return a layout without the parameters of `part`.
 
     >>> without(Layout(("a", "b"), ((2,), (3,))), Layout(("b",), ((3,),))).names
     ('a',)
@@ -76,7 +77,7 @@ def _select(layout: Layout, names: frozenset[str]) -> Layout:
 
 @lru_cache(maxsize=256)
 def matching_slices(layout: Layout, part: Layout) -> tuple[tuple[slice, slice], ...]:
-    """The slice in the whole and in the part of each contiguous run of a part's values.
+    """Return each contiguous run of a part as a pair of slices, in the whole and in the part.
 
     >>> matching_slices(Layout(("a", "b"), ((2,), (3,))), Layout(("b",), ((3,),)))
     ((slice(2, 5, None), slice(0, 3, None)),)
@@ -98,7 +99,7 @@ def matching_slices(layout: Layout, part: Layout) -> tuple[tuple[slice, slice], 
 
 
 def take(vector_N: Tensor, layout: Layout, part: Layout) -> Tensor:
-    """A part's values; the vector itself where the part is the whole."""
+    """Return the values of a part. If the part is the whole, this is the vector itself."""
     if part == layout:
         return vector_N
     part_K = vector_N.new_empty(part.size)
@@ -108,7 +109,7 @@ def take(vector_N: Tensor, layout: Layout, part: Layout) -> Tensor:
 
 
 def put(vector_N: Tensor, part_K: Tensor, layout: Layout, part: Layout) -> Tensor:
-    """The vector with a part's values replaced, as a new one."""
+    """Return a new vector in which the values of a part are replaced."""
     if part == layout:
         return part_K
     whole_N = vector_N.clone()
@@ -118,7 +119,7 @@ def put(vector_N: Tensor, part_K: Tensor, layout: Layout, part: Layout) -> Tenso
 
 
 def is_large(size: int) -> bool:
-    """Whether copies of a vector of this many values are worth avoiding.
+    """Return whether a vector of this size is large enough that copies should be avoided.
 
     >>> is_large(1_000_000), is_large(10_000_000)
     (False, True)
@@ -127,7 +128,7 @@ def is_large(size: int) -> bool:
 
 
 def slices(size: int, block: int = 1) -> list[slice]:
-    """A vector in about equal slices of whole blocks; one slice unless it is large.
+    """Split a large vector into about equal slices of whole blocks. A small one stays whole.
 
     >>> slices(1_000), len(slices(10_000_000, block=1024))
     ([slice(0, 1000, None)], 16)

@@ -1,6 +1,6 @@
-"""Exchanges without consensus: each member mixes with a few others, and all drift together.
+"""Decentralised exchanges, in which each agent averages with a few others.
 
-Legend of shape suffixes: K shared values.
+The shape suffix K stands for the shared values.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ GRAPHS = ("exponential", "ring", "complete")
 
 
 class NeighbourExchange(Exchange):
-    """An exchange in which each member receives from a few others and gets its own mixture.
+    """An exchange in which each agent receives from a few peers and gets its own result.
 
     >>> NeighbourExchange.has_consensus
     False
@@ -45,26 +45,26 @@ class NeighbourExchange(Exchange):
 
     @abc.abstractmethod
     def peer_offsets(self, num_members: int, round_number: int) -> tuple[int, ...]:
-        """The peers that member i receives from in a round: those at i − offset in the order.
+        """Return the offsets of a round's peers in the circular order of the agents.
 
-        As every member sends to i + offset, the mixing is doubly stochastic: it preserves the mean
-        over members.
+        Agent i receives from i − offset and sends to i + offset. The mixing is therefore doubly
+        stochastic, and preserves the mean over all agents.
         """
 
     def member_order(self, members: Sequence[str], round_number: int) -> list[str]:
-        """The circular order of members in a round."""
+        """Return the circular order of agents in a round."""
         return sorted(members)
 
     @abc.abstractmethod
     def mix(self, own_K: Tensor, received: Sequence[Tensor]) -> Tensor:
-        """A member's result, from its own payload and the received ones."""
+        """Compute an agent's result from its own payload and those that it received."""
 
     def combine(self, messages: Sequence[Message]) -> list[Tensor]:
-        """Each member's mixture in round 1."""
+        """Return each agent's result for round 1."""
         return self.synchronize_round(messages, 1)
 
     def synchronize_round(self, messages: Sequence[Message], round_number: int) -> list[Tensor]:
-        """Each member's mixture in a round."""
+        """Return each agent's result for a given round."""
         rows = {message.member: message.payload for message in sort_by_member(messages)}
         ordered_members = self.member_order(list(rows), round_number)
         mixed = {}
@@ -79,7 +79,7 @@ class NeighbourExchange(Exchange):
     def synchronize(
         self, own_message: Message, memory: Memory, context: RoundContext
     ) -> Collective[SyncResult]:
-        """One send and receive for each peer; a peer's payload of weight zero is ignored."""
+        """Send to and receive from each peer, ignoring payloads with a weight of zero."""
         ordered_members = self.member_order(context.members, context.ctx.round)
         position, received = ordered_members.index(context.own_name), []
         weights = {context.own_name: own_message.weight}
@@ -100,17 +100,21 @@ class NeighbourExchange(Exchange):
 
     @with_former_arguments
     def price_at(self, payload: Payload, num_members: int, link_speed: LinkSpeed) -> float:
-        """Latency and transfer time for each peer."""
         send_recv_s = link_speed.latency_s + payload.num_bytes / link_speed.bytes_per_s
         return len(self.peer_offsets(num_members, 1)) * send_recv_s
 
 
 @dataclass(frozen=True, repr=False)
 class Gossip(NeighbourExchange):
-    """Average the parameters with a few other members: decentralised SGD.
+    """Average the parameters with a few neighbours, as in decentralised SGD (D-PSGD).
 
-    Lian et al. 2017 for the ring (both neighbours); Ying et al. 2021 for the exponential graph
-    (one peer a round, at distance 1, 2, 4, ...); on the complete graph it is an all-reduce.
+    Args:
+        graph: `"ring"` averages with both neighbours (Lian et al. 2017). `"exponential"` uses one
+            peer per round, at distance 1, 2, 4 and so on (Ying et al. 2021). `"complete"` averages
+            with all agents.
+
+    Raises:
+        StrategyError: If the graph is unknown.
 
     >>> import torch
     >>> rows = [Message(name, torch.tensor([float(i)]), 1) for i, name in enumerate("abcd")]
@@ -123,12 +127,10 @@ class Gossip(NeighbourExchange):
     def __post_init__(self) -> None:
         if self.graph not in GRAPHS:
             raise StrategyError(
-                f"expected a graph of {', '.join(GRAPHS)}, found {self}; "
-                'write for example Gossip("ring")'
+                f"The graph in {self} is unknown. Choose one of {', '.join(GRAPHS)}."
             )
 
     def peer_offsets(self, num_members: int, round_number: int) -> tuple[int, ...]:
-        """Both neighbours, one peer at a power of two, or all others."""
         num_others = num_members - 1
         if self.graph == "complete":
             return tuple(range(1, num_members))
@@ -138,25 +140,28 @@ class Gossip(NeighbourExchange):
         return (powers[(round_number - 1) % len(powers)],) if powers else ()
 
     def mix(self, own_K: Tensor, received: Sequence[Tensor]) -> Tensor:
-        """The plain mean of all parameters."""
         return combine.mean([own_K, *received], [1.0] * (1 + len(received)))
 
     def to_payload(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
-        """The member's local parameters, since updates of different parameters have no mean."""
+        """Return the local parameters, since the agents' updates start from different points."""
         return global_params_K - delta_K
 
     def to_update(self, agreed_K: Tensor, global_params_K: Tensor) -> Tensor:
-        """The update that leads from the member's last synchronised parameters to the mixture."""
         return global_params_K - agreed_K
 
 
 @dataclass(frozen=True, repr=False)
 class Pairs(NeighbourExchange):
-    """Each round every member receives from one random other and sends to one.
+    """Average with one random peer per round, as in NoLoCo (Kolehmainen et al. 2025).
 
-    After Kolehmainen et al. 2025, NoLoCo, without all-reduce: a member moves by the mean update of
-    the two, and by `pull` of the way towards the mean of their parameters. An outer Nesterov
-    follows.
+    Each agent moves by the mean of the two updates, and is also pulled towards the mean of the two
+    agents' parameters.
+
+    Args:
+        pull: The fraction of the distance to the mean parameters that an agent moves.
+
+    Raises:
+        StrategyError: If `pull` is not above 0 and at most 1.
 
     >>> Pairs().member_order(["a", "b", "c"], 1) == Pairs().member_order(["c", "b", "a"], 1)
     True
@@ -167,31 +172,28 @@ class Pairs(NeighbourExchange):
     def __post_init__(self) -> None:
         if not (is_number(self.pull) and 0 < self.pull <= 1):
             raise StrategyError(
-                f"expected a pull above 0 and up to 1, found {self}; write for example Pairs(0.5)"
+                f"The pull in {self} must be above 0 and at most 1, as in Pairs(0.5)."
             )
 
     def member_order(self, members: Sequence[str], round_number: int) -> list[str]:
-        """The members in an order drawn from the round number, the same on all."""
+        """Shuffle the agents with the round number as the seed, so that all get the same order."""
         shuffled_members = sorted(members)
         random.Random(round_number).shuffle(shuffled_members)
         return shuffled_members
 
     def peer_offsets(self, num_members: int, round_number: int) -> tuple[int, ...]:
-        """One other."""
         return (1,) if num_members > 1 else ()
 
     def to_payload(self, delta_K: Tensor, global_params_K: Tensor) -> Tensor:
-        """The update, followed by the parameters that it started from."""
+        """Return the update, followed by the parameters that it started from."""
         both = delta_K.new_empty(2 * delta_K.numel())
         both[: delta_K.numel()], both[delta_K.numel() :] = delta_K, global_params_K
         return both
 
     def payload_layout(self, layout: Layout) -> Layout:
-        """Twice as many values."""
         return Layout((*layout.names, *(f"global.{n}" for n in layout.names)), 2 * layout.shapes)
 
     def mix(self, own_K: Tensor, received: Sequence[Tensor]) -> Tensor:
-        """The pair's mean update, and `pull` of the way from the own to their mean parameters."""
         mean_K = combine.mean([own_K, *received], [1.0] * (1 + len(received)))
         half = own_K.numel() // 2
         return mean_K[:half] + self.pull * (own_K[half:] - mean_K[half:])

@@ -1,4 +1,4 @@
-"""Worker groups: members that take every local step together, and synchronise as one."""
+"""Groups of agents that take every local step together and synchronise as one."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coterie.sync.transforms import LocalTransform, is_count
 
 
 class WorkerGrouping(LocalTransform):
-    """How members are divided into worker groups; written after `Every`.
+    """The base class of the transforms that divide agents into groups. It follows `Every`.
 
     >>> isinstance(Islands(2), WorkerGrouping)
     True
@@ -19,24 +19,29 @@ class WorkerGrouping(LocalTransform):
 
     @property
     def min_members(self) -> int:
-        """Fewest members of a group."""
+        """The smallest number of agents in a group."""
         return 1
 
     def worker_groups(self, members: Sequence[str]) -> tuple[tuple[str, ...], ...]:
-        """The members of each group, in order. Raises JobError if they cannot be divided."""
+        """Return the agents of each group in order, or raise JobError if they cannot be divided."""
         raise NotImplementedError
 
     def worker_group_of(self, member: str, members: Sequence[str]) -> tuple[str, ...]:
-        """The group of a member."""
+        """Return the group that an agent belongs to."""
         return next(group for group in self.worker_groups(members) if member in group)
 
 
 @dataclass(frozen=True, repr=False)
 class Islands(WorkerGrouping):
-    """Fast-link groups: members of one average every gradient, groups after the local steps.
+    """Average every gradient within groups that have fast links, as in hierarchical local SGD.
 
-    Given as a number of groups, or as the names of each one's members. Hierarchical local SGD
-    (Lin et al. 2020, Don't Use Large Mini-batches, Use Local SGD).
+    The groups synchronise with each other only after the local steps (Lin et al. 2020).
+
+    Args:
+        islands: The number of groups, or a tuple of agent names for each group.
+
+    Raises:
+        StrategyError: If a group is empty, or an agent is named twice.
 
     >>> Islands(2).worker_groups(["a", "b", "c", "d"])
     (('a', 'b'), ('c', 'd'))
@@ -54,12 +59,12 @@ class Islands(WorkerGrouping):
         names = [name for group in self.islands for name in group] if are_named else []  # type: ignore[union-attr]
         if not (is_count(self.islands) or names) or len(names) != len(set(names)):
             raise StrategyError(
-                f"expected a number of groups, or the names in each, every one once, found {self};"
-                ' write Islands(2) or Islands((("a", "b"), ("c", "d")))'
+                f"{self} needs a number of groups, or the agents of each group with every name "
+                'once, as in Islands(2) or Islands((("a", "b"), ("c", "d"))).'
             )
 
     def worker_groups(self, members: Sequence[str]) -> tuple[tuple[str, ...], ...]:
-        """The groups of the present members; empty ones are left out."""
+        """Return the groups of the agents that are present, leaving out empty groups."""
         ordered = sorted(members)
         if isinstance(self.islands, int):
             num_groups = min(self.islands, len(ordered))
@@ -68,8 +73,8 @@ class Islands(WorkerGrouping):
         known_names = {name for group in self.islands for name in group}
         if missing := [name for name in ordered if name not in known_names]:
             raise JobError(
-                f"expected every member in a group, found none for {', '.join(missing)}; "
-                "name it in Islands(...)"
+                f"No group contains {', '.join(missing)}. Add every agent to a group in "
+                "Islands(...)."
             )
         present_groups = (
             tuple(name for name in group if name in ordered) for group in self.islands
@@ -79,11 +84,18 @@ class Islands(WorkerGrouping):
 
 @dataclass(frozen=True, repr=False)
 class Pipeline(WorkerGrouping):
-    """Each member of a group holds one stage of the model and passes activations to the next.
+    """Split the model into stages on different agents, as in GPipe (Huang et al. 2019).
 
-    Later stages begin at the modules named in `cuts`; a batch is split into `micro_batches` parts
-    (Huang et al. 2019, GPipe). Groups are formed in the order of `crew`, then of the members'
-    names; members left over are spares. Several pipelines synchronise like replicas.
+    Several pipelines synchronise like replicas. Agents that do not fill a pipeline are spares.
+
+    Args:
+        cuts: The names of the modules at which the second and later stages begin.
+        micro_batches: The number of parts into which each batch is split.
+        crew: Agent names in the order of their stages. The other agents follow in alphabetical
+            order.
+
+    Raises:
+        StrategyError: If there is no cut, a name is repeated, or `micro_batches` is not positive.
 
     >>> Pipeline(("2",)).worker_groups(["a", "b", "c", "d", "e"])
     (('a', 'b'), ('c', 'd'), ('e',))
@@ -98,38 +110,39 @@ class Pipeline(WorkerGrouping):
     def __post_init__(self) -> None:
         if not _are_unique_names(self.cuts) or not self.cuts:
             raise StrategyError(
-                "expected the names of the modules where later stages begin, each once, found "
-                f'{self}; write for example Pipeline(("body.2",))'
+                f"{self} needs the distinct names of the modules at which later stages begin, as "
+                'in Pipeline(("body.2",)).'
             )
         if not is_count(self.micro_batches):
-            raise StrategyError(f"expected at least one micro-batch, found {self}; write 4")
+            raise StrategyError(
+                f"The number of micro-batches in {self} must be a positive integer, such as 4."
+            )
         if not _are_unique_names(self.crew):
             raise StrategyError(
-                f"expected the names of members in the order of their stages, each once, found "
-                f'{self}; write crew=("a", "b"), or leave it out'
+                f"The crew in {self} must name distinct agents in the order of their stages, as "
+                'in crew=("a", "b").'
             )
 
     def worker_groups(self, members: Sequence[str]) -> tuple[tuple[str, ...], ...]:
-        """As many complete pipelines as there are members for; the last group may be spares."""
+        """Return as many complete pipelines as possible, followed by any spare agents."""
         rest = sorted(name for name in members if name not in self.crew)
         ordered = [*(name for name in self.crew if name in members), *rest]
         size = self.min_members
         if len(ordered) < size:
             raise JobError(
-                f"expected {size} members for the {size} stages of {self}, found {len(ordered)}; "
-                "cut the model into fewer stages, or start more agents"
+                f"{self} has {size} stages and needs {size} agents, but has {len(ordered)}. Cut "
+                "the model into fewer stages, or start more agents."
             )
         return tuple(tuple(ordered[i : i + size]) for i in range(0, len(ordered), size))
 
     @property
     def min_members(self) -> int:
-        """One for each stage."""
         return len(self.cuts) + 1
 
     def pipeline_of(
         self, member: str, members: Sequence[str]
     ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-        """The pipeline of a member, and the members whose samples it processes.
+        """Return the pipeline of an agent, and the agents whose samples it processes.
 
         The first pipeline also processes the samples of the spares.
 
@@ -143,7 +156,7 @@ class Pipeline(WorkerGrouping):
         return pipeline, (*pipeline, *spares) if pipeline == pipelines[0] else pipeline
 
     def effective_weights(self, weights: Mapping[str, float]) -> dict[str, float]:
-        """Each member's weight: all samples that its pipeline processed; 0 for a spare.
+        """Weight each agent by all the samples that its pipeline processed, and spares by 0.
 
         >>> Pipeline(("2",)).effective_weights({"a": 1.0, "b": 2.0, "c": 4.0})
         {'a': 7.0, 'b': 7.0, 'c': 0.0}

@@ -1,7 +1,7 @@
-"""Synchronises a large model with few copies of it: slice by slice, and in place.
+"""Synchronises large models slice by slice and in place, to avoid copies of them.
 
-The results are those of `Strategy.synchronize` and `Strategy.apply`.
-Legend of shape suffixes: N values of the vector, S those of a slice.
+The results equal those of `Strategy.synchronize` and `Strategy.apply`. Shape suffixes: N values of
+the vector, S those of a slice.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 
 def reduces_whole(strategy: Strategy, layout: Layout) -> bool:
-    """Whether peers combine all of a large vector, value by value.
+    """Return whether peers combine a whole large vector value by value, which allows slicing.
 
     >>> from coterie.sync import recipes
     >>> from coterie.types import Layout
@@ -45,7 +45,7 @@ def reduces_whole(strategy: Strategy, layout: Layout) -> bool:
 
 
 def confirms_results(strategy: Strategy, layout: Layout) -> bool:
-    """Whether members tell each other that they have a result, so that none has to keep it.
+    """Return whether agents confirm that they have each result, so that none has to keep it.
 
     >>> from coterie.sync import recipes
     >>> from coterie.types import Layout
@@ -74,7 +74,8 @@ def synchronize(
     """
     exchange, codec, index = strategy.exchange, strategy.codec, strategy.exchange_index
     payload, size = own_message.payload, context.like_K.numel()
-    if codec is None and exchange.linear:  # one sum, in the memory of its result
+    # A single sum, which is computed in the memory of its result.
+    if codec is None and exchange.linear:
         result = yield from exchange.synchronize(own_message, memory[index], context)
         return result, memory
     agreed_N, residual_N = context.like_K.new_empty(size), cast("Tensor | None", memory[index])
@@ -99,7 +100,7 @@ def synchronize(
 
 
 def applies_in_place(strategy: Strategy, layout: Layout) -> bool:
-    """Whether a result changes large global parameters by an outer SGD, and by nothing else.
+    """Return whether a large model's result passes only through an outer SGD step.
 
     >>> from coterie.sync import recipes
     >>> from coterie.types import Layout

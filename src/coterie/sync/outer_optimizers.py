@@ -22,7 +22,7 @@ LOW_MOMENTUM, HIGH_MOMENTUM_EFFICIENCY, LOW_MOMENTUM_RECOVERY = 0.5, 0.9, 0.4  #
 
 
 class OuterOptimizer(Transform):
-    """Turns the combined update into a step of the global parameters: new = global − step.
+    """The base class of the transforms that turn the combined update into a global step.
 
     >>> isinstance(Outer(1.0), OuterOptimizer)
     True
@@ -33,10 +33,17 @@ class OuterOptimizer(Transform):
 
 @dataclass(frozen=True, repr=False)
 class Outer(OuterOptimizer):
-    """SGD on updates, with momentum and Nesterov's look-ahead.
+    """SGD with optional momentum as the outer optimizer, as in DiLoCo (Douillard et al. 2023).
 
-    Douillard et al. 2023, DiLoCo; the rule is that of `torch.optim.SGD`, so `Outer(1.0)` averages
-    the members' parameters.
+    The rule is that of `torch.optim.SGD`, so `Outer(1.0)` averages the agents' parameters.
+
+    Args:
+        lr: The outer learning rate.
+        momentum: The momentum factor, at least 0 and below 1.
+        nesterov: Whether to use Nesterov momentum.
+
+    Raises:
+        StrategyError: If an argument is out of range, or `nesterov` is set without momentum.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -52,26 +59,22 @@ class Outer(OuterOptimizer):
     def __post_init__(self) -> None:
         if not (is_number(self.lr) and self.lr > 0):
             raise StrategyError(
-                f"expected a learning rate above zero, found {self}; "
-                "write Outer(1.0) for the plain average"
+                f"The learning rate in {self} must be positive. Outer(1.0) gives the plain average."
             )
         if not (is_number(self.momentum) and 0 <= self.momentum < 1):
             raise StrategyError(
-                f"expected a momentum of at least 0 and below 1, found {self}; "
-                "write for example Outer(0.7, 0.9)"
+                f"The momentum in {self} must be at least 0 and below 1, as in Outer(0.7, 0.9)."
             )
         if not isinstance(self.nesterov, bool) or (self.nesterov and not self.momentum):
             raise StrategyError(
-                f"expected nesterov=True or False, and True only with a momentum, found {self}; "
-                "write for example Outer(0.7, 0.9, nesterov=True)"
+                f"In {self}, `nesterov` must be True or False, and True needs a momentum, as in "
+                "Outer(0.7, 0.9, nesterov=True)."
             )
 
     def init(self, layout: Layout, like: Tensor) -> Memory:
-        """The momentum of shape (N,), or None without one."""
         return like.new_zeros(layout.size) if self.momentum else None
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """m ← momentum·m + delta; the step is lr·m, with Nesterov lr·(delta + momentum·m)."""
         if not self.momentum:
             return delta_N * self.lr, memory
         momentum_N = cast("Tensor", memory) * self.momentum + delta_N
@@ -79,19 +82,18 @@ class Outer(OuterOptimizer):
         return lookahead_N * self.lr, momentum_N
 
     def bound(self, norm: float | None) -> float | None:
-        """lr·norm / (1 − momentum), a geometric series."""
         return None if norm is None else self.lr * norm / (1 - self.momentum)
 
     def efficiency(self) -> float:
-        """Prior: 0.9 with a momentum above 0.5, else 1.
+        """Estimate 0.9 for a momentum above 0.5, and 1 otherwise.
 
-        In runs of 150 to 300 steps, with 16 and 32 local steps, DiLoCo's 0.9 took 1.0 to 1.2 times
-        the steps of the plain average: it pays only after many rounds.
+        In runs of 150 to 300 steps with 16 and 32 local steps, DiLoCo's momentum of 0.9 took 1.0 to
+        1.2 times as many steps as plain averaging. It pays off only after many rounds.
         """
         return 1.0 if self.momentum <= LOW_MOMENTUM else HIGH_MOMENTUM_EFFICIENCY
 
     def recovered_fraction(self, num_steps: int) -> float:
-        """Prior: Nesterov recovers half of the cost of more than 64 local steps.
+        """Estimate that Nesterov momentum recovers half of the cost of more than 64 local steps.
 
         DiLoCo claims the quality of synchronous training at hundreds of steps (Douillard et al.
         2023); independent runs at small scale confirm only a part of it. A momentum of 0.5
@@ -106,7 +108,7 @@ class Outer(OuterOptimizer):
 
 @dataclass(frozen=True, repr=False)
 class _AdaptiveOuter(OuterOptimizer, abc.ABC):
-    """A momentum, divided by the root of a second moment of each value."""
+    """An outer optimizer that divides its momentum by the root of a second moment."""
 
     lr: float
     b1: float = 0.9
@@ -117,25 +119,22 @@ class _AdaptiveOuter(OuterOptimizer, abc.ABC):
         name = type(self).__name__
         if not all(is_number(value) and value > 0 for value in (self.lr, self.eps)):
             raise StrategyError(
-                f"expected a learning rate and an eps above zero, found {self}; "
-                f"write for example {name}(0.01)"
+                f"The learning rate and eps in {self} must be positive, as in {name}(0.01)."
             )
         if not all(is_number(value) and 0 <= value < 1 for value in (self.b1, self.b2)):
             raise StrategyError(
-                f"expected b1 and b2 of at least 0 and below 1, found {self}; "
-                f"write for example {name}(0.01, 0.9, 0.99)"
+                f"In {self}, b1 and b2 must be at least 0 and below 1, as in {name}(0.01, 0.9, "
+                "0.99)."
             )
 
     @abc.abstractmethod
     def next_second_moment(self, delta_N: Tensor, second_moment_N: Tensor) -> Tensor:
-        """The second moment after an update, as a new vector."""
+        """Return the second moment after an update, as a new vector."""
 
     def init(self, layout: Layout, like: Tensor) -> Memory:
-        """The momentum at zero and the second moment at eps², each of shape (N,)."""
         return like.new_zeros(layout.size), like.new_full((layout.size,), self.eps**2)
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """m ← b1·m + (1 − b1)·delta; v by the subclass; the step is lr·m / (√v + eps)."""
         momentum_N, second_moment_N = cast("tuple[Tensor, Tensor]", memory)
         momentum_N = momentum_N * self.b1 + delta_N * (1 - self.b1)
         second_moment_N = self.next_second_moment(delta_N, second_moment_N)
@@ -145,16 +144,22 @@ class _AdaptiveOuter(OuterOptimizer, abc.ABC):
         )
 
     def bound(self, norm: float | None) -> float | None:
-        """lr·norm / eps: m is no longer than the longest update, and v can reach zero."""
+        """Return `lr * norm / eps`, because the second moment can reach zero."""
         return None if norm is None else self.lr * norm / self.eps
 
 
 @dataclass(frozen=True, repr=False)
 class OuterAdam(_AdaptiveOuter):
-    """Adam on updates, without bias correction: v ← b2·v + (1 − b2)·delta².
+    """Adam without bias correction as the outer optimizer, as in FedAdam (Reddi et al. 2021).
 
-    Reddi et al. 2021, Adaptive Federated Optimization (FedAdam). Its eps is large because updates
-    are, and v starts at eps² as in the paper.
+    Args:
+        lr: The outer learning rate.
+        b1: The decay rate of the momentum.
+        b2: The decay rate of the second moment, which starts at `eps ** 2`.
+        eps: The term added to the denominator. It is large because updates are large.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -164,16 +169,24 @@ class OuterAdam(_AdaptiveOuter):
     """
 
     def next_second_moment(self, delta_N: Tensor, second_moment_N: Tensor) -> Tensor:
-        """b2·v + (1 − b2)·delta²."""
         return second_moment_N * self.b2 + delta_N.square() * (1 - self.b2)
 
 
 @dataclass(frozen=True, repr=False)
 class OuterYogi(_AdaptiveOuter):
-    """Adam whose second moment moves by delta² at most: v ← v − (1 − b2)·delta²·sign(v − delta²).
+    """Yogi as the outer optimizer, as in FedYogi (Zaheer et al. 2018; Reddi et al. 2021).
 
-    Zaheer et al. 2018, Adaptive Methods for Nonconvex Optimization; for updates Reddi et al. 2021
-    (FedYogi). After one large update the steps grow back only as fast as small updates allow.
+    Unlike Adam's, its second moment changes by at most the squared update. After one large update,
+    the steps therefore grow back slowly.
+
+    Args:
+        lr: The outer learning rate.
+        b1: The decay rate of the momentum.
+        b2: The decay rate of the second moment, which starts at `eps ** 2`.
+        eps: The term added to the denominator.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -183,18 +196,25 @@ class OuterYogi(_AdaptiveOuter):
     """
 
     def next_second_moment(self, delta_N: Tensor, second_moment_N: Tensor) -> Tensor:
-        """v − (1 − b2)·delta²·sign(v − delta²), which is never below zero."""
         square_N = delta_N.square()
         return second_moment_N - square_N * (second_moment_N - square_N).sign() * (1 - self.b2)
 
 
 @dataclass(frozen=True, repr=False)
 class DelayedNesterov(OuterOptimizer):
-    """Nesterov for asynchronous updates: the momentum changes at every `every`-th update only.
+    """Delayed Nesterov momentum for asynchronous updates (Liu et al. 2024, Algorithm 3, c = 0).
 
-    Liu et al. 2024, Asynchronous Local-SGD Training for Language Modeling, Algorithm 3 with c = 0.
-    The updates in between are applied as their share of a plain step, because a momentum that
-    includes every stale update diverges. With every=1 it is Nesterov's rule.
+    A momentum that includes every stale update diverges. So the momentum changes only once in
+    several updates, and the updates in between are applied as a fraction of a plain step.
+
+    Args:
+        lr: The outer learning rate.
+        momentum: The momentum factor, at least 0 and below 1.
+        every: The number of updates between two changes of the momentum. Choose about the number of
+            agents. With 1, this is plain Nesterov momentum.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> import torch
     >>> from coterie.types import StepContext, Layout
@@ -212,26 +232,24 @@ class DelayedNesterov(OuterOptimizer):
     def __post_init__(self) -> None:
         if not (is_number(self.lr) and self.lr > 0):
             raise StrategyError(
-                f"expected a learning rate above zero, found {self}; "
-                "write for example DelayedNesterov(0.7)"
+                f"The learning rate in {self} must be positive, as in DelayedNesterov(0.7)."
             )
         if not (is_number(self.momentum) and 0 <= self.momentum < 1):
             raise StrategyError(
-                f"expected a momentum of at least 0 and below 1, found {self}; "
-                "write for example DelayedNesterov(0.7, 0.9)"
+                f"The momentum in {self} must be at least 0 and below 1, as in "
+                "DelayedNesterov(0.7, 0.9)."
             )
         if not is_count(self.every):
             raise StrategyError(
-                f"expected a whole number of updates, at least one, found {self}; "
-                "write for example DelayedNesterov(0.7, every=4), about as many as members"
+                f"In {self}, `every` must be a positive integer. Choose about the number of "
+                "agents, as in DelayedNesterov(0.7, every=4)."
             )
 
     def init(self, layout: Layout, like: Tensor) -> Memory:
-        """The momentum, the sum of updates, each of shape (N,), and their number."""
+        """Return zeros for the momentum, the sum of the updates, and their count."""
         return like.new_zeros(layout.size), like.new_zeros(layout.size), like.new_zeros(())
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """lr·delta/every; at every `every`-th, m ← momentum·m + mean delta and lr·momentum·m."""
         momentum_N, sum_N, count = cast("tuple[Tensor, Tensor, Tensor]", memory)
         sum_N, count = sum_N + delta_N, count + 1
         step_N = delta_N * (self.lr / self.every)
@@ -242,11 +260,10 @@ class DelayedNesterov(OuterOptimizer):
         return step_N, (momentum_N, sum_N.new_zeros(sum_N.shape), count.new_zeros(()))
 
     def bound(self, norm: float | None) -> float | None:
-        """lr·norm·(1/every + momentum/(1 − momentum)), when the momentum changes."""
         if norm is None:
             return None
         return self.lr * norm * (1 / self.every + self.momentum / (1 - self.momentum))
 
     def recovered_fraction(self, num_steps: int) -> float:
-        """As `Outer` with Nesterov: per update the paper finds no difference."""
+        """Estimate the same recovery as for `Outer`, since the paper finds no difference."""
         return 0.5 if self.momentum and num_steps > MANY_LOCAL_STEPS else 0.0

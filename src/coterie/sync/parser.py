@@ -1,4 +1,4 @@
-"""Strategies from text."""
+"""Parses strategies from text without executing it."""
 
 from __future__ import annotations
 
@@ -15,10 +15,18 @@ from coterie.sync.strategy import Strategy
 
 @functools.lru_cache(maxsize=1024)  # coordinators parse a few strategies in every block
 def parse(text: str) -> Strategy:
-    """The strategy that an expression or a recipe describes; the inverse of its `repr`.
+    """Parse a strategy from a recipe or a `chain(...)` expression. This is the inverse of `repr`.
 
-    Only transforms and recipes are called, with literals as arguments: nothing else is evaluated.
-    Raises StrategyError for anything else.
+    Only known transforms and recipes are called, and their arguments must be literals.
+
+    Args:
+        text: A recipe such as `"diloco(32)"`, or an expression such as `"chain(Int8(), Reduce())"`.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If the text does not describe a valid strategy.
 
     >>> parse("diloco(32)") == parse("chain(Every(32), Reduce(), Outer(0.7, 0.9, nesterov=True))")
     True
@@ -29,13 +37,13 @@ def parse(text: str) -> Strategy:
         value = _parse_value(text)
     except RecursionError:
         raise StrategyError(
-            f"expected a strategy, found one with too many brackets or signs: {text!r:.80}; "
-            "write for example all-reduce or chain(Reduce())"
+            f"The strategy {text!r:.80} is nested too deeply. Write, for example, all-reduce or "
+            "chain(Reduce())."
         ) from None
     if not isinstance(value, Strategy):
         raise StrategyError(
-            f"expected chain(...) or a recipe ({', '.join(RECIPE_NAMES)}), found {text!r}; "
-            "write for example all-reduce or chain(Reduce())"
+            f"{text!r} is not a strategy. Wrap transforms in chain(...), as in chain(Reduce()), "
+            f"or use a recipe: {', '.join(RECIPE_NAMES)}."
         )
     return value
 
@@ -44,9 +52,7 @@ def _parse_value(text: str) -> object:
     name, parenthesis, rest = text.strip().partition("(")
     recipe = RECIPES.get(name.strip())
     if name.strip() not in (*RECIPES, *TRANSFORMS) and (similar := _similar_name(name.strip())):
-        raise StrategyError(
-            f"expected a recipe or a chain of transforms, found {text!r}; did you mean {similar}?"
-        )
+        raise StrategyError(f"Unknown strategy {text!r}. Did you mean {similar}?")
     if recipe is not None:  # hyphens are not valid in a Python name
         function_name = recipe.__name__
         expression = f"{function_name}({rest}" if parenthesis else f"{function_name}()"
@@ -55,12 +61,12 @@ def _parse_value(text: str) -> object:
 
 
 def _similar_name(name: str) -> str:
-    """The recipe or transform that a name is probably meant to be; empty if there is none."""
+    """Return the recipe or transform with the most similar name, or "" if none is close."""
     return next(iter(get_close_matches(name, [*RECIPE_NAMES, *TRANSFORMS], n=1)), "")
 
 
 def with_current_names(text: str) -> str:
-    """A strategy that an earlier release stored, written as `repr` writes it now.
+    """Rewrite a strategy that an earlier release stored into the form that `repr` gives now.
 
     >>> with_current_names("chain(Reduce(road='star', quorum=3))")
     "chain(Reduce(transport='server', quorum=3))"
@@ -73,23 +79,22 @@ def _parse_expression(expression: str, text: str) -> ast.expr:
         return ast.parse(expression, mode="eval").body
     except (SyntaxError, ValueError, MemoryError, RecursionError) as error:
         raise StrategyError(
-            f"expected a strategy such as chain(Reduce()) or a recipe "
-            f"({', '.join(RECIPE_NAMES)}), found {text!r}; check its brackets and commas"
+            f"Cannot parse the strategy {text!r}. Check its brackets and commas. Write an "
+            f"expression such as chain(Reduce()), or a recipe: {', '.join(RECIPE_NAMES)}."
         ) from error
 
 
 def _evaluate(node: ast.expr, functions: Mapping[str, Callable[..., object]], text: str) -> object:
-    """The value of a literal, or of a known function called with such values."""
+    """Evaluate a literal, or a call of a known function with such values."""
     if not isinstance(node, ast.Call):
         return _evaluate_literal(node, text)
     if not isinstance(node.func, ast.Name) or node.func.id not in functions:
         found = ast.unparse(node.func)
         similar = _similar_name(found)
-        remedy = f"did you mean {similar}?" if similar else "check its spelling"
+        remedy = f"Did you mean {similar}?" if similar else "Check its spelling."
         raise StrategyError(
-            f"expected a transform ({', '.join(TRANSFORMS)}) "
-            f"or a recipe ({', '.join(RECIPE_NAMES)}), "
-            f"found {found!r} in {text!r}; {remedy}"
+            f"Unknown name {found!r} in the strategy {text!r}. {remedy} The transforms are "
+            f"{', '.join(TRANSFORMS)}. The recipes are {', '.join(RECIPE_NAMES)}."
         )
     function = functions[node.func.id]
     arguments = [_evaluate(argument, functions, text) for argument in node.args]
@@ -99,7 +104,9 @@ def _evaluate(node: ast.expr, functions: Mapping[str, Callable[..., object]], te
         bound = signature.bind(*arguments, **keywords)
     except TypeError as error:
         expected_call = f"{node.func.id.replace('_', '-')}({', '.join(signature.parameters)})"
-        raise StrategyError(f"expected {expected_call}, found {text!r}; {error}") from error
+        raise StrategyError(
+            f"The strategy {text!r} has wrong arguments: {error}. Write {expected_call}."
+        ) from error
     return function(*bound.args, **bound.kwargs)
 
 
@@ -108,6 +115,6 @@ def _evaluate_literal(node: ast.expr, text: str) -> object:
         return ast.literal_eval(node)
     except (ValueError, TypeError) as error:
         raise StrategyError(
-            f"expected a transform, a number or a quoted text, found {ast.unparse(node)!r} "
-            f"in {text!r}; write for example chain(Every(8), Reduce(), Outer(1.0))"
+            f"{ast.unparse(node)!r} in the strategy {text!r} is not a transform, a number or a "
+            "quoted string. Write, for example, chain(Every(8), Reduce(), Outer(1.0))."
         ) from error

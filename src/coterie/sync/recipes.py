@@ -1,4 +1,4 @@
-"""Recipes, which are named strategies, and the transforms that expressions may use."""
+"""Recipes, which are named strategies, and the transforms that `parse` accepts."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ from coterie.sync.transforms import Clip, Discount, DyLU, Even, Every, Only, Pro
 
 
 def all_reduce() -> Strategy:
-    """Average gradients at every step (Li et al. 2020, PyTorch Distributed).
+    """Average gradients at every step, as DistributedDataParallel does (Li et al. 2020).
+
+    Returns:
+        The strategy.
 
     >>> all_reduce()
     chain(Reduce())
@@ -40,7 +43,10 @@ def all_reduce() -> Strategy:
 
 
 def all_reduce_fp16() -> Strategy:
-    """Send gradients as 16-bit floats (Micikevicius et al. 2018, Mixed Precision Training).
+    """All-reduce gradients as 16-bit floats, like DDP's FP16 compression hook.
+
+    Returns:
+        The strategy.
 
     >>> all_reduce_fp16()
     chain(Fp16(), Reduce())
@@ -49,7 +55,10 @@ def all_reduce_fp16() -> Strategy:
 
 
 def all_reduce_int8() -> Strategy:
-    """Send gradients in 8 bits with error feedback (Karimireddy et al. 2019).
+    """All-reduce gradients in 8 bits with error feedback (Karimireddy et al. 2019).
+
+    Returns:
+        The strategy.
 
     >>> all_reduce_int8()
     chain(ErrorFeedback(Int8()), Reduce())
@@ -58,7 +67,16 @@ def all_reduce_int8() -> Strategy:
 
 
 def power_sgd(rank: int) -> Strategy:
-    """Send gradients as matrices of low rank (Vogels et al. 2019, PowerSGD).
+    """All-reduce low-rank approximations of the gradients with PowerSGD (Vogels et al. 2019).
+
+    Args:
+        rank: The rank of the approximation.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> power_sgd(2)
     chain(ErrorFeedback(PowerSGD()), Reduce())
@@ -67,7 +85,16 @@ def power_sgd(rank: int) -> Strategy:
 
 
 def parameter_server(quorum: int = 0) -> Strategy:
-    """A server averages the gradients of all or the first `quorum` members (Chen et al. 2016).
+    """Average gradients on a parameter server, optionally with backup workers (Chen et al. 2016).
+
+    Args:
+        quorum: The number of gradients that the server waits for, or 0 for all.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> parameter_server(3)
     chain(Reduce(transport='server', quorum=3))
@@ -76,7 +103,17 @@ def parameter_server(quorum: int = 0) -> Strategy:
 
 
 def asynchronous(h: int, max_staleness: int = 64) -> Strategy:
-    """A server applies updates of `h` local steps on arrival (Xie et al. 2019, FedAsync).
+    """Apply each agent's update on a server as it arrives, as in FedAsync (Xie et al. 2019).
+
+    Args:
+        h: The number of local steps of the fastest agent.
+        max_staleness: The largest number of updates that an accepted update may lag behind.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> asynchronous(8)
     chain(DyLU(8), Push(), Discount(), Outer(1.0))
@@ -85,7 +122,17 @@ def asynchronous(h: int, max_staleness: int = 64) -> Strategy:
 
 
 def delayed_nesterov(h: int, every: int = 4) -> Strategy:
-    """Asynchronous updates, with momentum once in `every` of them (Liu et al. 2024).
+    """Train with asynchronous local SGD and delayed Nesterov momentum (Liu et al. 2024).
+
+    Args:
+        h: The number of local steps of the fastest agent.
+        every: The number of updates between two changes of the momentum.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> delayed_nesterov(32)
     chain(DyLU(32), Push(), DelayedNesterov(0.7))
@@ -94,7 +141,16 @@ def delayed_nesterov(h: int, every: int = 4) -> Strategy:
 
 
 def local_sgd(h: int) -> Strategy:
-    """Average parameters every `h` steps (McMahan et al. 2017, FedAvg; Stich 2019, Local SGD).
+    """Average the parameters after local steps, as in local SGD and FedAvg (McMahan et al. 2017).
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> local_sgd(8)
     chain(Every(8), Reduce(), Outer(1.0))
@@ -103,7 +159,16 @@ def local_sgd(h: int) -> Strategy:
 
 
 def average(h: int) -> Strategy:
-    """Average parameters with equal weights (Wortsman et al. 2022, Model Soups).
+    """Average the parameters with equal weights, as in Model Soups (Wortsman et al. 2022).
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> average(100)
     chain(Every(100), Reduce(weighted=False), Outer(1.0))
@@ -112,7 +177,16 @@ def average(h: int) -> Strategy:
 
 
 def average_by_score(h: int) -> Strategy:
-    """Average parameters, weighted by the likelihood of each member's last samples.
+    """Average the parameters, weighted by the likelihood of each agent's latest samples.
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> average_by_score(100)
     chain(Every(100), Reduce(weighted='score'), Outer(1.0))
@@ -121,7 +195,16 @@ def average_by_score(h: int) -> Strategy:
 
 
 def dylu(h: int) -> Strategy:
-    """Slower members take fewer local steps, all of equal size (Liu et al. 2024, DyLU).
+    """Train with dynamic local updates (DyLU), so slower agents take fewer steps (Liu et al. 2024).
+
+    Args:
+        h: The number of local steps of the fastest agent.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> dylu(32)
     chain(DyLU(32), Reduce(), Outer(1.0))
@@ -130,7 +213,16 @@ def dylu(h: int) -> Strategy:
 
 
 def diloco(h: int) -> Strategy:
-    """An outer Nesterov optimizer after `h` local steps (Douillard et al. 2023, DiLoCo).
+    """Train with DiLoCo: local steps and an outer Nesterov optimizer (Douillard et al. 2023).
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> diloco(32)
     chain(Every(32), Reduce(), Outer(0.7, 0.9, nesterov=True))
@@ -139,7 +231,16 @@ def diloco(h: int) -> Strategy:
 
 
 def diloco_int8(h: int) -> Strategy:
-    """DiLoCo with updates in 8 bits and error feedback (after INTELLECT-1, 2024).
+    """Train with DiLoCo and 8-bit updates with error feedback, similar to INTELLECT-1 (2024).
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> diloco_int8(32).pack
     ErrorFeedback(Int8())
@@ -148,7 +249,16 @@ def diloco_int8(h: int) -> Strategy:
 
 
 def sparse_loco(h: int) -> Strategy:
-    """Send only the largest values, by index and rank (after Sarfi et al. 2025, SparseLoCo).
+    """Send only the largest values of each update, similar to SparseLoCo (Sarfi et al. 2025).
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> sparse_loco(32)
     chain(Every(32), ErrorFeedback(ChunkTopK()), Reduce(), Outer(1.0))
@@ -157,7 +267,18 @@ def sparse_loco(h: int) -> Strategy:
 
 
 def streaming_diloco(h: int, fragments: int = 4, overlap: int = 1) -> Strategy:
-    """Synchronise fragments in turn, in 4 bits, during local steps (Douillard et al. 2025).
+    """Train with Streaming DiLoCo, which overlaps 4-bit fragment exchanges (Douillard et al. 2025).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        fragments: The number of parts of the model that are synchronised in turn.
+        overlap: The number of steps that agents take while an exchange runs.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> streaming_diloco(100, 4, 5).local_steps
     Every(100, fragments=4, overlap=5)
@@ -168,7 +289,18 @@ def streaming_diloco(h: int, fragments: int = 4, overlap: int = 1) -> Strategy:
 
 
 def decoupled_diloco(h: int, fragments: int = 4, quorum: int = 1) -> Strategy:
-    """A server merges fragments while members train on (Douillard et al. 2026, Decoupled DiLoCo).
+    """Train with Decoupled DiLoCo, in which a server merges fragments (Douillard et al. 2026).
+
+    Args:
+        h: The number of local steps of the fastest agent.
+        fragments: The number of parts of the model that are synchronised in turn.
+        quorum: The number of updates that the server waits for.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> decoupled_diloco(32, quorum=2).transforms[:3]
     (DyLU(32, fragments=4), ErrorFeedback(E3M0()), Merge(quorum=2))
@@ -178,7 +310,17 @@ def decoupled_diloco(h: int, fragments: int = 4, quorum: int = 1) -> Strategy:
 
 
 def gossip(h: int, graph: str = "exponential") -> Strategy:
-    """Average with a few neighbours only (Lian et al. 2017; Ying et al. 2021).
+    """Average with a few neighbours, as in decentralised SGD (Lian et al. 2017; Ying et al. 2021).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        graph: `"exponential"`, `"ring"` or `"complete"`.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> gossip(4, "ring")
     chain(Every(4), Gossip('ring'), Outer(1.0))
@@ -187,7 +329,16 @@ def gossip(h: int, graph: str = "exponential") -> Strategy:
 
 
 def noloco(h: int) -> Strategy:
-    """An outer Nesterov after the mean with one random peer (Kolehmainen et al. 2025, NoLoCo).
+    """Train with NoLoCo, which averages with one random peer per round (Kolehmainen et al. 2025).
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> noloco(32)
     chain(Every(32), Pairs(), Outer(0.7, 0.5, nesterov=True))
@@ -196,7 +347,17 @@ def noloco(h: int) -> Strategy:
 
 
 def fed_prox(h: int, mu: float = 0.01) -> Strategy:
-    """FedAvg with local steps pulled to the global parameters (Li et al. 2020, FedProx).
+    """Train with FedProx, which pulls local steps towards the global parameters (Li et al. 2020).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        mu: The strength of the proximal term.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> fed_prox(8)
     chain(Every(8), Prox(0.01), Reduce(), Outer(1.0))
@@ -205,7 +366,16 @@ def fed_prox(h: int, mu: float = 0.01) -> Strategy:
 
 
 def fed_nova(h: int) -> Strategy:
-    """FedAvg with updates normalised by their number of steps (Wang et al. 2020, FedNova).
+    """Train with FedNova, which normalises updates by their number of steps (Wang et al. 2020).
+
+    Args:
+        h: The number of local steps of the fastest agent.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> fed_nova(8)
     chain(DyLU(8), Even(), Reduce(), Outer(1.0))
@@ -214,7 +384,17 @@ def fed_nova(h: int) -> Strategy:
 
 
 def fed_adam(h: int, lr: float = 0.01) -> Strategy:
-    """An outer Adam on averaged updates (Reddi et al. 2021, Adaptive Federated Optimization).
+    """Train with FedAdam, which applies Adam to the averaged updates (Reddi et al. 2021).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        lr: The outer learning rate.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> fed_adam(8)
     chain(Every(8), Reduce(), OuterAdam(0.01))
@@ -223,7 +403,17 @@ def fed_adam(h: int, lr: float = 0.01) -> Strategy:
 
 
 def fed_yogi(h: int, lr: float = 0.01) -> Strategy:
-    """An outer Yogi on averaged updates (Reddi et al. 2021).
+    """Train with FedYogi, which applies Yogi to the averaged updates (Reddi et al. 2021).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        lr: The outer learning rate.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> fed_yogi(8)
     chain(Every(8), Reduce(), OuterYogi(0.01))
@@ -232,7 +422,17 @@ def fed_yogi(h: int, lr: float = 0.01) -> Strategy:
 
 
 def trimmed_mean(h: int, trim: int = 1) -> Strategy:
-    """Average each value without its `trim` smallest and largest (Yin et al. 2018).
+    """Combine updates with the coordinate-wise trimmed mean (Yin et al. 2018).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        trim: The number of smallest and of largest values to drop in each coordinate.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> trimmed_mean(8, 2)
     chain(Every(8), Reduce(TrimmedMean(2)), Outer(1.0))
@@ -241,7 +441,16 @@ def trimmed_mean(h: int, trim: int = 1) -> Strategy:
 
 
 def median(h: int) -> Strategy:
-    """Take the median of each value (Yin et al. 2018).
+    """Combine updates with the coordinate-wise median (Yin et al. 2018).
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> median(8)
     chain(Every(8), Reduce(Median()), Outer(1.0))
@@ -250,7 +459,17 @@ def median(h: int) -> Strategy:
 
 
 def krum(h: int, faulty: int = 1) -> Strategy:
-    """Take the one update nearest to the others (Blanchard et al. 2017).
+    """Select the update that is closest to the others with Krum (Blanchard et al. 2017).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        faulty: The number of faulty agents to tolerate.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> krum(8, 2)
     chain(Every(8), Reduce(Krum(2)), Outer(1.0))
@@ -259,7 +478,17 @@ def krum(h: int, faulty: int = 1) -> Strategy:
 
 
 def multi_krum(h: int, faulty: int = 1) -> Strategy:
-    """Average the updates nearest to the others (Blanchard et al. 2017).
+    """Average the updates that are closest to the others with Multi-Krum (Blanchard et al. 2017).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        faulty: The number of faulty agents to tolerate.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> multi_krum(8, 2)
     chain(Every(8), Reduce(MultiKrum(2)), Outer(1.0))
@@ -268,7 +497,16 @@ def multi_krum(h: int, faulty: int = 1) -> Strategy:
 
 
 def centred_clip(h: int) -> Strategy:
-    """Clip each update's distance from their centre at the median (Karimireddy et al. 2021).
+    """Combine updates with centred clipping at the median distance (Karimireddy et al. 2021).
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> centred_clip(8)
     chain(Every(8), Reduce(CentredClip()), Outer(1.0))
@@ -277,7 +515,16 @@ def centred_clip(h: int) -> Strategy:
 
 
 def affinity_mean(h: int) -> Strategy:
-    """Average updates, weighted by their similarity to the others.
+    """Average the updates, weighting each one by its similarity to the others.
+
+    Args:
+        h: The number of local steps between synchronisations.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> affinity_mean(8)
     chain(Every(8), Reduce(Kin()), Outer(1.0))
@@ -286,7 +533,17 @@ def affinity_mean(h: int) -> Strategy:
 
 
 def hierarchical(h: int, islands: int | tuple[tuple[str, ...], ...]) -> Strategy:
-    """Average gradients within fast-link groups, updates between them (Lin et al. 2020).
+    """Train with hierarchical local SGD over groups that have fast links (Lin et al. 2020).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        islands: The number of groups, or a tuple of agent names for each group.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> hierarchical(32, 2).worker_grouping
     Islands(2)
@@ -296,9 +553,18 @@ def hierarchical(h: int, islands: int | tuple[tuple[str, ...], ...]) -> Strategy
 
 
 def pipeline(h: int, cuts: tuple[str, ...], crew: tuple[str, ...] = ()) -> Strategy:
-    """Each member holds one stage of the model; pipelines are replicas (Huang et al. 2019).
+    """Train with pipeline parallelism, as in GPipe (Huang et al. 2019).
 
-    `crew` names members in the order of their stages; others follow by name.
+    Args:
+        h: The number of local steps between synchronisations.
+        cuts: The names of the modules at which the second and later stages begin.
+        crew: Agent names in the order of their stages. The other agents follow by name.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> pipeline(8, ("2",))
     chain(Every(8), Pipeline(('2',)), Reduce(), Outer(1.0))
@@ -309,7 +575,19 @@ def pipeline(h: int, cuts: tuple[str, ...], crew: tuple[str, ...] = ()) -> Strat
 
 
 def dp_fedavg(h: int, norm: float, multiplier: float) -> Strategy:
-    """A server adds noise to the mean of clipped updates (McMahan et al. 2018, DP-FedAvg).
+    """Train with DP-FedAvg: a server adds noise to the mean of clipped updates (McMahan et al.
+    2018).
+
+    Args:
+        h: The number of local steps between synchronisations.
+        norm: The L2 norm to which each update is clipped.
+        multiplier: The noise multiplier.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If an argument is out of range.
 
     >>> dp_fedavg(8, 1.0, 1.1).noise
     Noise(1.1)

@@ -1,7 +1,6 @@
-"""A strategy: how members compute, exchange and apply their updates.
+"""A strategy: the chain of transforms that encodes, exchanges and applies the agents' updates.
 
-Legend of shape suffixes: N values of the whole flat vector, F those of a round (all, or one
-fragment), K those of them that are shared.
+Shape suffixes: N values of the flat vector, F those of a round's fragment, K the shared ones.
 """
 
 from __future__ import annotations
@@ -52,10 +51,10 @@ Memories = tuple[Memory, ...]  # one for each transform; with fragments, a tuple
 
 @dataclass(frozen=True)
 class LocalContribution:
-    """A member's part in a round, as `Strategy.apply` needs it."""
+    """An agent's own part in a round, which `Strategy.apply` needs besides the result."""
 
     local_update_N: Tensor  # its gradient, or global − local parameters
-    global_params_N: Tensor  # those that it started from; unused for a gradient
+    global_params_N: Tensor  # the parameters that it started from, unused for a gradient
     payload: Tensor
     is_counted: bool = True  # whether it contributed to the result
 
@@ -63,11 +62,17 @@ class LocalContribution:
 @with_former_attributes
 @dataclass(frozen=True, repr=False)
 class Strategy:
-    """A chain of transforms, from a member's update to the change of the global parameters.
+    """A chain of transforms that turns the agents' updates into a change of the global parameters.
 
-    Without `Every`, the update is a gradient, and each member's own optimizer steps on the result.
-    With it, the update is `global − local` parameters after the local steps, and the result is
-    subtracted from the global ones.
+    Without `Every`, the update is a gradient, and each agent's optimizer steps on the result. With
+    `Every`, the update is the global minus the local parameters after the local steps, and the
+    result is subtracted from the global parameters. Create a strategy with `chain` or `parse`.
+
+    Args:
+        transforms: The transforms, in the order that `chain` describes.
+
+    Raises:
+        StrategyError: If the transforms do not form a valid strategy.
 
     >>> from coterie.sync import Every, Outer, Reduce
     >>> chain(Every(8), Reduce(), Outer(1.0)).steps_per_sync
@@ -90,55 +95,55 @@ class Strategy:
 
     @cached_property
     def local_steps(self) -> Every | None:
-        """The local steps between synchronisations; None when gradients are exchanged."""
+        """The `Every` transform, or None if the strategy exchanges gradients."""
         return self._first_of(Every)
 
     @cached_property
     def steps_per_sync(self) -> int:
-        """Optimizer steps between two synchronisations; 1 when gradients are exchanged."""
+        """The number of optimizer steps between two synchronisations."""
         return self.local_steps.steps_per_sync if self.local_steps else 1
 
     @cached_property
     def has_local_steps(self) -> bool:
-        """Whether members take local steps, so that updates of parameters are exchanged."""
+        """Whether agents take local steps and exchange parameter updates, not gradients."""
         return self.local_steps is not None
 
     @cached_property
     def has_dynamic_steps(self) -> bool:
-        """Whether faster members take more local steps (DyLU)."""
+        """Whether faster agents take more local steps (DyLU)."""
         return self.local_steps is not None and self.local_steps.has_dynamic_steps
 
     @cached_property
     def overlap(self) -> int:
-        """Local steps that members take during a synchronisation."""
+        """The number of local steps that agents take while an exchange runs."""
         return self.local_steps.overlap if self.local_steps else 0
 
     @cached_property
     def momentum(self) -> float:
-        """The momentum of the outer optimizer; 0 without one."""
+        """The momentum of the outer optimizer, or 0 without one."""
         outer = self._first_of(OuterOptimizer)
         return getattr(outer, "momentum", getattr(outer, "b1", 0.0))
 
     @cached_property
     def proximal_mu(self) -> float:
-        """How strongly local steps are pulled to the global parameters (FedProx); 0 for none."""
+        """The coefficient of FedProx's proximal term, or 0 without one."""
         prox = self._first_of(Prox)
         return prox.mu if prox else 0.0
 
     @cached_property
     def worker_grouping(self) -> WorkerGrouping | None:
-        """How members are divided into worker groups; None without groups."""
+        """The transform that divides the agents into groups, if there is one."""
         return self._first_of(WorkerGrouping)
 
     @cached_property
     def min_members(self) -> int:
-        """Fewest members that the strategy is defined for."""
+        """The smallest number of agents that the strategy works with."""
         grouping = self.worker_grouping
         return max(self.exchange.required_members(), grouping.min_members if grouping else 1)
 
     @cached_property
     def exchange(self) -> Exchange:
-        """The transform that combines the updates of several members."""
+        """The transform that combines the updates of several agents."""
         return cast("Exchange", self.transforms[self.exchange_index])
 
     @cached_property
@@ -150,29 +155,29 @@ class Strategy:
 
     @cached_property
     def post_exchange_index(self) -> int:
-        """The position of the first transform that members apply to the result."""
+        """The position of the first transform that agents apply to the result."""
         return self.exchange_index + (1 if self.noise is None else 2)
 
     @cached_property
     def pack(self) -> Pack | None:
-        """The codec or sketch, with its error feedback; None when updates are sent dense."""
+        """The codec or sketch with its error feedback, or None if updates are not compressed."""
         return self._first_of(Pack)  # type: ignore[type-abstract]
 
     @cached_property
     def sketch(self) -> Sketch | None:
-        """The sketch, if the pack is one."""
+        """The sketch that compresses updates, if there is one."""
         inner_pack = without_feedback(self.pack)
         return inner_pack if isinstance(inner_pack, Sketch) else None
 
     @cached_property
     def codec(self) -> Codec | None:
-        """The codec, if the pack is one."""
+        """The codec that compresses updates, if there is one."""
         inner_pack = without_feedback(self.pack)
         return inner_pack if isinstance(inner_pack, Codec) else None
 
     @cached_property
     def downlink_codec(self) -> Codec | None:
-        """The codec of a server's answers: None where it would drop values."""
+        """The codec for a server's responses. Sparse codecs are not used for them."""
         return self.codec if self.codec is not None and self.codec.divisible else None
 
     @cached_property
@@ -183,7 +188,7 @@ class Strategy:
 
     @cached_property
     def has_secret_noise(self) -> bool:
-        """Whether random draws must be unpredictable to others."""
+        """Whether the strategy adds noise, whose seed must be unpredictable."""
         return self._first_of(Noise) is not None
 
     @cached_property
@@ -195,7 +200,7 @@ class Strategy:
             and exchange.transport == "peer-to-peer"
             and exchange.linear
             and exchange.has_consensus
-            and exchange.weighted != "score"  # known after the pass only
+            and exchange.weighted != "score"  # the score is known only after the backward pass
         )
 
     @cached_property
@@ -217,33 +222,33 @@ class Strategy:
 
     @cached_property
     def num_fragments(self) -> int:
-        """Parts of the parameters that are synchronised in turn."""
+        """The number of parts of the parameters that are synchronised in turn."""
         return self.local_steps.fragments if self.local_steps else 1
 
     def part(self, layout: Layout, number: int) -> Layout:
-        """The parameters of a round: one fragment, or all."""
+        """Return the layout of the fragment that is synchronised in round `number`."""
         return fragments.split(layout, self.num_fragments)[(number - 1) % self.num_fragments]
 
     def narrowed(self, layout: Layout) -> Layout:
-        """The shared part of a layout; all of it without `Only`."""
+        """Return the part of a layout that agents share, which is all of it without `Only`."""
         for transform in self.transforms:
             layout = transform.narrow(layout)
         return layout
 
     def shared(self, layout: Layout, number: int) -> Layout:
-        """The shared parameters of a round."""
+        """Return the layout of the parameters that are shared in round `number`."""
         return self.narrowed(self.part(layout, number))
 
     def num_bytes(self, layout: Layout) -> int:
-        """Exact payload bytes of one member, without its weight; of the largest fragment."""
+        """Return the size in bytes of one agent's payload, for the largest fragment."""
         return self.payload(layout).num_bytes
 
     def payload(self, layout: Layout) -> Payload:
-        """The payload of one member, of the largest fragment."""
+        """Describe one agent's payload for the largest fragment."""
         return max(self.payloads(layout), key=lambda payload: payload.num_bytes)
 
     def payloads(self, layout: Layout) -> tuple[Payload, ...]:
-        """The payload of one member for each fragment."""
+        """Describe one agent's payload for each fragment."""
         parts = fragments.split(layout, self.num_fragments)
         return tuple(
             self.exchange.payload_of(self.pack, self._payload_bytes(part)) for part in parts
@@ -256,13 +261,25 @@ class Strategy:
         return self.pack.num_bytes(payload_layout)
 
     def price(self, layout: Layout, num_members: int, links: Sequence[Link]) -> float:
-        """Predicted seconds of a synchronisation; JobError when a member has no link."""
+        """Predict how long one synchronisation takes.
+
+        Args:
+            layout: The names and shapes of the trainable parameters.
+            num_members: The number of agents.
+            links: The measured or assumed links between the agents.
+
+        Returns:
+            The time in seconds.
+
+        Raises:
+            JobError: If an agent has no link.
+        """
         return self.exchange.price(self.payload(layout), num_members, links)
 
     def efficiency(self) -> float:
-        """Prior of the progress per sample relative to plain synchronous steps, in (0, 1].
+        """Estimate the progress per sample relative to synchronous SGD, between 0 and 1.
 
-        For three members of equal share; for others see `efficiency_prior`.
+        The estimate is for three agents with equal shares. `efficiency_prior` covers other groups.
 
         >>> from coterie.sync.recipes import diloco, local_sgd
         >>> local_sgd(128).efficiency() < diloco(128).efficiency() < 1
@@ -272,7 +289,7 @@ class Strategy:
 
     @cached_property
     def efficiency_prior(self) -> EfficiencyPrior:
-        """The product over all transforms; the outer optimizer recovers a part of the cost."""
+        """The combined estimate of all transforms for the progress per sample."""
         recovered_share = max(
             transform.recovered_fraction(self.steps_per_sync) for transform in self.transforms
         )
@@ -292,7 +309,7 @@ class Strategy:
     # -- a round -----------------------------------------------------------------------------------
 
     def with_quorum(self, num: int) -> Strategy:
-        """The same strategy with another quorum, if it has one."""
+        """Return this strategy with a quorum of `num`, or unchanged if it has no quorum."""
         return chain(
             *(
                 transform.with_quorum(num) if isinstance(transform, Exchange) else transform
@@ -301,10 +318,12 @@ class Strategy:
         )
 
     def init(self, layout: Layout, like: Tensor) -> Memories:
-        """Fresh memory of each transform, of the dtype and on the device of `like`.
+        """Create the initial memory of each transform, with the dtype and device of `like`.
 
-        With fragments, one such tuple for each of them. Raises JobError when a pattern of the
-        strategy matches no parameter.
+        A strategy with fragments has one such tuple for each fragment.
+
+        Raises:
+            JobError: If a pattern of the strategy matches no parameter.
         """
         parts = fragments.split(layout, self.num_fragments)
         memories = tuple(self._init_part(part, like) for part in parts)
@@ -318,10 +337,14 @@ class Strategy:
         layout: Layout,
         ctx: StepContext,
     ) -> tuple[Tensor, Memories]:
-        """The payload, dense or packed as uint8, and the memory if the round counts.
+        """Apply the transforms before the exchange to an update, without modifying any input.
 
-        Writes to none of its inputs; a dense payload may be the update itself. So it is where a
-        server merges fragments: the round does not say which one is due.
+        If a server merges fragments, the update is returned unchanged, because the round number
+        does not tell which fragment is due. The caller then uses `encode_fragment`.
+
+        Returns:
+            The payload, and the memory to keep if the round counts. The payload is a uint8 packet
+                or a dense vector, which may be the update itself.
         """
         if self.exchange.merges_fragments:
             return delta_N, memory
@@ -335,7 +358,9 @@ class Strategy:
         layout: Layout,
         ctx: StepContext,
     ) -> tuple[Tensor, Memories]:
-        """The payload of the fragment that `ctx.round` stands for, and the memory after it."""
+        """Encode the fragment that is due in `ctx.round`, and return its payload and the next
+        memory.
+        """
         part_memory, stop = self._part_memory(memory, ctx), self.exchange_index
         update_K = fragments.take(delta_N, layout, self.part(layout, ctx.round))
         payload, next_memory = apply_transforms(
@@ -350,7 +375,11 @@ class Strategy:
     def synchronize(
         self, own_message: Message, memory: Memories, context: RoundContext, layout: Layout
     ) -> Collective[tuple[SyncResult, Memories]]:
-        """Synchronise: the result, and the memory if the round counts."""
+        """Exchange a payload with the other agents by yielding collective operations.
+
+        Returns:
+            The result, and the memory to keep if the round counts.
+        """
         part_memory, index = self._part_memory(memory, context.ctx), self.exchange_index
         if self.sketch is None:
             result = yield from self.exchange.synchronize(own_message, part_memory[index], context)
@@ -376,13 +405,13 @@ class Strategy:
         layout: Layout,
         ctx: StepContext,
     ) -> RoundContext:
-        """The context of a round; `like_N` is any vector of the layout."""
+        """Create the context for `synchronize`. `like_N` gives the dtype and the device."""
         payload_layout = self.exchange.payload_layout(self.shared(layout, ctx.round))
         like_K = like_N.new_zeros(payload_layout.size)
         return RoundContext(own_name, members, weights, like_K, self.pack, ctx)
 
     def decode(self, payload: Tensor, like_K: Tensor, ctx: StepContext) -> Tensor:
-        """The row of shape (K,) in a payload, of the dtype and on the device of `like_K`."""
+        """Decode a payload into a vector with the size, dtype and device of `like_K`."""
         return self.codec.decode(payload, like_K, ctx) if self.codec else payload
 
     def apply(
@@ -393,9 +422,11 @@ class Strategy:
         layout: Layout,
         ctx: StepContext,
     ) -> tuple[Tensor, Memories]:
-        """The update to apply to the round's parameters, and the memory after it.
+        """Apply the transforms after the exchange to its result.
 
-        Private parameters keep the member's own update.
+        Returns:
+            The update of the round's parameters, and the next memory. Private parameters keep the
+                agent's own update.
         """
         part_memory, part = self._part_memory(memory, ctx), self.part(layout, ctx.round)
         if contribution.is_counted and self.sketch and isinstance(self.pack, ErrorFeedback):
@@ -417,27 +448,27 @@ class Strategy:
         return update_F, self._with_part_memory((*part_memory[:start], *next_memory), memory, ctx)
 
     def add_server_noise(self, agreed_K: Tensor, num_members: int, generator: Generator) -> Tensor:
-        """The mean over `num_members` as a server sends it: with noise, if the strategy has any."""
+        """Add the strategy's noise, if it has any, to a server's mean of `num_members` updates."""
         if self.noise is None:
             return agreed_K
         norm = output_norm_bound(self.transforms[: self.exchange_index])
         return self.noise.add_noise(agreed_K, self.noise.noise_std(norm, num_members), generator)
 
     def memory_if_uncounted(self, before: Memories, after: Memories, ctx: StepContext) -> Memories:
-        """The memory of a member that did not contribute to the result.
+        """Return the memory of an agent whose update was not counted in the result.
 
-        Up to the exchange that from before the round, because its update is still unsent. From the
-        exchange on that after the round, as on the other members.
+        The transforms before the exchange keep their old memory, because the update is still
+        unsent. The other transforms advance, as they do on every agent.
         """
         memory_before, memory_after = self._part_memory(before, ctx), self._part_memory(after, ctx)
         index = self.exchange_index
         return self._with_part_memory((*memory_before[:index], *memory_after[index:]), before, ctx)
 
     def inherit_memory(self, memory: Memories, layout: Layout, like: Tensor) -> Memories:
-        """The memory of a new member, given that of another.
+        """Return the memory for a new agent, given the memory of an existing one.
 
-        It copies what follows the exchange, which is equal on all members. What stands before it,
-        such as a residual, belongs to the other member.
+        The memory after the exchange is equal on all agents, so it is copied. The memory before it,
+        such as a residual, belongs to the existing agent, so it starts afresh.
         """
         fresh, num_own = self.init(layout, like), self.exchange_index + 1
         if self.num_fragments == 1:
@@ -461,7 +492,7 @@ class Strategy:
         return tuple(memory)
 
     def _part_memory(self, memory: Memories, ctx: StepContext) -> Memories:
-        """The memory of each transform for the fragment of a round."""
+        """Return the memory of each transform for the fragment of a round."""
         if self.num_fragments == 1:
             return memory
         return cast("Memories", memory[(ctx.round - 1) % self.num_fragments])
@@ -487,7 +518,18 @@ class Strategy:
 
 
 def chain(*transforms: Transform) -> Strategy:
-    """Build a strategy: `local* map* pack? exchange map*`. StrategyError for any other order.
+    """Build a strategy from transforms.
+
+    Args:
+        *transforms: The transforms in this order: local transforms such as `Every`, transforms of
+            the agent's own update such as `Clip`, at most one codec, exactly one exchange such as
+            `Reduce`, and transforms of the result such as `Outer`.
+
+    Returns:
+        The strategy.
+
+    Raises:
+        StrategyError: If the order is wrong, or if the transforms cannot be combined.
 
     >>> from coterie.sync import Every, Outer, Reduce
     >>> chain(Every(8), Reduce(), Outer(0.7, 0.9, nesterov=True))

@@ -1,8 +1,7 @@
-"""What a transform is, and those that set the local steps or change a member's own update.
+"""The base class of transforms, and the transforms that set local steps or rescale an update.
 
-Transforms change the vectors that they are given and create none: torch is imported for its types
-only, so that a strategy can be parsed, checked and priced without loading it.
-Legend of shape suffixes: N values of the update, K of them that a pattern selects.
+Transforms derive new tensors only from those they are given, so torch is imported for its types
+alone. Shape suffixes: N values of the update, K those that a pattern selects.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
     from coterie.types import Layout, StepContext
 
 ExchangeSide = Literal["before", "after", "either"]
-Memory: TypeAlias = "Tensor | tuple[Memory, ...] | None"  # a value: passed, returned, never hidden
+Memory: TypeAlias = "Tensor | tuple[Memory, ...] | None"  # transforms have no other state
 
 TINY = 2.0**-126  # smallest normal float32: dividing by it keeps a vector of zeros at zero
 LOCAL_STEPS_COST, COST_PER_DOUBLING = 0.15, 0.02  # priors; see Every.progress_cost
@@ -31,7 +30,7 @@ LONG_INTERVAL_COST, FLAT_DOUBLINGS, OVERLAP_COST = 0.05, 5, 0.6
 @with_former_attributes
 @dataclass(frozen=True, repr=False)
 class Transform:
-    """One part of a strategy: a function from a vector and a memory to a vector and a memory.
+    """One step of a strategy, which maps a vector and a memory to a new vector and a new memory.
 
     Subclasses are frozen dataclasses, so that they can be compared and sent, and print as the
     expression that makes them. `update` may reuse the storage of its input but never writes to
@@ -44,27 +43,36 @@ class Transform:
     allowed_side: ClassVar[ExchangeSide] = "either"  # of the exchange
 
     def init(self, layout: Layout, like: Tensor) -> Memory:
-        """Fresh memory for vectors of `layout`, of the dtype and on the device of `like`."""
+        """Create the initial memory for `layout`, with the dtype and device of `like`."""
         return None
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """The transformed update and the next memory; by default both as they are."""
+        """Transform an update. By default, the update and the memory are returned unchanged.
+
+        Args:
+            delta_N: The update, as a flat vector.
+            memory: The value returned by `init` or by the previous call.
+            ctx: Facts about the round, such as its number and a random generator.
+
+        Returns:
+            The transformed update and the next memory.
+        """
         return delta_N, memory
 
     def bound(self, norm: float | None) -> float | None:
-        """Largest L2 norm of the result for an input of at most `norm`; None if unknown."""
+        """Return the largest L2 norm of the result for an input of at most `norm`, if known."""
         return norm
 
     def narrow(self, layout: Layout) -> Layout:
-        """The layout of the result, given that of the input."""
+        """Return the layout of the result for an input with this layout."""
         return layout
 
     def efficiency(self) -> float:
-        """Prior of the progress per sample relative to plain synchronous steps, in (0, 1]."""
+        """Estimate the progress per sample relative to synchronous SGD, between 0 and 1."""
         return 1.0
 
     def recovered_fraction(self, num_steps: int) -> float:
-        """Prior of the share of the progress lost by local steps that this recovers, in [0, 1]."""
+        """Estimate which fraction of the progress lost to `num_steps` local steps this recovers."""
         return 0.0
 
     def __repr__(self) -> str:
@@ -72,7 +80,7 @@ class Transform:
 
 
 class LocalTransform(Transform):
-    """A transform that says how members train between synchronisations; it stands first.
+    """A transform that defines how agents train between synchronisations. It comes first.
 
     >>> isinstance(Every(8), LocalTransform)
     True
@@ -80,7 +88,7 @@ class LocalTransform(Transform):
 
 
 def format_arguments(transform: Any) -> list[str]:
-    """The arguments as a person writes them: no defaults, and booleans by name.
+    """Format a transform's arguments as a user would write them, leaving out the defaults.
 
     >>> format_arguments(Every(100, fragments=4))
     ['100', 'fragments=4']
@@ -110,7 +118,7 @@ def apply_transforms(
 
 
 def is_number(value: object) -> bool:
-    """Whether a value is a finite number; booleans are not.
+    """Return whether a value is a finite number other than a boolean.
 
     >>> is_number(0.7), is_number(True), is_number(float("nan"))
     (True, False, False)
@@ -119,7 +127,7 @@ def is_number(value: object) -> bool:
 
 
 def is_count(value: object) -> bool:
-    """Whether a value is a whole number of at least one.
+    """Return whether a value is a positive integer.
 
     >>> is_count(1), is_count(0), is_count(2.0)
     (True, False, False)
@@ -129,25 +137,24 @@ def is_count(value: object) -> bool:
 
 @dataclass(frozen=True)
 class EfficiencyPrior:
-    """Expected progress per sample of a strategy, relative to plain synchronous steps.
+    """A strategy's estimated progress per sample, relative to synchronous SGD.
 
-    efficiency = other · (w + (1 − w) · recovered)        w = 1 / (1 + cost · ln n / ln 3)
-
-    During local steps members miss one another's gradients: a single member misses none, and one
-    that has most of the batch misses few. So n is the effective number of members, 1 / Σ pᵢ² with
-    pᵢ the share of member i in the batch.
+    The efficiency is `other * (w + (1 - w) * recovered)`, where `w = 1 / (1 + cost * log3(n))`.
+    During local steps, agents miss each other's gradients. A single agent misses none, and an agent
+    with most of the batch misses few. Therefore n is the effective number of agents, 1 / Σ pᵢ²,
+    where pᵢ is the share of agent i in the batch.
 
     >>> prior = EfficiencyPrior(progress_cost=0.25, recovered_share=0.0, other_efficiency=1.0)
     >>> prior.efficiency(1.0), prior.efficiency(3.0)
     (1.0, 0.8)
     """
 
-    progress_cost: float  # of local steps, for three members of equal share
-    recovered_share: float  # of that cost, by the outer optimizer
+    progress_cost: float  # the cost of local steps for three agents with equal shares
+    recovered_share: float  # the part of that cost that the outer optimizer recovers
     other_efficiency: float  # of all transforms but the local steps
 
     def efficiency(self, num_members: float = 3.0) -> float:
-        """The efficiency with an effective number of members, in (0, 1]."""
+        """Return the efficiency for an effective number of agents, between 0 and 1."""
         local_steps_efficiency = 1 / (1 + self.progress_cost * max(0.0, math.log(num_members, 3)))
         return self.other_efficiency * (
             local_steps_efficiency + (1 - local_steps_efficiency) * self.recovered_share
@@ -157,13 +164,20 @@ class EfficiencyPrior:
 @with_former_attributes
 @dataclass(frozen=True, repr=False)
 class Every(LocalTransform):
-    """Take `num_steps` optimizer steps alone; the update is then `global − local` parameters.
+    """Take several optimizer steps between synchronisations, as in local SGD and FedAvg.
 
-    McMahan et al. 2017, Communication-Efficient Learning (FedAvg); Stich 2019, Local SGD. With
-    `fragments`, one part of the parameters after the other is synchronised, every
-    num_steps / fragments steps. With `overlap`, members take that many further steps during a
-    synchronisation. Its result is then mixed with their local parameters: `mix` of the local ones,
-    the rest of the result (Douillard et al. 2025, Streaming DiLoCo).
+    The update is then the global minus the local parameters (McMahan et al. 2017; Stich 2019).
+    Fragments and overlap follow Streaming DiLoCo (Douillard et al. 2025).
+
+    Args:
+        num_steps: The number of local steps after which each parameter is synchronised.
+        fragments: The number of parts of the model. One part is synchronised after every `num_steps
+            / fragments` steps.
+        overlap: The number of further steps that agents take while an exchange runs.
+        mix: The weight of the local parameters when an overlapped result is merged into them.
+
+    Raises:
+        StrategyError: If an argument is out of range, or `fragments` does not divide `num_steps`.
 
     >>> Every(100).efficiency() < Every(10).efficiency() < Every(1).efficiency()
     True
@@ -175,66 +189,67 @@ class Every(LocalTransform):
     fragments: int = field(default=1, kw_only=True)
     overlap: int = field(default=0, kw_only=True)
     mix: float = field(default=0.5, kw_only=True)
-    has_dynamic_steps: ClassVar[bool] = False  # whether slow members take fewer steps
+    has_dynamic_steps: ClassVar[bool] = False  # whether slow agents take fewer steps
 
     def __post_init__(self) -> None:
         if not is_count(self.num_steps):
             raise StrategyError(
-                f"expected a whole number of local steps, at least one, found {self}; "
-                "write Every(1), or leave it out to exchange gradients"
+                f"The number of local steps in {self} must be a positive integer. To exchange "
+                "gradients at every step, leave out Every."
             )
         if not is_count(self.fragments) or self.num_steps % self.fragments:
             raise StrategyError(
-                f"expected a number of fragments that divides the local steps, found {self}; "
-                "write for example Every(100, fragments=4)"
+                f"The number of fragments in {self} must divide the number of local steps, as in "
+                "Every(100, fragments=4)."
             )
         if not (is_count(self.overlap + 1) and self.overlap < self.steps_per_sync):
             raise StrategyError(
-                f"expected an overlap of 0 up to {self.steps_per_sync - 1} steps, since one "
-                f"synchronisation ends before the next begins, found {self}; "
-                "write a smaller overlap"
+                f"The overlap in {self} must be between 0 and {self.steps_per_sync - 1} steps, "
+                "because each synchronisation has to end before the next one begins."
             )
         if not (is_number(self.mix) and 0 <= self.mix < 1):
             raise StrategyError(
-                f"expected a mix of at least 0 and below 1, found {self}; write for example mix=0.5"
+                f"The mix in {self} must be at least 0 and below 1, such as mix=0.5."
             )
 
     @property
     def steps_per_sync(self) -> int:
-        """Optimizer steps between two synchronisations."""
+        """The number of optimizer steps between two synchronisations."""
         return self.num_steps // self.fragments
 
     def efficiency(self) -> float:
-        """Prior for three members: 1 / (1 + cost) / (1 + 0.6·overlap/h).
-
-        No outer optimizer recovers what a late result costs.
-        """
+        """Estimate the efficiency for three agents, including the cost of a late result."""
         return self.overlap_efficiency() / (1 + self.progress_cost)
 
     @property
     def progress_cost(self) -> float:
-        """What h local steps cost three members: 0.15 + 0.02·log2 h, + 0.05·log2 (h/32) if h > 32.
+        """The extra samples that h local steps cost three agents, as a fraction.
 
-        Measured in steps to a held-out loss (docs/benchmarks.md): 2 to 32 local steps took 1.15
-        to 1.3 times as many as synchronous gradients, with little growth in h. Beyond that,
-        reported losses rise with log h, by 2.8 % at 25 and 9.4 % at 500 (ft-diloco, 51 M
-        parameters), and a higher loss costs several times as much in samples.
+        The estimate is 0.15 + 0.02·log2(h), plus 0.05·log2(h/32) above 32 steps. In our
+        measurements, 2 to 32 local steps took 1.15 to 1.3 times as many steps to a held-out loss as
+        synchronous SGD. Beyond that, published losses rise with log h, by 2.8 % at 25 and 9.4 % at
+        500 steps (ft-diloco, 51 M parameters), and a higher loss costs several times as much in
+        samples.
         """
         doublings = math.log2(self.num_steps)
         long_interval_cost = LONG_INTERVAL_COST * max(0.0, doublings - FLAT_DOUBLINGS)
         return LOCAL_STEPS_COST + COST_PER_DOUBLING * doublings + long_interval_cost
 
     def overlap_efficiency(self) -> float:
-        """Efficiency of applying a result `overlap` steps late."""
+        """Estimate the efficiency of applying a result `overlap` steps late."""
         return 1 / (1 + OVERLAP_COST * self.overlap / self.num_steps)
 
 
 @dataclass(frozen=True, repr=False)
 class DyLU(Every):
-    """The fastest member takes `num_steps` steps, slower ones proportionally fewer of equal size.
+    """Dynamic local updates: slower agents take fewer local steps with the same batch size.
 
-    Dynamic local updates (Liu et al. 2024, Asynchronous Local-SGD Training for Language Modeling):
-    all finish at about the same time. `Every` gives slow members smaller batches instead.
+    All agents then finish at about the same time (Liu et al. 2024, Asynchronous Local-SGD Training
+    for Language Modeling). In contrast, `Every` gives slower agents smaller batches.
+
+    Args:
+        num_steps: The number of local steps of the fastest agent. The other arguments are those of
+            `Every`.
 
     >>> DyLU(32), DyLU(32).has_dynamic_steps
     (DyLU(32), True)
@@ -245,9 +260,13 @@ class DyLU(Every):
 
 @dataclass(frozen=True, repr=False)
 class Clip(Transform):
-    """Scale an update down to an L2 norm of at most `norm`, keeping its direction.
+    """Clip the L2 norm of an update (Pascanu et al. 2013).
 
-    Pascanu et al. 2013, On the Difficulty of Training Recurrent Neural Networks.
+    Args:
+        norm: The largest norm. A longer update is scaled down and keeps its direction.
+
+    Raises:
+        StrategyError: If `norm` is not a positive number.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -259,28 +278,28 @@ class Clip(Transform):
 
     def __post_init__(self) -> None:
         if not (is_number(self.norm) and self.norm > 0):
-            raise StrategyError(
-                f"expected a finite norm above zero, found {self}; write for example Clip(1.0)"
-            )
+            raise StrategyError(f"The norm in {self} must be a positive number, as in Clip(1.0).")
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """The update times min(1, norm / its own norm), as a new vector; NaN stays NaN."""
         # Squares of float32 values overflow above 1e19, so the norm is taken of scaled values.
         peak = delta_N.abs().amax().clamp_min(TINY)
         scale = self.norm / peak / (delta_N / peak).norm()
         return delta_N * scale.clamp_max(1.0), memory
 
     def bound(self, norm: float | None) -> float:
-        """The smaller of the input's bound and the clip norm."""
         return self.norm if norm is None else min(norm, self.norm)
 
 
 @dataclass(frozen=True, repr=False)
 class Only(Transform):
-    """Share the parameters whose names match a shell pattern; the others stay private.
+    """Share only some parameters and keep the others private, as in FedRep (Collins et al. 2021).
 
-    Collins et al. 2021, Exploiting Shared Representations (FedRep). The memory is the mask of the
-    selected values. A pattern that matches nothing is a JobError of `init` and `narrow`.
+    Args:
+        pattern: A shell pattern for the names of the shared parameters, such as `"trunk.*"`. If it
+            matches nothing, `init` and `narrow` raise `JobError`.
+
+    Raises:
+        StrategyError: If `pattern` is not a non-empty string.
 
     >>> import torch
     >>> from coterie.types import StepContext, Layout
@@ -295,12 +314,11 @@ class Only(Transform):
     def __post_init__(self) -> None:
         if not (isinstance(self.pattern, str) and self.pattern):
             raise StrategyError(
-                f"expected a pattern of parameter names, found {self}; "
-                'write for example Only("trunk.*")'
+                f'{self} needs a pattern of parameter names, as in Only("trunk.*").'
             )
 
     def init(self, layout: Layout, like: Tensor) -> Tensor:
-        """The mask of the selected values, of shape (N,) and dtype bool."""
+        """Return a boolean mask of the selected values."""
         selected = frozenset(layout.select(self.pattern).names)
         mask_N = like.new_zeros(layout.size).bool()
         for name, where in layout.slices():
@@ -308,16 +326,14 @@ class Only(Transform):
         return mask_N
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """The selected K of N values, as a new vector."""
         return delta_N[cast("Tensor", memory)], memory
 
     def narrow(self, layout: Layout) -> Layout:
-        """The shared part of the layout."""
         return layout.select(self.pattern)
 
 
 def output_norm_bound(transforms: Sequence[Transform]) -> float | None:
-    """The largest L2 norm that these transforms can produce; None if unknown.
+    """Return the largest L2 norm that these transforms can produce, or None if it is unknown.
 
     >>> output_norm_bound([Every(8), Clip(2.0)]), output_norm_bound([Every(8)])
     (2.0, None)
@@ -330,10 +346,10 @@ def output_norm_bound(transforms: Sequence[Transform]) -> float | None:
 
 @dataclass(frozen=True, repr=False)
 class Even(Transform):
-    """Weight an update as if all members had taken equally many steps: · mean steps / own steps.
+    """Normalise an update by its number of local steps, as in FedNova (Wang et al. 2020).
 
-    Wang et al. 2020, Tackling the Objective Inconsistency Problem (FedNova), for a local optimizer
-    without momentum: with momentum the paper divides by the 1-norm of its accumulation instead.
+    The update is multiplied by the mean number of steps over the agent's own number. This is the
+    paper's rule for a local optimizer without momentum.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -344,21 +360,26 @@ class Even(Transform):
     allowed_side: ClassVar[ExchangeSide] = "before"
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """The update times mean_steps / num_steps, as a new vector."""
         # Without a step the update is zero, whatever the factor.
         return delta_N * (ctx.mean_steps / max(ctx.num_steps, 1)), memory
 
     def bound(self, norm: float | None) -> None:
-        """Unknown: the factor depends on the steps of other members. Clip after it."""
+        """Return None, because the factor depends on the other agents. Put `Clip` after it."""
         return
 
 
 @dataclass(frozen=True, repr=False)
 class Discount(Transform):
-    """Scale down a stale update, by (1 + staleness)^−base.
+    """Scale down stale updates, as in FedAsync (Xie et al. 2019).
 
-    Xie et al. 2019, Asynchronous Federated Optimization (FedAsync), the polynomial form. The
-    staleness is the number of updates applied since the member read the global parameters.
+    The staleness is the number of updates that the server has applied since the agent read the
+    global parameters.
+
+    Args:
+        base: The exponent. An update is multiplied by `(1 + staleness) ** -base`.
+
+    Raises:
+        StrategyError: If `base` is not a positive number.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -372,22 +393,24 @@ class Discount(Transform):
     def __post_init__(self) -> None:
         if not (is_number(self.base) and self.base > 0):
             raise StrategyError(
-                f"expected a finite exponent above zero, found {self}; "
-                "write for example Discount(0.5), or leave it out"
+                f"The exponent in {self} must be a positive number, as in Discount(0.5)."
             )
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """The update times (1 + staleness)^−base, as a new vector."""
         return delta_N * (1 + ctx.staleness) ** -self.base, memory
 
 
 @dataclass(frozen=True, repr=False)
 class Prox(LocalTransform):
-    """Keep local parameters near the global ones: add mu·(local − global) to each local gradient.
+    """Add FedProx's proximal term to the loss of local steps (Li et al. 2020).
 
-    Li et al. 2020, Federated Optimization in Heterogeneous Networks (FedProx): the gradient of the
-    penalty mu/2·‖local − global‖². The member adds it during its local steps, so the update passes
-    unchanged. The paper tries 0.001, 0.01, 0.1 and 1.
+    The agent adds `mu * (local - global)` to each gradient. The update itself passes unchanged.
+
+    Args:
+        mu: The strength of the term. The paper tries 0.001, 0.01, 0.1 and 1.
+
+    Raises:
+        StrategyError: If `mu` is not a positive number.
 
     >>> Prox(0.1).mu
     0.1
@@ -397,7 +420,4 @@ class Prox(LocalTransform):
 
     def __post_init__(self) -> None:
         if not (is_number(self.mu) and self.mu > 0):
-            raise StrategyError(
-                f"expected a finite mu above zero, found {self}; "
-                "write for example Prox(0.01), or leave it out"
-            )
+            raise StrategyError(f"The mu in {self} must be a positive number, as in Prox(0.01).")

@@ -1,4 +1,4 @@
-"""Which transforms form a strategy. Each error says what was expected, found, and what to write."""
+"""Checks that a sequence of transforms forms a valid strategy."""
 
 from __future__ import annotations
 
@@ -23,21 +23,20 @@ from coterie.sync.transforms import (
     output_norm_bound,
 )
 
-GRAMMAR = "local* map* pack? exchange map*"
 Transforms = tuple[Transform, ...]
 P = TypeVar("P", bound=Transform)
 
 
 class Conflict(NamedTuple):
-    """Transforms that cannot be combined: whether they are present, what to expect and to write."""
+    """A rule about combining transforms: whether it is broken, its statement, and the remedy."""
 
     is_present: bool
-    expected: str
-    advice: str
+    rule: str
+    remedy: str
 
 
 def format_chain(transforms: Sequence[object]) -> str:
-    """The expression of a chain.
+    """Format transforms as a `chain(...)` expression.
 
     >>> format_chain(["Every(8)", "Reduce()"])
     'chain(Every(8), Reduce())'
@@ -46,12 +45,12 @@ def format_chain(transforms: Sequence[object]) -> str:
 
 
 def check(transforms: Transforms) -> None:
-    """Raise StrategyError unless the transforms form a strategy; the most helpful error first."""
+    """Raise StrategyError for the most important problem if the transforms are not a strategy."""
     for transform in transforms:
         if not isinstance(transform, Transform):
             raise StrategyError(
-                f"expected transforms in a chain, found {transform!r} in "
-                f"{format_chain(transforms)}; write for example chain(Reduce())"
+                f"{transform!r} in {format_chain(transforms)} is not a transform. Write, for "
+                "example, chain(Reduce())."
             )
     _check_exchange(transforms)
     _check_order(transforms)
@@ -60,7 +59,7 @@ def check(transforms: Transforms) -> None:
     for conflict in _conflicts(transforms):
         if conflict.is_present:
             raise StrategyError(
-                f"expected {conflict.expected}, found {format_chain(transforms)}; {conflict.advice}"
+                f"{format_chain(transforms)} is not valid. {conflict.rule}. {conflict.remedy}."
             )
 
 
@@ -68,13 +67,11 @@ def _check_exchange(transforms: Transforms) -> None:
     num = sum(isinstance(transform, Exchange) for transform in transforms)
     if num == 0:
         raise StrategyError(
-            f"expected one exchange, found none in {format_chain(transforms)}, so members would "
-            "never synchronise; add Reduce()"
+            f"{format_chain(transforms)} has no exchange, so the agents would never synchronise. "
+            "Add Reduce()."
         )
     if num > 1:
-        raise StrategyError(
-            f"expected one exchange, found {num} in {format_chain(transforms)}; keep one of them"
-        )
+        raise StrategyError(f"{format_chain(transforms)} has {num} exchanges. Keep one of them.")
 
 
 def _check_order(transforms: Transforms) -> None:
@@ -82,46 +79,42 @@ def _check_order(transforms: Transforms) -> None:
     for index, transform in enumerate(transforms):
         complaint = _position_complaint(transform, index, exchange_index)
         if complaint is not None:
-            raise StrategyError(
-                f"expected {GRAMMAR}, found {transform} {complaint}, in {format_chain(transforms)}"
-            )
+            raise StrategyError(f"In {format_chain(transforms)}, {transform} is {complaint}.")
 
 
 def _position_complaint(transform: Transform, index: int, exchange_index: int) -> str | None:
-    """What is wrong with the position of a transform, and where to put it; None if it is right."""
+    """Describe what is wrong with a transform's position, or return None if it is right."""
     if isinstance(transform, Exchange):
         return None
     if isinstance(transform, LocalTransform):
-        return "after the exchange; put it first" if index > exchange_index else None
+        return "after the exchange. Put it first" if index > exchange_index else None
     if isinstance(transform, Pack):
         is_next_to_exchange = index == exchange_index - 1
-        advice = "away from the exchange; put one codec just before it, after all other transforms"
+        advice = "not next to the exchange. Put one codec directly before the exchange"
         return None if is_next_to_exchange else advice
     side = "before" if index < exchange_index else "after"
     if transform.allowed_side not in (side, "either"):
-        return f"{side} the exchange; put it {transform.allowed_side} the exchange"
+        return f"{side} the exchange. Put it {transform.allowed_side} the exchange"
     return None
 
 
 def _check_local(transforms: Transforms) -> None:
-    """Local transforms stand first, `Every` before the others, and each once."""
+    """Check that local transforms come first, `Every` before the others, and each only once."""
     local_transforms = [each for each in transforms if isinstance(each, LocalTransform)]
     if tuple(local_transforms) != transforms[: len(local_transforms)]:
         raise StrategyError(
-            f"expected {GRAMMAR}, found {local_transforms[-1]} away from the start, in "
-            f"{format_chain(transforms)}; put it first"
+            f"In {format_chain(transforms)}, {local_transforms[-1]} comes after a transform that "
+            "is not local. Put it first."
         )
     if local_transforms and not isinstance(local_transforms[0], Every):
         raise StrategyError(
-            f"expected Every(...) before {local_transforms[0]}, which applies to local steps, "
-            f"found none in {format_chain(transforms)}; "
-            f"did you mean {format_chain(['Every(8)', *transforms])}?"
+            f"{local_transforms[0]} applies to local steps, but {format_chain(transforms)} does "
+            f"not begin with Every(...). Did you mean {format_chain(['Every(8)', *transforms])}?"
         )
     if len({_family(transform) for transform in local_transforms}) < len(local_transforms):
         raise StrategyError(
-            f"expected each local transform only once, found "
-            f"{', '.join(map(repr, local_transforms))} in {format_chain(transforms)}; "
-            "keep one of each"
+            f"{format_chain(transforms)} repeats a kind of local transform among "
+            f"{', '.join(map(repr, local_transforms))}. Keep one of each kind."
         )
 
 
@@ -135,21 +128,20 @@ def _check_outer(transforms: Transforms) -> None:
     outer_optimizers = [each for each in transforms if isinstance(each, OuterOptimizer)]
     if has_local_steps and not outer_optimizers:
         raise StrategyError(
-            f"expected an outer optimizer after local steps, found none in "
-            f"{format_chain(transforms)}, so no update would be applied; "
-            f"did you mean {format_chain([*transforms, 'Outer(1.0)'])}?"
+            f"{format_chain(transforms)} has local steps but no outer optimizer, so no update "
+            f"would be applied. Did you mean {format_chain([*transforms, 'Outer(1.0)'])}?"
         )
     if outer_optimizers and not has_local_steps:
         without_outer = [each for each in transforms if not isinstance(each, OuterOptimizer)]
         raise StrategyError(
-            f"expected Every(...) with an outer optimizer, found none in "
-            f"{format_chain(transforms)}, so two optimizers would step on one gradient; did you "
-            f"mean {format_chain(['Every(8)', *transforms])}, or {format_chain(without_outer)}?"
+            f"{format_chain(transforms)} has an outer optimizer but no Every(...), so two "
+            "optimizers would step on one gradient. Did you mean "
+            f"{format_chain(['Every(8)', *transforms])}, or {format_chain(without_outer)}?"
         )
     if len(outer_optimizers) > 1:
         raise StrategyError(
-            f"expected one outer optimizer, found {len(outer_optimizers)} in "
-            f"{format_chain(transforms)}; keep one"
+            f"{format_chain(transforms)} has {len(outer_optimizers)} outer optimizers. Keep one "
+            "of them."
         )
 
 
@@ -166,16 +158,17 @@ def _exchange_conflicts(transforms: Transforms, exchange: Exchange) -> Iterator[
     has_local_steps, is_push = _find(transforms, Every) is not None, isinstance(exchange, Push)
     yield Conflict(
         not exchange.has_consensus and not has_local_steps,
-        f"local steps with {exchange}: members with different parameters cannot average gradients",
-        "put Every(1) first and Outer(1.0) last",
+        f"{exchange} needs local steps, because agents with different parameters cannot average "
+        "gradients",
+        "Put Every(1) first and Outer(1.0) last",
     )
     yield Conflict(
-        is_push and not has_local_steps, f"local steps before {exchange}", "put Every(8) first"
+        is_push and not has_local_steps, f"{exchange} needs local steps", "Put Every(8) first"
     )
     yield Conflict(
         _find(transforms, Discount) is not None and not is_push,
-        "Push() with Discount, since no other exchange has stale updates",
-        "leave out Discount(...)",
+        "Discount needs Push(), because no other exchange has stale updates",
+        "Remove Discount(...)",
     )
 
 
@@ -184,24 +177,24 @@ def _pack_conflicts(transforms: Transforms, exchange: Exchange) -> Iterator[Conf
     codec = without_feedback(pack)
     yield Conflict(
         pack is not None and not exchange.has_consensus,
-        f"no codec with {exchange}, whose members send their parameters: what a codec loses of "
-        "these is never corrected",
-        f"leave out {pack}, or write Reduce() for the exchange",
+        f"{exchange} cannot use a codec, because its agents send parameters, whose compression "
+        "error would never be corrected",
+        f"Remove {pack}, or use Reduce() as the exchange",
     )
     yield Conflict(
         isinstance(codec, Sketch)
         and not (exchange.linear and exchange.transport == "peer-to-peer"),
-        f"the peer-to-peer mean of Reduce() with {pack}, which is computed by all-reduces",
-        "write Reduce() for the exchange",
+        f"{pack} is computed by all-reduces, so it needs a peer-to-peer mean",
+        "Use Reduce() as the exchange",
     )
     yield Conflict(
         isinstance(codec, Codec)
         and not codec.divisible
         and exchange.coordinatewise
         and not exchange.linear,
-        f"a codec that keeps every value with {exchange}, since sparse updates leave zeros in most "
-        "columns",
-        f"write Reduce(), or another codec than {codec}",
+        f"{exchange} needs a codec that keeps every value, because sparse updates are zero in "
+        "most coordinates",
+        f"Use Reduce(), or replace {codec} with another codec",
     )
 
 
@@ -213,23 +206,23 @@ def _local_steps_conflicts(transforms: Transforms, exchange: Exchange) -> Iterat
     )
     yield Conflict(
         is_streaming and not (is_p2p_consensus or exchange.merges_fragments),
-        "fragments and overlap with a peer-to-peer exchange that gives all members one result",
-        "write Reduce() or Merge() for the exchange, or leave them out",
+        "Fragments and overlap need a peer-to-peer exchange that gives all agents the same result",
+        "Use Reduce() or Merge() as the exchange, or remove them",
     )
     yield Conflict(
         is_streaming and (grouping is not None or _find(transforms, Only) is not None),
-        "fragments and overlap without worker groups and without Only",
-        "leave out one or the other",
+        "Fragments and overlap cannot be combined with Islands, Pipeline or Only",
+        "Remove one or the other",
     )
     yield Conflict(
         grouping is not None and not is_p2p_consensus,
-        "worker groups with a peer-to-peer exchange that gives all members one result",
-        f"write Reduce() for the exchange, or leave out {grouping}",
+        "Islands and Pipeline need a peer-to-peer exchange that gives all agents the same result",
+        f"Use Reduce() as the exchange, or remove {grouping}",
     )
     yield Conflict(
         grouping is not None and _find(transforms, Prox) is not None,
-        "Prox without worker groups",
-        f"leave out Prox(...) or {grouping}",
+        "Prox cannot be combined with Islands or Pipeline",
+        f"Remove Prox(...) or {grouping}",
     )
 
 
@@ -237,16 +230,17 @@ def _merge_conflicts(transforms: Transforms) -> Iterator[Conflict]:
     local_steps = _find(transforms, Every)
     yield Conflict(
         local_steps is not None and (local_steps.overlap > 0 or local_steps.mix != Every.mix),
-        "no overlap or mix with Merge, whose members always train on and keep these steps",
-        "leave them out",
+        "Merge does not take `overlap` or `mix`, because its agents always keep training and "
+        "keep those steps",
+        "Remove them",
     )
     yield Conflict(
         any(isinstance(each, Discount | DelayedNesterov) for each in transforms),
-        "Push() with Discount and DelayedNesterov, which count single updates",
-        "write Outer(0.7, 0.5, nesterov=True) after Merge",
+        "Discount and DelayedNesterov count single updates, so they need Push()",
+        "Use Outer(0.7, 0.5, nesterov=True) after Merge",
     )
     yield Conflict(
-        _find(transforms, Only) is not None, "all parameters with Merge", "leave out Only(...)"
+        _find(transforms, Only) is not None, "Merge shares all parameters", "Remove Only(...)"
     )
 
 
@@ -262,17 +256,18 @@ def _noise_conflicts(transforms: Transforms, exchange: Exchange) -> Iterator[Con
     for index in noise_indices:
         yield Conflict(
             output_norm_bound(transforms[: min(index, exchange_index)]) is None,
-            f"a bound on each member's update before {transforms[index]}",
-            "write for example Clip(1.0) before it, and nothing in between that raises the norm",
+            f"{transforms[index]} needs a bound on each agent's update",
+            "Put, for example, Clip(1.0) before it, with nothing in between that raises the norm",
         )
         yield Conflict(
             index > exchange_index
             and not (is_unweighted_server_mean and index == exchange_index + 1),
-            f"{transforms[index]} after the exchange only right after a server's unweighted mean",
-            'write Reduce(weighted=False, transport="server") before it, or the noise before the '
-            "exchange",
+            f"After the exchange, {transforms[index]} must directly follow a server's unweighted "
+            "mean",
+            'Put Reduce(weighted=False, transport="server") before it, or move the noise before '
+            "the exchange",
         )
-    yield Conflict(len(noise_indices) > 1, "noise once", "keep one Noise(...)")
+    yield Conflict(len(noise_indices) > 1, "Noise can be added only once", "Keep one Noise(...)")
 
 
 def _find(transforms: Transforms, kind: type[P]) -> P | None:

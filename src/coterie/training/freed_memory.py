@@ -12,24 +12,25 @@ import psutil
 
 from coterie.machine.resources import memory_available_bytes
 
-LARGE_RETURN_FACTOR = 2  # of the gradients' bytes: most of so much were activations
-NUM_LARGE_RETURNS = 2  # the first may be of what was built or measured before
-SPARE_FACTOR = 8  # of the gradients' bytes: room for all flat vectors of any strategy
+LARGE_RETURN_FACTOR = 2  # above this multiple of the gradients, most were activations
+NUM_LARGE_RETURNS = 2  # the first may come from building or profiling the model
+SPARE_FACTOR = 8  # this multiple of the gradients holds any strategy's vectors
 
 
 @dataclass
 class FreedGradients:
-    """Returns the memory of a model's gradients after a step, where that is worth its cost.
+    """Returns the memory of a model's gradients to the system after a step, if that pays off.
 
-    That of activations goes with it, and the next step has to map it again. Where they are the
-    larger part, this takes a tenth of the step; so it is all kept, while there is memory to spare.
+    The memory of the activations is returned with it, and the next step has to map it again. If the
+    activations are the larger part, this costs a tenth of the step, so the memory is kept as long
+    as there is enough to spare.
     """
 
     num_bytes: int
     _num_large_returns: int = 0
 
     def give_back(self) -> None:
-        """Call once the gradients are freed."""
+        """Return the memory. Call it after the gradients have been freed."""
         is_costly = self._num_large_returns >= NUM_LARGE_RETURNS
         if is_costly and memory_available_bytes() > SPARE_FACTOR * self.num_bytes:
             return
@@ -40,10 +41,10 @@ class FreedGradients:
 
 
 def return_freed_memory() -> None:
-    """Return what freed tensors took, where the C library would keep it.
+    """Make the C library return the memory of freed tensors to the operating system.
 
-    glibc keeps blocks below 32 MiB for later ones of their kind, and maps each larger one anew: the
-    memory of a model's gradients never serves a flat vector of that model.
+    glibc keeps freed blocks below 32 MiB for reuse and maps each larger block anew. The memory of a
+    model's gradients could therefore never be reused for a flat vector of that model.
     """
     if (trim := _malloc_trim()) is not None:
         trim(0)

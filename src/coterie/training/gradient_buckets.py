@@ -1,6 +1,6 @@
-"""Sends a gradient in buckets while the backward pass still runs.
+"""Sends a gradient in buckets while the backward pass is still running.
 
-Legend: N trainable parameters.
+The shape suffix N stands for the trainable parameters.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Emit = Callable[[Tensor], None]
 
 
 class BucketSender:
-    """Emits each bucket once it and all before it are complete: in one order on all members."""
+    """Emits each bucket once it and all earlier ones are complete, so all agents use one order."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class BucketSender:
         self._has_late_gradient = False  # for a parameter that was sent already
 
     def on_gradient(self, index: int, _: Tensor) -> None:
-        """A parameter has its gradient: emit the buckets that are complete by now."""
+        """Record that a parameter has its gradient, and emit the buckets that are now complete."""
         self._has_late_gradient = self._has_late_gradient or index < self._num_sent
         self._ready.add(index)
         while self._num_ready in self._ready:
@@ -47,7 +47,7 @@ class BucketSender:
         self.send_ready(self._num_ready)
 
     def send_ready(self, num_ready: float = math.inf) -> None:
-        """Emit complete buckets, or all that are left."""
+        """Emit the complete buckets, or by default all remaining ones."""
         num = len(self._views)
         while self._buckets and self._buckets[0][0] <= num_ready:
             stop, span = self._buckets.pop(0)
@@ -61,14 +61,14 @@ class BucketSender:
             self._emit(self._sent_N[span])
 
     def send_nan(self) -> None:
-        """Emit all that are left as NaN: every member then sees that this gradient is void."""
+        """Emit the remaining buckets as NaN, which tells every agent that this gradient is void."""
         while self._buckets:
             _, span = self._buckets.pop(0)
             self._emit(self._sent_N[span].fill_(math.nan))
 
     @property
     def has_changed(self) -> bool:
-        """Whether a gradient differs from what was sent of it."""
+        """Whether a gradient has changed since it was sent."""
         if self._has_late_gradient:
             return True
         if self._original_N is None:
@@ -83,7 +83,7 @@ class BucketSender:
                 if parameter.grad is None
                 else torch.equal(as_real(parameter.grad).reshape(-1).to(original), original)
             )
-            if not is_same and bool(original.isfinite().all()):  # else all members see it anyway
+            if not is_same and bool(original.isfinite().all()):  # all agents see a NaN anyway
                 return True
         return False
 
@@ -96,15 +96,18 @@ def stream_backward(
     emit: Emit,
     original_N: Tensor | None = None,
 ) -> tuple[float, bool]:
-    """Run a backward pass, and emit factor·gradient in `sent_N` bucket by bucket.
+    """Run a backward pass, and emit `factor` times the gradient in `sent_N`, bucket by bucket.
 
-    Returns the loss, and whether gradients changed after they were sent. Every bucket is emitted
-    whatever happens, since others wait for it: if the pass fails, the rest are NaN, and the error
-    is raised after them. The gradient itself stays in the parameters. A layer that is used several
-    times may get parts of its gradient one after the other (reentrant checkpoints); a user's loop
-    may change it after the pass, which a comparison with `original_N`, memory for one more
-    gradient, shows. If either happened to a part that was sent, the last bucket, which waits for
-    the end in any case, is NaN.
+    Every bucket is emitted whatever happens, because the other agents wait for it. If the pass
+    fails, the remaining buckets are NaN and the error is raised afterwards. The gradient itself
+    stays in the parameters.
+
+    A gradient can change after it was sent: reentrant checkpointing accumulates it in several
+    parts, and a user's loop may edit it, which a comparison with `original_N` reveals. The last
+    bucket always waits for the end of the pass, so it is sent as NaN in these cases.
+
+    Returns:
+        The loss, and whether a gradient changed after it was sent.
     """
     parts = buckets(vector.layout, sent_N.element_size())
     sender = BucketSender(vector, sent_N, factor, parts, emit, original_N)
@@ -130,9 +133,9 @@ def stream_backward(
 
 
 def ignore_aborts(emit: Emit) -> Emit:
-    """Emit buckets without raising in the middle of a backward pass if the sum is aborted.
+    """Wrap `emit` so that an aborted sum does not raise in the middle of a backward pass.
 
-    Buckets that are not sent for this reason are NaN, so that the whole is seen to be void.
+    Buckets that could not be sent are filled with NaN, which marks the whole gradient as void.
     """
     aborts: list[Aborted] = []
 

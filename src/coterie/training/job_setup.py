@@ -1,4 +1,4 @@
-"""Builds what a learner needs from a job: task, optimizer and schedule."""
+"""Builds a learner's task, optimizer and scheduler from a job."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from coterie.training.learner import LearnerSetup
 
 
 def setup_from_job(job: Job, device: str) -> LearnerSetup:
-    """The setup for a job's one task; raises JobError for what does not work."""
+    """Build the setup for a job with a single task, or raise JobError if the job is invalid."""
     if job.task is None or job.optimizer is None:
-        raise JobError("expected a job with a task, found one with a script; use coterie run")
+        raise JobError("This job has a script instead of a task. Start it with `coterie run`.")
     setup = setup_for_task(job, job.name, job.task, job.optimizer, device)
     check_stop_conditions(job.until, job.task, setup.task)
     return setup
@@ -23,7 +23,7 @@ def setup_from_job(job: Job, device: str) -> LearnerSetup:
 def setup_for_task(
     job: Job, name: str, spec: AnySpec, optimizer: CallableRef, device: str
 ) -> LearnerSetup:
-    """The setup for one task, with the schedule and the seed of its job."""
+    """Build the setup for one task, with the job's scheduler and seed."""
     scheduler = job.scheduler
     return LearnerSetup(
         task=from_spec(name, spec, job.root),

@@ -1,6 +1,6 @@
-"""What a model learns outside of its parameters, such as codebooks and batch statistics.
+"""The state that a model learns outside its parameters, such as codebooks and batch statistics.
 
-Legend: B buffers, L those that training changes, N their values as one vector.
+Shape suffixes: B buffers, L those that training changes, N their values as one vector.
 """
 
 from __future__ import annotations
@@ -21,27 +21,27 @@ class LearnedBuffers:
             for name, buffer in module.named_buffers(recurse=False)
             if buffer.is_floating_point()
         ]
-        self.learned: list[int] = []  # those that any member has changed in this group
-        self.first_round = 0  # after which the group was formed
+        self.learned: list[int] = []  # those that any agent has changed in this group
+        self.first_round = 0  # the last round before the group was formed
         self._norms_B: Tensor = torch.empty(0)
 
     def __len__(self) -> int:
         return len(self._places)
 
     def start_group(self, committed_round: int) -> None:
-        """Members of a new group find out together which buffers change."""
+        """Forget which buffers change, because a new group determines that together."""
         self.learned, self.first_round = [], committed_round
         self._norms_B = self._measure()
 
     def have_changed(self) -> Tensor:
-        """Which buffers have changed since they were last equal, as ones and zeros."""
+        """Return 1 for each buffer that has changed since it was last averaged, and 0 otherwise."""
         return (self._measure() != self._norms_B).double()
 
     def weighted(self, weight: float) -> Tensor:
-        """For each learned buffer its weight, then all values times these.
+        """Return the weight of each learned buffer, followed by all values times their weights.
 
-        Buffers that did not change, or are not finite, weigh nothing. In float64, so that the mean
-        of equal float32 values is exactly this value.
+        A buffer that is unchanged or not finite has a weight of 0. The vector is float64, so the
+        mean of equal float32 values is exactly that value.
         """
         norms_B = self._measure()
         weights_B = weight * ((norms_B != self._norms_B) & norms_B.isfinite()).double()
@@ -52,7 +52,7 @@ class LearnedBuffers:
         return torch.cat([weights_L, torch.where(weights_N > 0, weights_N * values_N, 0.0)])
 
     def load_means(self, total: Tensor) -> None:
-        """Set the learned buffers to the means of all members; `total` is the sum of `weighted`."""
+        """Set the learned buffers to their means, given the sum of all `weighted` vectors."""
         num, buffers = len(self.learned), [self._tensor(index) for index in self.learned]
         parts = torch.split(total[num:], [buffer.numel() for buffer in buffers])
         for buffer, weight, sum_N in zip(buffers, total[:num].tolist(), parts, strict=True):
@@ -67,7 +67,7 @@ class LearnedBuffers:
         return buffer
 
     def _measure(self) -> Tensor:
-        """A number for each buffer that changes with it."""
+        """Return the norm of each buffer, which reveals whether it has changed."""
         if not self._places:
             return torch.empty(0)
         buffers = [self._tensor(index).detach() for index in range(len(self))]

@@ -1,6 +1,7 @@
-"""One member's model, optimizer and scheduler: whole local steps, or gradient and step apart.
+"""The learner: one agent's model, optimizer and scheduler.
 
-Legend: N trainable parameters as one flat vector.
+It can take a whole local step, or compute a gradient and step on an exchanged one separately. The
+shape suffix N stands for the trainable parameters as one flat vector.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ from coterie.types import Batch, Layout
 
 @dataclass(frozen=True)
 class LearnerSetup:
-    """What is learned, with which optimizer and schedule; a `ModelLearner` is built from it."""
+    """The task, optimizer and scheduler from which a `ModelLearner` is built."""
 
     task: IndexedTask
     optimizer: Callable[[list[nn.Parameter]], Optimizer]
@@ -68,7 +69,7 @@ class ModelLearner:
     def __init__(self, setup: LearnerSetup) -> None:
         self.setup, self.task = setup, setup.task
         own_loop = setup.user_loop
-        with initial_seed(setup.seed):  # every member starts from the same weights
+        with initial_seed(setup.seed):  # every agent starts from the same weights
             self.model = (own_loop.model if own_loop else setup.task.build()).to(setup.device)
         self.progress = Progress(batch=setup.batch, until=setup.until)
         self.hooks = hooks_of(setup.task, self.model, self.progress)
@@ -83,10 +84,10 @@ class ModelLearner:
         self.keras_parts = KerasParts(self.model, None if own_loop else self.optimizer)
         self.random_state = RandomState(setup.device, self.keras_parts.generator_states)
         self._send_buffers: list[Tensor] = []
-        self._original_N: Tensor | None = None  # the user's loop's gradient as sent, to compare
+        self._original_N: Tensor | None = None  # a copy of the sent gradient, to detect edits
         self.edits_gradients = False  # whether that loop changes gradients after the backward pass
         self._weighted_task = as_weighted(setup.task)
-        self.batch_weight: float | None = None  # what the last loss was a mean of, if not samples
+        self.batch_weight: float | None = None  # the last loss's divisor, if it is not samples
         self.stated_weight: float | None = None  # the sum of these since it was last reset
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
 
@@ -97,12 +98,12 @@ class ModelLearner:
 
     @property
     def num_steps(self) -> int:
-        """Steps that this learner has taken."""
+        """The number of optimizer steps taken so far."""
         return self.progress.num_steps
 
     @property
     def data_epoch(self) -> int:
-        """The epoch that it is in."""
+        """The current epoch."""
         return self.progress.data_epoch
 
     @property
@@ -112,11 +113,11 @@ class ModelLearner:
 
     @property
     def needs_closure(self) -> bool:
-        """Whether a step evaluates the loss more than once, as LBFGS and collected samples do."""
+        """Whether a step evaluates the loss several times, as with LBFGS or collected samples."""
         return self.collector is not None or needs_closure(self.optimizer)
 
     def ready(self) -> TaskReady:
-        """What the coordinator has to know before it sends orders."""
+        """Build the message with what the coordinator must know before it sends orders."""
         return TaskReady(
             names=self._first_layout.names,
             shapes=self._first_layout.shapes,
@@ -133,19 +134,19 @@ class ModelLearner:
 
     @property
     def can_stream(self) -> bool:
-        """Whether parts of a gradient may be final before the whole is."""
+        """Whether parts of a gradient can be sent before the backward pass has ended."""
         if self.setup.user_loop is None:
-            # Weights are known after the pass only; for some batches they may still not be samples.
+            # A batch's weight is known only after the pass, too late for streaming.
             return self._weighted_task is None or not self._weighted_task.is_weighted
         return self.setup.user_loop.has_single_backward
 
     def request_epoch(self, data_epoch: int) -> bool:
-        """Whether the user's own loop begins this epoch; a task always does."""
+        """Return whether the user's own loop begins this epoch, or True without such a loop."""
         self.random_state.release()  # between epochs, a script draws what all agents draw
         return self.setup.user_loop is None or self.setup.user_loop.request_epoch(data_epoch)
 
     def follow_script(self) -> None:
-        """Share the parameters that a script, or a hook, has begun to train since the last call."""
+        """Share the parameters that a script or a hook has begun to train since the last call."""
         if (old_layout := self._trained_parameters.follow()) is not None:
             self.abandon_send_buffers()
             self.on_new_parameters(old_layout)
@@ -157,10 +158,13 @@ class ModelLearner:
         global_params_N: Tensor | None = None,
         gradient_scales: Mapping[str, float] | None = None,
     ) -> float:
-        """One plain step of the torch loop; the loss before it. Raises NonFiniteError on NaN.
+        """Take one optimizer step on some samples, and return the loss before it.
 
-        With `proximal_mu`, the gradient of mu/2·‖local − global‖² is added (FedProx, Li et al.
-        2020). Gradients of parameters named in `gradient_scales` are multiplied by these factors.
+        With `proximal_mu`, FedProx's proximal term is added (Li et al. 2020). The gradients of the
+        parameters in `gradient_scales` are multiplied by the given factors.
+
+        Raises:
+            NonFiniteError: If the loss is NaN or infinite.
         """
         losses: list[float] = []
 
@@ -183,17 +187,17 @@ class ModelLearner:
         return losses[0] if losses else 0.0
 
     def gradient(self, indices: Sequence[int]) -> tuple[float, Tensor]:
-        """The loss on some samples and its gradient as one vector; no step is taken."""
+        """Return the loss on some samples and its gradient as one vector, without stepping."""
         return self.backward(indices), self.gradient_vector()
 
     def stream_gradient(
         self, indices: Sequence[int], sent_N: Tensor, factor: float, emit: Callable[[Tensor], None]
     ) -> float:
-        """The loss on some samples, and factor·gradient in `sent_N`, emitted part by part.
+        """Return the loss on some samples, and emit `factor` times its gradient in `sent_N`.
 
-        A user's own loop may still change gradients that were sent: then `sent_N` is not finite,
-        and `edits_gradients` stays true from then on. It is not finite either where the loop weighs
-        a batch by something else than samples, or has begun to train further parameters.
+        `sent_N` ends up not finite if a user's loop changes gradients that were already sent,
+        weights the batch by something other than its samples, or unfreezes parameters. In the first
+        two cases, `edits_gradients` is True from then on.
         """
         has_user_loop, trained = self.setup.user_loop is not None, self.trained
         if has_user_loop and self._original_N is None:
@@ -218,7 +222,7 @@ class ModelLearner:
         return loss
 
     def next_send_buffer(self) -> Tensor:
-        """One of two in turn, so that the last result stays; a large model has only one."""
+        """Alternate between two buffers, so the last result survives. Large models have one."""
         if not self._send_buffers:  # allocating memory for every step would be slow
             num = 1 if is_large(self.layout.size) else 2
             self._send_buffers = [self.trained.no_gradient() for _ in range(num)]
@@ -226,7 +230,7 @@ class ModelLearner:
         return self._send_buffers[0]
 
     def abandon_send_buffers(self) -> None:
-        """Never use these buffers again: an aborted sum goes on when a silent peer answers."""
+        """Stop using these buffers, since an aborted sum resumes if a silent peer responds."""
         self._send_buffers, self._original_N = [], None
 
     def release_gradients(self) -> None:
@@ -235,11 +239,11 @@ class ModelLearner:
             self.trained.release_gradients()
 
     def gradient_vector(self) -> Tensor:
-        """The last computed gradient as one vector."""
+        """Return the last computed gradient as one vector."""
         return self.trained.gradient()
 
     def apply_gradient(self, gradient_N: Tensor | None = None) -> None:
-        """Step the optimizer on an agreed gradient, or else on the last computed one."""
+        """Step the optimizer on the given gradient, or else on the last computed one."""
         if gradient_N is not None:
             self.trained.set_gradient(gradient_N)
         self._finish_gradient()
@@ -257,7 +261,7 @@ class ModelLearner:
         self.hooks.before_step()
 
     def backward(self, indices: Sequence[int]) -> float:
-        """The loss on some samples; its gradient is left in the parameters."""
+        """Return the loss on some samples, and leave its gradient in the parameters."""
         with self.random_state:
             try:
                 loss = self._compute_gradient(next(self._batches(indices)))
@@ -274,7 +278,7 @@ class ModelLearner:
         return batches_of_step(self.task, indices, self.collector, self.setup.user_loop is not None)
 
     def _compute_gradient(self, batch: Batch) -> float:
-        """The loss on a batch; its gradient is left in the parameters."""
+        """Return the loss on a batch, and leave its gradient in the parameters."""
         self.optimizer.zero_grad()
         if self.setup.user_loop is not None:
             loss_value = self.setup.user_loop.compute_gradient(batch.data, self.data_epoch)
@@ -284,7 +288,7 @@ class ModelLearner:
         self.batch_weight = None
         if self._weighted_task is not None:
             self.batch_weight = self._weighted_task.weight(self.model, batch)
-            if not self.batch_weight:  # the loss is a mean of nothing
+            if not self.batch_weight:  # the batch has no targets
                 return 0.0
         loss = self.task.loss(self.model, batch)
         self.batch_weight = mean_weight(loss, self.batch_weight)
@@ -305,24 +309,24 @@ class ModelLearner:
     # -- pipelines --------------------------------------------------------------------------------
 
     def stages(self, cuts: tuple[str, ...]) -> tuple[Stage, ...]:
-        """The model in stages that begin at these modules; they share its parameters."""
+        """Split the model into stages that begin at these modules and share its parameters."""
         if cuts not in self._stages:
             self._stages[cuts] = split_task_model(self.task, self.model, cuts)
         return self._stages[cuts]
 
     @property
     def criterion(self) -> Callable[[Any, Any], Tensor]:
-        """The loss of outputs and targets; JobError for a task whose loss needs more than these."""
+        """The loss function of outputs and targets. It raises JobError if the task needs more."""
         return criterion_on(self.trained.device, self.task)
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """Training samples on the device, augmented with this learner's own random numbers."""
+        """Fetch training samples onto the device, augmented with this learner's random state."""
         with self.random_state:
             batch = self.task.fetch(indices)
         return replace(batch, data=to_device(batch.data, self.trained.device))
 
     def full_model_gradient(self, batch: Batch, is_last: bool) -> float | None:
-        """The whole model's gradient, for a stage without the others; the last gets the loss."""
+        """Compute the whole model's gradient in place of a pipeline, for simulations."""
         with self.random_state:
             loss = self._compute_gradient(batch)
         return loss if is_last else None
@@ -338,7 +342,7 @@ class ModelLearner:
     # -- parameters and state ---------------------------------------------------------------------
 
     def vector(self) -> Tensor:
-        """A copy of the parameters, on the CPU."""
+        """Return a copy of the parameters on the CPU."""
         return self.trained.values()
 
     def load_vector(self, vector_N: Tensor) -> None:
@@ -348,9 +352,10 @@ class ModelLearner:
     def end_epoch(
         self, data_epoch: int, loss: float | None, scores: Mapping[str, float] | None = None
     ) -> None:
-        """Begin a later epoch; a per-epoch schedule moves by one step for each epoch that ended.
+        """Advance to a later epoch, and step a per-epoch scheduler once for each epoch that ended.
 
-        `loss` is the mean of the last one, and `scores` are of its end; None where not known.
+        `loss` is the mean training loss of the last epoch, and `scores` are its evaluation metrics.
+        Either may be None.
         """
         while self.data_epoch < data_epoch:
             self.hooks.after_epoch(scores or {})
@@ -359,27 +364,27 @@ class ModelLearner:
                 step_after_epoch(self.scheduler, loss)
 
     def score(self) -> dict[str, float]:
-        """Held-out metrics."""
+        """Evaluate the model on the held-out data."""
         self.random_state.release()
         return score_model(self.task, self.model, self.progress.until)
 
     def scratch_copy(self) -> ModelLearner:
-        """A copy to measure on, that leaves this one and the random state as they are."""
+        """Create a fresh learner for profiling, without changing this one or the random state."""
         with fork_random_state():
             return ModelLearner(replace(self.setup, user_loop=None))
 
     def weights(self) -> dict[str, Tensor]:
-        """Copies of parameters and buffers by name, as a plain torch model loads them."""
+        """Return a copy of the model's state dict on the CPU."""
         return {name: copy_to_cpu(value) for name, value in self.weight_views().items()}
 
     def weight_views(self, vector_N: Tensor | None = None) -> dict[str, Tensor]:
-        """The same, not copied; with `vector_N`, the parameters are parts of it."""
+        """Return the state dict without copying, with the parameters from `vector_N` if given."""
         parts = {} if vector_N is None else {id(p): v for p, v in self.trained.split(vector_N)}
-        state = self.model.state_dict(keep_vars=True)  # where one parameter has two names, both
+        state = self.model.state_dict(keep_vars=True)  # includes both names of a tied parameter
         return {name: parts.get(id(value), value) for name, value in state.items()}
 
     def private_state(self) -> dict[str, Any]:
-        """This member's own state: optimizer, schedule, counts, random numbers."""
+        """Return this agent's own state: optimizer, scheduler, counters and random state."""
         return {
             "draws": self.random_state.state(),
             "trained": list(self.layout.names),
@@ -388,7 +393,7 @@ class ModelLearner:
         }
 
     def restore(self, weights: dict[str, Tensor], private: dict[str, Any]) -> None:
-        """Load weights and private state; CheckpointError if they belong to another model."""
+        """Load weights and private state, or raise CheckpointError if they do not fit."""
         check_weights(self.model.state_dict(), weights)
         check_optimizer_kind(self.optimizer, private)
         self.model.load_state_dict(weights)
@@ -403,7 +408,7 @@ class ModelLearner:
 def batches_of_step(
     task: IndexedTask, indices: Sequence[int], collector: Collector | None, has_user_loop: bool
 ) -> Iterator[Batch]:
-    """One batch of stored samples, or all that a collector chooses after as many new samples.
+    """Yield one batch of stored samples, or a collector's batches of new ones.
 
     A user's own loop fetches its samples itself, by these indices.
     """
@@ -414,31 +419,31 @@ def batches_of_step(
 
 
 def finite_value(loss: Tensor, step: int) -> float:
-    """The value of a loss; NonFiniteError, with the number of the step, for NaN and infinity.
+    """Return a loss as a float, or raise NonFiniteError if it is NaN or infinite.
 
     >>> import torch
     >>> finite_value(torch.tensor(torch.inf), 7)
     Traceback (most recent call last):
-    coterie.errors.NonFiniteError: expected a finite loss, found inf at step 7; ...
+    coterie.errors.NonFiniteError: The loss is inf at step 7. Lower the learning rate, ...
     """
     value = float(loss.detach())
     if not math.isfinite(value):
         raise NonFiniteError(
-            f"expected a finite loss, found {value} at step {step}; "
-            "lower the learning rate, or look for broken samples"
+            f"The loss is {value} at step {step}. Lower the learning rate, or check the data for "
+            "invalid samples."
         )
     return value
 
 
 class Remarks:
-    """Collects the new warnings of a learner's task."""
+    """Collects the warnings of a learner's task about its data, so that each is reported once."""
 
     def __init__(self, learner: ModelLearner) -> None:
         self._learner = learner
         self._reported: set[str] = set()
 
     def new_remarks(self) -> list[str]:
-        """Warnings since the last call."""
+        """Return the warnings that have appeared since the last call."""
         task, collector = self._learner.task, self._learner.collector
         texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
         texts += collector.remarks() if collector is not None else []

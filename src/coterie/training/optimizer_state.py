@@ -1,4 +1,4 @@
-"""How far an optimizer and its schedule have come, as a checkpoint stores it."""
+"""Saves and restores the state of an optimizer and its learning-rate scheduler."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ COUNTS = ("num_steps", "data_epoch", "num_epoch_steps")
 def optimizer_state(
     optimizer: Optimizer, scheduler: LRScheduler | None, progress: Progress
 ) -> dict[str, Any]:
-    """The state as plain values and tensors."""
+    """Return the state of the optimizer and the scheduler as plain values and tensors."""
     return {
         "optimizer_kind": type(optimizer).__name__,
         "optimizer": optimizer.state_dict(),
@@ -33,13 +33,13 @@ def load_optimizer_state(
     scheduler: LRScheduler | None,
     progress: Progress,
 ) -> None:
-    """Load what `optimizer_state` returned; CheckpointError if it is of other parameters."""
+    """Load the result of `optimizer_state`, or raise CheckpointError if it does not fit."""
     try:
         optimizer.load_state_dict(state["optimizer"])
     except (ValueError, KeyError) as error:
         raise CheckpointError(
-            f"expected the state of this {type(optimizer).__name__}, found one of other parameters "
-            f"({error}); resume with the optimizer that the run was started with"
+            f"The saved state of {type(optimizer).__name__} belongs to other parameters "
+            f"({error}). Resume with the optimizer that the run was started with."
         ) from error
     if scheduler and state["scheduler"] is not None:
         scheduler.load_state_dict(state["scheduler"])
@@ -48,26 +48,26 @@ def load_optimizer_state(
 
 
 def needs_closure(optimizer: Optimizer) -> bool:
-    """Whether an optimizer evaluates the loss more than once a step, as LBFGS does."""
+    """Return whether an optimizer evaluates the loss several times per step, as LBFGS does."""
     closure = inspect.signature(optimizer.step).parameters.get("closure")
     return closure is not None and closure.default is inspect.Parameter.empty
 
 
 def check_optimizer_kind(optimizer: Optimizer, state: Mapping[str, Any]) -> None:
-    """Raise CheckpointError for the state of another kind of optimizer.
+    """Raise CheckpointError if the state belongs to another kind of optimizer.
 
-    torch would load it, and fail or go wrong at the next step.
+    torch would load it, and then fail or compute wrong values at the next step.
     """
     own_kind, saved_kind = type(optimizer).__name__, state["optimizer_kind"]
     if own_kind != saved_kind:
         raise CheckpointError(
-            f"expected the state of the optimizer {own_kind}, found that of {saved_kind}; "
-            "resume with the optimizer that the run was started with"
+            f"The checkpoint was written with the optimizer {saved_kind}, but the job uses "
+            f"{own_kind}. Resume with the optimizer that the run was started with."
         )
 
 
 def followed_by(scheduler: object) -> Literal["nothing", "loss", "scores"]:
-    """What a schedule has to know of an epoch that is over.
+    """Return what a scheduler needs to know at the end of an epoch.
 
     >>> followed_by(None)
     'nothing'
@@ -78,7 +78,7 @@ def followed_by(scheduler: object) -> Literal["nothing", "loss", "scores"]:
 
 
 def step_after_epoch(scheduler: LRScheduler, loss: float | None) -> None:
-    """Move a schedule by one epoch, whose mean loss is known or not."""
+    """Step a scheduler after an epoch. `loss` is the epoch's mean loss, if it is known."""
     if not isinstance(scheduler, ReduceLROnPlateau):
         scheduler.step()
     elif loss is not None:

@@ -1,12 +1,14 @@
 """Trainable parameters and their gradients as one flat vector of real numbers.
 
-Complex values travel as pairs of real ones, sparse gradients as dense ones, and all dtypes as
-float32, or as float64 if a parameter is that precise. A parameter without a gradient begins with
-−0.0, one with a gradient never does. In IEEE 754, a sum of zeros is −0.0 only if all of them are:
-so the sum over members shows whether any of them had a gradient. Optimizers treat "none" and zero
-differently, since weight decay and momentum move a parameter whose gradient is zero.
+Complex values become pairs of real ones, sparse gradients become dense, and all dtypes become
+float32, or float64 if a parameter has that precision.
 
-Legend: N values of the vector, P parameters.
+A missing gradient differs from a zero gradient, because weight decay and momentum move a parameter
+whose gradient is zero. A missing gradient therefore begins with −0.0, and no other gradient does.
+In IEEE 754, a sum of zeros is −0.0 only if all of them are, so the sum over the agents shows
+whether any of them had a gradient.
+
+Shape suffixes: N values of the vector, P parameters.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ WIDE_DTYPES = (torch.float64, torch.complex128)
 
 
 def as_real(values: Tensor) -> Tensor:
-    """Dense real values: of complex ones, pairs in a last dimension.
+    """Return values as a dense real tensor. Complex values become pairs in a last dimension.
 
     >>> as_real(torch.tensor([1 + 2j])), as_real(torch.tensor([0.0, 3.0]).to_sparse())
     (tensor([[1., 2.]]), tensor([0., 3.]))
@@ -41,7 +43,7 @@ def as_real(values: Tensor) -> Tensor:
 def named_parameters(
     model: nn.Module, optimizer: Optimizer | None = None
 ) -> list[tuple[str, nn.Parameter]]:
-    """The parameters of a model, then those that its optimizer has beside them, by name.
+    """Return a model's named parameters, followed by any others that its optimizer holds.
 
     >>> model, criterion = nn.Linear(1, 1, bias=False), nn.PReLU()
     >>> sgd = torch.optim.SGD([*model.parameters(), *criterion.parameters()])
@@ -58,7 +60,7 @@ def named_parameters(
 
 
 def is_missing(first_values: Tensor) -> Tensor:
-    """Whether gradients that begin with these values are none at all.
+    """Return whether the gradients that begin with these values are marked as missing.
 
     >>> is_missing(torch.tensor([-0.0, 0.0, -1.0]))
     tensor([ True, False, False])
@@ -93,7 +95,7 @@ class ParameterVector:
         # Whether a part of the vector has the parameter's memory layout.
         self._are_plain = [not p.is_complex() and p.is_contiguous() for p in self.parameters]
         sparse_ids = {id(p) for p in sparse}
-        # The sparse dimensions of gradients that are sparse, by parameter: of tables the rows.
+        # The number of sparse dimensions of each sparse gradient, by the parameter's index.
         self.sparse_dims = {i: 1 for i, p in enumerate(self.parameters) if id(p) in sparse_ids}
         are_complex = any(p.is_complex() for p in self.parameters)
         self._has_special_gradients = are_complex or bool(self.sparse_dims)
@@ -105,7 +107,7 @@ class ParameterVector:
         return torch.float64 if is_wide else torch.float32
 
     def split(self, vector_N: Tensor) -> Iterator[tuple[nn.Parameter, Tensor]]:
-        """Each parameter with its part of a vector, in the parameter's shape and dtype."""
+        """Yield each parameter with its part of a vector, in the parameter's shape and dtype."""
         for parameter, part in zip(
             self.parameters, torch.split(vector_N, self._sizes), strict=True
         ):
@@ -116,11 +118,11 @@ class ParameterVector:
                 yield parameter, part.view(parameter.shape).to(parameter.dtype)
 
     def values(self) -> Tensor:
-        """A copy of the parameters, on the CPU."""
+        """Return a copy of the parameters on the CPU."""
         return torch.cat(self.value_parts()).cpu()
 
     def value_parts(self) -> list[Tensor]:
-        """What `values` joins: where possible the parameters' own memory, which steps change."""
+        """Return each parameter's flat values. Where possible, these are views, not copies."""
         dtype = self.dtype
         return [as_real(p.detach()).reshape(-1).to(dtype) for p in self.parameters]
 
@@ -133,11 +135,11 @@ class ParameterVector:
     # -- gradients --------------------------------------------------------------------------------
 
     def no_gradient(self) -> Tensor:
-        """The vector of a member on which no parameter has a gradient."""
+        """Return a vector that marks every gradient as missing."""
         return torch.full((self.layout.size,), -0.0, dtype=self.dtype, device=self.device)
 
     def gradient(self) -> Tensor:
-        """The gradients, on the parameters' device."""
+        """Return the gradients as one vector on the parameters' device."""
         dtype = self.dtype
         blocks, missing = [], []
         for index, (parameter, size) in enumerate(zip(self.parameters, self._sizes, strict=True)):
@@ -151,7 +153,7 @@ class ParameterVector:
         return gradient_N
 
     def gradient_sum(self) -> float:
-        """The sum of all gradients' values, without a copy of them: not finite if one is not."""
+        """Sum all gradients without copying them, as a fast test for NaN and infinity."""
         dtype, gradients = self.dtype, (p.grad for p in self.parameters if p.grad is not None)
         values = (g.coalesce().values() if g.is_sparse else g for g in gradients)
         sums = [as_real(each).sum(dtype=dtype) for each in values]
@@ -169,7 +171,7 @@ class ParameterVector:
         return FreedGradients(sum(parameter.nbytes for parameter in self.parameters))
 
     def gradient_products(self, other_N: Tensor) -> tuple[float, float]:
-        """The gradient's product with itself and with a vector, without a copy of it."""
+        """Return the gradient's dot products with itself and with a vector, without copying it."""
         products = other_N.new_zeros(2)
         for index, span in enumerate(self.spans):
             if self.parameters[index].grad is not None:
@@ -178,7 +180,7 @@ class ParameterVector:
         return float(products[0]), float(products[1])
 
     def copy_gradients(self, views: Sequence[Tensor], which: range) -> list[int]:
-        """Copy the gradients of some parameters into their views; which of them have none."""
+        """Copy some parameters' gradients into views, and return the indices of missing ones."""
         present, targets, gradients, missing = [], [], [], []
         for index, view in zip(which, views, strict=True):
             gradient = self.parameters[index].grad
@@ -200,14 +202,14 @@ class ParameterVector:
         return missing
 
     def mark_missing(self, gradient_N: Tensor, which: range, missing: Sequence[int]) -> None:
-        """Mark in the vector which of some parameters have no gradient, and which have one."""
+        """Mark the gradients in `missing` as missing, and the others in `which` as present."""
         starts_P = self._starts_P[which.start : which.stop]
         gradient_N.index_add_(0, starts_P, gradient_N.new_zeros(len(starts_P)))  # −0.0 + 0.0 = 0.0
         for index in missing:
             gradient_N[self.spans[index]][:1] = -0.0
 
     def set_gradient(self, gradient_N: Tensor) -> None:
-        """Give every parameter its part of an agreed gradient, or none where no member had one."""
+        """Set every parameter's gradient from a vector, or to None if it is marked missing."""
         gradient_N = gradient_N.to(self.device)
         missing_P = is_missing(gradient_N[self._starts_P]).tolist()
         parts = torch.split(gradient_N, self._sizes)
@@ -224,11 +226,11 @@ class ParameterVector:
                 values.copy_(part.view(values.shape))
         for index, sparse_dim in self.sparse_dims.items():
             gradient = self.parameters[index].grad
-            if gradient is not None:  # its optimizer expects it as the backward pass gives it
+            if gradient is not None:  # its optimizer expects a sparse gradient
                 self.parameters[index].grad = gradient.to_sparse(sparse_dim)
 
     def scale_gradients(self, factors: Mapping[str, float]) -> list[tuple[nn.Parameter, float]]:
-        """Multiply the gradients of the parameters that are named; these, with their factors."""
+        """Multiply the named parameters' gradients, and return each parameter and its factor."""
         scaled = [
             (parameter, factors[name])
             for name, parameter in zip(self.layout.names, self.parameters, strict=True)
@@ -240,7 +242,7 @@ class ParameterVector:
         return scaled
 
     def add_proximal_gradient(self, mu: float, global_params_N: Tensor) -> None:
-        """Add the gradient of mu/2·‖local − global‖² where there is one."""
+        """Add the gradient of mu/2·‖local − global‖² to every parameter that has a gradient."""
         for parameter, global_values in self.split(global_params_N):
             if parameter.grad is not None:
                 parameter.grad.add_(parameter.detach() - global_values, alpha=mu)
@@ -254,7 +256,7 @@ class ParameterVector:
 
 
 class VoidGradient(CoterieError):
-    """A gradient was sent in part, but counts by another weight, or has another layout by now."""
+    """A partly sent gradient is invalid, because its weight or its layout has changed."""
 
     def __init__(self, loss: float) -> None:
         super().__init__("the gradient has to be sent again")
@@ -294,9 +296,9 @@ class TrainedParameters:
         self._num_optimized = self._count_optimized()
 
     def follow(self) -> Layout | None:
-        """Share what was unfrozen, or added to the optimizer; the layout before, if it changed.
+        """Share parameters that were unfrozen or added, and return the old layout if it changed.
 
-        What was trained once stays shared, without a gradient while it is frozen.
+        A parameter that was trained once stays shared, and has no gradient while it is frozen.
         """
         is_unchanged = self._num_optimized == self._count_optimized()
         if is_unchanged and not any(p.requires_grad for p in self._frozen):

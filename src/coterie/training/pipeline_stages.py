@@ -25,10 +25,10 @@ MAX_PROPOSED_CUTS = 12  # in an error message
 
 @dataclass(frozen=True, eq=False)
 class Stage:
-    """One stage: a module that is called with what the stage before it returned.
+    """One stage of a pipeline: a module that receives the outputs of the previous stage.
 
-    `parameter_names` are its trainable parameters, as the model names them. Parameters and buffers
-    are the model's own, not copies. All stages but the last return a tuple of tensors.
+    Its parameters and buffers are the model's own, under the model's names. All stages except the
+    last return a tuple of tensors.
     """
 
     module: nn.Module
@@ -37,12 +37,14 @@ class Stage:
 
 
 def split_model(model: nn.Module, cuts: Sequence[str], example: Any) -> tuple[Stage, ...]:
-    """The len(cuts) + 1 stages of a model; each cut names the module that begins a later stage.
+    """Split a model into `len(cuts) + 1` stages, each cut naming the first module of a stage.
 
-    `example` is a micro-batch of inputs, to test the stages with. Raises JobError for cuts that are
-    missing or out of order, for a stage without trainable parameters, for a parameter that two
-    stages share, and for anything but tensors between stages. Stages as in GPipe (Huang et al.
-    2019): batch normalisation sees one micro-batch at a time.
+    `example` is a micro-batch of inputs on which the stages are tested. As in GPipe (Huang et al.
+    2019), batch normalisation sees one micro-batch at a time.
+
+    Raises:
+        JobError: If a cut is unknown or out of order, a stage has no trainable parameter, two
+            stages share a parameter, or anything other than tensors passes between stages.
 
     >>> model = nn.Sequential(nn.Linear(4, 3), nn.ReLU(), nn.Linear(3, 2))
     >>> [stage.parameter_names for stage in split_model(model, ["2"], torch.ones(1, 4))]
@@ -55,7 +57,7 @@ def split_model(model: nn.Module, cuts: Sequence[str], example: Any) -> tuple[St
 
 
 def split_task_model(task: IndexedTask, model: nn.Module, cuts: Sequence[str]) -> tuple[Stage, ...]:
-    """The stages of a task's model; JobError also for batches that have no inputs apart."""
+    """Split a task's model into stages. Its batches must be pairs of inputs and targets."""
     data = task.fetch([0]).data
     if isinstance(data, tuple | list) and len(data) == 2:
         return split_model(model, cuts, data[0])
@@ -63,7 +65,7 @@ def split_task_model(task: IndexedTask, model: nn.Module, cuts: Sequence[str]) -
 
 
 def criterion_on(device: torch.device, task: IndexedTask) -> Callable[[Any, Any], Tensor]:
-    """A task's loss of outputs and targets on a device; JobError if it needs more than these."""
+    """Return a task's loss function on a device. It must need only outputs and targets."""
     if not isinstance(task, StagedTask):
         raise JobError(unsupported("pipeline/loss", type(task).__name__))
     criterion = task.criterion
@@ -79,7 +81,7 @@ def _stage_modules(model: nn.Module, cuts: Sequence[str]) -> list[nn.Module]:
 
 
 class _SingleInputModel(nn.Module):
-    """The model called with one argument, even if its forward takes others."""
+    """A wrapper that calls the model with one argument, even if its `forward` takes more."""
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
@@ -106,35 +108,35 @@ class _Tracer(fx.Tracer):
 def _trace_model(model: nn.Module, cuts: Sequence[str]) -> fx.Graph:
     modules_by_name = dict(model.named_modules())
     if len(set(cuts)) < len(cuts):
-        raise JobError(f"expected different cuts, found {', '.join(cuts)}; {_propose_cuts(model)}")
+        raise JobError(f"The cuts {', '.join(cuts)} contain a duplicate. {_propose_cuts(model)}")
     for cut in cuts:
         if not cut or cut not in modules_by_name:
-            raise JobError(
-                f"expected cuts at modules of the model, found {cut!r}; {_propose_cuts(model)}"
-            )
+            raise JobError(f"The model has no module {cut!r} to cut at. {_propose_cuts(model)}")
     try:
         return _Tracer(cuts).trace(_SingleInputModel(model))
-    except Exception as error:  # of the user's forward pass, which is traced without data
+    except Exception as error:  # raised by the user's forward pass, traced without data
         raise JobError(
-            f"expected a forward pass that can be traced down to the cuts {', '.join(cuts)}, "
-            f"found: {_first_line(error)}; cut an nn.Sequential, or move branches into a submodule"
+            f"The forward pass cannot be traced down to the cuts {', '.join(cuts)}: "
+            f"{_first_line(error)}. Cut an nn.Sequential, or move the branches into a submodule."
         ) from error
 
 
 def _stage_by_node(graph: fx.Graph, model: nn.Module, cuts: Sequence[str]) -> dict[fx.Node, int]:
-    """The stage in which each operation runs."""
+    """Return the stage in which each operation runs."""
     calls = [_without_prefix(node.target) for node in graph.nodes if node.op == "call_module"]
     for cut in cuts:
         if (num_calls := calls.count(cut)) != 1:
-            found = f"called {num_calls} times" if num_calls else "not called, or holds a cut"
+            found = (
+                f"called {num_calls} times" if num_calls else "not called or contains another cut"
+            )
             raise JobError(
-                f"expected a cut at a module that runs once as a whole, found {cut!r}, which is "
-                f"{found}; {_propose_cuts(model)}"
+                f"A cut must be at a module that runs exactly once, but {cut!r} is {found}. "
+                f"{_propose_cuts(model)}"
             )
     if list(cuts) != (ordered := sorted(cuts, key=calls.index)):
         raise JobError(
-            f"expected cuts in the order in which they run, found {', '.join(cuts)}; "
-            f"write {', '.join(ordered)}"
+            f"The cuts {', '.join(cuts)} are not in the order in which they run. Write "
+            f"{', '.join(ordered)}."
         )
     stage_by_node, stage = {}, 0
     for node in graph.nodes:
@@ -146,7 +148,7 @@ def _stage_by_node(graph: fx.Graph, model: nn.Module, cuts: Sequence[str]) -> di
 def _stage_graphs(
     graph: fx.Graph, stage_by_node: dict[fx.Node, int], num_stages: int
 ) -> list[fx.Graph]:
-    """A graph for each stage; it passes on values that later stages need."""
+    """Build a graph for each stage, which passes on the values that later stages need."""
     last_use = {
         node: max((stage_by_node[user] for user in node.users), default=-1) for node in graph.nodes
     }
@@ -186,14 +188,14 @@ def _check_owners(model: nn.Module, cuts: Sequence[str], stages: Sequence[Stage]
     for index, stage in enumerate(stages):
         if not stage.parameter_names:
             raise JobError(
-                f"expected every stage of cuts {', '.join(cuts)} to learn, found no trainable "
-                f"parameter in stage {index + 1} of {len(stages)}; {_propose_cuts(model)}"
+                f"With the cuts {', '.join(cuts)}, stage {index + 1} of {len(stages)} has no "
+                f"trainable parameter. {_propose_cuts(model)}"
             )
         for name in stage.parameter_names:
             if name in stage_of:
                 raise JobError(
-                    f"expected each parameter in one stage, found {name} shared by stages "
-                    f"{stage_of[name] + 1} and {index + 1}; cut so that one stage has all its uses"
+                    f"The parameter {name} is shared by stages {stage_of[name] + 1} and "
+                    f"{index + 1}. Cut the model so that one stage contains all its uses."
                 )
             stage_of[name] = index
 
@@ -207,22 +209,22 @@ def _check_stages(stages: Sequence[Stage], example: Any) -> None:
                 values = (module := copy.deepcopy(stage.module))(*values)
             except Exception as error:
                 raise JobError(
-                    f"expected stage {index + 1} of {len(stages)} to run on the first micro-batch, "
-                    f"found: {_first_line(error)}; correct the model or the cuts"
+                    f"Stage {index + 1} of {len(stages)} failed on the first micro-batch: "
+                    f"{_first_line(error)}. Fix the model or the cuts."
                 ) from error
-            module.to("meta")  # a graph refers to itself, and would hold its weights for long
+            module.to("meta")  # its reference cycles would keep the weights alive
             if index == len(stages) - 1:
                 return
             for value in values:
                 if not isinstance(value, Tensor):
                     raise JobError(
-                        f"expected tensors between stages {index + 1} and {index + 2}, found a "
-                        f"{type(value).__name__}; cut where only tensors are passed on"
+                        f"Stage {index + 1} passes a {type(value).__name__} to stage {index + 2}. "
+                        "Cut the model where only tensors are passed on."
                     )
 
 
 def _propose_cuts(model: nn.Module) -> str:
-    """Advice: modules with trainable parameters, and with others before them."""
+    """Return a sentence that lists the modules at which the model can be cut."""
     first_id = next((id(p) for p in model.parameters() if p.requires_grad), None)
     names = []
     for name, module in model.named_modules():
@@ -230,9 +232,9 @@ def _propose_cuts(model: nn.Module) -> str:
         if name and parameter_ids and first_id not in parameter_ids:
             names.append(name)
     if not names:
-        return "this model has no place to cut"
+        return "This model has no place to cut."
     ellipsis = ", ..." if len(names) > MAX_PROPOSED_CUTS else ""
-    return f"cut at some of {', '.join(names[:MAX_PROPOSED_CUTS])}{ellipsis}"
+    return f"Possible cuts: {', '.join(names[:MAX_PROPOSED_CUTS])}{ellipsis}"
 
 
 def _without_prefix(target: Any) -> str:

@@ -1,4 +1,4 @@
-"""The random numbers of one learner, such as for dropout, separate from others in its process."""
+"""A learner's own random state, such as for dropout, kept apart from others in its process."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from torch import Tensor
 
 
 class RandomState:
-    """A state of all global generators, active within a `with` block.
+    """A state of the global random generators that is active within a `with` block.
 
-    It begins as a copy of theirs. Copying the states of numpy and `random` would slow each step, so
-    these stay active after the block, until `release` or the block of another state.
-    `generator_states` are those of a model's own generators, as (seed, count), which it keeps.
+    It starts as a copy of their current state. Copying the states of numpy and `random` would slow
+    down every step, so those stay active after the block, until `release` is called or another
+    state is entered. `generator_states` are the (seed, count) states of a model's own generators.
 
     >>> mine = RandomState("cpu")
     >>> with mine:
@@ -38,7 +38,7 @@ class RandomState:
             self._generators.append(torch.cuda.default_generators[index])
         self._states = [generator.get_state() for generator in self._generators]
         self._process_states: list[Tensor] = []
-        self._python_states: _PythonStates | None = None  # None: those of the process at first use
+        self._python_states: _PythonStates | None = None  # None until first use
 
     def __enter__(self) -> None:
         _activate(self)
@@ -66,21 +66,21 @@ class RandomState:
         self._load_own([torch.tensor([seeds.getrandbits(31), 0]) for _ in self._own_states])
 
     def release(self) -> None:
-        """Give numpy and `random` the states back that they have outside of all blocks."""
+        """Restore the states that numpy and `random` have outside of all blocks."""
         if _active is self:
             _activate(None)
 
     def state(self) -> dict[str, Any]:
-        """A copy of the state."""
+        """Return a copy of the state."""
         python_states = _read_python_states() if _active is self else self._python_states
         numbers = {} if python_states is None else _pack_python_states(python_states)
         own = {"model": [state.clone() for state in self._own_states]} if self._own_states else {}
         return {"torch": [state.clone() for state in self._states], **own, **numbers}
 
     def restore(self, state: Mapping[str, Any] | Sequence[Tensor]) -> None:
-        """Load a state, as far as it has the same kinds of device.
+        """Load a state for the devices that it covers.
 
-        Older checkpoints have a list: the states of torch alone.
+        Older checkpoints hold a list, which contains only torch's states.
         """
         fields = state if isinstance(state, Mapping) else {"torch": state}
         states = fields["torch"]
@@ -99,9 +99,10 @@ class RandomState:
 
 @contextlib.contextmanager
 def initial_seed(seed: int) -> Iterator[None]:
-    """Seed all generators, as for initial weights; torch's goes on from there afterwards.
+    """Seed all generators within the block, such as for the initial weights.
 
-    Those of numpy and `random` return to what they were: a user's data may draw from them.
+    Afterwards torch's generator continues from there. Those of numpy and `random` are restored,
+    because the user's data may draw from them.
 
     >>> with initial_seed(3):
     ...     drawn = random.random()
@@ -120,11 +121,11 @@ def initial_seed(seed: int) -> Iterator[None]:
 
 _PythonStates = tuple[Any, Any]  # of numpy's global generator, and of that of `random`
 _active: RandomState | None = None  # whose numbers numpy and `random` draw
-_process_python_states: _PythonStates = (None, None)  # meanwhile
+_process_python_states: _PythonStates = (None, None)  # saved while a state is active
 
 
 def _activate(state: RandomState | None) -> None:
-    """Let numpy and `random` draw the numbers of this state; with None, those of the process."""
+    """Make numpy and `random` use this state, or the process's own state if it is None."""
     global _active, _process_python_states
     if state is _active:
         return
@@ -148,7 +149,7 @@ def _write_python_states(states: _PythonStates) -> None:
 
 
 def _pack_python_states(states: _PythonStates) -> dict[str, Any]:
-    """The states as a checkpoint can store them."""
+    """Return the states as a checkpoint can store them."""
     (kind, keys, *numpy_rest), (version, words, spare) = states
     return {
         "numpy": (kind, torch.from_numpy(keys.astype(np.int64)), *numpy_rest),
@@ -164,7 +165,7 @@ def _unpack_python_states(fields: Mapping[str, Any]) -> _PythonStates:
 
 @contextlib.contextmanager
 def repeatable(is_enabled: bool) -> Iterator[None]:
-    """Make torch deterministic, if enabled; it then refuses operations that are not.
+    """Make torch use only deterministic algorithms within the block, if enabled.
 
     >>> with repeatable(True):
     ...     torch.are_deterministic_algorithms_enabled()

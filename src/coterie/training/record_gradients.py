@@ -4,7 +4,7 @@ Each record is collated alone, and passes through the model and the loss as a ba
 `torch.vmap` does that for many records at once. It keeps them apart by construction, and raises an
 error for code that it cannot vectorise. Such code runs in a loop.
 
-Legend of shape suffixes: B records, N trained values.
+Shape suffixes: B records, N trained values.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _SET_DATA = inspect.getattr_static(Tensor, "data").__set__
 
 class _Record(NamedTuple):
     data: Any  # a batch of one
-    weight: float  # what its loss is a mean of
+    weight: float  # the divisor of its loss
     leaves: list[Any]  # of `data`
     structure: Any
 
@@ -68,7 +68,7 @@ class RecordGradients:
                 yield gradients_BN.detach().float().cpu()
 
     def of_batch(self, model: nn.Module, indices: Sequence[int]) -> Tensor:
-        """The gradient of these records as one batch, at the scale of a sum. It is not private."""
+        """Return the summed gradient of these records as one batch. It is not private."""
         with StateGuard(model, *self._functions):
             batch = self._task.fetch(indices)
             return self._backward(model, batch, self._weight(model, batch)).float().cpu()
@@ -87,7 +87,7 @@ class RecordGradients:
     def _summed_loss(
         self, model: nn.Module, batch: Batch, weight: float | Tensor, is_vectorized: bool = False
     ) -> Tensor:
-        """The loss times what it is a mean of, so that its weights do not cancel."""
+        """Return the loss multiplied by its divisor, so that its weights do not cancel."""
         with _RecordMode(not _states_weights(self._task), is_vectorized):
             loss = self._task.loss(model, batch)
         keras_weight = mean_weight(loss, None)
@@ -146,7 +146,7 @@ class RecordGradients:
 
 
 def trained_parameters(model: nn.Module) -> list[nn.Parameter]:
-    """The parameters whose gradients make up a row, in order."""
+    """Return the parameters whose gradients make up a row, in order."""
     return [parameter for parameter in model.parameters() if parameter.requires_grad]
 
 
@@ -190,7 +190,7 @@ class _RecordMode(TorchFunctionMode):
 
 
 def _l1_weight() -> Any:
-    """The `weight` of the running `F.l1_loss`, which torch 2.13 does not pass on to a mode."""
+    """Return the `weight` of the running `F.l1_loss`, which torch 2.13 hides from a mode."""
     frame = inspect.currentframe()
     while frame is not None and frame.f_code is not F.l1_loss.__code__:
         frame = frame.f_back
@@ -198,7 +198,7 @@ def _l1_weight() -> Any:
 
 
 def _states_weights(task: IndexedTask) -> bool:
-    """Whether `task.weight` includes the weights by which the loss divides."""
+    """Return whether `task.weight` includes the weights by which the loss divides."""
     if not isinstance(task, Supervised):
         return False
     reads_targets = task.predict is predict_pairs and has_class_weights(task.criterion)
@@ -218,7 +218,7 @@ def _group_by_shape(records: Iterator[_Record]) -> list[list[_Record]]:
 
 
 def _seed_secretly(device: torch.device) -> None:
-    """Under a known seed, one record would shift the dropout masks of all later ones."""
+    """Seed secretly. With a known seed, one record would shift the dropout masks of later ones."""
     seed = torch.default_generator.manual_seed if device.type == "cpu" else torch.manual_seed
     seed(secrets.randbits(63))
     np.random.seed(secrets.randbits(32))

@@ -1,6 +1,6 @@
-"""Gradients that hide each record: DP-SGD (Abadi et al. 2016).
+"""Differentially private gradients with DP-SGD (Abadi et al. 2016).
 
-Legend of shape suffixes: B records, N trained values.
+Shape suffixes: B records, N trained values.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _BATCH_DEPENDENCE = (
 
 
 class RecordPrivacy:
-    """One guest's private gradients, and their ledger. The number of its records is public."""
+    """A guest's private gradients and its privacy ledger. Its number of records is public."""
 
     def __init__(
         self,
@@ -51,15 +51,19 @@ class RecordPrivacy:
         self._rate = self._batch / task.num_train
         self.noise = noise_of(privacy, self._rate, planned_steps)
         self.ledger_file = LedgerFile(ledger_path, budget_of(privacy))
-        if privacy.noise is None:  # one question to the accountant instead of one a round
+        if privacy.noise is None:  # query the accountant once instead of in every round
             self.ledger_file.allows(self.releases(planned_steps))
 
     def releases(self, num_steps: int) -> Releases:
-        """What so many steps are charged."""
+        """Return the privacy cost of `num_steps` steps."""
         return Releases(self.noise, self._rate, num_steps)
 
     def gradients(self, model: nn.Module, num_steps: int) -> Iterator[None]:
-        """Charge all steps, then set the model's gradients for each; raises BudgetSpent."""
+        """Charge all steps to the ledger, and then set the model's gradients once per step.
+
+        Raises:
+            BudgetSpent: If the steps would exceed the privacy budget.
+        """
         check_private_model(model)
         self.ledger_file.charge(self.releases(num_steps))
         for _ in range(num_steps):
@@ -80,7 +84,7 @@ class RecordPrivacy:
 
 
 def batch_dependence_warning(task: IndexedTask, model: nn.Module, batch: int) -> str:
-    """A warning if a batch's gradient is not the sum of its records' gradients; otherwise empty.
+    """Return a warning if a batch's gradient is not the sum of its records' gradients, or "".
 
     The guarantee does not depend on this check. It tells the user that another loss is minimised.
     """
@@ -107,7 +111,7 @@ def batch_dependence_warning(task: IndexedTask, model: nn.Module, batch: int) ->
 
 
 def check_private_model(model: nn.Module) -> None:
-    """Raise JobError for a layer that learns from records otherwise than by gradients."""
+    """Raise JobError for a layer that records data by other means than gradients."""
     for name, module in model.named_modules():
         is_batch_norm = isinstance(module, BatchNorm)
         if module.training and (is_batch_norm or getattr(module, "track_running_stats", False)):

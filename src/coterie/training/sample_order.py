@@ -1,4 +1,4 @@
-"""The order of samples in each epoch, which all members compute alike from the seed."""
+"""The order of the samples in each epoch, which all agents derive from the same seed."""
 
 from __future__ import annotations
 
@@ -32,30 +32,30 @@ class SampleOrder:
     seed: int
 
     def order(self, data_epoch: int, part_stops: tuple[int, ...] = ()) -> NDArray[np.int64]:
-        """The shuffled indices of one epoch; each part, if there are any, within its bounds."""
+        """Return one epoch's shuffled indices. With `part_stops`, each part stays in place."""
         return _order(self.num_train, self.seed, data_epoch, part_stops)
 
     def indices(
         self, data_epoch: int, spans: Sequence[Span], part_stops: tuple[int, ...] = ()
     ) -> list[int]:
-        """The dataset indices at these positions."""
+        """Return the dataset indices at these positions."""
         order = self.order(data_epoch, part_stops)
         return [i for start, stop in spans for i in order[start:stop].tolist()]
 
     def batches(self, data_epoch: int, lease: Lease) -> Iterator[list[int]]:
-        """A lease cut into the batches of its steps."""
+        """Yield a lease's dataset indices, one batch for each of its steps."""
         indices = self.indices(data_epoch, lease.spans, lease.part_stops)
         for step in range(lease.num_steps):
             yield indices[lease.samples_before_step(step) : lease.samples_before_step(step + 1)]
 
     def random_indices(self, rng: np.random.Generator, size: int) -> list[int]:
-        """Samples for measurements, as slow to fetch as those of a batch."""
+        """Draw samples for profiling, which are as slow to fetch as those of a real batch."""
         drawn: list[int] = rng.integers(self.num_train, size=size).tolist()
         return drawn
 
 
 class EpochNumberedOrder(SampleOrder):
-    """For samples that differ from epoch to epoch: they are numbered through all epochs.
+    """The order for samples that change between epochs, which are numbered across all epochs.
 
     >>> EpochNumberedOrder(num_train=5, seed=0).indices(data_epoch=2, spans=[(0, 5)])[0] >= 10
     True
@@ -64,14 +64,13 @@ class EpochNumberedOrder(SampleOrder):
     def indices(
         self, data_epoch: int, spans: Sequence[Span], part_stops: tuple[int, ...] = ()
     ) -> list[int]:
-        """The sample numbers at these positions."""
         return [
             data_epoch * self.num_train + i for i in super().indices(data_epoch, spans, part_stops)
         ]
 
 
 class SequentialOrder(SampleOrder):
-    """For samples that can only be read in order.
+    """The order for samples that can only be read sequentially.
 
     >>> SequentialOrder(num_train=5, seed=0).indices(data_epoch=1, spans=[(0, 2), (4, 5)])
     [5, 6, 9]
@@ -80,17 +79,17 @@ class SequentialOrder(SampleOrder):
     def indices(
         self, data_epoch: int, spans: Sequence[Span], part_stops: tuple[int, ...] = ()
     ) -> list[int]:
-        """The sample numbers at these positions, through all epochs; without parts."""
+        """Return the sample numbers at these positions, across epochs and ignoring parts."""
         first = data_epoch * self.num_train
         return [first + i for start, stop in spans for i in range(start, stop)]
 
     def random_indices(self, rng: np.random.Generator, size: int) -> list[int]:
-        """The first ones, repeated: later ones take long to reach."""
+        """Return the first samples, because later ones take long to reach."""
         return [i % self.num_train for i in range(size)]
 
 
 def sample_order_of(task: IndexedTask, seed: int) -> SampleOrder:
-    """The sample order for a task, by the kind of its dataset.
+    """Return the sample order that suits a task's dataset.
 
     >>> from torch import nn
     >>> from coterie.tasks.supervised import Supervised
@@ -105,7 +104,7 @@ def sample_order_of(task: IndexedTask, seed: int) -> SampleOrder:
     return SampleOrder(task.num_train, seed)
 
 
-@lru_cache(maxsize=4)  # two epochs are open at once where a lease was returned
+@lru_cache(maxsize=4)  # a returned lease keeps two epochs open at once
 def _order(
     num_train: int, seed: int, data_epoch: int, part_stops: tuple[int, ...]
 ) -> NDArray[np.int64]:
@@ -116,7 +115,7 @@ def _order(
 
 
 def shuffle_fingerprint(seed: int) -> int:
-    """Differs if two machines shuffle differently, as versions of numpy may.
+    """Return a checksum that reveals if two machines shuffle differently, as numpy versions may.
 
     >>> shuffle_fingerprint(0) == shuffle_fingerprint(0) != shuffle_fingerprint(1)
     True
@@ -125,7 +124,7 @@ def shuffle_fingerprint(seed: int) -> int:
 
 
 def epoch_leases(num_train: int, batch: int, start: int = 0) -> tuple[Lease, ...]:
-    """An epoch from position `start` on, as leases of one step each for a single member.
+    """Split an epoch, from position `start` on, into one-step leases for a single agent.
 
     >>> [lease.num_samples for lease in epoch_leases(10, 4)]
     [4, 4, 2]

@@ -46,7 +46,7 @@ _SAFETENSORS_DTYPES = {  # names in safetensors; other dtypes are stored as byte
 
 @dataclass(frozen=True)
 class Concatenation:
-    """Vectors of one dtype that are packed as one, which is never made in memory.
+    """Vectors of one dtype that are packed as a single vector, without joining them in memory.
 
     >>> unpack_state(pack_state(Concatenation([torch.ones(2), torch.zeros(1)])))
     tensor([1., 1., 0.])
@@ -56,12 +56,12 @@ class Concatenation:
 
     @property
     def dtype(self) -> torch.dtype:
-        """That of all its vectors."""
+        """The dtype of the vectors."""
         return self.vectors[0].dtype
 
     @property
     def shape(self) -> tuple[int]:
-        """That of the whole."""
+        """The shape of the joined vector."""
         return (sum(map(len, self.vectors)),)
 
 
@@ -69,12 +69,12 @@ Stored = dict[str, Tensor | Concatenation]
 
 
 def as_vector(vector: Tensor | Concatenation) -> Tensor:
-    """The vector in one piece of memory."""
+    """Return a vector as one tensor, joining it if necessary."""
     return vector if isinstance(vector, Tensor) else torch.cat([*vector.vectors]).cpu()
 
 
 def pack_state(tree: object) -> bytes:
-    """A tree of tensors and plain values as safetensors bytes; equal trees give equal bytes.
+    """Serialize a tree of tensors and plain values as safetensors. Equal trees give equal bytes.
 
     The tree may hold dict (keys str or int), list, tuple, str, int, float, bool, None, Counter and
     dense tensors of any dtype, shape or device. An OrderedDict becomes a dict, a Parameter its
@@ -88,7 +88,7 @@ def pack_state(tree: object) -> bytes:
 
 
 def state_parts(tree: object) -> list[memoryview]:
-    """The parts that `pack_state` joins: a header, then the memory of each tensor.
+    """Return the parts that `pack_state` joins: a header, and then each tensor's memory.
 
     Nothing is copied, so that other threads are not blocked meanwhile.
     """
@@ -97,14 +97,14 @@ def state_parts(tree: object) -> list[memoryview]:
         structure = json.dumps(_describe(tree, (), tensors))
     except (RecursionError, ValueError) as error:
         raise CheckpointError(
-            f"expected a state that JSON can describe, found one it cannot ({error}); "
-            "leave it out of the state or store it as a tensor"
+            f"The state cannot be stored as JSON ({error}). Remove the value from the state, or "
+            "store it as a tensor."
         ) from error
     head, *rest = tensor_parts(tensors, {_STRUCTURE: structure})
     if len(head) - 8 > _MAX_HEADER_BYTES:
         raise CheckpointError(
-            f"expected at most {_MAX_HEADER_BYTES:,} bytes of plain values in a state, found "
-            f"{len(head) - 8:,}; store long lists of numbers as tensors"
+            f"The state has {len(head) - 8:,} bytes of plain values, but the limit is "
+            f"{_MAX_HEADER_BYTES:,}. Store long lists of numbers as tensors."
         )
     return [head, *rest]
 
@@ -112,7 +112,7 @@ def state_parts(tree: object) -> list[memoryview]:
 def tensor_parts(
     tensors: Mapping[str, Tensor | Concatenation], metadata: Mapping[str, str]
 ) -> list[memoryview]:
-    """A safetensors file of dense tensors, in the order that the format requires.
+    """Return the parts of a safetensors file of dense tensors, in the format's order.
 
     >>> data = b"".join(tensor_parts({"w": torch.ones(2)}, {}))
     >>> load(data)
@@ -133,12 +133,12 @@ def tensor_parts(
 
 
 def bytes_of(values: Tensor) -> memoryview:
-    """The values in row-major order; the tensor's own memory where it holds them so."""
+    """Return a tensor's bytes in row-major order, without a copy if it is contiguous on the CPU."""
     return values.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
 
 
 def copy_to_cpu(tree: Any) -> Any:
-    """A copy of a tree, with its tensors on the CPU.
+    """Copy a tree, and move its tensors to the CPU.
 
     >>> weight = torch.ones(2)
     >>> state = copy_to_cpu({"step": 3, "mean": [weight]})
@@ -157,7 +157,7 @@ def copy_to_cpu(tree: Any) -> Any:
 
 
 def unpack_state(data: bytes) -> Any:
-    """The tree that was packed, with its tensors on the CPU.
+    """Deserialize the result of `pack_state`, with its tensors on the CPU.
 
     Raises CheckpointError for other or incomplete bytes.
 
@@ -172,12 +172,12 @@ def unpack_state(data: bytes) -> Any:
             return _rebuild(json.loads(structure), tensors)
     except (SafetensorError, LookupError, ValueError, TypeError, RuntimeError) as error:
         raise CheckpointError(
-            f"expected a packed state, found {len(data):,} bytes that are not one ({error}); "
-            "copy it again, or use another checkpoint"
+            f"These {len(data):,} bytes are not a saved state ({error}). Copy the file again, or "
+            "use another checkpoint."
         ) from error
     raise CheckpointError(
-        "expected a packed state, found a safetensors file of another program; "
-        "read it with safetensors.torch.load"
+        "This safetensors file was written by another program and is not a saved state. Read it "
+        "with safetensors.torch.load."
     )
 
 
@@ -186,9 +186,9 @@ def _header_bytes(packed: bytes) -> int:
 
 
 def _describe(value: object, path: TreePath, tensors: Stored) -> Any:
-    """The value as JSON, which names the tensors that are put into `tensors`.
+    """Describe a value as JSON, and add its tensors to `tensors` under the names that it uses.
 
-    Scalars, lists and None are themselves; all else is an object whose key is its kind.
+    Scalars, lists and None describe themselves. Anything else is an object whose key is its kind.
     """
     if value is None or isinstance(value, (bool, int, float, str)):
         return value
@@ -235,7 +235,7 @@ def _store_tensor(
 
 
 def _dense_on_cpu(tensor: Tensor, path: TreePath) -> Tensor:
-    """The tensor's values on the CPU, in row-major order; CheckpointError for special tensors."""
+    """Return a tensor's contiguous values on the CPU, or raise CheckpointError if it is special."""
     if tensor.layout != torch.strided or tensor.is_nested or tensor.is_quantized:
         raise _unsupported_error(type(tensor), path, f" ({tensor.layout}, {tensor.dtype})")
     if tensor.is_meta:
@@ -275,33 +275,33 @@ def _dtype(name: str) -> torch.dtype:
 
 def _unsupported_error(found: type, path: TreePath, detail: str = "") -> CheckpointError:
     return CheckpointError(
-        "expected a state of dicts, lists, tuples, strings, numbers and dense tensors, found "
-        f"{found.__module__}.{found.__qualname__}{detail} at {'.'.join(path) or 'the top'}; "
-        "leave it out of the state or turn it into one of these"
+        f"Cannot save {found.__module__}.{found.__qualname__}{detail} at "
+        f"{'.'.join(path) or 'the top'}. A state may contain only dicts, lists, tuples, strings, "
+        "numbers and dense tensors. Convert the value or remove it."
     )
 
 
 def check_weights(own_state: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> None:
-    """Name the first parameter or buffer in which a checkpoint differs from a model's."""
+    """Raise CheckpointError with the first parameter or buffer that does not fit the model."""
     if difference := find_difference(own_state, weights):
         raise CheckpointError(
-            f"{difference}: this is a checkpoint of another model; resume with the model that "
-            "wrote it, or start a new run"
+            f"{difference}, so this is a checkpoint of another model. Resume with the model that "
+            "wrote it, or start a new run."
         )
 
 
 def find_difference(own_state: Mapping[str, Tensor], weights: Mapping[str, Tensor]) -> str:
-    """The first parameter or buffer of a model that weights do not fit; empty if there is none.
+    """Describe the first parameter or buffer that the weights do not fit, or return "".
 
     >>> find_difference({"bias": torch.ones(2)}, {"bias": torch.ones(3)})
-    'expected bias of shape (2,), found (3,)'
+    'The shape of bias is (2,) in the model and (3,) in the weights'
     """
     own_shapes = {name: tuple(value.shape) for name, value in own_state.items()}
     saved_shapes = {name: tuple(value.shape) for name, value in weights.items()}
     for name in [*own_shapes, *saved_shapes]:
         if own_shapes.get(name) != saved_shapes.get(name):
             return (
-                f"expected {name} of shape {own_shapes.get(name, 'none')}, found "
-                f"{saved_shapes.get(name, 'none')}"
+                f"The shape of {name} is {own_shapes.get(name, 'missing')} in the model and "
+                f"{saved_shapes.get(name, 'missing')} in the weights"
             )
     return ""

@@ -1,6 +1,6 @@
-"""A member's state as bytes, for checkpoints and for members that join or fell behind.
+"""An agent's state as bytes, for checkpoints and for agents that join or fall behind.
 
-Legend: N trainable parameters.
+The shape suffix N stands for the trainable parameters.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MODEL_FILE = "model.safetensors"
 
 
 def state_file(member: str) -> str:
-    """The file of one member's private state.
+    """Return the name of the file with one agent's private state.
 
     >>> state_file("agent-0")
     'state/agent-0.safetensors'
@@ -37,13 +37,13 @@ def state_file(member: str) -> str:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A member's state between two rounds: parameters, buffers, optimizer, strategy's memory.
+    """An agent's state between two rounds: weights, optimizer state and the strategy's memory.
 
-    It may share memory with the member, so it is packed before the member goes on.
+    It may share memory with the agent, so it must be packed before the agent continues.
     """
 
     round: int
-    strategy: str  # that the memory belongs to; empty if there was none yet
+    strategy: str  # the strategy of `memory`, or "" before the first round
     memory: tuple[Any, ...]
     agreed_N: Tensor | Concatenation  # always a tensor once it was packed
     weights: dict[str, Tensor]
@@ -51,7 +51,7 @@ class Snapshot:
     here_N: Tensor | Concatenation | None = None  # its local parameters, if they differ
 
     def to_bytes(self) -> bytes:
-        """The whole snapshot, without pickle."""
+        """Serialize the whole snapshot without pickle."""
         return pack_state({field.name: getattr(self, field.name) for field in fields(self)})
 
     @classmethod
@@ -60,23 +60,24 @@ class Snapshot:
         return cls(**unpack_state(data))
 
     def files(self, member: str, includes_model: bool = True) -> dict[str, FileData]:
-        """The model as a plain safetensors file, and the rest as this member's state file."""
+        """Return the model as a plain safetensors file, and the rest as this agent's state file."""
         model = {MODEL_FILE: copy_parts(tensor_parts(self.weights, {}))} if includes_model else {}
         rest = {f.name: getattr(self, f.name) for f in fields(self) if f.name != "weights"}
         return model | {state_file(member): copy_parts(state_parts(rest))}
 
     @classmethod
     def from_files(cls, files: Mapping[str, bytes], member: str) -> Snapshot:
-        """A member's snapshot from a checkpoint; a new member takes the first one there."""
+        """Read an agent's snapshot from a checkpoint. A new agent gets the first state in it."""
         states = sorted(name for name in files if name.startswith("state/"))
         if MODEL_FILE not in files or not states:
             raise CheckpointError(
-                f"expected {MODEL_FILE} and a state file, found {', '.join(files) or 'nothing'}"
+                f"The checkpoint needs {MODEL_FILE} and a state file, but contains "
+                f"{', '.join(files) or 'nothing'}. Resume from another checkpoint."
             )
         own_file = state_file(member)
         own_state = unpack_state(files[own_file if own_file in files else states[0]])
         try:
             weights = safetensors.torch.load(files[MODEL_FILE])
         except SafetensorError as error:
-            raise CheckpointError(f"expected weights in {MODEL_FILE}, found: {error}") from error
+            raise CheckpointError(f"Cannot read the weights in {MODEL_FILE}: {error}") from error
         return cls(weights=weights, **own_state)

@@ -43,7 +43,7 @@ class StateGuard:
     def __init__(self, *roots: object) -> None:
         self._tensors: list[tuple[Tensor, Tensor, Tensor]] = []  # each, its storage, and a copy
         self._arrays: list[tuple[Any, Any]] = []
-        self._empty: list[Any] = []  # most containers of a module are, and those are checked fast
+        self._empty: list[Any] = []  # kept apart, since they are common and fast to check
         self._containers: list[tuple[Any, list[Any]]] = []
         self._cells: list[tuple[CellType, object]] = []
         self._globals: list[tuple[dict[str, Any], str, object]] = []
@@ -124,18 +124,18 @@ class StateGuard:
 
 
 def task_functions(task: IndexedTask, *roles: str) -> list[object]:
-    """The functions that a task was given in these roles; by default all that see its data."""
+    """Return the task's functions in these roles, or by default all that see its data."""
     args = task.args if isinstance(task, NamedTask) else {}
     return [args.get(role) for role in roles or ("loss", "error", "predict", "weight", "collate")]
 
 
 def _items(container: Any) -> list[Any]:
-    """The elements of a container; for a dictionary, its keys followed by its values."""
+    """Return a container's elements, or a dictionary's keys followed by its values."""
     return [*container, *container.values()] if isinstance(container, dict) else [*container]
 
 
 def _refill(container: Any, items: list[Any]) -> None:
-    """Use the methods of the built-in type, since a subclass may refuse or track changes."""
+    """Refill a container with the built-in type's methods, since a subclass may block changes."""
     base: Any = next(b for b in (OrderedDict, dict, list, set, deque) if isinstance(container, b))
     base.clear(container)
     if isinstance(container, dict):
@@ -153,7 +153,7 @@ def _is_writable(tensor: Tensor) -> bool:
 
 @functools.cache
 def _is_users(module_name: str | None) -> bool:
-    """Whether a module is neither Coterie's, nor Python's, nor that of an installed package."""
+    """Return whether a module is the user's, rather than Python's or an installed package's."""
     package = (module_name or "").partition(".")[0]
     if package in ("coterie", "torch") or package in sys.stdlib_module_names:
         return False

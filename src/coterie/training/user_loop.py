@@ -1,4 +1,4 @@
-"""The user's own training loop, as a learner calls it."""
+"""The interface through which a learner calls the user's own training loop."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ UpcomingBatches = Callable[[], Sequence[Sequence[int]]]
 
 
 class LoopEnded(CoterieError):
-    """The user's own loop has ended: it takes no further batch."""
+    """The user's own loop has ended and takes no further batch."""
 
 
 class StepSkipped(NonFiniteError):
-    """The user's own loop skips the step on a batch, as gradient scalers do: this is no failure."""
+    """The user's own loop skipped a step, as gradient scalers do. This is not a failure."""
 
 
 class ScriptRaised(Exception):
@@ -32,33 +32,35 @@ class ScriptRaised(Exception):
 
 
 class UserLoop(Protocol):
-    """The user's own loop: it has a model and computes its gradients."""
+    """The user's own loop, which holds a model and computes its gradients."""
 
     model: nn.Module
     optimizer: Optimizer
     batch_size: int  # samples of one step over all agents
     upcoming_batches: UpcomingBatches
-    batch_ratio: float  # of the samples that a step stands for to those that this agent takes
+    batch_ratio: float  # the samples of a global step divided by this agent's samples
 
     @property
     def weight(self) -> float | None:
-        """What the losses of the last step are a mean of; None if they are of samples."""
+        """The divisor of the last step's loss, or None if the loss is a mean over samples."""
 
     @property
     def has_single_backward(self) -> bool:
         """Whether a step takes one backward pass, after which its gradient may be final."""
 
     def compute_gradient(self, indices: Sequence[int], data_epoch: int) -> float:
-        """Leave the mean gradient on these samples in the model; the loss, NaN if not reported.
+        """Leave the mean gradient of these samples in the model, and return the loss or NaN.
 
-        Raises StepSkipped where the loop skips the batch, and LoopEnded where it has ended.
+        Raises:
+            StepSkipped: If the loop skips the batch.
+            LoopEnded: If the loop has ended.
         """
 
     def finish_gradient(self) -> None:
         """Apply what the loop asked for, such as clipping, to the gradient before the step."""
 
     def request_epoch(self, data_epoch: int) -> bool:
-        """End all earlier epochs; whether the loop begins this one."""
+        """End all earlier epochs, and return whether the loop begins this one."""
 
     def end(self) -> None:
         """End the loop, and return once its script has come to its end."""

@@ -158,7 +158,7 @@ def test_a_round_without_a_counted_member_has_an_error() -> None:
     harness.block()
     for name in "ab":
         harness.contribute(name, 1, [0.0, 0.0], weight=0.0)
-    assert all("found none" in result["error"] for _, result in harness.answers)
+    assert all("No agent produced" in result["error"] for _, result in harness.answers)
 
 
 # Asynchronous pushes

@@ -102,4 +102,4 @@ def test_a_damaged_state_is_refused(env: Any) -> None:
     group.damages = True
     group.send(env.membership(2, "a", "b", "c"))
     (failure,) = group.sent_by("c", messages.RunFailed)
-    assert "the state of a whole, found it damaged" in failure.reason
+    assert "The state of a was damaged" in failure.reason

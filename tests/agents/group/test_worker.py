@@ -245,7 +245,7 @@ def test_without_a_finite_contribution_the_run_ends_with_the_reason(
         (skipped,) = group.sent_by(name, messages.RoundSkipped)
         (failed,) = group.sent_by(name, messages.RunFailed)
         assert (skipped.round, skipped.num_in_a_row) == (1, 1)
-        assert failed.reason.startswith(f"{name}: expected a finite loss, found nan at step 1")
+        assert failed.reason.startswith(f"{name}: The loss is nan at step 1")
 
 
 def test_a_save_reports_its_pause_and_packs_in_the_background(env: Any) -> None:

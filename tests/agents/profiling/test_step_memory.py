@@ -88,7 +88,7 @@ def test_a_model_that_depends_on_values_is_measured_in_real_steps() -> None:
     crowded = probe(mine, free_bytes=usual.fixed_bytes / UNCHECKED_FRACTION)
     assert {size for size, _ in crowded.timings} == {4, 32}
     assert crowded.bytes_per_sample == usual.bytes_per_sample > 0
-    assert "expected a model that can step on shapes alone" in crowded.warning
+    assert "The model cannot run on tensors without values" in crowded.warning
     assert usual.warning == ""
 
 

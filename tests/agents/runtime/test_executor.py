@@ -157,7 +157,7 @@ def test_an_aborted_collective_is_raised_in_the_worker() -> None:
 
 def test_a_loss_that_is_finite_nowhere_is_reported() -> None:
     client, mine = Client(membership(1), BLOCK), worker(torch.full((8, 3), float("nan")))
-    assert "expected a finite loss" in run(mine, client)
+    assert "The loss is nan" in run(mine, client)
     assert any(isinstance(message, messages.RoundSkipped) for message in client.sent)
     assert isinstance(client.sent[-1], messages.RunFailed)
 

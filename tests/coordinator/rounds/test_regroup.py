@@ -386,7 +386,7 @@ def test_a_newcomer_that_makes_training_impossible_is_rejected(harness):
     h = harness(4, until=ENDLESS, strategy=ISLANDS).run_until_training()
     h.connect("e")
     _, result = h.run_until_sent(messages.Stop, to="e")
-    assert "expected every member in a group, found none for e" in result.reason
+    assert "No group contains e" in result.reason
     learned = h.run.progress.ledger.committed
     h.run_until(lambda: h.run.progress.ledger.committed > learned + 20)
     assert (h.run.planning.waiting_reason, h.memberships[-1]) == ("", tuple("abcd"))

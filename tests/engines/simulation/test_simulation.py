@@ -457,10 +457,10 @@ def refused(**given: Any) -> str:
 
 
 def test_another_model_optimizer_or_data_set_is_refused() -> None:
-    assert "a checkpoint of another model; resume" in refused(
+    assert "a checkpoint of another model. Resume" in refused(
         task=supervised(lambda: nn.Sequential(nn.Linear(4, 3)))
     )
-    assert "expected the state of the optimizer SGD, found that of Adam" in refused(optimizer=sgd)
+    assert "optimizer Adam, but the job uses SGD" in refused(optimizer=sgd)
     assert "expected the 60 training samples of the checkpoint, found 50" in refused(
         task=supervised(lambda: nn.Linear(4, 3), INPUTS[:50])
     )
@@ -475,7 +475,7 @@ def test_a_loss_that_is_not_finite_ends_the_run_with_the_reason() -> None:
     task = supervised(lambda: nn.Linear(4, 3), broken)
     outcome = simulate(job(), setup(task=task), world())
     (error,) = of_kind(outcome, "error")
-    assert "expected a finite loss, found nan at step" in error["text"]
+    assert "The loss is nan at step" in error["text"]
     assert "look for broken samples" in error["text"]
 
 

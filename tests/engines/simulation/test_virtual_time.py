@@ -200,7 +200,7 @@ def pushes(monkeypatch: pytest.MonkeyPatch) -> dict[int, Tensor]:
     push = pushing.push_update
 
     def noting(member: Any, mine: Any, base: int) -> Any:
-        payload = pushed.setdefault(mine.round, mine.payload.clone())
+        payload = pushed.setdefault(mine.work.round, mine.payload.clone())
         assert torch.equal(payload, mine.payload)
         return (yield from push(member, mine, base))
 

@@ -175,7 +175,7 @@ def test_a_single_member_transfers_nothing_and_unlinked_members_are_refused() ->
     for name in ("all-reduce", "streaming-diloco(8, 4, 1)", 'tiers(8, (("a1", "a2"),))'):
         assert transfer_s(name, alone) == 0.0
     nowhere = World(cohort().world.devices, (), 64, 100)
-    with pytest.raises(JobError, match="links that reach 4 members"):
+    with pytest.raises(JobError, match="of 4 agents"):
         cohort_of(nowhere, exact_shares(64, nowhere.devices))
 
 

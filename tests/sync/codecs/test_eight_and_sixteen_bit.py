@@ -136,7 +136,7 @@ def test_unaligned_packets_can_be_decoded(codec: Codec, offset: int) -> None:
 def test_non_finite_values_are_rejected(codec: Codec, broken: float, where: int) -> None:
     delta_N = random(9)
     delta_N[where] = broken
-    with pytest.raises(TrainingError, match="finite values"):
+    with pytest.raises(TrainingError, match="NaN, infinity"):
         codec.encode(delta_N, StepContext())
 
 
@@ -148,7 +148,7 @@ def test_values_beyond_float32_are_rejected(codec: Codec) -> None:
 
 @every_codec
 def test_packets_of_another_size_are_rejected(codec: Codec) -> None:
-    with pytest.raises(TrainingError, match=f"expected a packet of {codec.packet_bytes(8)} bytes"):
+    with pytest.raises(TrainingError, match=f"bytes instead of {codec.packet_bytes(8)}"):
         codec.decode(codec.encode(random(17), StepContext()), random(8), StepContext())
 
 
@@ -326,13 +326,13 @@ def test_exact_values_are_not_rounded(codec: Stochastic) -> None:
 @pytest.mark.parametrize("block", [0, -1, 8.0, True])
 @pytest.mark.parametrize("kind", [Int8, Int4, E3M0, Sign])
 def test_invalid_blocks_are_rejected(kind: type[Blockwise], block: object) -> None:
-    with pytest.raises(StrategyError, match="at least one value"):
+    with pytest.raises(StrategyError, match=r"block size in .* must be a positive integer"):
         kind(block)  # type: ignore[call-arg]
 
 
 @pytest.mark.parametrize("bits", [0, 2, 32, 8.5, True, "8"])
 def test_stochastic_rejects_other_bits(bits: object) -> None:
-    with pytest.raises(StrategyError, match="4, 8 or 16 bits"):
+    with pytest.raises(StrategyError, match="must be 4, 8 or 16"):
         Stochastic(bits)  # type: ignore[arg-type]
 
 
@@ -360,5 +360,5 @@ def test_error_feedback_has_the_bytes_and_efficiency_of_its_codec() -> None:
 
 @pytest.mark.parametrize("codec", [ErrorFeedback(Int8()), "Int8()", None])
 def test_error_feedback_rejects_what_is_no_codec(codec: object) -> None:
-    with pytest.raises(StrategyError, match="a codec inside"):
+    with pytest.raises(StrategyError, match="ErrorFeedback needs a codec"):
         ErrorFeedback(codec)  # type: ignore[arg-type]

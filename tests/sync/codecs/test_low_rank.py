@@ -224,7 +224,7 @@ def test_a_non_finite_update_is_rejected_before_any_all_reduce(broken: float) ->
     collective = transform.synchronize(
         delta_N, 1.0, transform.init(MATRIX, delta_N), MATRIX, StepContext()
     )
-    with pytest.raises(TrainingError, match="expected finite values"):
+    with pytest.raises(TrainingError, match="NaN, infinity"):
         next(collective)
 
 
@@ -238,7 +238,7 @@ def test_a_non_finite_sum_is_rejected(num_good: int) -> None:
     for _ in range(num_good):
         request = collective.send(request.vector_N)
     assert isinstance(request, AllReduce)
-    with pytest.raises(TrainingError, match="expected finite values"):
+    with pytest.raises(TrainingError, match="NaN, infinity"):
         collective.send(request.vector_N * math.nan)
 
 
@@ -280,7 +280,7 @@ def test_noise_is_uniform_and_deterministic() -> None:
 
 @pytest.mark.parametrize("rank", [0, -1, 2.0, True, "2"])
 def test_invalid_rank_is_rejected(rank: object) -> None:
-    with pytest.raises(StrategyError, match="a rank of at least one"):
+    with pytest.raises(StrategyError, match=r"rank in .* must be a positive integer"):
         PowerSGD(rank)  # type: ignore[arg-type]
 
 

@@ -81,7 +81,7 @@ def test_unaligned_packets_can_be_decoded(codec: Codec) -> None:
 def test_non_finite_values_are_rejected(codec: Codec, broken: float, place: int) -> None:
     delta_N = random(41)
     delta_N[place] = broken
-    with pytest.raises(TrainingError, match="finite values"):
+    with pytest.raises(TrainingError, match="NaN, infinity"):
         codec.encode(delta_N, CTX)
 
 
@@ -94,7 +94,7 @@ def test_values_beyond_float32_are_rejected(codec: Codec) -> None:
 @every_codec
 def test_packets_of_another_size_are_rejected(codec: Codec) -> None:
     packed = codec.encode(random(41), CTX)
-    with pytest.raises(TrainingError, match="expected a packet of"):
+    with pytest.raises(TrainingError, match="The packet has"):
         codec.decode(packed[1:], random(41), CTX)
 
 
@@ -185,7 +185,7 @@ def test_top_k_sends_exactly_the_requested_share() -> None:
 def test_top_k_rejects_an_index_outside_the_vector() -> None:
     packed = TopK(0.5).encode(torch.tensor([0.0, 0.0, 0.0, 1.0]), CTX)
     packed[0] = 200
-    with pytest.raises(TrainingError, match="expected indices below 4"):
+    with pytest.raises(TrainingError, match="but the vector has 4 values"):
         TopK(0.5).decode(packed, torch.zeros(4), CTX)
 
 
@@ -310,13 +310,13 @@ def test_random_k_rejects_a_non_finite_update_before_any_all_reduce() -> None:
 @pytest.mark.parametrize("codec_type", [TopK, RandomK])
 @pytest.mark.parametrize("density", [0, -0.1, 1.01, math.nan, True, "0.1", None])
 def test_invalid_density_is_rejected(codec_type: type[TopK], density: object) -> None:
-    with pytest.raises(StrategyError, match="a density above 0"):
+    with pytest.raises(StrategyError, match=r"density in .* must be above 0"):
         codec_type(density)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("args", [(0, 1), (8, 0), (8, 9), (8.0, 2), (8, True)])
 def test_invalid_chunks_are_rejected(args: tuple[int, int]) -> None:
-    with pytest.raises(StrategyError, match="the values of a chunk"):
+    with pytest.raises(StrategyError, match="between 1 and the chunk size"):
         ChunkTopK(*args)
 
 

@@ -101,7 +101,7 @@ def test_calls_are_lost_with_who_was_called_and_only_those():
                 calls = [asyncio.create_task(caller.server.call("ann", [b"?"])) for _ in range(3)]
                 await caller.server.call("bob", [b"!"])
             for call in calls:
-                with pytest.raises(CallLost, match="an answer of ann, found it gone") as lost:
+                with pytest.raises(CallLost, match="ann disconnected before it responded") as lost:
                     await call
                 assert lost.value.was_sent
             await caller.until("ann", None)
@@ -141,7 +141,7 @@ def test_a_call_that_fails_is_lost_and_others_are_answered(caplog):
 def test_another_key_is_refused():
     async def play(caller):
         stranger = JoinKey(KEY.server_public, CoordinatorKeys.make().join_key.agent_secret)
-        with pytest.raises(JoinError, match="to know this key, found it refused"):
+        with pytest.raises(JoinError, match="refused this key"):
             await CallAnswerer(caller.server.address, stranger, "eve").run(never)
         assert not caller.present
 
@@ -163,7 +163,7 @@ def test_who_answers_gives_up_a_server_that_is_gone(monkeypatch):
     async def play(caller):
         address = caller.server.address
         await caller.server.close()
-        with pytest.raises(JoinError, match=r"expected a server at .*, found none for 0 s"):
+        with pytest.raises(JoinError, match=r"No server has responded at .* for 0 s"):
             await CallAnswerer(address, KEY, "ann").run(never)
 
     with_caller(play)

@@ -61,7 +61,7 @@ def test_an_unreachable_broker_raises_without_waiting() -> None:
             return str(error)
         return ""
 
-    assert "expected a Kafka broker, found none" in until(refused)
+    assert "Cannot reach the Kafka broker" in until(refused)
 
 
 def test_a_missing_library_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +112,5 @@ def test_a_too_large_update_is_reported(by: str, monkeypatch: pytest.MonkeyPatch
         ann.send(b"greek")
         message = MagicMock(**{"value.return_value": b"greek"})
         producer.produce.call_args.kwargs["on_delivery"](Refusal(), message)
-    with pytest.raises(
-        KnowledgeUpdateError, match="an update of 5 bytes, found: too large; compress"
-    ):
+    with pytest.raises(KnowledgeUpdateError, match=r"an update of 5 bytes: too large. Compress"):
         ann.send(b"greek")

@@ -381,7 +381,7 @@ def test_an_error_in_one_stage_aborts_the_others(peers: list[Peer], store: str) 
     with pytest.raises(RuntimeError, match="the user's loss"):
         cy.result(DEADLINE_S)
     for others in (ann, bob):
-        with pytest.raises(Aborted, match="a member has left"):
+        with pytest.raises(Aborted, match="an agent has left"):
             others.result(DEADLINE_S)
 
 
@@ -410,14 +410,14 @@ def test_unsupported_outputs_are_refused(
 def test_too_many_outputs_are_refused(peers: list[Peer], store: str) -> None:
     form(peers[:2], store)
     stage = Returns(*[torch.ones(1)] * 40)
-    with pytest.raises(JobError, match=r"found 40, whose shapes take 162 of 128 numbers"):
+    with pytest.raises(JobError, match=r"40 tensors take 162 numbers, and the limit is 128"):
         peers[0].transport.compute_gradients(stage, *pairs(2), F.cross_entropy, 1)
 
 
 @pytest.mark.parametrize("inputs", [None, torch.tensor(1.0), [], torch.ones(0, 4)])
 def test_a_batch_without_samples_is_refused(peers: list[Peer], store: str, inputs: Any) -> None:
     form(peers[:1], store)
-    with pytest.raises(JobError, match="expected tensors with samples along their first axis"):
+    with pytest.raises(JobError, match="needs tensors with samples along their first axis"):
         peers[0].transport.compute_gradients(make_model(), inputs, None, F.cross_entropy, 2)
 
 
@@ -492,7 +492,7 @@ def test_a_killed_member_aborts_the_batch_and_can_be_replaced(
     stage, inputs = stages_of(model, 2)[0], pairs(8).inputs
     with members(orders) as (first, second):
         ann.transport.form(numbers[0], worker_group, "ann", store)
-        with pytest.raises(Aborted, match="a member has left"):
+        with pytest.raises(Aborted, match="an agent has left"):
             ann.transport.compute_gradients(stage, inputs, None, F.cross_entropy, 4)
         ann.transport.form(numbers[1], worker_group, "ann", store)
         assert ann.transport.compute_gradients(stage, inputs, None, F.cross_entropy, 4) is None

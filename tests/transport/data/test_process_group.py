@@ -345,12 +345,12 @@ def test_a_member_that_leaves_aborts_the_others(
     begun = [peer.begin_and_wait(operation, peer.transport) for peer in staying]
     leaving.transport.leave()
     for waits in begun:
-        with pytest.raises(Aborted, match="a member has left"):
+        with pytest.raises(Aborted, match="an agent has left"):
             waits.result(DEADLINE_S)
 
 
 def test_an_invalid_store_address_is_reported_at_once(peers: list[Peer]) -> None:
-    with pytest.raises(ValueError, match="expected host:port#key"):
+    with pytest.raises(ValueError, match="of the form host:port#key"):
         peers[0].transport.form(1, ("ann",), "ann", "nowhere")
 
 
@@ -466,7 +466,7 @@ def test_survivors_of_a_killed_member_form_a_new_group() -> None:
             assert survivor.answer() == "begun"
         dead.process.send_signal(signal.SIGKILL)
         for survivor in survivors:
-            assert survivor.answer().startswith("aborted: a member has left")
+            assert survivor.answer().startswith("aborted: an agent has left")
         form_of(survivors, 2, stores[1])
         for survivor in survivors:
             survivor.order(do="total", value=1.5)

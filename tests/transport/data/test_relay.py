@@ -249,7 +249,7 @@ def test_an_unreachable_server_aborts_the_wait(
 ) -> None:
     monkeypatch.setattr(relay, "SERVER_TIMEOUT_S", 0.0)
     nobody = f"127.0.0.1:1#{network.server.address[-40:]}"
-    with pytest.raises(Aborted, match="has not answered"):
+    with pytest.raises(Aborted, match="has not responded"):
         network.peer("ann", address=nobody).receive_message("c", timeout_s=DEADLINE_S)
 
 
@@ -389,7 +389,7 @@ def test_invalid_frames_are_reported_and_later_ones_received(network: Network) -
     odd.send_multipart(GOOD.frames())
     assert network.server.receive_message("c") == ("odd", b"hello")
     assert [origin for origin, _ in network.rejections] == ["odd"] * (1 + len(BAD))
-    assert "unknown peer" in network.rejections[0][1]
+    assert "before its HELLO" in network.rejections[0][1]
     assert not network.server.has_message("c")
 
 
@@ -413,7 +413,7 @@ def test_no_peer_can_use_the_servers_name(network: Network) -> None:
     assert network.server.receive_message("c") == ("ann", b"x")
     while not network.rejections:
         time.sleep(0.001)
-    assert "one of the server" in network.rejections[0][1]
+    assert "only the server may send" in network.rejections[0][1]
 
 
 def test_a_peer_that_ignores_the_window_is_limited(network: Network) -> None:
@@ -508,7 +508,7 @@ def test_a_vector_of_another_length_is_refused(network: Network) -> None:
     ann, bob = network.peers(2)
     network.form([ann, bob])
     ann.send("bob", torch.ones(3))
-    with pytest.raises(TrainingError, match="expected 8 bytes from ann, found 12"):
+    with pytest.raises(TrainingError, match="ann sent 12 bytes instead of 8"):
         bob.receive("ann", torch.ones(2))
 
 
@@ -531,7 +531,7 @@ def test_messages_of_an_older_group_are_discarded(network: Network) -> None:
 def test_groups_with_different_members_are_aborted(network: Network) -> None:
     ann, bob = network.peers(2)
     bob.send_message("ann", "group-1/0", b"ann\nbob\ncid")
-    with pytest.raises(Aborted, match="bob has other members"):
+    with pytest.raises(Aborted, match="bob has other agents"):
         ann.form(1, ("ann", "bob"))
     network.form([ann, bob], 2)
 

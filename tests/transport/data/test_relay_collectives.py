@@ -133,7 +133,7 @@ def test_a_vector_of_another_length_is_refused(
     transports: dict[str, InstantTransport], each: Each
 ) -> None:
     transports["ann"].send("bob", torch.ones(3))
-    with pytest.raises(TrainingError, match="expected 8 bytes from ann, found 12"):
+    with pytest.raises(TrainingError, match="ann sent 12 bytes instead of 8"):
         transports["bob"].receive("ann", torch.zeros(2))
 
 
@@ -154,7 +154,7 @@ def test_a_group_with_different_members_is_aborted(transports: dict[str, Instant
             for n, names in member_lists.items()
         ]
         for future in begun:
-            with pytest.raises(Aborted, match="has other members in group 1"):
+            with pytest.raises(Aborted, match="has other agents in group 1"):
                 future.result(DEADLINE_S)
 
 

@@ -238,7 +238,7 @@ def test_too_large_messages_are_refused(
     pair: tuple[Peer, Peer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("coterie.transport.data.relay_mailbox.MAX_MESSAGE_BYTES", 10)
-    with pytest.raises(TrainingError, match="at most 10 bytes"):
+    with pytest.raises(TrainingError, match="the limit of 10"):
         pair[0].send_message("bob", "c", bytes(11))
 
 

@@ -1,6 +1,6 @@
-"""The parameter server's asynchronous pushes: it holds the global parameters, and waits for nobody.
+"""The parameter server's side of `Push`: it holds the global parameters and waits for no agent.
 
-Legend: N trainable parameters, K the part of them that a strategy shares.
+Shape suffixes: N trainable parameters, K the shared part of them.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from coterie.transport.control.messages import Rejection, RoundReport
 from coterie.types import StepContext
 
 PushVerdict = tuple[int, bool]  # the round of a push, and whether it counts
-NUM_KEPT_VERDICTS = 16  # of each member; all members hold them, should the server die
-MAX_KEPT_REPORTS = 4096  # pushes, for a coordinator that was restarted
+NUM_KEPT_VERDICTS = 16  # per agent; every agent keeps a copy in case the server dies
+MAX_KEPT_REPORTS = 4096  # kept for a restarted coordinator
 
 
 class AsyncParams:
-    """Global parameters that members pull, and push their updates to."""
+    """The global parameters, which agents pull and push their updates to."""
 
     def __init__(self, group: ServedGroup) -> None:
         self._group = group
@@ -33,24 +33,24 @@ class AsyncParams:
         self.version = 0
         self.sent_reports: deque[RoundReport] = deque(maxlen=MAX_KEPT_REPORTS)
         self._memory: tuple[Any, ...] = ()  # of the strategy's transforms
-        self._offers: dict[str, Mapping[str, Any]] = {}  # by member, until there are parameters
-        self._push_verdicts: dict[str, list[PushVerdict]] = {}  # by member, the newest
+        self._offers: dict[str, Mapping[str, Any]] = {}  # by agent, until there are parameters
+        self._push_verdicts: dict[str, list[PushVerdict]] = {}  # by agent, the newest
         self._num_answers = 0
         self._member_copies: dict[str, tuple[int, Tensor]] = {}  # see `_params_change`
 
     @property
     def has_params(self) -> bool:
-        """Whether it holds the global parameters."""
+        """Whether the server holds the global parameters yet."""
         return self.params_N is not None
 
     def change_membership(self) -> effects.EffectGenerator[None]:
-        """Forget what excluded members hold, and await no offers of theirs."""
+        """Forget the copies of excluded agents, and stop waiting for their offers."""
         members = set(self._group.membership.members)
         self._member_copies = {k: v for k, v in self._member_copies.items() if k in members}
         yield from self._restore_params()
 
     def handle_pull(self, origin: str, packet: Mapping[str, Any]) -> effects.EffectGenerator[bool]:
-        """Send the global parameters, or note a member's offer; false if it is too early."""
+        """Send the global parameters or record an offer. Return False if the pull is too early."""
         if self.params_N is not None:
             yield self._group.answer(origin, {"round": 0, **self._full_params(origin)})
         elif "vector" in packet:
@@ -61,10 +61,11 @@ class AsyncParams:
         return True
 
     def _restore_params(self) -> effects.EffectGenerator[None]:
-        """Continue from the newest parameters that a member holds, once all have offered theirs.
+        """Adopt the newest parameters that an agent holds, once all agents have offered theirs.
 
-        A push that a server before this one applied, and that is not in them, is still held by
-        its member, and sent again. One that is in them counts, even if no member was told so.
+        A push that is part of these parameters counts, even if its agent was never told so. Any
+        other push that the previous server applied is still held by its agent, which sends it
+        again.
         """
         members = set(self._group.membership.members)  # none before the first membership
         if self.params_N is not None or not members or not self._offers.keys() >= members:
@@ -72,7 +73,7 @@ class AsyncParams:
         offers, self._offers = self._offers, {}
         valid_offers = {name: offer for name, offer in offers.items() if self._is_valid(offer)}
         for name in offers.keys() - valid_offers.keys():
-            reason = "expected global parameters, found something else"
+            reason = "It offered invalid global parameters."
             yield effects.SendMessage(Rejection(member=name, reason=reason))
         if not valid_offers:
             return
@@ -91,24 +92,26 @@ class AsyncParams:
             yield self._group.answer(name, {"round": 0, **self._full_params(name)})
 
     def _is_valid(self, offer: Mapping[str, Any]) -> bool:
-        """Whether a member's offer can be right: no more pushes than rounds were leased."""
+        """Return whether an offer is plausible. It cannot contain more pushes than rounds exist."""
         vector_N, size = offer["vector"], self._group.layout.size
         fits = isinstance(vector_N, Tensor) and vector_N.shape == (size,)
         is_possible = offer["version"] <= self._group.newest_round
         return fits and bool(vector_N.isfinite().all()) and is_possible
 
     def handle_push(self, origin: str, packet: Mapping[str, Any]) -> effects.EffectGenerator[None]:
-        """Apply a member's update, unless it is void or too old, and send the new parameters."""
+        """Apply an agent's update, unless it is void or too old, and send the new parameters."""
         round_number = packet["round"]
         newest_answered, was_counted = self._push_verdicts.get(origin, [(0, False)])[-1]
         if round_number < newest_answered or self.params_N is None:
-            return  # nobody waits for an answer any more, or the push is repeated later
-        if round_number == newest_answered:  # its answer was lost
+            return  # the push is outdated, or it will be repeated
+        if round_number == newest_answered:  # its response was lost
             params = self._full_params(origin)
             yield self._verdict(origin, round_number, was_counted, params)
             return
         if origin not in self._group.leases.get(round_number, (origin,)):
-            reason = f"expected a push of its own rounds, found {round_number}"
+            reason = (
+                f"It pushed an update for round {round_number}, which belongs to another agent."
+            )
             yield effects.SendMessage(Rejection(member=origin, reason=reason))
             return
         row, rejection = self._group.decode_row(
@@ -157,7 +160,7 @@ class AsyncParams:
         return self._group.answer(origin, answer)
 
     def _full_params(self, origin: str) -> dict[str, Any]:
-        """The global parameters, with what a member needs to offer them to another server."""
+        """Return the global parameters, with what an agent needs to offer them to a new server."""
         assert self.params_N is not None
         self._num_answers += 1
         self._member_copies[origin] = (self._num_answers, self.params_N.clone())
@@ -166,9 +169,9 @@ class AsyncParams:
         return {**fields, "payload": self.params_N}
 
     def _params_change(self, origin: str, last_answer: int) -> dict[str, Any]:
-        """The change since the answer that a member received last, compressed.
+        """Return the compressed change since the last response that an agent received.
 
-        Where an answer was lost, the parameters are sent in full.
+        If a response was lost, the parameters are sent in full.
         """
         answer_number, member_copy_N = self._member_copies.get(origin, (0, None))
         fields, codec = self._full_params(origin), self._group.active_strategy.downlink_codec

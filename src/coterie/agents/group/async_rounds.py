@@ -1,4 +1,4 @@
-"""Rounds with a parameter server that do not wait for all members."""
+"""An agent's rounds with an asynchronous server, in which it does not wait for other agents."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from coterie.leases import Lease
 def push_round(
     member: GroupMember, round_number: int, data_epoch: int, leases: Mapping[str, Lease]
 ) -> effects.EffectGenerator[None]:
-    """Take local steps, push the update, and continue from the server's answer."""
+    """Take local steps, push the update, and continue from the server's response."""
     if member.name not in leases or member.name not in member.membership.members:
         return
     member.cohort = (member.name,)
@@ -56,9 +56,9 @@ def push_round(
 def _push_until_answered(
     member: GroupMember, contribution: Contribution
 ) -> effects.EffectGenerator[bool | None]:
-    """Whether a push counted; None where this member was excluded before it was sent.
+    """Return whether the push counted, or None if this agent was excluded before sending it.
 
-    A server answers whatever it received. A new server knows nothing of it: it is pushed again.
+    A server responds to every push that it received. A new server gets the push again.
     """
     base_version, sent_to = member.server_params.version, ""
     while member.name in member.membership.members or sent_to == member.membership.server_address:
@@ -68,14 +68,14 @@ def _push_until_answered(
         except Aborted:
             yield from handle_interrupt(member)
     assert member.global_params_N is not None
-    member.learner.load_vector(member.global_params_N)  # others learn these samples
+    member.learner.load_vector(member.global_params_N)  # other agents will train on these samples
     return None
 
 
 def _push_fragment_round(
     member: GroupMember, round_number: int, data_epoch: int, leases: Mapping[str, Lease]
 ) -> effects.EffectGenerator[None]:
-    """Take local steps and push a fragment; wait only if its last push has no answer yet."""
+    """Take local steps and push a fragment. Wait only if its previous push is still open."""
     known = known_fragments(member)
     if known.pulled_round < member.last_valid_round:  # it was excluded, and has fallen behind
         with suppress(Aborted):  # the next round tries again
@@ -98,7 +98,7 @@ def _push_fragment_round(
 
 
 def pull_latest_params(member: GroupMember) -> effects.EffectGenerator[None]:
-    """Load the newest global parameters, where an asynchronous server holds them."""
+    """Load the newest global parameters if an asynchronous server holds them."""
     while member.membership.is_asynchronous and member.name in member.membership.members:
         try:
             yield from pull_params(member)

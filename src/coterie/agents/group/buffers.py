@@ -1,6 +1,6 @@
-"""Averages the buffers that training changes.
+"""Averages the buffers that training changes, such as BatchNorm's running statistics.
 
-All members run the same collective operations after a round, and none where no buffer changes.
+All agents run the same collective operations after a round, and none if no buffer changes.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ from coterie.agents.runtime import effects
 
 
 def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGenerator[None]:
-    """Set buffers that members changed in a round to their mean, weighted by samples.
+    """Set each buffer that changed in a round to its mean over the agents, weighted by samples.
 
-    Not where members are meant to differ, do not wait for each other, or add secret noise.
+    Buffers are not averaged with a parameter server, an overlapped exchange, noise, or a strategy
+    whose agents are meant to differ, such as gossip.
     """
     buffers, strategy = member.buffers, member.active_strategy
     exchange = strategy.exchange
@@ -23,7 +24,7 @@ def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGener
     if strategy.overlap or strategy.has_secret_noise or not exchange.has_consensus:
         return
     num_rounds = work.round - buffers.first_round
-    if num_rounds & (num_rounds - 1) == 0:  # 1, 2, 4 ...: constant ones soon cost nothing
+    if num_rounds & (num_rounds - 1) == 0:  # rounds 1, 2, 4, ..., so constant buffers cost little
         counts_B = yield effects.AllReduce(buffers.have_changed())
         buffers.learned = counts_B.nonzero().flatten().tolist()
     if buffers.learned:

@@ -1,6 +1,6 @@
-"""Compares a member's own update with the agreed one, to find members that deviate.
+"""Compares an agent's own update with the combined one, so that outliers can be detected.
 
-Legend: N trainable parameters, K the part of them that a round shares.
+Shape suffixes: N trainable parameters, K the part of them that a round shares.
 """
 
 from __future__ import annotations
@@ -23,10 +23,13 @@ def update_norms(
     agreed_K: Tensor,
     weights: Mapping[str, float],
 ) -> UpdateNorms | None:
-    """Squared lengths of own and agreed vector, their product, own samples, own part of all weight.
+    """Compare this agent's update with the result. Call it before the result is applied.
 
-    None where the two cannot be compared. To be called before the agreed vector is applied.
-    Without `own`, the own vector is the whole gradient as it lies in the parameters.
+    If `own` is None, the update is the gradient that is stored in the parameters.
+
+    Returns:
+        The squared norms of the update and of the result, their dot product, the agent's samples,
+            and its fraction of the total weight. None if the two cannot be compared.
     """
     strategy, layout = member.active_strategy, member.layout
     if not strategy.exchange.has_consensus or not work.num_samples:

@@ -1,8 +1,10 @@
-"""A member's messages to a server that merges fragments: it pushes one, and trains on.
+"""An agent's side of `Merge`: it pushes one fragment to the server and keeps training.
 
-The member's `global_params_N` is where its next update counts from. A push moves that to the local
-parameters; an answer moves both by the same amount. So the steps between a push and its answer are
-kept, and no step is sent twice. Legend: N trainable parameters, F those of a fragment.
+The agent's next update is measured from `global_params_N`. A push sets these to the local
+parameters, and a response shifts both by the same amount. The steps between a push and its response
+are therefore kept, and no step is sent twice.
+
+Shape suffixes: N trainable parameters, F those of a fragment.
 """
 
 from __future__ import annotations
@@ -33,15 +35,15 @@ class KnownFragment:
 
     layout: Layout
     params_F: Tensor
-    version: int = -1  # the merges in it
-    answer: int = 0  # the number of the answer that brought it
-    verdicts: dict[str, Any] = field(default_factory=dict)  # which pushes are in it, by member
-    unsent_weight: float = 0.0  # samples learned since this member pushed it
+    version: int = -1  # the number of merges that it contains
+    answer: int = 0  # the number of the response that brought it
+    verdicts: dict[str, Any] = field(default_factory=dict)  # which pushes are in it, by agent
+    unsent_weight: float = 0.0  # samples trained on since this agent pushed it
 
 
 @dataclass(eq=False)
 class OpenPush:
-    """A push without an answer."""
+    """A push that the server has not responded to yet."""
 
     work: RoundWork
     fragment: KnownFragment
@@ -51,26 +53,27 @@ class OpenPush:
 
 @dataclass
 class ServerFragments(ServerParams):
-    """What a member knows of a server that merges fragments, and what it has pushed there."""
+    """What an agent knows about a server that merges fragments, including its open pushes."""
 
     parts: list[KnownFragment] = field(default_factory=list)
     pushes: list[OpenPush] = field(default_factory=list)
     turn: int = 0  # of its last push
     merged_turn: int = 0  # the server's newest
     next_skip_turn: int = 0  # from which on it may skip turns again
-    patience: float = 1.0  # the part of a round for which the server may hold an answer back
-    pulled_round: int = 0  # the last that it had computed when it pulled
+    patience: float = 1.0  # the fraction of a round by which the server may delay a response
+    pulled_round: int = 0  # the last committed round at the time of its last pull
     num_pulls: int = 0
 
     @property
     def is_all_sent(self) -> bool:
-        """Whether no push waits for the answer to an earlier one of its fragment."""
+        """Whether no push is waiting for the response to an earlier push of its fragment."""
         return all(push.is_sent for push in self.pushes)
 
     def next_turn(self) -> int:
-        """Move on by a turn. One that is behind skips to the server's, but only once in a cycle.
+        """Advance to the next turn, and return it.
 
-        Else a member of half the speed would never push every other fragment.
+        An agent that is behind skips to the server's turn, but only once per cycle. Otherwise an
+        agent of half the speed would never push every second fragment.
 
         >>> known = ServerFragments(parts=[None] * 4, turn=1, merged_turn=5)
         >>> first = known.next_turn()
@@ -85,19 +88,19 @@ class ServerFragments(ServerParams):
         return self.turn
 
     def adapt_patience(self) -> None:
-        """At the end of a round: halve it if an answer is still to come, else raise it a little."""
+        """Halve the patience if a response is overdue after a round, and otherwise raise it."""
         patience = self.patience / 2 if self.pushes else self.patience + PATIENCE_STEP
         self.patience = min(1.0, max(MIN_PATIENCE, patience))
 
 
 def merges_fragments(member: GroupMember) -> bool:
-    """Whether the server of this member's group merges fragments."""
+    """Return whether the server of this agent's group merges fragments."""
     text = member.membership.strategy
     return bool(text) and parse(text).exchange.merges_fragments
 
 
 def known_fragments(member: GroupMember) -> ServerFragments:
-    """What a member knows of the server; before its first answer, the member's own parameters."""
+    """Return what an agent knows about the server, starting from its own parameters."""
     if not isinstance(member.server_params, ServerFragments):
         layout, params_N = member.layout, member.global_params()
         layouts = fragments.split(layout, parse(member.membership.strategy).num_fragments)
@@ -110,7 +113,7 @@ def known_fragments(member: GroupMember) -> ServerFragments:
 
 
 def queue_push(member: GroupMember, contribution: Contribution) -> None:
-    """Pack the fragment whose turn it is."""
+    """Encode the fragment whose turn it is, and queue it for sending."""
     known, layout, work = known_fragments(member), member.layout, contribution.work
     known.adapt_patience()
     turn = known.next_turn()
@@ -133,7 +136,7 @@ def queue_push(member: GroupMember, contribution: Contribution) -> None:
 
 
 def _oldest_pushes(known: ServerFragments) -> Iterator[OpenPush]:
-    """The oldest open push of each fragment."""
+    """Yield the oldest open push of each fragment."""
     seen: set[int] = set()
     for push in list(known.pushes):
         if id(push.fragment) not in seen:
@@ -146,7 +149,7 @@ def _send_pushes(member: GroupMember) -> effects.EffectGenerator[None]:
         if push.is_sent:
             continue
         packet = {**push.fields, "version": push.fragment.version, "answer": push.fragment.answer}
-        if push.work.round <= member.last_valid_round:  # others may have learned its samples since
+        if push.work.round <= member.last_valid_round:  # its samples may have been reassigned
             packet |= {"weight": 0.0, "payload": None}
         yield _message(member, packet)
         push.is_sent = True
@@ -160,7 +163,7 @@ def _message(member: GroupMember, fields: Mapping[str, Any]) -> effects.SendByte
 def exchange_until(
     member: GroupMember, is_done: Callable[[], bool]
 ) -> effects.EffectGenerator[None]:
-    """Send pushes and take answers until a condition holds; after a silence, send them again."""
+    """Send pushes and handle responses until `is_done`. Resend the pushes after a silence."""
     timeout_s = ANSWER_TIMEOUT_S
     yield from _send_pushes(member)
     while not is_done():
@@ -174,7 +177,7 @@ def exchange_until(
 
 
 def take_arrived_answers(member: GroupMember) -> effects.EffectGenerator[None]:
-    """Take the answers that are there, and wait for none."""
+    """Handle the responses that have arrived, without waiting for more."""
     while received := (yield effects.ReceiveBytes(SERVER_CHANNEL, wait=False)):
         yield from _take_answer(member, unpack_state(received[1]))
 
@@ -182,14 +185,14 @@ def take_arrived_answers(member: GroupMember) -> effects.EffectGenerator[None]:
 def _take_answer(member: GroupMember, answer: Mapping[str, Any]) -> effects.EffectGenerator[None]:
     known = known_fragments(member)
     push = next((each for each in known.pushes if each.work.round == answer["round"]), None)
-    if push is None:  # it answers a repeated request
+    if push is None:  # a response to a repeated request
         return
     known.pushes.remove(push)
     known.merged_turn = answer["merged_turn"]
     _load_fragments(member, [(push.fragment, answer["fragment"])])
     cohort = (member.name,) if answer["is_counted"] else ()
     yield from member.report_if_separate(push.work.round, cohort)
-    if cohort:  # the server has reported the loss, which an idle member would do too late
+    if cohort:  # the server has reported the loss, which an idle agent would do too late
         member.pending_report.add_round(replace(push.work, loss_sum=math.nan), cohort)
     else:
         member.pending_report.add_empty_round(push.work.round, cohort)
@@ -203,7 +206,7 @@ def _load_fragments(
     base_N, local_N = member.global_params(), member.learner.vector()
     for fragment, answer in answers:
         params_F = answer["payload"]
-        if not params_F.is_floating_point():  # the change since the last answer
+        if not params_F.is_floating_point():  # the change since the last response
             ctx = StepContext(round=answer["answer"])
             params_F = fragment.params_F + strategy.decode(params_F, fragment.params_F, ctx)
         fragment.params_F, fragment.version = params_F, answer["version"]
@@ -221,10 +224,10 @@ def _load_fragments(
 
 
 def pull_fragments(member: GroupMember) -> effects.EffectGenerator[bool]:
-    """Load all of the server's fragments; whether any was newer than this member's.
+    """Load all of the server's fragments, and return whether any was newer than this agent's.
 
-    A server that is new to this member is offered the member's own, and is then sent the pushes
-    that the one before has not answered.
+    A new server is first offered this agent's fragments, and then receives the pushes that the
+    previous server did not respond to.
     """
     known, address = known_fragments(member), member.membership.server_address
     is_new = known.address != address
@@ -243,12 +246,12 @@ def pull_fragments(member: GroupMember) -> effects.EffectGenerator[bool]:
     for push in known.pushes:
         push.is_sent = False
     yield from _send_pushes(member)
-    known.address = address  # last: a pull that is aborted before is repeated
+    known.address = address  # set last, so that an aborted pull is repeated
     return is_newer
 
 
 def _offers(member: GroupMember) -> list[dict[str, Any]]:
-    """Its fragments. Before the first merge all hold the same, and the first member sends them."""
+    """Return the fragments to offer. Before the first merge, only the first agent sends them."""
     parts = known_fragments(member).parts
     if parts[0].version < 0 and member.name != member.membership.members[0]:
         return []

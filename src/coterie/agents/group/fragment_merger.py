@@ -1,6 +1,6 @@
-"""The parameter server's merges of fragments: by a quorum and a grace window (Decoupled DiLoCo).
+"""The parameter server's side of `Merge`: it merges fragments with a quorum and a grace window.
 
-Legend: F the parameters of a fragment.
+The shape suffix F stands for the parameters of a fragment.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ from coterie.sync.strategy import Strategy
 from coterie.transport.control.messages import Rejection, RoundReport
 from coterie.types import Layout, Message, StepContext
 
-NUM_KEPT_VERDICTS = 4  # of each member; all members hold them, should the server die
-MAX_SLACK_S = 60.0  # whatever a member says: the coordinator's orders wait during a window
+NUM_KEPT_VERDICTS = 4  # per agent; every agent keeps a copy in case the server dies
+MAX_SLACK_S = 60.0  # a limit, because the coordinator's orders wait during a window
 MAX_WEIGHT = 1e30  # so that sums of weights stay finite
 
 
 class Offer(NamedTuple):
-    """A member's copy of a fragment, from which a new server can continue."""
+    """An agent's copy of a fragment, from which a new server can continue."""
 
     params_F: Tensor
-    version: int  # the merges in it
-    verdicts: dict[str, list[tuple[int, bool]]]  # by member: a push's round, and whether it counts
+    version: int  # the number of merges that it contains
+    verdicts: dict[str, list[tuple[int, bool]]]  # by agent: a push's round, and whether it counts
 
     @classmethod
     def read(cls, fields: Mapping[str, Any]) -> Offer:
-        """The offer in a packet."""
+        """Read an offer from a packet."""
         verdicts = {
             name: [(int(n), bool(is_counted)) for n, is_counted in each]
             for name, each in fields["verdicts"].items()
@@ -47,7 +47,7 @@ class Offer(NamedTuple):
 
 
 class HeldFragment:
-    """Its parameters, the pushes that are in them, and what each member has of it."""
+    """One fragment of the global parameters, with its pushes and each agent's copy of it."""
 
     def __init__(self, strategy: Strategy, layout: Layout, offer: Offer) -> None:
         self.params_F, self.verdicts = offer.params_F, offer.verdicts
@@ -55,12 +55,12 @@ class HeldFragment:
         self._strategy = strategy
         self._outer = strategy.transforms[strategy.post_exchange_index :]
         self._memory = tuple(transform.init(layout, self.params_F) for transform in self._outer)
-        self._weights: dict[str, float] = {}  # of each member's last update
-        self._member_copies: dict[str, tuple[int, Tensor]] = {}  # by the number of an answer
+        self._weights: dict[str, float] = {}  # of each agent's last update
+        self._member_copies: dict[str, tuple[int, Tensor]] = {}  # by the number of a response
         self._num_answers = 0
 
     def merge(self, updates: Sequence[Message], members: Collection[str]) -> None:
-        """Take the part of an outer step that these updates have of all members' samples."""
+        """Take a partial outer step, in proportion to these updates' share of all samples."""
         weights = [update.weight for update in updates]
         self._weights |= {update.member: update.weight for update in updates}
         absent = set(members) - {update.member for update in updates}
@@ -77,11 +77,11 @@ class HeldFragment:
         del self.verdicts[name][:-NUM_KEPT_VERDICTS]
 
     def keep_only(self, members: Collection[str]) -> None:
-        """Forget the copies of those who have left."""
+        """Forget the copies of agents that have left."""
         self._member_copies = {k: v for k, v in self._member_copies.items() if k in members}
 
     def answer(self, name: str, last_answer: int = 0) -> dict[str, Any]:
-        """The compressed change since the answer that a member holds; else all values."""
+        """Return the compressed change since the agent's last response, or else all values."""
         self._num_answers += 1
         payload, codec = self.params_F, self._strategy.downlink_codec
         if codec is not None:
@@ -100,34 +100,34 @@ class HeldFragment:
 
 @dataclass(frozen=True)
 class Arrival:
-    """A push that has no verdict yet."""
+    """A push that has been neither accepted nor rejected yet."""
 
     member: str
     round: int
     turn: int
-    last_answer: int  # about its fragment, that the member holds
+    last_answer: int  # the last response about this fragment that the agent received
     at_s: float
-    slack_s: float  # until the member needs the result
+    slack_s: float  # until the agent needs the result
     num_samples: int
     loss: float
-    update: Message | None  # None where it cannot count
+    update: Message | None  # None if it cannot count
 
 
 class FragmentMerger:
-    """Collects the pushes of each turn, merges them, and answers their members."""
+    """Collects the pushes of each turn, merges them, and responds to their agents."""
 
     def __init__(self, group: ServedGroup) -> None:
         self._group = group
-        self.parts: list[HeldFragment] = []  # none until members have offered theirs
+        self.parts: list[HeldFragment] = []  # none until agents have offered theirs
         self.sent_reports: deque[RoundReport] = deque(maxlen=MAX_KEPT_REPORTS)
         self._merged_turn = 0
         self._open_turns: dict[int, list[Arrival]] = {}
-        self._last_pushes: dict[str, tuple[int, int]] = {}  # by member: round and turn
-        self._pulls: dict[str, Mapping[str, Any]] = {}  # by member, until there are parameters
+        self._last_pushes: dict[str, tuple[int, int]] = {}  # by agent: round and turn
+        self._pulls: dict[str, Mapping[str, Any]] = {}  # by agent, until there are parameters
 
     @property
     def has_params(self) -> bool:
-        """Whether it holds the global parameters."""
+        """Whether the server holds the global parameters yet."""
         return bool(self.parts)
 
     @property
@@ -137,7 +137,7 @@ class FragmentMerger:
         return exchange
 
     def change_membership(self) -> effects.EffectGenerator[None]:
-        """Refuse what excluded members have brought: others learn their samples."""
+        """Reject the open pushes of excluded agents, whose samples go to other agents."""
         members = set(self._group.membership.members)
         self._last_pushes = {k: v for k, v in self._last_pushes.items() if k in members}
         for part in self.parts:
@@ -152,19 +152,19 @@ class FragmentMerger:
     # -- pulls ------------------------------------------------------------------------------------
 
     def handle_pull(self, origin: str, packet: Mapping[str, Any]) -> effects.EffectGenerator[bool]:
-        """Send all fragments, or note a member's offer; false if it is too early."""
+        """Send all fragments or record an offer. Return False if the pull is too early."""
         if self.parts:
             yield self._all_fragments(origin, packet)
         elif "offers" in packet:
             is_valid = self._is_valid(packet)
-            self._pulls[origin] = {  # read now, so that what is malformed costs only its sender
+            self._pulls[origin] = {  # parsed now, so that a malformed offer affects only its sender
                 "ticket": packet["ticket"],
                 "answers": [0] * len(self._layouts()),
                 "merged_turn": int(packet["merged_turn"]),
                 "offers": [Offer.read(each) for each in packet["offers"] if is_valid],
             }
             if not is_valid:
-                reason = "expected global parameters, found something else"
+                reason = "It offered invalid global parameters."
                 yield effects.SendMessage(Rejection(member=origin, reason=reason))
             yield from self._restore_params()
         else:
@@ -172,7 +172,9 @@ class FragmentMerger:
         return True
 
     def _all_fragments(self, name: str, pull: Mapping[str, Any]) -> effects.SendBytes:
-        """Exact where nobody trains, as at the end of a run; else they change soon anyway."""
+        """Send all fragments. They are uncompressed if no agent is training, as at the end of a
+        run.
+        """
         last_answers = pull["answers"] if any(self._working_members()) else [0] * len(self.parts)
         parts = [p.answer(name, n) for p, n in zip(self.parts, last_answers, strict=True)]
         fields = {"round": 0, "ticket": pull["ticket"], "merged_turn": self._merged_turn}
@@ -182,7 +184,7 @@ class FragmentMerger:
         return fragments.split(self._group.layout, self._group.active_strategy.num_fragments)
 
     def _is_valid(self, pull: Mapping[str, Any]) -> bool:
-        """Whether a member's offers can be right: no more merges than rounds were leased."""
+        """Return whether offers are plausible. Merges cannot outnumber the leased rounds."""
         offers, layouts = pull["offers"], self._layouts()
         return len(offers) in (0, len(layouts)) and all(
             isinstance(offer["vector"], Tensor)
@@ -193,9 +195,10 @@ class FragmentMerger:
         )
 
     def _restore_params(self) -> effects.EffectGenerator[None]:
-        """Continue from the newest copy of each fragment, once all members have offered theirs.
+        """Adopt the newest copy of each fragment, once all agents have offered theirs.
 
-        A push that is in it counts, even if nobody was told so. Any other is sent again.
+        A push that is part of that copy counts, even if its agent was never told so. Any other push
+        is sent again.
         """
         offering = [pull for _, pull in sorted(self._pulls.items()) if pull["offers"]]
         if not offering or not self._pulls.keys() >= set(self._group.membership.members):
@@ -221,17 +224,19 @@ class FragmentMerger:
     # -- pushes -----------------------------------------------------------------------------------
 
     def handle_push(self, origin: str, packet: Mapping[str, Any]) -> effects.EffectGenerator[None]:
-        """Add a member's update to its turn, unless it is void, too old or known already."""
+        """Add an agent's update to its turn, unless it is void, too old or known already."""
         round_number, turn = int(packet["round"]), int(packet["turn"])
         if not self.parts or any(a.member == origin for a in self._arrivals_like(turn)):
-            return  # it is sent again, or its answer is still to come
+            return  # it is sent again, or its response is still to come
         newest_answered, was_counted = self._part(turn).verdicts.get(origin, [(0, False)])[-1]
         if round_number <= newest_answered:
-            if round_number == newest_answered:  # its answer was lost
+            if round_number == newest_answered:  # its response was lost
                 yield self._verdict(origin, round_number, turn, was_counted, 0)
             return
         if origin not in self._group.leases.get(round_number, (origin,)):
-            reason = f"expected a push of its own rounds, found {round_number}"
+            reason = (
+                f"It pushed an update for round {round_number}, which belongs to another agent."
+            )
             yield effects.SendMessage(Rejection(member=origin, reason=reason))
             return
         arrival = yield from self._check_push(origin, packet)
@@ -276,14 +281,14 @@ class FragmentMerger:
         return self.parts[(turn - 1) % len(self.parts)]
 
     def _arrivals_like(self, turn: int) -> Iterator[Arrival]:
-        """The open pushes of the same fragment."""
+        """Yield the open pushes for the same fragment as this turn."""
         for other, arrivals in self._open_turns.items():
             yield from arrivals if self._part(other) is self._part(turn) else ()
 
     # -- merges -----------------------------------------------------------------------------------
 
     def close_due_turns(self) -> effects.EffectGenerator[float | None]:
-        """Merge the turns that are due; the seconds until the next one is, if that is known."""
+        """Merge the turns that are due, and return the seconds until the next one, if known."""
         waits_s = []
         for turn in sorted(self._open_turns):
             closes_at_s, now_s = self._closes_at_s(turn), (yield effects.Now())
@@ -298,14 +303,14 @@ class FragmentMerger:
         return min(waits_s, default=None)
 
     def _closes_at_s(self, turn: int) -> float | None:
-        """A turn that has closed once waits for nobody."""
+        """Return when a turn closes. A turn that has closed before does not wait for any agent."""
         working = set(self._working_members()) if turn > self._merged_turn else set()
         num_missing = sum(self._last_pushes.get(name, (0, 0))[1] < turn for name in working)
         times_s = [(each.at_s, each.slack_s) for each in self._open_turns[turn]]
         return self._exchange.closes_at_s(times_s, num_missing)
 
     def _working_members(self) -> Iterator[str]:
-        """A member, for each round that it has yet to push."""
+        """Yield an agent's name once for each round that it has yet to push."""
         for round_number, leases in self._group.leases.items():
             for name in leases:
                 is_to_come = round_number > self._last_pushes.get(name, (0, 0))[0]
@@ -313,7 +318,7 @@ class FragmentMerger:
                     yield name
 
     def _conclude(self, arrivals: list[Arrival], is_counted: bool) -> effects.EffectGenerator[None]:
-        """Tell the coordinator and the members; each answer holds the verdicts on all of them."""
+        """Tell the coordinator and the agents whether these pushes count."""
         for each in arrivals:
             self._part(each.turn).note_verdict(each.member, each.round, is_counted)
             self._group.leases.pop(each.round, None)

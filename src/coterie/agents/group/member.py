@@ -1,6 +1,6 @@
-"""The state of one member of a group: learner, membership, strategy, pending synchronisation.
+"""The state of one agent in a group: its learner, membership, strategy and pending round.
 
-Legend: N trainable parameters, K the shared part of them, P private values.
+Shape suffixes: N trainable parameters.
 """
 
 from __future__ import annotations
@@ -54,21 +54,21 @@ from coterie.transport.control.messages import (
 )
 from coterie.types import Layout, StepContext
 
-MAX_KEPT_REPORTS = 64  # for a coordinator that was restarted
+MAX_KEPT_REPORTS = 64  # kept for a restarted coordinator
 REPORT_INTERVAL_S = 0.25  # short rounds are reported together
-ALONE_REPORT_INTERVAL_S = 2.0  # by a member whose reports change nobody's share
+ALONE_REPORT_INTERVAL_S = 2.0  # a single agent's reports change no shares
 
 T = TypeVar("T")
 
 
 @dataclass
 class ServerParams:
-    """What a member knows of the global parameters that an asynchronous server holds."""
+    """What an agent knows about the global parameters on an asynchronous server."""
 
-    address: str = ""  # of the server that the member has its parameters from
+    address: str = ""  # of the server that the agent has its parameters from
     version: int = -1
-    last_answer: int = 0  # the number of that server's last answer
-    push_verdicts: dict[str, Any] = field(default_factory=dict)  # which pushes count, by member
+    last_answer: int = 0  # the number of that server's last response
+    push_verdicts: dict[str, Any] = field(default_factory=dict)  # which pushes count, by agent
 
 
 def _no_grant() -> float | None:
@@ -77,21 +77,21 @@ def _no_grant() -> float | None:
 
 @dataclass
 class GroupMember:
-    """One agent's state, between one order and the next."""
+    """The state that an agent keeps from one order of the coordinator to the next."""
 
     name: str
     learner: ModelLearner
-    committed_round: int = 0  # the last one
+    committed_round: int = 0
     membership: Membership = field(
         default_factory=lambda: Membership(version=0, members=(), store_endpoint="")
     )
     strategy: Strategy | None = None
     memory: tuple[Any, ...] = ()
-    global_params_N: Tensor | None = None  # as agreed last; None where gradients are exchanged
+    global_params_N: Tensor | None = None  # None if gradients are exchanged
     pending: PendingSync | None = None
     last_result: RoundResult = NO_RESULT
-    cohort: tuple[str, ...] = ()  # the members that take part in the current round
-    last_valid_round: int = 0  # the last round that orders of an earlier membership still ask for
+    cohort: tuple[str, ...] = ()  # the agents that take part in the current round
+    last_valid_round: int = 0  # the last round of an earlier membership that is still valid
     server_params: ServerParams = field(default_factory=ServerParams)
     num_skipped_rounds: int = 0  # in a row, without a finite contribution
     connected_version: int = 0  # the membership in which GPUs were connected last
@@ -104,12 +104,12 @@ class GroupMember:
     sent_reports: deque[RoundReport] = field(default_factory=lambda: deque(maxlen=MAX_KEPT_REPORTS))
     trust: Mapping[str, float] = field(default_factory=dict)  # see Block
     streams_gradients: bool = True  # see Block
-    digest_round: int = 0  # after it, all members report a digest of their parameters
-    report_rounds: set[int] = field(default_factory=set)  # after each, all members report
+    digest_round: int = 0  # after this round, all agents report a digest of their parameters
+    report_rounds: set[int] = field(default_factory=set)  # after each, all agents report
     get_granted_cores: Callable[[], float | None] = _no_grant
-    has_loop_ended: bool = False  # the user's own
+    has_loop_ended: bool = False  # whether the user's own loop has ended
     incoming: FileAssembler = field(default_factory=FileAssembler)  # another agent's state
-    batch_in_progress: int = 0  # samples of each of its present steps
+    batch_in_progress: int = 0  # the size of the batch that is being computed
     raised_reason: str = ""  # the last exception of the user's code, if there was one
     should_rejoin: bool = False  # whether it was told to join again with a fresh state
 
@@ -119,7 +119,7 @@ class GroupMember:
         self.owned_task = task if isinstance(task, MultiSourceTask) and task.has_owners else None
         self.remarks = Remarks(self.learner)
         self.buffers = LearnedBuffers(self.learner.model)
-        self.learner.random_state.seed(seed, self.name)  # different from every other member's
+        self.learner.random_state.seed(seed, self.name)  # different from every other agent's
         self.learner.on_new_parameters = self._extend_vectors
         self._path: tuple[object, object, object, RoundPath] | None = None
 
@@ -130,7 +130,7 @@ class GroupMember:
 
     @property
     def active_strategy(self) -> Strategy:
-        """The strategy; there is one from the first block on."""
+        """The strategy, which is set from the first block on."""
         assert self.strategy is not None
         return self.strategy
 
@@ -159,18 +159,18 @@ class GroupMember:
 
     @property
     def vector_device(self) -> torch.device:
-        """Where its contributions lie: in main memory, but gradients that are only averaged not."""
+        """The device of the updates. It is the CPU unless gradients are only averaged."""
         keeps_device = self.active_strategy.keeps_gradients_on_device
         return self.learner.trained.device if keeps_device else torch.device("cpu")
 
     @property
     def held_round(self) -> int:
-        """The last round that this member holds a part of, or 0."""
+        """The last uncommitted round that this agent has computed on, or 0."""
         pending = self.pending
         return 0 if pending is None else max(pending.contribution.work.round, pending.next_round)
 
     def adopt_strategy(self, text: str) -> None:
-        """Use this strategy from now on, starting at the global parameters."""
+        """Switch to this strategy, starting from the global parameters."""
         if self.strategy is not None and repr(self.strategy) == text:
             return
         strategy = parse(text)
@@ -187,18 +187,17 @@ class GroupMember:
         self.global_params_N = vector_N if self.strategy.has_local_steps else None
 
     def _extend_vectors(self, old_layout: Layout) -> None:
-        """Extend what this member keeps to parameters that a script has begun to train.
+        """Extend the global parameters and the memory to parameters that were just unfrozen.
 
-        They are as they were in the last synchronisation, on all members, since nothing has trained
-        them yet.
+        These parameters have not been trained yet, so they are still equal on all agents.
         """
         if self.strategy is None:
             return
         if self.strategy.exchange.transport == "server" or self.pending is not None:
             raise TrainingError(
-                f"expected with {self.strategy} the same trainable parameters in the whole run, "
-                f"found others{old_layout.difference(self.layout)}; train all from the start, or "
-                "choose the strategy all-reduce"
+                "The trainable parameters changed during the "
+                f"run{old_layout.difference(self.layout)}, which {self.strategy} does not "
+                "support. Train all of them from the start, or use the strategy all-reduce."
             )
         vector_N = self.learner.vector()
         if self.global_params_N is not None:
@@ -209,11 +208,11 @@ class GroupMember:
         self.memory = _extend_memory(self.memory, fresh, old_layout, self.layout)
 
     def shares(self, leases: Mapping[str, Lease]) -> RoundShares:
-        """Who has how many samples in the round of these leases."""
+        """Return each agent's share of the round with these leases."""
         return shares_of(self.membership.members, leases, self.trust)
 
     def step_context(self, round_number: int, shares: RoundShares) -> StepContext:
-        """What the transforms of the strategy may know of a round."""
+        """Create the context that the strategy's transforms receive in a round."""
         member_index = shares.ranks.get(self.name, len(shares.leases))
         generator = torch.Generator()
         if self.active_strategy.has_secret_noise:
@@ -230,12 +229,12 @@ class GroupMember:
         )
 
     def global_params(self) -> Tensor:
-        """The parameters that all members agreed on last."""
+        """Return the parameters that all agents agreed on last."""
         return self.learner.vector() if self.global_params_N is None else self.global_params_N
 
     @contextmanager
     def global_params_loaded(self) -> Iterator[None]:
-        """Put the global parameters into the model for a while, where the local ones differ.
+        """Load the global parameters into the model temporarily, if the local ones differ.
 
         They differ after an overlapped or partial synchronisation. Changes that a script makes to
         the parameters meanwhile are kept.
@@ -251,17 +250,17 @@ class GroupMember:
         trained.load(local_params_N.add_(trained.values().sub_(loaded_N)))
 
     def has_global_params(self) -> bool:
-        """Whether the model holds exactly the parameters that all members agreed on last."""
+        """Return whether the model holds exactly the parameters that all agents agreed on last."""
         pairs = zip(self.learner.trained.value_parts(), self._global_parts(), strict=True)
         return self.global_params_N is None or all(
             torch.equal(own.cpu(), other) for own, other in pairs
         )
 
     def constrained_params(self) -> Tensor | None:
-        """The global parameters as they are scored and saved: as the model's constraints allow.
+        """Return the global parameters for evaluating and saving, with the model's constraints.
 
-        Each local step keeps to these, but a mean, or a step of an outer optimizer, may not. None
-        where gradients are exchanged: the learner has them then.
+        Every local step satisfies the constraints, but a mean or an outer step may not. If
+        gradients are exchanged, the learner holds the global parameters, and the result is None.
         """
         learner, keras_parts = self.learner, self.learner.keras_parts
         if self.global_params_N is None or not keras_parts.has_constraints:
@@ -274,11 +273,11 @@ class GroupMember:
         return constrained_N
 
     def digest(self) -> int:
-        """A hash of the parameters that members share; private ones differ, and should."""
+        """Hash the shared parameters, which must be equal on all agents."""
         shared = self.layout
         if self.strategy is not None and not self.strategy.exchange.has_consensus:
-            return 0  # members are meant to differ
-        if self.strategy is not None and self.owned_task is None:  # else all members hold all
+            return 0  # agents are meant to differ
+        if self.strategy is not None and self.owned_task is None:  # with owners, all hold all
             shared = self.strategy.narrowed(self.layout)
         parts = dict(zip(self.layout.names, self._global_parts(), strict=True))
         return _hash_to_int(bytes_of(parts[name]) for name in shared.names)
@@ -289,7 +288,7 @@ class GroupMember:
         return [self.global_params_N[span] for span in self.learner.trained.spans]
 
     def full_digest(self) -> int:
-        """A hash of all that a step on a given gradient depends on, such as the optimizer."""
+        """Hash everything that a step on a given gradient depends on, including the optimizer."""
         private = {k: v for k, v in self.learner.private_state().items() if k != "draws"}
         return _hash_to_int(state_parts([Concatenation(self._global_parts()), private]))
 
@@ -342,7 +341,7 @@ class GroupMember:
             yield effects.SendInBackground(self.best_sender.messages)
 
     def report_due_s(self, round_number: int) -> float:
-        """When to report after this round, with a comparison to what was agreed."""
+        """Return the time after which this round is reported, with its update's deviation."""
         if round_number == self.digest_round:
             return -math.inf
         is_alone = len(self.membership.members) == 1
@@ -350,7 +349,7 @@ class GroupMember:
         return self.pending_report.started_at_s + interval_s
 
     def reconnect_message(self) -> Reconnected:
-        """Identity and progress, for a coordinator that does not know this member."""
+        """Describe this agent and its progress to a coordinator that does not know it."""
         assert self.hello is not None
         unsent = self.pending_report.to_message(self.membership.version)
         return Reconnected(
@@ -362,7 +361,7 @@ class GroupMember:
         )
 
     def drop_pending(self) -> None:
-        """Give up the pending synchronisation: its contribution no longer counts."""
+        """Give up the pending contribution, which no longer counts."""
         if self.pending is not None:
             self.pending.is_dropped = True
         self.pending = None
@@ -370,21 +369,21 @@ class GroupMember:
     # -- state ------------------------------------------------------------------------------------
 
     def resume(self, files: Mapping[str, bytes]) -> None:
-        """Start from a checkpoint: with this member's own state, or as a peer of another one."""
+        """Resume from a checkpoint with this agent's own state, or else with another agent's."""
         take_snapshot = self.restore_snapshot if state_file(self.name) in files else self.copy_peer
         snapshot = Snapshot.from_files(files, self.name)
         weights = with_own_frozen(self.learner, snapshot.weights, files[MODEL_FILE])
         take_snapshot(replace(snapshot, weights=weights))
 
     def take_over(self, chunk: StateChunk) -> None:
-        """Go on in place of an agent that trained alone, once the copy of its state is complete."""
+        """Receive a chunk of a lone agent's state, and resume from it once it is complete."""
         self.incoming.add(chunk)
         if len(self.incoming.files) > 1:  # the weights, and the rest of its state
             self.resume(self.incoming.files)
             self.incoming = FileAssembler()
 
     def snapshot(self) -> Snapshot:
-        """This member's whole state, as of the last committed round."""
+        """Return this agent's whole state as of the last committed round."""
         agreed, local = self._global_parts(), self.learner.trained.value_parts()
         return Snapshot(
             round=self.committed_round,
@@ -411,7 +410,7 @@ class GroupMember:
         self.drop_pending()
 
     def copy_peer(self, snapshot: Snapshot) -> None:
-        """Take over another member's state, except for what is that member's own."""
+        """Adopt another agent's state, except for its random state and its residuals."""
         own_random_state = self.learner.random_state.state()
         self.restore_snapshot(replace(snapshot, here_N=None))
         self.learner.random_state.restore(own_random_state)
@@ -424,7 +423,7 @@ class GroupMember:
 
 
 def _extend_memory(old: Any, fresh: Any, old_layout: Layout, layout: Layout) -> Any:
-    """Fresh memory, with the values in it that the old one has for each parameter."""
+    """Return the fresh memory, filled with the old memory's values for each parameter."""
     if isinstance(old, tuple) and isinstance(fresh, tuple) and len(old) == len(fresh):
         pairs = zip(old, fresh, strict=True)
         return tuple(_extend_memory(*pair, old_layout, layout) for pair in pairs)

@@ -1,9 +1,8 @@
-"""Agrees on which parameters have no gradient on any member, where a sum does not show it.
+"""Finds the parameters that have no gradient on any agent, when the exchange hides this.
 
-A plain sum keeps the marks of `training.parameter_vector`. Codecs and aggregation rules lose them:
-there the members compare, but only if some parameter's agreed gradient is zero.
-
-Legend: K the shared part of the parameters.
+A plain sum preserves the marks that `training.parameter_vector` sets for missing gradients. Codecs
+and aggregation rules lose them, so the agents compare separately whenever a parameter's combined
+gradient is zero. The shape suffix K stands for the shared parameters.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from coterie.types import Layout
 
 
 def find_missing(member: GroupMember, round_number: int, update_N: Tensor) -> tuple[str, ...]:
-    """The shared parameters without a gradient in an update; none where the sum shows them."""
+    """Return the shared parameters without a gradient, unless the result will show them anyway."""
     strategy = member.active_strategy
     if not strategy.hides_missing_gradients:
         return ()
@@ -35,7 +34,7 @@ def find_missing(member: GroupMember, round_number: int, update_N: Tensor) -> tu
 
 
 def own_missing(member: GroupMember, contribution: Contribution) -> list[str]:
-    """The shared parameters without a gradient on this member; none where updates are shared."""
+    """Return the shared parameters that have no gradient in this agent's contribution."""
     if contribution.missing is not None:
         return list(contribution.missing)
     return list(find_missing(member, contribution.work.round, contribution.update_N))
@@ -46,7 +45,7 @@ def with_missing(
     contribution: Contribution,
     collective: Collective[Agreement],
 ) -> Collective[Agreement]:
-    """A collective; after it, members compare which of the gradients that came to zero are none."""
+    """Run an exchange, and then mark the zero gradients that are missing on all agents."""
     strategy = member.active_strategy
     agreed, memory = yield from collective
     shared = strategy.shared(member.layout, contribution.work.round)
@@ -59,7 +58,7 @@ def with_missing(
     if zero:
         missing = set(own_missing(member, contribution) if contribution.weight > 0 else zero)
         num_present = agreed.vector_K.new_tensor([float(name not in missing) for name in zero])
-        if strategy.exchange.has_consensus:  # so that all members have found the same zeros
+        if strategy.exchange.has_consensus:  # so that all agents have found the same zeros
             num_present = yield effects.AllReduce(num_present)
         names = [name for name, num in zip(zero, num_present.tolist(), strict=True) if not num]
         mark_missing(agreed.vector_K, shared, names)
@@ -67,13 +66,13 @@ def with_missing(
 
 
 def mark_missing(agreed_K: Tensor, shared: Layout, names: Iterable[str]) -> None:
-    """Mark these parameters as without a gradient."""
+    """Mark these parameters as having no gradient."""
     spans = dict(shared.slices())
     for name in names:
         agreed_K[spans[name]][:1] = -0.0
 
 
 def _first_values(vector_K: Tensor, shared: Layout) -> list[tuple[str, float]]:
-    """The first value of each parameter that has any."""
+    """Return the name and the first value of each non-empty parameter."""
     starts = {name: span.start for name, span in shared.slices() if span.start < span.stop}
     return list(zip(starts, vector_K[list(starts.values())].tolist(), strict=True))

@@ -1,7 +1,7 @@
-"""The parameter server's run loop: it forwards packets to synchronous rounds or async pushes.
+"""The parameter server's run loop, which dispatches packets to the strategy's handler.
 
-It is a generator of effects, as workers are. It builds no task and runs none of the user's code:
-of the model it knows names and shapes.
+Like an agent, it is a generator of effects. It builds no task and runs none of the user's code, and
+it knows only the names and shapes of the parameters.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from coterie.transport.control.messages import (
     WhoAreYou,
 )
 
-MIN_WAIT_S = 1e-6  # a shorter one may not move the clock
+MIN_WAIT_S = 1e-6  # a shorter wait may not advance the clock
 
 
 class ParameterServer:
@@ -41,12 +41,12 @@ class ParameterServer:
 
     @property
     def _holder(self) -> AsyncParams | FragmentMerger:
-        """What holds the global parameters, if the strategy is asynchronous."""
+        """The handler that holds the global parameters of an asynchronous strategy."""
         strategy = self.group.strategy
         return self.merger if strategy and strategy.exchange.merges_fragments else self.async_params
 
     def run_loop(self) -> effects.EffectGenerator[str]:
-        """Serve until told to stop; the reason why it stopped."""
+        """Serve until told to stop, and return the reason."""
         try:
             while True:
                 for event in (yield from self._next_events()):
@@ -59,7 +59,7 @@ class ParameterServer:
             return str(error)
 
     def _next_events(self) -> effects.EffectGenerator[list[Any]]:
-        """Packets and orders. During a grace window, orders wait unless one of them is urgent."""
+        """Wait for packets and orders. During a grace window, only urgent orders are received."""
         wait_s = yield from self.merger.close_due_turns()
         if wait_s is None:
             return [(yield effects.ReceiveAny(SERVER_CHANNEL))]
@@ -94,7 +94,7 @@ class ParameterServer:
         self.group.adopt_strategy(block.strategy)
         if (
             self.group.active_strategy.exchange.transport != "server"
-        ):  # a single member needs no server
+        ):  # a single agent needs no server
             return
         for round_number, leases in enumerate(block.rounds, start=block.first_round):
             self.group.leases[round_number] = leases
@@ -127,5 +127,5 @@ class ParameterServer:
                 self._early_packets.append((origin, data))
         except (CheckpointError, KeyError, TypeError, ValueError, AttributeError) as error:
             yield effects.SendMessage(
-                Rejection(member=origin, reason=f"expected a packet, found {error!r}")
+                Rejection(member=origin, reason=f"It sent a malformed packet: {error!r}")
             )

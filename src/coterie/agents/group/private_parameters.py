@@ -1,11 +1,12 @@
-"""Sums the private parameters of task owners, so that all members hold them.
+"""Sums the private parameters of tasks that have owners, so that all agents hold them.
 
-A strategy shares some parameters and leaves out others, such as heads. Where tasks have owners,
-each member sends its part of what is left out, beside the strategy's own collective, and all apply
-the sum: of gradients, that of the whole batch; of local steps, the mean of the owners' results,
-weighted by their samples of the task. Buffers of heads, which no strategy shares, are summed too.
+A strategy may leave out some parameters, such as the heads. If tasks have owners, each agent sends
+its weighted part of these after the strategy's own exchange. For gradients, the sum is the gradient
+of the whole batch. For local steps, it is the mean of the owners' results, weighted by their
+samples of the task. The buffers of the heads are summed in the same way.
 
-Legend: N trainable parameters, P private values, followed by this member's fraction of each source.
+Shape suffixes: N trainable parameters, P private values followed by the agent's fraction of each
+source.
 """
 
 from __future__ import annotations
@@ -26,17 +27,17 @@ from coterie.sync.collective_ops import Collective
 from coterie.tasks.base import MultiSourceTask
 from coterie.types import Layout
 
-SourceSamples = tuple[Mapping[str, float], ...]  # of each source: its samples, by member
+SourceSamples = tuple[Mapping[str, float], ...]  # of each source: its samples, by agent
 
 
 def private_layout(member: GroupMember, round_number: int) -> Layout:
-    """The parameters of a round that its strategy does not share."""
+    """Return the layout of a round's parameters that the strategy does not share."""
     round_layout = member.active_strategy.part(member.layout, round_number)
     return fragments.without(round_layout, member.active_strategy.narrowed(round_layout))
 
 
 def samples_by_source(task: MultiSourceTask, leases: Mapping[str, Lease]) -> SourceSamples:
-    """The samples that each member learns of each source.
+    """Count each agent's samples from each source.
 
     >>> from types import SimpleNamespace
     >>> task = SimpleNamespace(source_sizes=((("a",), 4), (("b",), 6)))
@@ -62,9 +63,9 @@ def samples_by_source(task: MultiSourceTask, leases: Mapping[str, Lease]) -> Sou
 def gradient_scales(
     member: GroupMember, round_number: int, leases: Mapping[str, Lease]
 ) -> dict[str, float]:
-    """Factors for the gradients of heads in local steps, to match steps on one machine.
+    """Return factors for the heads' gradients that make local steps match a single machine's.
 
-    A member's batch has samples of its own tasks alone, so each counts for more in it.
+    An agent's batch holds only samples of its own tasks, so each of them would count too much.
     """
     task, own_lease = member.owned_task, leases.get(member.name)
     if task is None or own_lease is None or not own_lease.num_samples:
@@ -125,7 +126,7 @@ def merge_private_values(
     ):
         index, end = _fraction_index(member, name, is_buffer), at + values.numel()
         fraction, values_sum, at = fractions[index], private_P[at:end], end
-        if is_buffer and fraction != own_fractions[index]:  # else its own, perhaps newer by now
+        if is_buffer and fraction != own_fractions[index]:  # otherwise its own values may be newer
             buffers[name].copy_((values_sum / fraction).view_as(buffers[name]))
         elif not is_buffer:  # without a counted owner it stays as it is
             merged.append(values_sum / fraction if fraction else torch.full_like(values_sum, -0.0))
@@ -138,7 +139,7 @@ def merge_private_values(
 def _iterate_values(
     member: GroupMember, round_number: int, update_N: Tensor
 ) -> Iterator[tuple[str, Tensor, bool]]:
-    """Private values in order: name, own values, whether they are a buffer."""
+    """Yield each private value's name, its local values, and whether it is a buffer."""
     spans = dict(member.layout.slices())
     for name in private_layout(member, round_number).names:
         yield name, update_N[spans[name]], False
@@ -147,9 +148,9 @@ def _iterate_values(
 
 
 def _fraction_index(member: GroupMember, name: str, is_buffer: bool) -> int:
-    """Which fraction applies to a value: that of all samples, or that of its source.
+    """Return which fraction applies to a value: 0 for all samples, or 1 plus its source.
 
-    A gradient is the mean over the whole batch, so all samples count.
+    A gradient is a mean over the whole batch, so all samples count for it.
     """
     assert member.owned_task is not None
     source = member.owned_task.source_of(name)

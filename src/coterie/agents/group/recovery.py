@@ -1,6 +1,6 @@
-"""Regroups after an aborted collective or a new membership: all members reach one common state.
+"""Brings all agents to a common state after an aborted exchange or a change of the group.
 
-Legend: K the shared part of the parameters.
+The shape suffix K stands for the shared parameters.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from coterie.transport.control.messages import (
 
 
 class Stopped(CoterieError):
-    """The coordinator ended the run, or this member's part in it."""
+    """The coordinator ended the run, or this agent's part in it."""
 
     def __init__(self, order: Stop) -> None:
         super().__init__(order.reason)
@@ -37,17 +37,17 @@ class Stopped(CoterieError):
 
 
 class MemberProgress(NamedTuple):
-    """What each member of a new group tells the others about itself."""
+    """What each agent of a new group tells the others about itself."""
 
     committed_round: int
-    held_round: int  # the newest that it holds a part of
-    contribution_round: int  # that its pending contribution is for
+    held_round: int  # the newest round that it has computed on
+    contribution_round: int  # the round of its pending contribution
     result_round: int  # of the last result that it knows
     digest: int
-    frozen_digest: int  # until it begins to train, else 0: a model may change these weights itself
+    frozen_digest: int  # 0 once it trains, since a model may modify its frozen weights
 
     def agrees_with(self, other: MemberProgress) -> bool:
-        """Whether both have the same parameters, as far as they have told them."""
+        """Return whether both agents have the same parameters, judging by their digests."""
         frozen_digests = {self.frozen_digest, other.frozen_digest} - {0}
         return self.digest == other.digest and len(frozen_digests) <= 1
 
@@ -62,7 +62,10 @@ def wait_for_membership(member: GroupMember) -> effects.EffectGenerator[None]:
 
 
 def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
-    """Carry out an urgent order, and keep others for later; whether it was a new membership."""
+    """Wait for an urgent order and carry it out. Return whether it was a new membership.
+
+    Other orders are kept for later.
+    """
     yield from member.send_report()
     while True:
         order = yield effects.ReceiveMessage()
@@ -71,7 +74,7 @@ def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
         if isinstance(order, WhoAreYou):
             yield effects.SendMessage(member.reconnect_message())
             return False
-        if isinstance(order, StateChunk):  # on which the next membership relies
+        if isinstance(order, StateChunk):  # the next membership relies on this state
             member.take_over(order)
         elif isinstance(order, Membership) and order.at_once:
             if order.version > member.membership.version:
@@ -82,7 +85,7 @@ def handle_interrupt(member: GroupMember) -> effects.EffectGenerator[bool]:
 
 
 def join_group(member: GroupMember, membership: Membership) -> effects.EffectGenerator[None]:
-    """Build the group of a membership, and reach a common state with its members."""
+    """Build the group of a membership, and reach a common state with its agents."""
     member.membership = membership
     yield from member.send_best_weights()  # no copy of its state may follow
     if member.pending is not None and member.pending.collective is not None:
@@ -94,7 +97,7 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
         member.committed_at_s = None  # its time outside the group is no pause of the run
         return
     began_s = yield effects.Now()
-    if membership.at_once:  # a member that was between two rounds has paused as well
+    if membership.at_once:  # an agent that was between two rounds has paused as well
         member.aborted_at_s = began_s
     try:
         yield effects.FormGroup(membership)
@@ -124,20 +127,19 @@ def join_group(member: GroupMember, membership: Membership) -> effects.EffectGen
 
 def _discard_work(member: GroupMember) -> None:
     member.last_valid_round = member.committed_round  # no earlier order counts
-    member.sent_reports.clear()  # and what they say may be void
+    member.sent_reports.clear()  # they may describe discarded rounds
     member.drop_pending()
     if member.global_params_N is not None:
         member.learner.load_vector(member.global_params_N)
 
 
 def align_members(member: GroupMember) -> effects.EffectGenerator[bool]:
-    """Bring every member of a new group to the same round; whether this one restored its state.
+    """Bring all agents of a new group to the same round, and return whether this one was reset.
 
-    One all-gather shares each member's progress. A member that holds its contribution to the newest
-    round has only missed the result, and receives that. Any other that is behind, or differs,
-    receives the state of an up-to-date member; where all are to step alike from here on, so
-    does one whose optimizer differs. Of earlier orders, rounds stay valid that a member holds a
-    part of.
+    The agents gather each other's progress. An agent that only missed the result of the newest
+    round receives that result. Any other agent that is behind or differs receives the state of an
+    up-to-date agent. If the strategy needs equal optimizers, a different optimizer state counts as
+    a difference. A round of an earlier membership stays valid if any agent has computed on it.
     """
     own = _progress_of(member)
     rows = torch.stack((yield effects.AllGather(torch.tensor(own, dtype=torch.int64))))
@@ -182,14 +184,14 @@ def _progress_of(member: GroupMember) -> MemberProgress:
 
 
 def _choose_donor(progress: list[MemberProgress], newest_round: int) -> int:
-    """The first up-to-date member whose digest most of the up-to-date members share."""
+    """Return the index of the first up-to-date agent with the most common digest."""
     current = [each for each in progress if each.committed_round == newest_round]
     digests = Counter((each.digest, each.frozen_digest) for each in current)
     return progress.index(max(current, key=lambda each: digests[each.digest, each.frozen_digest]))
 
 
 def _send_result(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
-    """Send the last result, and the weights of the members that were counted."""
+    """Send the last result, and the weights of the agents that were counted."""
     result = member.last_result
     assert result.agreed_K is not None
     member_weights = [result.weights[name] for name in sorted(result.weights)]
@@ -203,7 +205,7 @@ def _send_result(member: GroupMember, peer: str) -> effects.EffectGenerator[None
 
 
 def _receive_result(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
-    """Apply a result that this member missed."""
+    """Receive and commit a result that this agent missed."""
     assert member.pending is not None
     contribution = member.pending.contribution
     sizes = (yield effects.ReceiveTensor(peer, torch.zeros(2, dtype=torch.int64))).tolist()

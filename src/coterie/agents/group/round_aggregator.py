@@ -1,6 +1,6 @@
-"""The parameter server's synchronous rounds: all members, or a quorum, contribute to each.
+"""The parameter server's synchronous rounds, to which all agents or a quorum contribute.
 
-Legend: K the part of the parameters that a round is about and a strategy shares, P private values.
+Shape suffixes: K the shared parameters of a round, P private values.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from coterie.types import Message, StepContext
 
 
 class RoundAggregator:
-    """Collects the contributions to each round, and sends the result to all members."""
+    """Collects the contributions to each round, and sends the result to all agents."""
 
     def __init__(self, group: ServedGroup) -> None:
         self._group = group
@@ -31,7 +31,7 @@ class RoundAggregator:
         self._residual_K: Tensor | None = None  # what compressing the results has left out
 
     def reset(self) -> None:
-        """Begin a new membership: members send again what was closed and reached none of them."""
+        """Start a new membership, in which agents resend the rounds whose results they missed."""
         self._contributions.clear()
         self._private_values.clear()
         self._missing.clear()
@@ -40,7 +40,7 @@ class RoundAggregator:
     def handle_contribution(
         self, origin: str, packet: Mapping[str, Any]
     ) -> effects.EffectGenerator[None]:
-        """Add a member's contribution; the last one that a round waits for closes it."""
+        """Add an agent's contribution, and close the round if enough have arrived."""
         round_number, weight = packet["round"], float(packet["weight"])
         if origin not in self._group.membership.members:
             return
@@ -65,22 +65,22 @@ class RoundAggregator:
             yield from self._close_round(round_number, counted)
 
     def _store_private_values(self, origin: str, round_number: int, private_P: Any) -> str:
-        """Keep a member's private values; or say what is wrong with them."""
+        """Store an agent's private values, and return a reason if they are rejected."""
         round_values = self._private_values.setdefault(round_number, {})
         is_vector = isinstance(private_P, Tensor) and private_P.dim() == 1
         if not (is_vector and private_P.is_floating_point() and bool(private_P.isfinite().all())):
-            return "expected finite private values, found others"
+            return "Its private values are not a finite vector."
         if any(private_P.shape != other.shape for other in round_values.values()):
-            return f"expected as many private values as others send, found {private_P.numel()}"
+            return f"It sent {private_P.numel()} private values, unlike the other agents."
         round_values[origin] = private_P
         return ""
 
     def _close_round(
         self, round_number: int, counted: list[Message]
     ) -> effects.EffectGenerator[None]:
-        """Combine the contributions and send the result; later ones are ignored."""
+        """Combine the contributions and send the result. Later contributions are ignored."""
         weights = {message.member: message.weight for message in counted}
-        error, payload = "expected a member with finite values, found none", torch.zeros(0)
+        error, payload = "No agent produced a finite update.", torch.zeros(0)
         if counted:
             error, payload = "", self._combine(counted, round_number)
         values_by_member = self._private_values.get(round_number, {})
@@ -113,7 +113,7 @@ class RoundAggregator:
         return self._compress_result(agreed_K, round_number)
 
     def _compress_result(self, agreed_K: Tensor, round_number: int) -> Tensor:
-        """A result in as few bytes as a contribution; what is lost is added to the next one."""
+        """Compress a result with the strategy's codec, using error feedback."""
         codec = self._group.active_strategy.downlink_codec
         if codec is None:
             return agreed_K

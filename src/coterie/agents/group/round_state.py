@@ -200,7 +200,7 @@ NO_RESULT = RoundResult(0, None, {})
 
 @dataclass
 class PendingReport:
-    """What was done since the last report."""
+    """The work that an agent has done since its last report to the coordinator."""
 
     first_round: int = 0
     last_round: int = 0
@@ -216,7 +216,7 @@ class PendingReport:
     norms: tuple[float, float, float, float, float] | None = None  # see RoundReport
     edits_gradients: bool = False  # see RoundReport
     compute_timings: list[ComputeTiming] = field(default_factory=list)
-    _timing_began_s: float = 0.0  # the last of them
+    _timing_began_s: float = 0.0  # of the latest timing
     _timing_ended_s: float = 0.0
 
     @property
@@ -225,7 +225,8 @@ class PendingReport:
         return bool(self.compute_timings) and duration_s < MIN_TIMING_S
 
     def add_compute_time(self, samples: int, steps: int, seconds: float, now_s: float) -> None:
-        """Record what was computed until now, apart from the last timing if that is long enough.
+        """Record a computation that ended at `now_s`, merged with the previous one if that is
+        short.
 
         >>> report = PendingReport(started_at_s=1.0)
         >>> for now_s in (1.05, 1.2, 1.35):
@@ -250,14 +251,14 @@ class PendingReport:
             self.compute_timings[-1] = _merge_timings(self.compute_timings[-1], (0, 0, seconds))
 
     def _latest_timings(self) -> tuple[ComputeTiming, ...]:
-        """The last timings; a short one is merged into the one before it."""
+        """Return the latest timings, with a short final one merged into its predecessor."""
         if self._is_short and len(self.compute_timings) > 1:
             *before, last, short = self.compute_timings
             return (*before, _merge_timings(last, short))[-NUM_REPORTED_TIMINGS:]
         return tuple(self.compute_timings[-NUM_REPORTED_TIMINGS:])
 
     def can_include(self, round_number: int, cohort: tuple[str, ...]) -> bool:
-        """Whether a round may share this report: it follows the last one, with the same members.
+        """Return whether a round can join this report, as the next round of the same agents.
 
         >>> PendingReport(1, 2, ("a", "b")).can_include(3, ("a",))
         False
@@ -277,14 +278,14 @@ class PendingReport:
         self.exchange_s += work.exchange_s
 
     def add_empty_round(self, round_number: int, cohort: tuple[str, ...]) -> None:
-        """Add a round in which this member learned nothing."""
+        """Add a round in which this agent trained on nothing."""
         self.first_round = self.first_round or round_number
         self.last_round, self.cohort = round_number, cohort
 
     def to_message(
         self, group_version: int, get_granted_cores: Callable[[], float | None] = lambda: None
     ) -> RoundReport | None:
-        """The report, with the cores that are granted now; None if no round was committed.
+        """Build the report's message, or return None if no round was committed.
 
         >>> PendingReport().to_message(group_version=1) is None
         True

@@ -1,6 +1,6 @@
-"""What the parameter server knows of the group that it serves.
+"""What the parameter server knows about the group that it serves.
 
-Legend: K the part of the parameters that a round is about and a strategy shares.
+The shape suffix K stands for the shared parameters of a round.
 """
 
 from __future__ import annotations
@@ -23,25 +23,25 @@ from coterie.transport.control.messages import GroupFormed, Membership, RoundRep
 from coterie.types import Layout, StepContext
 
 SERVER_CHANNEL = "server"
-ANSWER_TIMEOUT_S = 30.0  # of silence, until the server is asked again; it doubles each time
+ANSWER_TIMEOUT_S = 30.0  # of silence before a request is repeated; it doubles each time
 
 
 @dataclass
 class ServedGroup:
-    """Membership, strategy and leases."""
+    """The group's membership, strategy and leases."""
 
     membership: Membership = field(
         default_factory=lambda: Membership(version=0, members=(), store_endpoint="")
     )
     strategy: Strategy | None = None
     leases: dict[int, Mapping[str, Lease]] = field(default_factory=dict)  # by round not yet closed
-    newest_round: int = 0  # that was leased
-    _void_rounds: set[int] = field(default_factory=set)  # of members that were excluded since
+    newest_round: int = 0  # the newest round that was leased
+    _void_rounds: set[int] = field(default_factory=set)  # of agents that were excluded since
     _layout: Layout | None = None
 
     @property
     def active_strategy(self) -> Strategy:
-        """The strategy; there is one from the first block on."""
+        """The strategy, which is set from the first block on."""
         assert self.strategy is not None
         return self.strategy
 
@@ -58,7 +58,7 @@ class ServedGroup:
             self.strategy = parse(text)
 
     def adopt_membership(self, membership: Membership) -> None:
-        """Void the rounds of excluded members: others learn their samples, even if they return."""
+        """Adopt a membership. The rounds of excluded agents are void, even if the agents return."""
         self.membership, members = membership, set(membership.members)
         if membership.strategy:
             self.adopt_strategy(membership.strategy)
@@ -67,36 +67,39 @@ class ServedGroup:
             self._void_rounds |= {n for n, each in self.leases.items() if not each.keys() & members}
 
     def is_leased_to_member(self, name: str, round_number: int) -> bool:
-        """Whether an agent has been a member ever since it was given an asynchronous round."""
+        """Return whether an agent has stayed in the group since it was given this round."""
         return name in self.membership.members and round_number not in self._void_rounds
 
     def decode_row(
         self, payload: Any, round_number: int, weight: float
     ) -> tuple[Tensor | None, str]:
-        """The values that a member sent, or what is wrong with them; neither if its weight is 0."""
+        """Decode an agent's payload, and return either its values or the reason for rejecting it.
+
+        A payload with a weight of 0 gives neither.
+        """
         strategy = self.active_strategy
         like_K = torch.zeros(strategy.shared(self.layout, round_number).size)
         if not weight > 0:
             return None, ""
         if not math.isfinite(weight):
-            return None, f"expected a finite weight, found {weight}"
+            return None, f"Its weight is {weight}, which is not finite."
         try:
             row = strategy.decode(payload, like_K, StepContext(round=round_number))
         except TrainingError as error:
             return None, str(error)
         if row.shape != like_K.shape:
-            return None, f"expected {like_K.numel()} values, found {row.numel()}"
+            return None, f"It sent {row.numel()} values instead of {like_K.numel()}."
         if not bool(torch.isfinite(row).all()):
-            return None, "expected finite values, found others"
+            return None, "Its update contains NaN or infinity."
         return row, ""
 
     def answer(self, to: str, fields: Mapping[str, Any]) -> effects.SendBytes:
-        """A message to one member."""
+        """Return the effect that sends a response to one agent."""
         packet = {**fields, "group_version": self.membership.version}
         return effects.SendBytes(to, SERVER_CHANNEL, pack_state(packet))
 
     def push_report(self, origin: str, round_number: int, is_counted: bool) -> RoundReport:
-        """Reports that a push counts; without a cohort, its samples are to be learned again."""
+        """Build the report on a push. If it does not count, its samples are trained on again."""
         return RoundReport(
             group_version=self.membership.version,
             first_round=round_number,
@@ -110,7 +113,7 @@ class ServedGroup:
         )
 
     def formed_message(self, round_number: int) -> effects.SendMessage:
-        """Tells the coordinator that the server is ready for this membership."""
+        """Return the effect that tells the coordinator that the server is ready."""
         return effects.SendMessage(
             GroupFormed(
                 group_version=self.membership.version,

@@ -1,6 +1,6 @@
-"""A member's messages to the parameter server: contributions to a round, or asynchronous pushes.
+"""An agent's requests to the parameter server: contributions to rounds, pushes and pulls.
 
-Legend: N trainable parameters, K the part of them that a strategy shares.
+Shape suffixes: N trainable parameters, K the shared part of them.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from coterie.types import StepContext
 def exchange_with_server(
     member: GroupMember, contribution: Contribution
 ) -> effects.EffectGenerator[Agreement]:
-    """Send this member's contribution to a round, and wait until the server closes it."""
+    """Send this agent's contribution to a round, and wait until the server closes it."""
     packet = {
         "kind": "contribution",
         "group_version": member.membership.version,
@@ -46,7 +46,7 @@ def exchange_with_server(
 def poll_closed_round(
     member: GroupMember, round_number: int
 ) -> effects.EffectGenerator[dict[str, Any] | None]:
-    """The result of a round that closed before this member began it; None while it is open."""
+    """Return the result of a round that has closed without this agent, or None if it is open."""
     while True:
         result: dict[str, Any] | None = yield from _receive_result(member, wait=False)
         if result is None or result["round"] == round_number:
@@ -54,7 +54,7 @@ def poll_closed_round(
 
 
 def decode_result(member: GroupMember, result: Mapping[str, Any], ctx: StepContext) -> SyncResult:
-    """The result that the server sent; NoContributions where no member was counted."""
+    """Decode the server's result, or raise NoContributions if no agent was counted."""
     if result["error"]:
         raise NoContributions(result["error"])
     strategy, layout = member.active_strategy, member.layout
@@ -67,7 +67,7 @@ def decode_result(member: GroupMember, result: Mapping[str, Any], ctx: StepConte
 
 
 def _receive_result(member: GroupMember, wait: bool) -> effects.EffectGenerator[Any]:
-    """The server's next result in this membership; None if there is none and `wait` is false."""
+    """Return the server's next result in this membership, or None if none has arrived yet."""
     while True:
         received = yield effects.ReceiveBytes(SERVER_CHANNEL, wait)
         if received is None:
@@ -81,10 +81,9 @@ def _receive_result(member: GroupMember, wait: bool) -> effects.EffectGenerator[
 
 
 def pull_params(member: GroupMember) -> effects.EffectGenerator[bool]:
-    """Load the server's global parameters; whether they were newer than this member's.
+    """Load the server's global parameters, and return whether they were newer than this agent's.
 
-    A server that is new to this member is offered the member's own: all members do so, and the
-    server continues from the newest.
+    Every agent offers its own parameters to a new server, which continues from the newest ones.
     """
     if merges_fragments(member):
         return (yield from pull_fragments(member))
@@ -111,9 +110,12 @@ def pull_params(member: GroupMember) -> effects.EffectGenerator[bool]:
 def push_update(
     member: GroupMember, contribution: Contribution, base_version: int
 ) -> effects.EffectGenerator[bool]:
-    """Push an update that began at a version of the global parameters, and load the new ones.
+    """Push an update that started from `base_version`, and load the new global parameters.
 
-    Returns whether it counted. Repeating it does no harm: the server knows it by its round.
+    Repeating a push is harmless, because the server recognises it by its round.
+
+    Returns:
+        Whether the update counted.
     """
     packet = {
         "kind": "push",
@@ -145,8 +147,8 @@ def _note_answer(member: GroupMember, answer: Mapping[str, Any]) -> None:
 def _keep_private_params(
     member: GroupMember, global_params_N: Tensor, own_params_N: Tensor
 ) -> Tensor:
-    """The server's parameters, but this member's own where the strategy does not share them."""
-    if member.strategy is None:  # it has learned nothing yet
+    """Combine the server's shared parameters with this agent's private ones."""
+    if member.strategy is None:  # it has not trained yet
         return global_params_N
     shared = member.strategy.narrowed(member.layout)
     shared_K = fragments.take(global_params_N, member.layout, shared)
@@ -154,19 +156,19 @@ def _keep_private_params(
 
 
 def _request_answer(packet: Mapping[str, Any]) -> effects.EffectGenerator[Any]:
-    """The server's answer; the request is repeated, with a longer timeout, if none comes."""
+    """Send a request and return the response. Repeat it with a longer time-out after a silence."""
     timeout_s = ANSWER_TIMEOUT_S
     while True:
         yield effects.SendBytes(SERVER, SERVER_CHANNEL, pack_state(dict(packet)))
         while received := (yield effects.ReceiveBytes(SERVER_CHANNEL, timeout_s=timeout_s)):
             answer = unpack_state(received[1])
-            if answer["round"] == packet["round"]:  # others answer a repeated request
+            if answer["round"] == packet["round"]:  # other responses belong to repeated requests
                 return answer
         timeout_s *= 2
 
 
 def _apply_params_change(member: GroupMember, answer: Mapping[str, Any]) -> Tensor:
-    """The server's parameters, sent in full or as the change since its last answer."""
+    """Return the server's parameters, which arrive in full or as a compressed change."""
     change: Tensor = answer["payload"]
     if change.is_floating_point():
         return change

@@ -1,10 +1,10 @@
-"""Copies one member's state to another, without the tensors that the receiver already has.
+"""Copies one agent's state to another, without the tensors that the receiver already has.
 
-The donor lists the length and SHA-256 of each part of its state. The receiver asks for those that
-are neither among its own weights nor all zero, each once. So frozen weights stay where they are,
-and parameters that the state holds under several names are sent once.
+The donor lists the length and the SHA-256 of each part of its state. The receiver requests the
+parts that are neither among its own weights nor all zero, each of them once. Frozen weights and
+tied parameters are therefore not sent again.
 
-Only torch copies the values: a copy by Python would hold its lock, and with it the heartbeats.
+Only torch copies the values. A copy in Python would hold the GIL and delay the heartbeats.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _PARTS = "coterie.parts"  # in an outline, marks the place of a tensor
 
 
 class _Entry(NamedTuple):
-    """What identifies a part."""
+    """The size and digest that identify a part."""
 
     num_bytes: int
     digest: bytes
@@ -46,7 +46,7 @@ class _Entry(NamedTuple):
 
 
 def send_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
-    """Send what a peer lacks of this member's state."""
+    """Send what a peer lacks of this agent's state."""
     parts: list[Tensor] = []
     outline = _take_parts(vars(_snapshot_for_peer(member)), parts)
     parts.append(_as_tensor(pack_state(outline)))
@@ -61,7 +61,7 @@ def send_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
 
 
 def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[None]:
-    """Take over a peer's state; TrainingError if it was damaged."""
+    """Adopt a peer's state, or raise TrainingError if it was damaged in transit."""
     own_weights: list[Tensor] = []
     _take_parts(member.learner.weight_views(), own_weights)
     held = {_Entry.of(part): part for part in own_weights}
@@ -79,7 +79,10 @@ def receive_state(member: GroupMember, peer: str) -> effects.EffectGenerator[Non
     received = yield from _receive_bytes(peer, sum(sizes), BLOCK_BYTES)
     held |= zip(wanted, torch.split(received, sizes), strict=True)
     if any(_Entry.of(held[entry]) != entry for entry in wanted):
-        raise TrainingError(f"expected the state of {peer} whole, found it damaged in transit")
+        raise TrainingError(
+            f"The state of {peer} was damaged in transit. Check the network and the memory of "
+            "both machines."
+        )
     *parts, outline = (held[entry] for entry in entries)
     member.copy_peer(Snapshot(**_put_parts(unpack_state(outline.numpy().tobytes()), parts)))
 
@@ -94,7 +97,7 @@ def _receive_bytes(
 
 
 def _snapshot_for_peer(member: GroupMember) -> Snapshot:
-    """Without what a peer would discard: local parameters, and residuals of compression."""
+    """Return a snapshot without the local parameters and residuals, which a peer would discard."""
     snapshot = replace(member.snapshot(), here_N=None)
     if member.strategy is None:
         return snapshot
@@ -103,7 +106,7 @@ def _snapshot_for_peer(member: GroupMember) -> Snapshot:
 
 
 def _take_parts(tree: Any, parts: list[Tensor]) -> Any:
-    """The outline of a tree, whose large tensors are appended to `parts` as bytes."""
+    """Return the outline of a tree, and append its large tensors to `parts` as bytes."""
     if type(tree) in (dict, OrderedDict):
         return {key: _take_parts(value, parts) for key, value in tree.items()}
     if type(tree) in (list, tuple):
@@ -117,7 +120,7 @@ def _take_parts(tree: Any, parts: list[Tensor]) -> Any:
 
 
 def _put_parts(outline: Any, parts: list[Tensor]) -> Any:
-    """The tree of an outline; its tensors share no memory with the parts or each other."""
+    """Rebuild a tree from its outline. Its tensors share no memory with anything else."""
     if type(outline) is dict and _PARTS in outline:
         first, stop, dtype, shape = outline[_PARTS]
         return torch.cat(parts[first:stop]).view(getattr(torch, dtype)).view(shape)
@@ -129,7 +132,7 @@ def _put_parts(outline: Any, parts: list[Tensor]) -> Any:
 
 
 def _is_plain(value: object) -> bool:
-    """Whether it is a tensor whose memory holds just its values."""
+    """Return whether a value is a dense tensor whose memory holds exactly its values."""
     if not isinstance(value, Tensor) or type(value) not in (Tensor, nn.Parameter):
         return False
     is_special = value.is_nested or value.is_quantized or value.is_meta or value.is_complex()

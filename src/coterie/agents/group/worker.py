@@ -1,6 +1,6 @@
-"""Runs the coordinator's orders on one agent of a group.
+"""Carries out the coordinator's orders on one agent. `step` describes a single round.
 
-The worker is a generator of effects, so that real sockets and virtual time drive the same code.
+The worker is a generator of effects, so real sockets and virtual time drive the same code.
 """
 
 from __future__ import annotations
@@ -65,10 +65,10 @@ from coterie.types import Layout
 
 
 class Worker(GroupMember):
-    """One agent, from its first order to its last."""
+    """The run loop of one agent, from its first order to its last."""
 
     def run_loop(self) -> effects.EffectGenerator[str]:
-        """Carry out orders until told to stop; the reason why it stopped."""
+        """Carry out orders until told to stop, and return the reason."""
         try:
             yield from self.send_remarks()
             while True:
@@ -96,7 +96,7 @@ class Worker(GroupMember):
             return str(error)
 
     def _report_raised(self, error: Exception) -> effects.EffectGenerator[None]:
-        """Report an exception, and await orders: other agents may need what this one holds."""
+        """Report an exception and wait for orders, since others may need this agent's state."""
         message = describe_raised(error)
         print(hide_secrets(message.traceback), file=sys.stderr)  # in this agent's log
         message = with_fitting_batch(message, error, self.learner, self.batch_in_progress)
@@ -128,14 +128,14 @@ class Worker(GroupMember):
                 cores = {"cores": self.get_granted_cores()}
                 yield effects.SendMessage(profile.model_copy(update=cores))
             case EndProbe():
-                pass  # it is over
+                pass  # the probe has ended already
             case ProbeHosts(endpoints=endpoints):
                 hosts = yield effects.CheckReachable(endpoints)
                 yield effects.SendMessage(HostReachability(hosts=hosts))
             case Membership():
                 if order.version > self.membership.version:
                     yield from self._change_membership(order)
-            case _ if order.group_version == self.membership.version:  # else it is void
+            case _ if order.group_version == self.membership.version:  # other orders are outdated
                 yield from self._handle_group_order(order)
 
     def _change_membership(self, membership: Membership) -> effects.EffectGenerator[None]:
@@ -166,7 +166,7 @@ class Worker(GroupMember):
                 yield from self._save_state(order)
 
     def _evaluate(self, order: Evaluate) -> effects.EffectGenerator[None]:
-        """Report held-out metrics of the global parameters, whatever the local ones are by now."""
+        """Evaluate the global parameters on the held-out data, even if the local ones differ."""
         yield from pull_latest_params(self)
 
         def evaluate() -> dict[str, float]:
@@ -193,7 +193,7 @@ class Worker(GroupMember):
             yield from self.send_best_weights()
 
     def _begin_epoch(self, order: OfferEpoch) -> effects.EffectGenerator[None]:
-        """Let the user's own loop end its epoch and begin the next one, or end."""
+        """Let the user's own loop finish its epoch, and then either begin the next one or end."""
         yield from finish_sync(self)
         yield from self.send_report()
         yield from pull_latest_params(self)
@@ -233,7 +233,7 @@ class Worker(GroupMember):
             yield from self.send_report()
 
     def _enter_epoch(self, block: Block) -> effects.EffectGenerator[None]:
-        """End all earlier epochs, and begin this one where it has not begun."""
+        """End all earlier epochs, and begin the block's epoch if it has not begun yet."""
         hooks = self.learner.hooks
         if block.data_epoch > self.learner.data_epoch and hooks.may_unfreeze:
             yield from finish_sync(self)
@@ -245,7 +245,7 @@ class Worker(GroupMember):
             self.learner.follow_script()
 
     def _is_outdated(self, block: Block, round_number: int) -> bool:
-        """Whether a round of an earlier membership is void: its samples are leased again."""
+        """Return whether a round of an earlier membership is void and was reassigned."""
         return block.term < self.membership.version and round_number > self.last_valid_round
 
     def _run_round(
@@ -263,7 +263,7 @@ class Worker(GroupMember):
                     yield from self._skip_round(round_number)
                 continue
             try:
-                if self.has_loop_ended:  # nor does it step without samples: the script is over
+                if self.has_loop_ended:  # the script has ended, so it cannot step at all
                     raise LoopEnded("the loop has ended")
                 if not is_new:
                     yield from synchronize(self)
@@ -276,7 +276,7 @@ class Worker(GroupMember):
                 yield from wait_for_membership(self)
 
     def _skip_round(self, round_number: int) -> effects.EffectGenerator[None]:
-        """Commit a round without samples: all members that had some have left."""
+        """Commit an empty round, because all agents that had samples in it have left."""
         yield from self.report_if_separate(round_number, self.cohort)
         self.pending_report.add_empty_round(round_number, self.cohort)
         self.committed_round = round_number
@@ -285,7 +285,7 @@ class Worker(GroupMember):
     # -- state ------------------------------------------------------------------------------------
 
     def _save_state(self, order: SendState) -> effects.EffectGenerator[None]:
-        """Copy this member's state, and go on: the copy is sent in the background."""
+        """Copy this agent's state, and send the copy in the background while training continues."""
         began_s = yield effects.Now()
         yield from self.send_best_weights()
         yield from finish_sync(self)
@@ -305,14 +305,14 @@ class Worker(GroupMember):
 
 
 def _free_scratch_copy(layout: Layout) -> None:
-    """Return the memory of the learner that was measured on, whose parts refer to each other."""
+    """Free the copy of the learner that was profiled, which contains reference cycles."""
     if is_large(layout.size):
         gc.collect()
         return_freed_memory()
 
 
 def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -> BestScore | None:
-    """The scores of the present weights, if they beat the best ones so far."""
+    """Return the score of the current weights if it is the best one so far."""
     if wanted is None:
         return None
     score = BestScore.of(metrics, wanted.best, wanted.num_steps, wanted.num_epochs)
@@ -320,6 +320,6 @@ def _score_if_best(metrics: Mapping[str, float], wanted: WantedWeights | None) -
 
 
 def _state_chunks(files: Mapping[str, FileData], order: SendState) -> Iterator[StateChunk]:
-    """A member's part of a checkpoint, in chunks."""
+    """Yield an agent's part of a checkpoint in chunks."""
     for name, data in files.items():
         yield from split_file(order.ticket, name, data, chunk_bytes=order.chunk_bytes)

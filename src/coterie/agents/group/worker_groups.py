@@ -1,6 +1,6 @@
-"""Local steps that a worker group takes together: a fast-link group, or a pipeline.
+"""Local steps that several agents take together, as a fast-link group or as a pipeline.
 
-Legend: N trainable parameters.
+Shape suffixes: N trainable parameters, K the shared part of them.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def train_in_pipeline(
 def _undo_if_aborted(
     member: GroupMember, steps: effects.EffectGenerator[Tensor]
 ) -> effects.EffectGenerator[Tensor | Outcome]:
-    """Take steps that need a collective each; where one is aborted, undo them all."""
+    """Take steps that each need a collective operation, and undo them all if one is aborted."""
     assert member.global_params_N is not None
     private_state = copy.deepcopy(member.learner.private_state())
     try:
@@ -77,7 +77,7 @@ def _fast_group_steps(
                 fast_link_group,
                 GROUP_ALL_REDUCE.synchronize(message, memory, round_context, layout),
             )
-        except TrainingError:  # no member of the group has a finite gradient: nobody steps
+        except TrainingError:  # no agent of the group has a finite gradient: nobody steps
             continue
         learner.apply_gradient(agreed.vector_K)
     learner.release_gradients()
@@ -106,10 +106,10 @@ def _weighted_gradient(
 def _pipeline_steps(
     member: GroupMember, work: RoundWork, pipeline: Pipeline
 ) -> effects.EffectGenerator[Tensor]:
-    """Run every batch through the stages of a worker group; step on this member's stage alone.
+    """Run every batch through the pipeline, and step only on this agent's stage.
 
-    All other parameters return to the global ones. The update of a stage counts once for each
-    stage, since the members of a pipeline share its weight.
+    All other parameters return to their global values. The stage's update is multiplied by the
+    number of stages, because the exchange averages it with the other stages' zeros.
     """
     learner, global_params_N, leases = member.learner, member.global_params_N, work.shares.leases
     assert global_params_N is not None
@@ -173,14 +173,14 @@ def between_fast_groups(
     missed_steps = yield effects.AllReduce(missed_steps)
     for name, has_missed in zip(members, missed_steps.tolist(), strict=True):
         if has_missed and name in weights:
-            weights[name] = 0.0  # its samples have to be learned again
+            weights[name] = 0.0  # its samples are trained on again
     return SyncResult(agreed_K, weights), memory
 
 
 def _restrict_to_group(
     worker_group: tuple[str, ...], collective: Collective[Any]
 ) -> Collective[Any]:
-    """The same collective, among some of the members."""
+    """Run a collective among some of the agents only."""
     answer: Any = None
     while True:
         try:

@@ -1,7 +1,7 @@
-"""Measures what each layer of a model costs, where the model is a chain, to plan pipelines.
+"""Measures the cost of each layer of a sequential model, for planning pipelines.
 
-A layer is a module with trainable parameters, and the modules without any that follow it. It runs
-on a copy of the model, as the stage of a pipeline would.
+A layer is a module with trainable parameters, together with the parameterless modules that follow
+it. Each layer runs on a copy of the model, as a pipeline stage would.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from coterie.training.learner import ModelLearner
 from coterie.training.pipeline_stages import Stage
 
 MIN_MODEL_BYTES = 4 << 20  # of parameters: smaller models train faster without a pipeline
-MAX_LAYERS = 24  # of more layers, several are measured together
+MAX_LAYERS = 24  # beyond this, several layers are measured together
 NUM_PASSES = 3
 
 LayerCosts = tuple[str, float, int, float, float]  # see `world.Layer`
 
 
 def layer_names(model: nn.Module) -> tuple[str, ...]:
-    """The first module of each layer, by the model's containers; at most 24.
+    """Return the name of each layer's first module. Beyond 24 layers, neighbours are grouped.
 
     >>> body = nn.Sequential(nn.Linear(4, 3), nn.ReLU(), nn.Linear(3, 2))
     >>> layer_names(nn.ModuleDict({"body": body, "head": nn.Linear(2, 1)}))
@@ -42,11 +42,15 @@ def layer_names(model: nn.Module) -> tuple[str, ...]:
 def measure_layers(
     learner: ModelLearner, indices: Sequence[int], cuts: tuple[str, ...] = (), is_slow: bool = False
 ) -> effects.EffectGenerator[tuple[LayerCosts, ...]]:
-    """Of each layer: name, seconds per sample, parameter bytes, bytes saved and sent per sample.
+    """Measure each layer of a model, or the stages between `cuts` if these are given.
 
-    Empty for a model that is no chain, is small, or would learn something else in a pipeline.
-    With `cuts`, the stages between them are measured for any model. The learner must be a scratch
-    copy: gradients are left in it. A model that `is_slow` is timed once.
+    The learner must be a scratch copy, because gradients are left in it. A model that `is_slow` is
+    timed only once.
+
+    Returns:
+        For each layer, its name, its seconds per sample, its parameter bytes, and the bytes that it
+            saves and sends per sample. Without `cuts`, the result is empty if the model is small,
+            is not sequential, or would train differently in a pipeline.
     """
     names = layer_names(learner.model)
     if cuts:
@@ -88,7 +92,7 @@ def _iterate_layers(module: nn.Module, prefix: str) -> Iterator[str]:
 def _warm_stages(
     learner: ModelLearner, names: tuple[str, ...], indices: Sequence[int]
 ) -> tuple[Stage, ...]:
-    """The model in stages, one a layer, after a warm-up; none if they cannot run."""
+    """Split the model into one stage per layer and warm them up. Return () if they cannot run."""
     if len(names) < 2:
         return ()
     try:
@@ -100,15 +104,15 @@ def _warm_stages(
             answer = effect.run() if isinstance(effect, effects.Compute) else 0.0
     except StopIteration:
         return stages
-    except Exception:  # of the user's model, which can still be trained as a whole
+    except Exception:  # the user's model can still be trained as a whole
         return ()
 
 
 def _is_worth_cutting(learner: ModelLearner) -> bool:
-    """Whether a model is large, and would learn the same in a pipeline.
+    """Return whether a model is large and would train identically in a pipeline.
 
-    It would not if the task has a loss of its own, the optimizer evaluates the loss repeatedly, or
-    batch normalisation would see parts of a batch.
+    It would not if the task has its own loss, if the optimizer evaluates the loss repeatedly, or if
+    batch normalisation would see only parts of a batch.
     """
     return (
         sum(map(num_bytes, learner.model.parameters())) >= MIN_MODEL_BYTES
@@ -122,7 +126,7 @@ def _is_worth_cutting(learner: ModelLearner) -> bool:
 def _run_stages(
     learner: ModelLearner, stages: Sequence[Stage], indices: Sequence[int]
 ) -> effects.EffectGenerator[tuple[list[int], list[int], list[float]]]:
-    """One batch through all stages and back: of each, bytes saved and sent, and seconds."""
+    """Run a batch forward and backward. Return each stage's saved bytes, sent bytes and seconds."""
     inputs, targets = learner.fetch(indices).data
     stage_inputs: list[tuple[Any, ...]] = [(inputs,)]
     stage_outputs: list[tuple[Any, ...]] = []
@@ -154,7 +158,7 @@ def _run_stages(
 
 
 def _forward(learner: ModelLearner, stage: Stage, stage_inputs: tuple[Any, ...]) -> tuple[Any, int]:
-    """A stage's outputs, and the bytes saved for its backward pass, without parameters."""
+    """Run a stage, and return its outputs and the bytes of the activations that it saves."""
     # Cloned, since a stage may begin with an operation in place, which torch forbids on leaves.
     inputs = [v.clone() if isinstance(v, Tensor) and v.requires_grad else v for v in stage_inputs]
     with learner.random_state, saved_bytes(list(stage.module.parameters())) as sizes:

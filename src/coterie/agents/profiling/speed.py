@@ -1,4 +1,4 @@
-"""Measures the speed and memory of a member's steps, and its links to other members."""
+"""Measures the speed and memory of an agent's steps, and its links to other agents."""
 
 from __future__ import annotations
 
@@ -24,18 +24,18 @@ from coterie.training.sample_order import sample_order_of
 from coterie.transport.control.messages import LinkMeasurements, Membership, ProbeSteps, StepProfile
 
 PROBE_SIZES_BYTES = (1 << 16, 1 << 18, 1 << 20)
-SLOW_TRIP_S = 0.1  # round trip: other delays are small beside it, so larger probes add little
-VERY_SLOW_TRIP_S = 1.0  # the same for the smallest probe
-MAX_PROBE_S = 5.0  # for the fewest steps of all sizes; beyond, one step of each is timed
-MAX_STEP_S = 1.5  # of such a step, where a smaller batch allows it
-MIN_SIZE_RATIO = 4  # of its two batches: nearer ones say little about the time of a whole batch
-MAX_REPEATED_S = 6.0  # of a step that may have been slow for once
-STEP_TOLERANCE = 1.1  # of the time of a sample in a larger batch over that in a small one
-MIN_STEP_S = 1e-9  # which clocks may not resolve
+SLOW_TRIP_S = 0.1  # after a round trip this slow, larger probes add little
+VERY_SLOW_TRIP_S = 1.0  # the limit for the smallest probe
+MAX_PROBE_S = 5.0  # if the minimum of steps takes longer, each size is timed once
+MAX_STEP_S = 1.5  # the target for such a single step
+MIN_SIZE_RATIO = 4  # closer batch sizes say little about the time per sample
+MAX_REPEATED_S = 6.0  # longer steps are not repeated, even if they look like outliers
+STEP_TOLERANCE = 1.1  # a larger batch may be this much slower per sample
+MIN_STEP_S = 1e-9  # clocks may not resolve shorter steps
 MIN_STEPS = 3
 MAX_STEPS = 50
-STEADY_FRACTION = 0.25  # of a probe's seconds, which suffices if its steps are steady
-STEADY_TOLERANCE = 0.05  # of their mean against their median; pauses of a CPU quota exceed it
+STEADY_FRACTION = 0.25  # steady steps are timed for only this fraction of the probe
+STEADY_TOLERANCE = 0.05  # between mean and median; the pauses of a CPU quota exceed it
 NUM_PINGS = 5
 UNCHECKED_FRACTION = 0.25  # of free memory: larger steps are estimated before they are tried
 OVERHEAD_FACTOR = 1.5  # measured: process memory over that of samples, for kernels and allocators
@@ -50,12 +50,12 @@ def probe_steps(
     free_bytes: float = math.inf,
     is_awaited: Callable[[], bool] = lambda: False,
 ) -> effects.EffectGenerator[StepProfile]:
-    """Time steps of the task at each batch size, on a scratch copy of the learner.
+    """Time training steps at each batch size, on a scratch copy of the learner.
 
-    Wall-clock seconds, so that CPU quotas count. Memory is what autograd saves. Where the largest
-    batch might not fit into `free_bytes`, memory is estimated from shapes first, and batches that
-    do not fit are not tried. Long steps are timed less often, on smaller batches, and no longer
-    once this device `is_awaited`.
+    Times are wall-clock times, so CPU quotas are included. Memory is measured as what autograd
+    saves. If the largest batch might not fit into `free_bytes`, memory is first estimated from
+    shapes, and batches that do not fit are not tried. Slow models are timed less often and on
+    smaller batches, and the timing stops once `is_awaited` says that other agents are waiting.
     """
     scratch, rng = learner.scratch_copy(), np.random.default_rng(0)
     timings: list[tuple[int, float]] = []
@@ -78,7 +78,7 @@ def probe_steps(
         timings = timings or [(small, first_s)]
     for size in () if is_slow else sizes:
         timings += yield from _time_steps(scratch, draw(size), saved, probe.seconds)
-    skips_layers = is_slow and not probe.cuts and is_awaited()  # another has them
+    skips_layers = is_slow and not probe.cuts and is_awaited()  # another agent measures them
     layers = measure_layers(scratch, draw(small), probe.cuts, is_slow)
     chain = () if skips_layers else (yield from layers)
     fixed_bytes, bytes_per_sample = estimate or (held_bytes, _sample_bytes(saved))
@@ -94,7 +94,7 @@ def probe_steps(
 
 
 def _sample_bytes(saved: Mapping[int, int]) -> float:
-    """What a sample adds to the bytes that batches save; an upper bound if only one was tried.
+    """Return the saved bytes per additional sample, or an upper bound if one size was tried.
 
     >>> _sample_bytes({2: 120, 4: 140}), _sample_bytes({2: 120})
     (10.0, 60.0)
@@ -106,12 +106,12 @@ def _sample_bytes(saved: Mapping[int, int]) -> float:
 
 
 def _held_bytes(learner: ModelLearner) -> int:
-    """Gradients and the optimizer's state are about three times as large as what is trained."""
+    """Estimate the bytes of the parameters, their gradients and the optimizer's state."""
     return sum(num_bytes(p) * (4 if p.requires_grad else 1) for p in learner.model.parameters())
 
 
 def _is_slow(sample_s: float, sizes: Sequence[int], seconds: float) -> bool:
-    """Whether several steps of each size would keep the run waiting; `sample_s` errs upwards.
+    """Return whether several steps of each size would delay the run, given a high `sample_s`.
 
     >>> _is_slow(0.01, (8, 64), 0.6), _is_slow(0.3, (2, 12), 0.6)
     (False, True)
@@ -120,7 +120,7 @@ def _is_slow(sample_s: float, sizes: Sequence[int], seconds: float) -> bool:
 
 
 def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:
-    """Sizes whose steps are short, yet far enough apart to tell the time of a sample.
+    """Choose batch sizes with short steps that differ enough to give the time per sample.
 
     >>> _affordable_sizes((2, 12), 0.15), _affordable_sizes((2, 12), 5.0)
     ([2, 10], [2, 8])
@@ -132,19 +132,19 @@ def _affordable_sizes(sizes: Sequence[int], sample_s: float) -> list[int]:
 def _time_steps(
     learner: ModelLearner, indices: list[int], saved: dict[int, int], seconds: float
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """Time steps on these samples for some seconds, after noting in `saved` what they save."""
+    """Time steps on these samples for about `seconds`, and record their memory in `saved`."""
     size = len(indices)
     if size not in saved:
         saved[size] = yield effects.Compute(partial(_measure_saved, learner, indices), (size,))
     steps_s: list[float] = []
-    min_steps = 1 if learner.collector else MIN_STEPS  # it is a mean of many
+    min_steps = 1 if learner.collector else MIN_STEPS  # its step averages many updates
     while len(steps_s) < min_steps or not _are_enough(steps_s, seconds):
         steps_s.append((yield from _timed(partial(learner.step, indices), size))[1])
     return [(size, step_s) for step_s in steps_s]
 
 
 def _are_enough(steps_s: Sequence[float], seconds: float) -> bool:
-    """Whether these timings tell a step's time; all wait for them, so steady ones end early.
+    """Return whether there are enough timings. Steady ones end early, since all agents wait.
 
     >>> _are_enough([0.02] * 8, 0.6), _are_enough([0.02, 0.02, 0.08] * 3, 0.6)
     (True, False)
@@ -158,7 +158,7 @@ def _are_enough(steps_s: Sequence[float], seconds: float) -> bool:
 
 
 def _start_optimizer(learner: ModelLearner) -> effects.EffectGenerator[float]:
-    """Have the optimizer allocate its state, by a step on the present gradient; its seconds."""
+    """Take one step so that the optimizer allocates its state, and return its seconds."""
     if learner.needs_closure or learner.optimizer.state:
         return 0.0
     began_s = yield effects.Now()
@@ -172,11 +172,11 @@ def _time_long_steps(
     saved: dict[int, int],
     is_awaited: Callable[[], bool],
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """Time one step of each batch, from the smallest on, and note in `saved` what it saves.
+    """Time one step of each batch, from the smallest up, and record their memory in `saved`.
 
-    A larger step also maps fresh memory, which can take longer than its work. So it is repeated if
-    its samples took longer than those of the small step, unless that would take long. A step
-    that is under way when this device `is_awaited` is given up.
+    A larger step also maps fresh memory, which can take longer than the work itself. It is
+    therefore repeated if it was slower per sample than the small step, unless that would take too
+    long. A running step is abandoned once other agents are waiting.
     """
 
     def check() -> None:
@@ -203,7 +203,7 @@ def _time_long_steps(
 
 
 def _timed(run: Callable[[], T], size: int) -> effects.EffectGenerator[tuple[T, float]]:
-    """The value of a computation on so many samples, and its seconds."""
+    """Run a computation on `size` samples, and return its value and its seconds."""
     began_s = yield effects.Now()
     value = yield effects.Compute(run, (size,))
     return value, max(MIN_STEP_S, (yield effects.Now()) - began_s)
@@ -216,7 +216,7 @@ def _random_indices(learner: ModelLearner, rng: np.random.Generator, size: int) 
 def _estimate_by_shapes(
     learner: ModelLearner, filling_size: int
 ) -> tuple[tuple[float, float] | None, str]:
-    """The memory of a step by its shapes, as (fixed, per sample); or why it is unknown.
+    """Estimate a step's fixed and per-sample memory from shapes, or return a warning instead.
 
     `filling_size` is the batch whose saved tensors alone would fill the memory.
     """
@@ -226,12 +226,12 @@ def _estimate_by_shapes(
     try:
         fixed, per_sample = step_bytes(learner, (max(2, filling_size // 4), max(4, filling_size)))
         return (fixed, OVERHEAD_FACTOR * per_sample), ""
-    except Exception as error:  # of user code, or of torch's private modules
+    except Exception as error:  # raised by the user's code or by torch's private modules
         return None, failure_text(error)
 
 
 def fitting_fraction(learner: ModelLearner, batch: int, free_bytes: float) -> float:
-    """The part of a batch that fits into memory after the whole did not; 0 if that is unknown."""
+    """Estimate which fraction of a batch fits after it ran out of memory, or 0 if unknown."""
     held_bytes = sum(map(num_bytes, learner.model.parameters()))
     estimate, _ = _estimate_by_shapes(learner, batch)
     if estimate is None:
@@ -248,7 +248,7 @@ def _max_fitting_batch(estimate: tuple[float, float], free_bytes: float) -> int:
 def _fitting_sizes(
     sizes: Sequence[int], estimate: tuple[float, float] | None, free_bytes: float
 ) -> list[int]:
-    """The sizes that fit into memory; the largest possible one in place of those that do not."""
+    """Replace the batch sizes that do not fit into memory with the largest one that does."""
     if estimate is None:
         return sorted(sizes)
     max_size = _max_fitting_batch(estimate, free_bytes)
@@ -256,14 +256,14 @@ def _fitting_sizes(
 
 
 def _measure_saved(learner: ModelLearner, indices: list[int]) -> int:
-    """The bytes that a step saves for the backward pass; also the warm-up before timing."""
+    """Return the bytes that a step saves for the backward pass. This is also the warm-up."""
     with saved_bytes() as sizes:
         learner.backward(indices)
     return sum(sizes.values())
 
 
 def probe_links(own_name: str, membership: Membership) -> effects.EffectGenerator[LinkMeasurements]:
-    """Measure the link to each other member: small messages for latency, large for bandwidth."""
+    """Measure the latency and the bandwidth of the link to each other agent."""
     links = []
     for a, b in combinations(membership.members, 2):
         if own_name not in (a, b):
@@ -280,7 +280,7 @@ def probe_links(own_name: str, membership: Membership) -> effects.EffectGenerato
 
 
 def bandwidth_bytes_per_s(latency_s: float, timed: Sequence[tuple[int, float]]) -> float:
-    """Bytes per second of a link, from (bytes, round-trip seconds) in ascending order.
+    """Compute a link's bandwidth from pairs of bytes and round-trip seconds, in ascending order.
 
     Traffic shaping lets the first bytes pass at once, so the time that the last bytes added is more
     accurate, unless a processor was slow to receive the smaller message.
@@ -299,7 +299,7 @@ def bandwidth_bytes_per_s(latency_s: float, timed: Sequence[tuple[int, float]]) 
 def _time_transfers(
     is_initiator: bool, peer: str
 ) -> effects.EffectGenerator[list[tuple[int, float]]]:
-    """Bytes sent to a peer and back, and the seconds; few bytes suffice on a slow link."""
+    """Time round trips of growing size, and stop early on a slow link."""
     timed: list[tuple[int, float]] = []
     for probe_bytes in PROBE_SIZES_BYTES:
         vector = torch.zeros(probe_bytes // 4)

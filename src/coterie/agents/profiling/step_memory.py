@@ -1,9 +1,9 @@
-"""Estimates the memory of a step by its batch size, without allocating it.
+"""Estimates the memory of a step for a given batch size, without allocating it.
 
-A copy of the model steps on tensors that have shapes but no values (torch's FakeTensorMode), while
-torch's MemTracker adds up what is allocated at once: parameters, gradients, optimizer state, saved
-and temporary tensors. The peak is the maximum of several functions that are affine in the batch
-size, so it is taken between two batches about as large as fit.
+A copy of the model steps on fake tensors, which have shapes but no values, while torch's MemTracker
+records the peak of parameters, gradients, optimizer state and activations. The peak is the maximum
+of several functions that are affine in the batch size, so it is measured at two batch sizes near
+the largest that fits.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ NUM_STEPS = 2  # the first creates the optimizer's state, the second runs beside
 
 
 def step_bytes(learner: ModelLearner, sizes: tuple[int, int]) -> tuple[float, float]:
-    """The peak memory of a step as (fixed, per sample), for batches between two sizes above 1.
+    """Return the fixed and the per-sample peak memory of a step, between two batch sizes above 1.
 
-    The learner does not change. Raises what torch raises for a model that depends on values; see
-    `failure_text`.
+    The learner is not changed. If the model's control flow depends on values, torch raises an
+    error, which `failure_text` turns into a warning.
 
     >>> from torch import nn
     >>> from torch.utils.data import TensorDataset
@@ -51,11 +51,11 @@ def step_bytes(learner: ModelLearner, sizes: tuple[int, int]) -> tuple[float, fl
 
 
 def failure_text(error: Exception) -> str:
-    """A warning that a model cannot step on tensors without values."""
+    """Return the warning for a model that cannot run on fake tensors."""
     first, _, _ = str(error).partition("\n")
     return (
-        f"expected a model that can step on shapes alone, found {type(error).__name__} "
-        f"({first[:120]}): its memory is estimated from what it saves for the backward pass instead"
+        f"The model cannot run on tensors without values ({type(error).__name__}: {first[:120]}). "
+        "Its memory is estimated from the activations that it saves instead."
     )
 
 
@@ -78,7 +78,7 @@ def _peak_bytes(learner: ModelLearner, examples: Any, size: int) -> int:
 
 
 def _resized(data: Any, size: int) -> Any:
-    """The same data for `size` samples, without values."""
+    """Return empty data with the same structure for `size` samples."""
     match data:
         case Tensor() if data.dim() and len(data) == NUM_EXAMPLES:
             return torch.empty((size, *data.shape[1:]), dtype=data.dtype)

@@ -1,4 +1,4 @@
-"""Tensors in nested data, and the bytes that autograd saves for a backward pass."""
+"""Finds tensors in nested data, and measures what autograd saves for the backward pass."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch import Tensor
 
 
 def tensors_in(data: Any) -> Iterator[Tensor]:
-    """All tensors in nested mappings and sequences.
+    """Yield all tensors in nested mappings and sequences.
 
     >>> list(tensors_in({"a": [torch.ones(1), "b"]}))
     [tensor([1.])]
@@ -27,7 +27,7 @@ def tensors_in(data: Any) -> Iterator[Tensor]:
 
 
 def num_bytes(tensor: Tensor) -> int:
-    """The memory of its values."""
+    """Return the size of a tensor's values in bytes."""
     return tensor.numel() * tensor.element_size()
 
 
@@ -35,7 +35,7 @@ def num_bytes(tensor: Tensor) -> int:
 def saved_bytes(
     ignored: Collection[Tensor] = (), check: Callable[[], None] = lambda: None
 ) -> Iterator[dict[int, int]]:
-    """Bytes that autograd saves meanwhile, by memory address; `ignored` tensors do not count.
+    """Record the bytes that autograd saves within the block by address, except for `ignored`.
 
     `check` is called whenever a tensor is saved or used, and may raise to end either pass.
 

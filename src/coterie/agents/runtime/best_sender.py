@@ -1,4 +1,4 @@
-"""Sends weights that may be the run's best, in the background: of those that wait, the newest."""
+"""Sends candidates for the run's best weights in the background, always the newest one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MAX_WAIT_S = 600.0  # at the end of a script, for a slow link
 
 
 class BestSender:
-    """The weights that wait to be sent.
+    """Holds the weights that are waiting to be sent.
 
     >>> import torch
     >>> sender, score = BestSender(), BestScore("f1", 0.9, False, {"f1": 0.9}, 1, 1.0)
@@ -36,7 +36,7 @@ class BestSender:
         self._is_sending = False
 
     def offer(self, ticket: int, weights: Mapping[str, Tensor], score: BestScore) -> bool:
-        """Send a copy of weights; true if nothing sends `messages` yet, so that somebody has to."""
+        """Queue a copy of the weights, and return whether the caller must send `messages`."""
         self.hold(ticket, weights, score)
         return self.release()
 
@@ -47,12 +47,12 @@ class BestSender:
         score: BestScore,
         metadata: Mapping[str, str] | None = None,
     ) -> None:
-        """Keep a copy of weights in place of earlier ones, until it is released."""
+        """Keep a copy of the weights in place of earlier ones, until `release` is called."""
         parts = tensor_parts(weights, {**score.to_metadata(), **(metadata or {})})
         self._held = ticket, copy_parts(parts)
 
     def release(self) -> bool:
-        """Send the weights that are held, if any; true if somebody has to send `messages`."""
+        """Queue any held weights, and return whether the caller must start sending `messages`."""
         if self._held is None:
             return False
         with self._changed:
@@ -61,13 +61,13 @@ class BestSender:
         return not was_sending
 
     def messages(self) -> Iterator[StateChunk]:
-        """The weights in chunks, until none wait."""
+        """Yield the queued weights in chunks until none are left."""
         while (waiting := self._take()) is not None:
             ticket, data = waiting
             yield from split_file(ticket, BEST_FILE, data, chunk_bytes=self.chunk_bytes)
 
     def wait(self) -> None:
-        """Wait until all is sent, before the process ends."""
+        """Wait until everything is sent. Call it before the process ends."""
         with self._changed:
             self._changed.wait_for(lambda: not self._is_sending, MAX_WAIT_S)
 

@@ -1,9 +1,9 @@
-"""The effects that a worker yields, and that an executor carries out.
+"""The effects that a worker yields and an executor carries out.
 
-So one worker runs on real sockets and clocks (`agents.process`) and in virtual time
-(`engines.simulation`). An executor raises `Aborted` into the worker where a collective is aborted,
-and errors of a computation where it was requested. Collective operations
-(`sync.collective_ops`) are effects too.
+Effects let the same worker run on real sockets and clocks (`agents.process`) and in virtual time
+(`engines.simulation`). The executor raises `Aborted` in the worker if a collective operation is
+aborted, and it raises a computation's errors at the point where the computation was requested. The
+operations of `sync.collective_ops` are effects too.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = ["AllGather", "AllReduce", "AllToAll", "SendRecv"]
 
 @dataclass(frozen=True)
 class Now:
-    """The time in seconds, on a monotonic clock, once the device has finished its work."""
+    """Return the time in seconds on a monotonic clock, once the device has finished its work."""
 
 
 @dataclass(frozen=True)
@@ -35,31 +35,31 @@ class SendMessage:
 
 @dataclass(frozen=True)
 class SendInBackground:
-    """Send the messages that a function generates, while the worker goes on."""
+    """Send the messages that a function generates, while the worker continues."""
 
     make_messages: Callable[[], Iterable[WireMessage]]
 
 
 @dataclass(frozen=True)
 class ReceiveMessage:
-    """The coordinator's next message, in order."""
+    """Wait for the coordinator's next message, and return it."""
 
 
 @dataclass(frozen=True)
 class PollMessage:
-    """The coordinator's next message if there is one, else None."""
+    """Return the coordinator's next message, or None if there is none."""
 
 
 @dataclass(frozen=True)
 class WatchMessages:
-    """A function that tells whether a message of this kind waits; a computation may call it."""
+    """Return a function that tells a running computation whether such a message has arrived."""
 
     kind: type[WireMessage]
 
 
 @dataclass(frozen=True)
 class Compute:
-    """Run a function that processes batches of these sizes; its value."""
+    """Run a function that processes batches of these sizes, and return its value."""
 
     run: Callable[[], Any]
     batch_sizes: tuple[int, ...]
@@ -67,19 +67,19 @@ class Compute:
 
 @dataclass(frozen=True)
 class ComputeMetrics(Compute):
-    """The same for a user's metrics, which may take long: meanwhile the agent is not stuck."""
+    """Run an evaluation. It may take long without the agent being considered stuck."""
 
 
 @dataclass(frozen=True)
 class AwaitUserLoop:
-    """Run a function that waits for the user's own loop; its value."""
+    """Run a function that waits for the user's own loop, and return its value."""
 
     run: Callable[[], Any]
 
 
 @dataclass(frozen=True)
 class ShareValue:
-    """The first agent's value, as JSON, for this key; all agents ask for it. For users' loops."""
+    """Return the first agent's JSON value for this key. All agents' scripts must request it."""
 
     key: str
     value: str
@@ -87,11 +87,11 @@ class ShareValue:
 
 @dataclass(frozen=True)
 class StreamGradient:
-    """Run a function that emits parts of a vector as it computes them, and sum each at once.
+    """Run a function that emits parts of a vector, and all-reduce each part in place at once.
 
-    `run` is called with the function to emit a part with; each part becomes the sum in place.
-    Every member emits parts of the same sizes in the same order. Answered by the value of `run`,
-    whether all sums were completed, and the seconds of computing, without waiting for others.
+    `run` receives the function that emits a part. Every agent must emit parts of the same sizes in
+    the same order. The effect returns the value of `run`, whether all sums completed, and the
+    seconds of computing without the time spent waiting for others.
     """
 
     run: Callable[[Callable[[Tensor], None]], Any]
@@ -100,7 +100,7 @@ class StreamGradient:
 
 @dataclass(frozen=True)
 class CheckReachable:
-    """Try to connect to these addresses, by host; which of them answered."""
+    """Try to connect to each host's address, and return which hosts responded."""
 
     endpoints: Mapping[str, str]
 
@@ -114,7 +114,7 @@ class FormGroup:
 
 @dataclass(frozen=True)
 class SendTensor:
-    """Send a vector to one member."""
+    """Send a vector to one agent."""
 
     peer: str
     vector_N: Tensor
@@ -122,7 +122,7 @@ class SendTensor:
 
 @dataclass(frozen=True)
 class ReceiveTensor:
-    """Receive a vector of known length from one member."""
+    """Receive a vector of known length from one agent."""
 
     peer: str
     into_N: Tensor
@@ -130,21 +130,21 @@ class ReceiveTensor:
 
 @dataclass(frozen=True)
 class StartCollective:
-    """Run a collective in the background; a handle to finish it with. One at a time."""
+    """Start a collective in the background, and return its handle. Only one runs at a time."""
 
     collective: Collective[Any]
 
 
 @dataclass(frozen=True)
 class FinishCollective:
-    """Wait for a collective in the background; its result."""
+    """Wait for a collective in the background, and return its result."""
 
     handle: Any
 
 
 @dataclass(frozen=True)
 class AbandonCollective:
-    """Leave a collective in the background, whose membership is over."""
+    """Leave a background collective whose group no longer exists."""
 
     handle: Any
 
@@ -160,10 +160,10 @@ class SendBytes:
 
 @dataclass(frozen=True)
 class ReceiveBytes:
-    """The next bytes on a channel of the parameter server's transport, and their sender.
+    """Return the sender and the bytes of the next message on a channel of the server's transport.
 
-    None where there are none and `wait` is false, or where nothing was sent or received for
-    `timeout_s`: a slow link may take longer.
+    The result is None if `wait` is False and nothing has arrived, or if no data has flowed for
+    `timeout_s`. A transfer over a slow link may take longer than that.
     """
 
     channel: str
@@ -173,17 +173,17 @@ class ReceiveBytes:
 
 @dataclass(frozen=True)
 class ReceiveAny:
-    """The coordinator's next message, or bytes as by `ReceiveBytes`, whichever comes first."""
+    """Return the coordinator's next message or the channel's next bytes, whichever comes first."""
 
     channel: str
 
 
 @dataclass(frozen=True)
 class RunPipeline:
-    """Run one batch through a pipeline; the gradient stays in the parameters of the stage.
+    """Run one batch through a pipeline, and leave the gradient in the stage's parameters.
 
-    Answered by the mean loss, on the last member, and the seconds that this member computed.
-    `run_alone` computes the same gradient without the others, for executors without a pipeline.
+    The effect returns the mean loss (on the last stage only) and the seconds that this agent
+    computed. `run_alone` computes the same gradient without the others, for simulations.
     """
 
     membership: Membership

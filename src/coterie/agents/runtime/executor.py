@@ -32,7 +32,7 @@ from coterie.transport.data.relay_mailbox import Mailbox
 
 
 def run_effects(run_loop: Generator[Any, Any, str], execute: Callable[[Any], Any]) -> str:
-    """Carry out the effects of a run loop to its end; the reason why it ended."""
+    """Carry out a run loop's effects until it ends, and return the reason why it ended."""
     answer: Any = None
     error: Exception | None = None  # of an effect, for the run loop to handle
     while True:
@@ -48,10 +48,9 @@ def run_effects(run_loop: Generator[Any, Any, str], execute: Callable[[Any], Any
 
 
 class AgentTransports:
-    """The transports of one agent; the membership says which of them synchronises its members.
+    """The transports of one agent. The membership determines which of them is active.
 
-    Agents on other machines than the coordinator's reach the server through the coordinator's port
-    forwarder.
+    Remote agents reach the parameter server through the coordinator's port forwarder.
     """
 
     def __init__(
@@ -72,7 +71,7 @@ class AgentTransports:
 
     @property
     def active_transport(self) -> PeerToPeerTransport | RelayCollectives:
-        """The transport of the present group."""
+        """The transport of the current group."""
         return self._active_transport or self.p2p_transport
 
     def form_group(self, membership: Membership) -> None:
@@ -89,16 +88,16 @@ class AgentTransports:
             self.p2p_transport.connect_spare_store(membership.spare_store_endpoint)
             return
         if self.server_transport is None or self._server_address != membership.server_address:
-            self.close()  # a server before this one has died, with all that it was sent
+            self.close()  # the previous server has died, and its messages are lost
             self.server_transport = self.connect_to_server(membership.server_address)
             self._server_address = membership.server_address
         self._active_transport = self.server_transport
         if not membership.is_asynchronous:
-            self.server_transport.discard("server")  # answers of the membership before
+            self.server_transport.discard("server")  # responses from the previous membership
             self.server_transport.form(membership.version, membership.members)
 
     def connect_to_server(self, server_address: str) -> ServerTransport:
-        """A connection to the server at host:port#key; the caller closes it."""
+        """Connect to the server at host:port#key. The caller must close the connection."""
         return ServerTransport(
             server_address, self._key, self._own_name, self._inbox, self._forwarder_endpoint
         )
@@ -106,7 +105,7 @@ class AgentTransports:
     def pipeline(
         self, membership: Membership, worker_group: tuple[str, ...], while_waiting: WaitContext
     ) -> PipelineTransport:
-        """The pipeline of a worker group in this membership, built at first use."""
+        """Return the pipeline of a group of agents, and build it on first use in a membership."""
         if self._pipeline is None:
             self._pipeline = PipelineTransport(self._address, self._inbox, while_waiting)
         if self._pipeline_group != (membership.version, worker_group):
@@ -118,19 +117,19 @@ class AgentTransports:
         return self._pipeline
 
     def mailbox(self) -> Mailbox:
-        """Messages to and from the parameter server."""
+        """Return the connection to the parameter server, or raise Aborted if there is none."""
         if self.server_transport is None:
             raise Aborted("there is no server")
         return self.server_transport
 
     def close(self) -> None:
-        """Disconnect from the server; process groups end with the process."""
+        """Disconnect from the server. Process groups end with the process."""
         if self.server_transport is not None:
             self.server_transport.close()
 
 
 class AgentEffectExecutor:
-    """Carries out each effect of one agent."""
+    """Carries out the effects of one agent."""
 
     def __init__(
         self,
@@ -143,7 +142,7 @@ class AgentEffectExecutor:
         self._reported_cpu_s = time.process_time()
 
     def __call__(self, effect: effects.Effect) -> Any:
-        """Carry out an effect; raises Aborted where a collective is aborted."""
+        """Carry out an effect, and raise Aborted if a collective operation is aborted."""
         match effect:
             case effects.Now():
                 return device_time_s()
@@ -172,7 +171,7 @@ class AgentEffectExecutor:
         return self._communicate(effect)
 
     def _with_cpu_time(self, message: WireMessage) -> WireMessage:
-        """A report with the CPU seconds of this process; other messages as they are."""
+        """Add this process's CPU time to a round report. Other messages pass unchanged."""
         if not isinstance(message, RoundReport):
             return message
         before_s, self._reported_cpu_s = self._reported_cpu_s, time.process_time()
@@ -226,7 +225,7 @@ class AgentEffectExecutor:
 
     @contextmanager
     def _waiting_for_peers(self) -> Iterator[None]:
-        """Within a computation: while it waits for others, this agent is not the one stuck."""
+        """Keep this agent from being reported as stuck while a computation waits for others."""
         self._client.computing_since_s = None
         try:
             yield
@@ -249,7 +248,7 @@ class AgentEffectExecutor:
         is_complete, began_s = True, device_time_s()
         try:
             value = self._compute(lambda: run(sums.add))
-        finally:  # others have begun the same sums, even if this member's computation failed
+        finally:  # others have begun the same sums, even if this agent's computation failed
             computed_s = device_time_s() - began_s
             try:
                 sums.finish()
@@ -293,7 +292,7 @@ def run_collective_op(transport: PeerToPeerTransport | RelayCollectives, effect:
 
 
 class BackgroundCollective:
-    """A collective that runs in a thread while its member computes."""
+    """A collective that runs in a thread while its agent computes."""
 
     def __init__(self, collective: Any, transports: AgentTransports, inbox: Inbox) -> None:
         self._transport, self._inbox = transports.active_transport, inbox
@@ -305,7 +304,7 @@ class BackgroundCollective:
     def _run(self) -> None:
         answer: Any = None
         try:
-            while not self._is_abandoned:  # else it would join collectives of a later membership
+            while not self._is_abandoned:  # or it would join the collectives of a later membership
                 answer = run_collective_op(self._transport, self._collective.send(answer))
         except StopIteration as end:
             self._value = end.value
@@ -315,11 +314,11 @@ class BackgroundCollective:
         self._inbox.notify()
 
     def leave(self) -> None:
-        """Take no further part in it."""
+        """Stop taking part in the collective."""
         self._is_abandoned = True
 
     def finish(self) -> Any:
-        """Wait for the result; raises Aborted if the collective was aborted."""
+        """Wait for the result and return it, or raise Aborted if the collective was aborted."""
         if not self._inbox.wait(lambda: self._is_done):
             self.leave()
             raise Aborted("a new membership ended the collective")

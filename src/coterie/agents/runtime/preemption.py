@@ -1,4 +1,4 @@
-"""What an agent does on SIGTERM: it tells the coordinator, and leaves once its state is saved.
+"""Handles SIGTERM on an agent: it tells the coordinator, and exits once its state is saved.
 
 Schedulers signal the processes of a job in any order, and some of them more than once.
 """
@@ -16,19 +16,19 @@ from coterie.transport.control.channel import ControlClient
 from coterie.transport.control.messages import LeaveRequest
 
 REPEAT_S = 1.0  # a broken connection may lose a request
-MAX_SILENCE_S = 10.0  # without a connection, after which nobody is expected to save the state
+MAX_SILENCE_S = 10.0  # without a connection; after that, the state is unlikely to be saved
 
 _was_terminated = threading.Event()
 
 
 def was_terminated() -> bool:
-    """Whether this agent has received SIGTERM."""
+    """Return whether this agent has received SIGTERM."""
     return _was_terminated.is_set()
 
 
 def leave_on_sigterm(client: ControlClient) -> None:
-    """Have SIGTERM end the process as soon as the coordinator no longer needs it."""
-    if was_terminated():  # while it took part under an earlier coordinator
+    """Make SIGTERM end the process as soon as the coordinator no longer needs it."""
+    if was_terminated():  # the signal arrived under an earlier coordinator
         os._exit(EXIT_TERMINATED)
 
     def leave() -> None:
@@ -55,7 +55,7 @@ def wait_for_dismissal(client: ControlClient) -> None:
 
 @functools.cache
 def _protect_forked_children() -> None:
-    """Have children such as DataLoader workers outlive a SIGTERM that does not come from the agent.
+    """Make children such as DataLoader workers survive a SIGTERM that the agent did not send.
 
     The agent needs them for its last steps, and PyTorch raises an exception when a worker dies.
     """

@@ -1,4 +1,4 @@
-"""Describes an exception of the user's own code to the coordinator."""
+"""Reports exceptions in an agent, including those of the user's code, to the coordinator."""
 
 from __future__ import annotations
 
@@ -21,16 +21,16 @@ from coterie.training.user_loop import ScriptRaised
 from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised, ScriptOutput
 
 MAX_REASON_CHARS, MAX_TRACEBACK_CHARS = 500, 20_000
-MAX_LINES = 40  # of a traceback, its last ones
+MAX_LINES = 40  # the last lines of a traceback
 MAX_LINE_CHARS = 1000
 
 
 class AgentFailed(TrainingError):
-    """This agent ends, as the coordinator knows already; it may be started again."""
+    """This agent has failed and may be restarted. The coordinator already knows why."""
 
 
 def describe_raised(error: Exception) -> CodeRaised:
-    """What the coordinator has to know of an exception."""
+    """Build the message that describes an exception to the coordinator."""
     is_certain = isinstance(error, ScriptRaised) and error.is_certain_elsewhere
     raised = _raised_by(error)
     remedy = "then resume" if isinstance(error, UserCodeError) else remedy_for(raised)
@@ -44,12 +44,12 @@ def describe_raised(error: Exception) -> CodeRaised:
 
 
 def _raised_by(error: Exception) -> BaseException:
-    """What the user's own code raised."""
+    """Return the original exception of the user's code."""
     return error.error if isinstance(error, ScriptRaised) else root_of(error)
 
 
 def _place_of(error: BaseException) -> str:
-    """The class of an exception and the line that raised it."""
+    """Describe an exception by its class and the line that raised it."""
     frames = traceback.extract_tb(error.__traceback__)
     line = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else "an unknown line"
     return f"{type(error).__name__} in {line}"
@@ -58,10 +58,10 @@ def _place_of(error: BaseException) -> str:
 def with_fitting_batch(
     message: CodeRaised, error: Exception, learner: ModelLearner, batch: int
 ) -> CodeRaised:
-    """The same with the part of the batch that fits, where memory ran out in a step."""
+    """Add the fraction of the batch that would fit, if a step ran out of memory."""
     if message.place != OUT_OF_MEMORY or not batch:
         return message
-    traceback.clear_frames(_raised_by(error).__traceback__)  # they hold what has filled the memory
+    traceback.clear_frames(_raised_by(error).__traceback__)  # their variables hold the memory
     gc.collect()
     device = "cpu"
     if torch.cuda.is_available():
@@ -73,7 +73,7 @@ def with_fitting_batch(
 
 @contextmanager
 def errors_on_screen(send: Callable[[ScriptOutput], None]) -> Iterator[None]:
-    """Send the traceback of each error that ends a thread, or this block, beside printing it."""
+    """Also send the coordinator the traceback of any error that ends a thread or this block."""
 
     def show(error: BaseException) -> None:
         for line in describe_error(error).splitlines()[-MAX_LINES:]:
@@ -87,7 +87,7 @@ def errors_on_screen(send: Callable[[ScriptOutput], None]) -> Iterator[None]:
     print_error, threading.excepthook = threading.excepthook, show_in_thread
     try:
         yield
-    except CoterieError:  # it says what is wrong by itself
+    except CoterieError:  # its message is enough
         raise
     except Exception as error:
         show(error)

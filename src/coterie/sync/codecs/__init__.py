@@ -1,4 +1,4 @@
-"""Codecs, which compress updates, and error feedback, which makes up for what they lose."""
+"""Codecs, which compress updates, and error feedback, which corrects their error over time."""
 
 from __future__ import annotations
 

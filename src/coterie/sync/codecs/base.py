@@ -1,8 +1,8 @@
-"""Packs, codecs and sketches, and error feedback around them.
+"""The base classes of codecs and sketches, and error feedback.
 
-Legend of shape suffixes: N values of the update. A packet is a flat uint8 tensor of exactly
-`packet_bytes(N)` bytes, in the machine's own byte order. Dtypes are taken from tensors
-(`like.half().dtype`), because torch is imported for its types only.
+A packet is a flat uint8 tensor of exactly `packet_bytes(N)` bytes, in the machine's byte order.
+Dtypes are taken from tensors (`like.half().dtype`), because torch is imported only for its types.
+The shape suffix N stands for the values of the update.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ VALUE_PASS_NS = 1.0  # per value, to read two vectors and write a new one
 
 @with_former_attributes
 class Pack(Transform, abc.ABC):
-    """Compresses updates: the transform right before the exchange.
+    """The base class of the transforms that compress updates, directly before the exchange.
 
     >>> from coterie.sync.codecs.quantization import Int8
     >>> isinstance(Int8(), Pack), isinstance(ErrorFeedback(Int8()), Pack)
@@ -39,15 +39,15 @@ class Pack(Transform, abc.ABC):
 
     @abc.abstractmethod
     def num_bytes(self, layout: Layout) -> int:
-        """Exact bytes that a member sends for a vector of `layout`."""
+        """Return the exact number of bytes that an agent sends for a vector of `layout`."""
 
     @abc.abstractmethod
     def codec_time_ns(self) -> tuple[float, float]:
-        """Prior of the time to pack and to unpack a value on one core, in nanoseconds."""
+        """Estimate the nanoseconds that one core takes to encode and to decode one value."""
 
 
 class Codec(Pack):
-    """A pack without memory: it only encodes and decodes.
+    """A compressor without memory, which encodes a vector into a packet and decodes it again.
 
     >>> from coterie.sync.codecs.quantization import Fp16, Int8
     >>> Fp16().packet_bytes(10), Int8().packet_bytes(10)
@@ -55,29 +55,50 @@ class Codec(Pack):
     """
 
     divisible: ClassVar[bool] = True  # whether parts of a vector can be packed separately
-    block: int = 1  # it can be cut at multiples of this many values, and of eight
-    pack_ns: ClassVar[float] = 2.0  # per value: the slower of two sizes in bench_codecs.py
+    block: int = 1  # packets can be cut at multiples of this and of 8 values
+    pack_ns: ClassVar[float] = 2.0  # per value, measured by bench_codecs.py
     unpack_ns: ClassVar[float] = 2.2
 
     @abc.abstractmethod
     def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        """The packet of an update; TrainingError if it holds NaN or infinity."""
+        """Compress an update.
+
+        Args:
+            delta_N: The update, as a flat vector.
+            ctx: Facts about the round, including the generator for random rounding.
+
+        Returns:
+            The packet, as a flat uint8 tensor.
+
+        Raises:
+            TrainingError: If the update contains NaN or infinity.
+        """
 
     @abc.abstractmethod
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        """The update in a packet, with the size, dtype and device of `like_N`, as a new vector.
+        """Decompress a packet.
 
-        Raises TrainingError for a packet of another number of values.
+        Args:
+            packed: A packet from `encode`.
+            like_N: A vector with the size, dtype and device of the result.
+            ctx: Facts about the round.
+
+        Returns:
+            The update, as a new vector.
+
+        Raises:
+            TrainingError: If the packet holds another number of values.
         """
 
     @abc.abstractmethod
     def packet_bytes(self, size: int) -> int:
-        """Exact bytes of the packet of `size` values."""
+        """Return the exact size in bytes of the packet for `size` values."""
 
     def part(self, packed: Tensor, size: int, where: slice) -> Tensor:
-        """The packet of a slice of the `size` values in a packet; blocks and bytes stay whole.
+        """Cut the packet for the slice `where` out of a packet of `size` values.
 
-        It decodes to the very same values; beyond the last of them its content has no meaning.
+        The slice must begin at a whole block and byte. The result decodes to exactly the same
+        values, and any content beyond the last value is meaningless.
         """
         bytes_per_value = self.packet_bytes(1)
         part_packet = packed.new_zeros(self.packet_bytes(where.stop - where.start))
@@ -88,7 +109,7 @@ class Codec(Pack):
     def decode_slices(
         self, packed: Tensor, like_N: Tensor, ctx: StepContext
     ) -> Iterator[tuple[slice, Tensor]]:
-        """The update in a packet, each part with its position; a large one is never whole."""
+        """Yield the decoded update in parts with their positions, so a large one is never whole."""
         size = like_N.numel()
         if not (self.divisible and is_large(size)):
             yield slice(0, size), self.decode(packed, like_N, ctx)
@@ -97,21 +118,18 @@ class Codec(Pack):
             yield where, self.decode(self.part(packed, size, where), like_N[where], ctx)
 
     def num_bytes(self, layout: Layout) -> int:
-        """Bytes of the packet of the whole vector."""
         return self.packet_bytes(layout.size)
 
     def codec_time_ns(self) -> tuple[float, float]:
-        """As measured on one core of a server."""
         return self.pack_ns, self.unpack_ns
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """The packet; the memory is unused."""
         return self.encode(delta_N, ctx), memory
 
 
 @with_former_attributes
 class Sketch(Pack):
-    """A pack that members compute together, by all-reduces of short vectors.
+    """A compressor that the agents compute together, with all-reduces of short vectors.
 
     >>> from coterie.sync.codecs.low_rank import PowerSGD
     >>> isinstance(PowerSGD(), Sketch), PowerSGD().num_sums
@@ -124,21 +142,27 @@ class Sketch(Pack):
     def synchronize(
         self, own_N: Tensor, share: float, memory: Memory, layout: Layout, ctx: StepContext
     ) -> Collective[tuple[Tensor, Memory]]:
-        """Compute (about) the sum of share·own over all members, by `AllReduce`s in fixed order.
+        """Approximate the sum of `share * own_N` over all agents by yielding `AllReduce` requests.
 
-        Returns that sum, of shape (N,), and the next memory. Both are equal on all members if
-        their memories were.
+        Returns:
+            The sum, of shape (N,), and the next memory. Both are equal on all agents if their
+                memories were equal before.
         """
 
 
 @with_former_attributes
 @dataclass(frozen=True, repr=False)
 class ErrorFeedback(Pack):
-    """Compress with a lossy codec, and add what was lost to the next update.
+    """Add the compression error of each update to the next one (Karimireddy et al. 2019).
 
-    Seide et al. 2014, 1-Bit SGD; Karimireddy et al. 2019, Error Feedback Fixes SignSGD. The
-    residual belongs to this member: checkpoint it, never average it. The memory is the pair of
-    the residual of shape (N,) and the codec's own memory.
+    The memory is the residual of shape (N,) and the codec's own memory. The residual belongs to one
+    agent: it is saved in checkpoints, but never averaged.
+
+    Args:
+        codec: The lossy codec or sketch, such as `Int8()`.
+
+    Raises:
+        StrategyError: If `codec` is not a codec or a sketch.
 
     >>> import torch
     >>> from coterie.sync.codecs.quantization import Int8
@@ -156,56 +180,53 @@ class ErrorFeedback(Pack):
     def __post_init__(self) -> None:
         if not isinstance(self.codec, Codec | Sketch):
             raise StrategyError(
-                f"expected a codec inside ErrorFeedback, found {self.codec!r}; "
-                "write for example ErrorFeedback(Int8())"
+                f"ErrorFeedback needs a codec, not {self.codec!r}. Write, for example, "
+                "ErrorFeedback(Int8())."
             )
 
     def init(self, layout: Layout, like: Tensor) -> Memory:
-        """A residual of zeros of shape (N,), and the codec's own memory."""
         return (like.new_zeros(layout.size), self.codec.init(layout, like))
 
     def update(self, delta_N: Tensor, memory: Memory, ctx: StepContext) -> tuple[Tensor, Memory]:
-        """The packet of the update plus residual, and the new residual of shape (N,)."""
         residual_N, codec_memory = cast("tuple[Tensor, Memory]", memory)
-        wanted_N = delta_N + residual_N  # new: the old one is needed again if the round is aborted
+        wanted_N = delta_N + residual_N  # the old residual is needed if the round is aborted
         if isinstance(self.codec, Sketch):
             return (
                 wanted_N,
                 memory,
-            )  # the loss is known after the synchronisation: see `update_residual`
+            )  # `update_residual` finds the error after the exchange
         packed = self.codec.encode(wanted_N, ctx)
         for where, sent in self.codec.decode_slices(packed, wanted_N, ctx):
             wanted_N[where].sub_(sent)
         return packed, (wanted_N, codec_memory)
 
     def update_residual(self, wanted_N: Tensor, agreed_N: Tensor, memory: Memory) -> Memory:
-        """The memory after a sketch: the residual is what the result lacks of this update.
+        """Return the memory after a sketch, whose residual is the update minus the result.
 
-        The mean of the members' residuals is what the sketch lost (Vogels et al. 2019).
+        The mean of the agents' residuals is then the sketch's error (Vogels et al. 2019).
         """
         _, codec_memory = cast("tuple[Tensor, Memory]", memory)
         return (wanted_N - agreed_N, codec_memory)
 
     def num_bytes(self, layout: Layout) -> int:
-        """The codec's bytes; residuals are not sent."""
         return self.codec.num_bytes(layout)
 
     def codec_time_ns(self) -> tuple[float, float]:
-        """Packing includes unpacking and two more passes, to find the loss."""
+        """Add the decoding and the two passes that compute the residual to the encoding time."""
         pack_ns, unpack_ns = self.codec.codec_time_ns()
         return pack_ns + unpack_ns + 2 * VALUE_PASS_NS, unpack_ns
 
     def bound(self, norm: float | None) -> float | None:
-        """Unknown: a residual can exceed any clip norm."""
+        """Return None, because a residual can exceed any clipping norm."""
         return None
 
     def efficiency(self) -> float:
-        """That of the codec: feedback gets no credit until it is measured."""
+        """Return the codec's estimate, since the gain from error feedback has not been measured."""
         return self.codec.efficiency()
 
 
 def without_feedback(pack: Pack | None) -> Pack | None:
-    """The codec or sketch of a pack, with or without error feedback around it.
+    """Return the codec or sketch inside `ErrorFeedback`, or any other pack unchanged.
 
     >>> from coterie.sync.codecs.quantization import Int8
     >>> without_feedback(ErrorFeedback(Int8())), without_feedback(Int8())
@@ -215,20 +236,17 @@ def without_feedback(pack: Pack | None) -> Pack | None:
 
 
 def as_bytes(values: Tensor) -> Tensor:
-    """The same storage as bytes."""
+    """View a tensor's storage as bytes."""
     return values.view(values[:0].byte().dtype)
 
 
 def from_bytes(packed: Tensor, dtype: torch.dtype) -> Tensor:
-    """Bytes as values of a dtype.
-
-    Copied, because a packet within a larger buffer may be unaligned.
-    """
+    """Copy bytes into a tensor of `dtype`. A view would fail if the packet is not aligned."""
     return packed.clone().view(dtype)
 
 
 def concatenate(parts: Sequence[Tensor], like: Tensor) -> Tensor:
-    """Tensors flattened end to end, as a new vector of the dtype of `like`.
+    """Flatten and concatenate tensors into a new vector with the dtype of `like`.
 
     >>> import torch
     >>> concatenate([torch.ones(1, 2), torch.zeros(1)], torch.zeros(0))
@@ -246,13 +264,13 @@ def check_packet_size(packed: Tensor, num_bytes: int) -> None:
     """Raise TrainingError unless a packet has this many bytes."""
     if packed.numel() != num_bytes:
         raise TrainingError(
-            f"expected a packet of {num_bytes} bytes, found {packed.numel()}; "
-            "members must have the same model and strategy"
+            f"The packet has {packed.numel()} bytes instead of {num_bytes}. All agents must use "
+            "the same model and strategy."
         )
 
 
 def all_finite(vector: Tensor) -> bool:
-    """Whether a vector holds neither NaN nor infinity.
+    """Return whether a vector holds neither NaN nor infinity.
 
     >>> import torch
     >>> all_finite(torch.ones(2)), all_finite(torch.tensor([torch.nan])), all_finite(torch.ones(0))
@@ -265,6 +283,6 @@ def raise_unless_finite(is_finite: bool, pack: Pack) -> None:
     """Raise TrainingError for an update that cannot be compressed."""
     if not is_finite:
         raise TrainingError(
-            f"expected finite values to compress with {pack}, found NaN, infinity or a value "
-            "beyond float32; lower the learning rate, or leave this member out of the round"
+            f"{pack} cannot compress an update that contains NaN, infinity or a value beyond "
+            "float32. Lower the learning rate."
         )

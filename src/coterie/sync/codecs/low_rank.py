@@ -1,7 +1,7 @@
-"""PowerSGD: averages of matrices in low rank.
+"""PowerSGD, which averages matrices in a low-rank approximation.
 
-Legend of shape suffixes: N values of the update, n rows and m columns of one parameter's matrix M
-(its first dimension by all others), r its rank: M ≈ P Qᵀ, of P (n, r) and Q (m, r).
+A parameter is viewed as a matrix M with n rows (its first dimension) and m columns, and is
+approximated as P Qᵀ with P of shape (n, r) and Q of shape (m, r). N is the size of the update.
 """
 
 from __future__ import annotations
@@ -33,13 +33,17 @@ DEPENDENCE_TOLERANCE = {4: 1e-5, 8: 1e-13}
 
 @dataclass(frozen=True, repr=False)
 class PowerSGD(Sketch):
-    """Average each matrix in rank `rank`, by one step of power iteration.
+    """Average each matrix in low rank with one step of power iteration (Vogels et al. 2019).
 
-    Vogels et al. 2019, PowerSGD: P = M Q is summed, made orthonormal, and Q = Mᵀ P is summed; the
-    next round starts from that Q. That takes two `AllReduce`s for any number of members.
-    Vectors, and matrices that this would not make smaller, are sent whole with the first; if there
-    is nothing else, one suffices. Wrap it in ErrorFeedback. The memory is the Q of each matrix,
-    with orthonormal columns: only their span matters, and large updates cannot overflow it.
+    Each round takes two all-reduces for any number of agents: one of P = M Q, and one of Q = Mᵀ P
+    after P is orthonormalised. Vectors and small matrices are sent uncompressed with the first. The
+    next round starts from the orthonormalised Q. Wrap it in `ErrorFeedback`.
+
+    Args:
+        rank: The rank of the approximation.
+
+    Raises:
+        StrategyError: If `rank` is not a positive integer.
 
     >>> from coterie.types import Layout
     >>> layout = Layout(("weight", "bias"), ((100, 50), (100,)))
@@ -53,11 +57,11 @@ class PowerSGD(Sketch):
     def __post_init__(self) -> None:
         if not is_count(self.rank):
             raise StrategyError(
-                f"expected a rank of at least one, found {self}; write for example PowerSGD(2)"
+                f"The rank in {self} must be a positive integer, as in PowerSGD(2)."
             )
 
     def init(self, layout: Layout, like: Tensor) -> Memory:
-        """A Q (m, r) for each compressed matrix, the same on all members."""
+        """Create a Q for each compressed matrix, which is the same on all agents."""
         factored, _ = _select_matrices(layout, self.rank)
         return tuple(
             _orthonormalize(_deterministic_noise(like, num_columns, self.rank))
@@ -67,10 +71,10 @@ class PowerSGD(Sketch):
     def synchronize(
         self, own_N: Tensor, share: float, memory: Memory, layout: Layout, ctx: StepContext
     ) -> Collective[tuple[Tensor, Memory]]:
-        """An `AllReduce` of every P and of what is sent whole, then one of every Q.
+        """All-reduce every P and then every Q, and return the mean projected on the span of P.
 
-        The result is P Qᵀ for each compressed matrix: the mean, projected on the span of P.
-        Raises TrainingError for an update, or a sum, that is not finite.
+        Raises:
+            TrainingError: If the update or a sum is not finite.
         """
         raise_unless_finite(all_finite(own_N), self)
         factored, uncompressed = _select_matrices(layout, self.rank)
@@ -100,18 +104,17 @@ class PowerSGD(Sketch):
         return agreed_N, tuple(_orthonormalize(q) for q in q_sums)
 
     def num_bytes(self, layout: Layout) -> int:
-        """Bytes of both `AllReduce`s."""
         factored, uncompressed = _select_matrices(layout, self.rank)
         num_factor_values = sum(self.rank * (rows + columns) for _, (rows, columns) in factored)
         num_other_values: int = sum(where.stop - where.start for where in uncompressed)
         return BYTES_PER_VALUE * (num_factor_values + num_other_values)
 
     def codec_time_ns(self) -> tuple[float, float]:
-        """Two products with r columns to compress, one to restore: 2r operations each."""
+        """Estimate the time of two matrix products to encode and one to decode."""
         return 4 * self.rank * VALUE_PASS_NS / 2, self.rank * VALUE_PASS_NS
 
     def efficiency(self) -> float:
-        """Prior: 1 − 1.4/(1 + r).
+        """Estimate the progress per sample as 1 − 1.4 / (1 + rank).
 
         Rank 2 kept SGD's accuracy in long runs (Vogels et al. 2019). In runs of 150 to 300 steps
         rank 2 kept 0.52 of the progress and rank 4 0.63 (docs/benchmarks.md).
@@ -123,7 +126,7 @@ FactoredMatrices = list[tuple[slice, tuple[int, int]]]
 
 
 def _select_matrices(layout: Layout, rank: int) -> tuple[FactoredMatrices, list[slice]]:
-    """Slices and shapes of the matrices to compress, and slices of all other parameters."""
+    """Return the slices and shapes of the matrices to compress, and the slices of the rest."""
     factored: FactoredMatrices = []
     uncompressed: list[slice] = []
     for (_, where), shape in zip(layout.slices(), layout.shapes, strict=True):
@@ -137,7 +140,7 @@ def _select_matrices(layout: Layout, rank: int) -> tuple[FactoredMatrices, list[
 
 
 def _split_matrices(vector: Tensor, shapes: list[tuple[int, int]]) -> list[Tensor]:
-    """A matrix of each shape, as views into the vector, and the rest of the vector."""
+    """Return views of the vector as matrices of these shapes, followed by the remaining values."""
     parts: list[Tensor] = []
     start = 0
     for shape in shapes:
@@ -148,7 +151,7 @@ def _split_matrices(vector: Tensor, shapes: list[tuple[int, int]]) -> list[Tenso
 
 
 def _orthonormalize(matrix_nr: Tensor) -> Tensor:
-    """Orthonormal columns whose span includes the matrix's: a new (n, r) matrix, with r < n.
+    """Return a new (n, r) matrix with orthonormal columns that span those of the input.
 
     Gram–Schmidt, twice, since once is not enough in floating point (Giraud et al. 2005). Columns
     that are zero or depend on earlier ones are replaced by noise, as they would stay zero forever.
@@ -167,12 +170,12 @@ def _orthonormalize(matrix_nr: Tensor) -> Tensor:
 
 
 def _remove_projection(column_n: Tensor, basis_ni: Tensor) -> Tensor:
-    """A column without its projection on the span of an orthonormal basis."""
+    """Return a column without its projection on the span of an orthonormal basis."""
     return column_n - basis_ni @ (basis_ni.mT @ column_n)
 
 
 def _normalize(column_n: Tensor) -> Tensor:
-    """The column at length one; zeros stay zeros."""
+    """Scale a column to length one. A column of zeros stays zero."""
     # Squares of large and of small values leave float32, so the norm is taken of scaled ones.
     column_n = column_n / column_n.abs().amax().clamp_min(TINY)
     length: Tensor = column_n.norm().clamp_min(TINY)
@@ -180,9 +183,9 @@ def _normalize(column_n: Tensor) -> Tensor:
 
 
 def _deterministic_noise(like: Tensor, rows: int, columns: int) -> Tensor:
-    """A pseudo-random (rows, columns) matrix from [−1, 1), equal to the bit on all machines.
+    """Return a pseudo-random matrix with values in [−1, 1) that is identical on all machines.
 
-    A hash of the index in 31-bit integers, which needs no shared generator or seed.
+    The values are a hash of the index, so no shared generator or seed is needed.
     """
     hash_ = like[:0].flatten().long().new_ones(rows * columns).cumsum(0)
     for _ in range(3):

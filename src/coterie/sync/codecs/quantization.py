@@ -1,9 +1,11 @@
-"""The common part of block-wise codecs: one scale for each block, one code for each value.
+"""Codecs that send every value with fewer bits: 16, 8, 4 or 1.
 
-A packet is the scales, then the codes of a few bits each; the last block may be shorter. A vector
-is processed in slabs that fit the cache, so that main memory is read once and written once; the
-result does not depend on their size.
-Legend of shape suffixes: N values of the update, K blocks, B values of a block.
+A block-wise packet holds one scale for each block, followed by one code for each value. The last
+block may be shorter. The 4-bit codecs store their scales as bfloat16, which costs a quarter of a
+bit per value and changes a level by at most 0.8 %. Vectors are processed in slabs that fit the
+cache, and the result does not depend on the size of the slabs.
+
+Shape suffixes: N values of the update, K blocks, B values of a block.
 """
 
 from __future__ import annotations
@@ -30,19 +32,19 @@ if TYPE_CHECKING:
 
     from coterie.types import StepContext
 
-CPU_SLAB = 1 << 19  # values: 2 MB of float32 stay in cache, and calls cost little beside them
+CPU_SLAB = 1 << 19  # values; 2 MB of float32 stay in the cache
 GPU_SLAB = 1 << 24  # values: kernel launches cost more than memory
 BITS_PER_BYTE = 8  # a slab starts at a whole byte, whatever the width of a code
 FP16_MAX = 65504.0
 BF16_MAX = 2.0**128 - 2.0**120
 INT8_MAX = 127
-MAX_INT8_PEAK = 3.4e38  # 127 rounded steps of its 127th stay finite
+MAX_INT8_PEAK = 3.4e38  # larger peaks would overflow when they are decoded
 DITHER = 2.0**-16  # of a step, for each unit of a random int16
 INT4_MAX = 7
 INT4_ZERO = 8  # a code is its level plus 8, and so unsigned
 SCALE_BYTES = 2  # one bfloat16
 MAX_PEAK = 3.37e38  # finite in float32 after the scale is rounded up to a bfloat16
-ROUND_UP = 1 + 2**-8  # before rounding to the nearest bfloat16, which is then not smaller
+ROUND_UP = 1 + 2**-8  # so that rounding to a bfloat16 never lowers a scale
 E3M0_LEVELS = 7  # 2^-6 … 1; the eighth magnitude is zero
 MANTISSA_BITS = 23
 E3M0_BIAS = 127 - E3M0_LEVELS  # exponent field of float32 for a magnitude of zero
@@ -63,7 +65,7 @@ def slabs(like_N: Tensor, block: int) -> Iterator[slice]:
 
 
 def pack_codes(codes_N: Tensor, width: int) -> Tensor:
-    """Pack N bytes that hold codes of `width` bits (1, 2, 4 or 8): ceil(N · width / 8) bytes.
+    """Pack N codes of `width` bits (1, 2, 4 or 8), given one per byte, into contiguous bytes.
 
     Neighbours are joined pair by pair until a byte is full.
 
@@ -86,7 +88,7 @@ def pack_codes(codes_N: Tensor, width: int) -> Tensor:
 
 
 def unpack_codes(packed: Tensor, width: int, num: int) -> Tensor:
-    """The N = `num` codes of `width` bits that `pack_codes` packed, one in each byte.
+    """Unpack `num` codes of `width` bits into one byte each.
 
     >>> import torch
     >>> unpack_codes(pack_codes(torch.tensor([1, 0, 1], dtype=torch.uint8), 1), 1, 3)
@@ -108,7 +110,7 @@ def unpack_codes(packed: Tensor, width: int, num: int) -> Tensor:
 
 
 def peaks(blocks_KB: Tensor) -> Tensor:
-    """The largest absolute value of each block, (K,); NaN where there is one.
+    """Return the largest absolute value of each block, or NaN if the block contains one.
 
     >>> import torch
     >>> peaks(torch.tensor([[1.0, -3.0], [0.0, 2.0]]))
@@ -118,7 +120,7 @@ def peaks(blocks_KB: Tensor) -> Tensor:
 
 
 def bfloat16_dtype(like: Tensor) -> torch.dtype:
-    """The dtype bfloat16, taken from a tensor.
+    """Return `torch.bfloat16` without importing torch.
 
     >>> import torch
     >>> bfloat16_dtype(torch.zeros(1))
@@ -128,7 +130,7 @@ def bfloat16_dtype(like: Tensor) -> torch.dtype:
 
 
 class Blockwise(Codec):
-    """A codec of one scale for each block and one code for each value; a value is level · scale.
+    """The base class of codecs that send one scale for each block and one code for each value.
 
     >>> from coterie.sync.codecs.quantization import Int8
     >>> isinstance(Int8(), Blockwise)
@@ -140,12 +142,11 @@ class Blockwise(Codec):
     def __post_init__(self) -> None:
         if not is_count(self.block):
             raise StrategyError(
-                f"expected blocks of at least one value, found {self}; "
-                f"write for example {type(self).__name__}(block=1024)"
+                f"The block size in {self} must be a positive integer, as in "
+                f"{type(self).__name__}(block=1024)."
             )
 
     def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        """The packet of K scales and N codes."""
         num, block = delta_N.numel(), self._block_size(delta_N.numel())
         packed = as_bytes(delta_N[:0]).new_empty(self.packet_bytes(num))
         header_bytes = self._header_bytes(num)
@@ -165,7 +166,6 @@ class Blockwise(Codec):
         return packed
 
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        """Each code's level times its block's scale."""
         num, block = like_N.numel(), self._block_size(like_N.numel())
         check_packet_size(packed, self.packet_bytes(num))
         header_bytes, code_bits = self._header_bytes(num), self._code_bits()
@@ -185,11 +185,9 @@ class Blockwise(Codec):
         return out_N
 
     def packet_bytes(self, size: int) -> int:
-        """The codes, in whole bytes, and one scale for each block."""
         return self._header_bytes(size) + -(-size * self._code_bits() // BITS_PER_BYTE)
 
     def part(self, packed: Tensor, size: int, where: slice) -> Tensor:
-        """The scales and the codes of some blocks, which decode to the very same values."""
         if self._code_bits() > BITS_PER_BYTE:
             return super().part(packed, size, where)
         num = where.stop - where.start
@@ -208,40 +206,38 @@ class Blockwise(Codec):
 
     @abc.abstractmethod
     def _code_bits(self) -> int:
-        """Bits of a code: 1, 2, 4 or 8."""
+        """Return the width of a code in bits: 1, 2, 4 or 8."""
 
     @abc.abstractmethod
     def _scale(self, peak_K: Tensor) -> Tensor:
-        """The scale to send, given the magnitude of each block."""
+        """Return the scale to send for the magnitude of each block."""
 
     @abc.abstractmethod
     def _quantize(self, blocks_KB: Tensor, scale_K1: Tensor, ctx: StepContext) -> Tensor:
-        """The code of each value, in any dtype; may write to the blocks."""
+        """Return the code of each value, in any dtype. The blocks may be overwritten."""
 
     @abc.abstractmethod
     def _dequantize(self, codes_N: Tensor, out_N: Tensor) -> Tensor:
         """Write the level that each code (a byte) stands for into `out_N`, and return that."""
 
     def _block_magnitudes(self, blocks_KB: Tensor, num: int) -> Tensor:
-        """The magnitude of each block, (K,), of `num` values followed by zeros.
+        """Return the magnitude of each block, given `num` values followed by zeros.
 
-        It must be NaN or infinite if a value is.
+        It must be NaN or infinite if one of the values is.
         """
         return peaks(blocks_KB)
 
     def _scale_bytes(self) -> int:
-        """Bytes of a scale: 4 for a float32, 2 for a bfloat16."""
+        """Return the size of a scale: 4 for a float32, or 2 for a bfloat16."""
         return 4
 
     def _scale_dtype(self, like: Tensor) -> torch.dtype:
         return like[:0].float().dtype if self._scale_bytes() == 4 else bfloat16_dtype(like)
 
     def _header_bytes(self, size: int) -> int:
-        """Bytes of all scales."""
         return self._scale_bytes() * -(-size // self.block)
 
     def _block_size(self, num: int) -> int:
-        """Values of a block, no more than there are."""
         return max(1, min(self.block, num))
 
     def _write_codes(self, codes_N: Tensor, codes: Tensor, slab: slice) -> None:
@@ -256,7 +252,7 @@ class Blockwise(Codec):
 
 
 def _as_blocks(values_N: Tensor, block: int, scratch: Tensor) -> tuple[Tensor, Tensor]:
-    """A float32 copy of the values, padded with zeros to (K, B), and the buffer that holds it.
+    """Copy values into float32 blocks of shape (K, B), and return them and their buffer.
 
     One buffer serves all slabs, because freed memory returns to the system and new memory is slow.
     """
@@ -271,7 +267,7 @@ def _as_blocks(values_N: Tensor, block: int, scratch: Tensor) -> tuple[Tensor, T
 
 @dataclass(frozen=True, repr=False)
 class Fp16(Codec):
-    """Send each value as a 16-bit float: half the bytes; values beyond ±65504 saturate.
+    """Send each value as a float16, which halves the size. Values beyond ±65504 saturate.
 
     Micikevicius et al. 2018, Mixed Precision Training. Values below 3e-8 become zero: wrap it in
     ErrorFeedback where updates are that small.
@@ -287,29 +283,26 @@ class Fp16(Codec):
     unpack_ns: ClassVar[float] = 1.8
 
     def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        """The packet of N 16-bit floats."""
         return _cast_to_packet(delta_N, delta_N[:0].half().dtype, FP16_MAX, self)
 
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        """The values as they were rounded."""
         return _cast_from_packet(packed, like_N[:0].half().dtype, like_N)
 
     def packet_bytes(self, size: int) -> int:
-        """Two bytes for each value."""
         return 2 * size
 
     def bound(self, norm: float | None) -> float | None:
-        """Twice the norm: a value just above 3e-8, half of the smallest step, doubles."""
+        """Return twice the norm, because a value just above half of the smallest step doubles."""
         return None if norm is None else 2 * norm
 
     def efficiency(self) -> float:
-        """Prior: 16-bit pseudo-gradients lost nothing (OpenDiLoCo, 2024)."""
+        """Estimate almost no loss, as OpenDiLoCo (2024) reports for 16-bit updates."""
         return 0.999
 
 
 @dataclass(frozen=True, repr=False)
 class Bf16(Codec):
-    """Send each value as a bfloat16: half the bytes, float32's range, three digits less.
+    """Send each value as a bfloat16, which halves the size and keeps the range of float32.
 
     Kalamkar et al. 2019, A Study of BFLOAT16 for Deep Learning Training. Only the last
     0.4 % of float32's range saturates. See Stochastic(16) for unbiased rounding.
@@ -325,32 +318,34 @@ class Bf16(Codec):
     unpack_ns: ClassVar[float] = 1.8
 
     def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        """The packet of N bfloat16 values."""
         return _cast_to_packet(delta_N, bfloat16_dtype(delta_N), BF16_MAX, self)
 
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        """The values as they were rounded."""
         return _cast_from_packet(packed, bfloat16_dtype(like_N), like_N)
 
     def packet_bytes(self, size: int) -> int:
-        """Two bytes for each value."""
         return 2 * size
 
     def bound(self, norm: float | None) -> float | None:
-        """A value moves by at most 1/256 of itself."""
+        """Bound the norm, given that a value changes by at most 1/256 of itself."""
         return None if norm is None else norm * (1 + 2**-8)
 
     def efficiency(self) -> float:
-        """Prior: as Fp16, with less precision but more range."""
         return 0.999
 
 
 @dataclass(frozen=True, repr=False)
 class Int8(Blockwise):
-    """Send each value in 127ths of the largest in its block: about a quarter of the bytes.
+    """Quantise each value to 8 bits with one scale per block, for about a quarter of the size.
 
-    Dettmers et al. 2022, 8-bit Optimizers via Block-wise Quantization. A packet is the float32
-    steps of the blocks (a 127th of their maxima), then one int8 for each value.
+    A packet holds a float32 step for each block, which is 1/127 of its largest value, followed by
+    an int8 for each value (Dettmers et al. 2022).
+
+    Args:
+        block: The number of values that share a scale.
+
+    Raises:
+        StrategyError: If `block` is not a positive integer.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -364,11 +359,11 @@ class Int8(Blockwise):
     unpack_ns: ClassVar[float] = 2.2
 
     def bound(self, norm: float | None) -> float | None:
-        """A value moves by at most 1/254 of its block's largest: norm · (1 + √block / 254)."""
+        """Bound the norm, given that a value changes by at most 1/254 of its block's largest."""
         return None if norm is None else norm * (1 + math.sqrt(self.block) / (2 * INT8_MAX))
 
     def efficiency(self) -> float:
-        """Prior: 8-bit pseudo-gradients cost next to nothing (INTELLECT-1, 2024)."""
+        """Estimate almost no loss, as INTELLECT-1 (2024) reports for 8-bit updates."""
         return 0.995
 
     def _code_bits(self) -> int:
@@ -386,13 +381,18 @@ class Int8(Blockwise):
 
 @dataclass(frozen=True, repr=False)
 class Stochastic(Blockwise):
-    """Round up or down at random, without bias, to 8, 4 or 16 bits.
+    """Quantise with unbiased stochastic rounding, as in QSGD (Alistarh et al. 2017).
 
-    Alistarh et al. 2017, QSGD. 8 and 4 bits are the packets of Int8 and Int4, 16 bits is a
-    bfloat16 (`block` is then unused). The probability of rounding up is the remainder as a share
-    of a step, to 2^-17. It is drawn from `ctx.generator`, one for each member: means over many
-    members are then more exact than with rounding to nearest. Four bits need short blocks:
-    Stochastic(4, 64).
+    Each agent draws its own random numbers, so a mean over many agents is more exact than with
+    rounding to the nearest level.
+
+    Args:
+        bits: 8 or 4 for the packets of `Int8` and `Int4`, or 16 for bfloat16.
+        block: The number of values that share a scale. Four bits need short blocks, as in
+            `Stochastic(4, 64)`. It is unused with 16 bits.
+
+    Raises:
+        StrategyError: If `bits` is not 4, 8 or 16, or `block` is not a positive integer.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -411,13 +411,10 @@ class Stochastic(Blockwise):
 
     def __post_init__(self) -> None:
         if isinstance(self.bits, bool) or self.bits not in (4, 8, 16):
-            raise StrategyError(
-                f"expected 4, 8 or 16 bits, found {self}; write for example Stochastic(8)"
-            )
+            raise StrategyError(f"The number of bits in {self} must be 4, 8 or 16.")
         super().__post_init__()
 
     def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        """The packet of K steps and N codes, or of N bfloat16 values."""
         if self.bits != 16:
             return super().encode(delta_N, ctx)
         packed = as_bytes(delta_N[:0]).new_empty(self.packet_bytes(delta_N.numel()))
@@ -431,17 +428,15 @@ class Stochastic(Blockwise):
         return packed
 
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        """The values as they were rounded."""
         if self.bits != 16:
             return super().decode(packed, like_N, ctx)
         return _cast_from_packet(packed, bfloat16_dtype(like_N), like_N)
 
     def packet_bytes(self, size: int) -> int:
-        """As Int8, as Int4, or two bytes for each value."""
         return 2 * size if self.bits == 16 else super().packet_bytes(size)
 
     def bound(self, norm: float | None) -> float | None:
-        """A value moves by less than a step, twice as far as when rounding to nearest."""
+        """Bound the norm, given that a value changes by less than one step."""
         if norm is None:
             return None
         if self.bits == 16:
@@ -450,7 +445,7 @@ class Stochastic(Blockwise):
         return norm * (1 + math.sqrt(self.block) / num_levels)
 
     def efficiency(self) -> float:
-        """Prior: slightly below rounding to nearest, which has less noise."""
+        """Estimate slightly less than for rounding to the nearest level, which has less noise."""
         return {16: 0.999, 8: 0.99, 4: 0.95}[self.bits]
 
     def _code_bits(self) -> int:
@@ -484,21 +479,21 @@ def _dequantize_int8(codes_N: Tensor, out_N: Tensor) -> Tensor:
 
 
 def _random_int16(like_N: Tensor, generator: torch.Generator | None) -> Tensor:
-    """N uniform int16 values, four from each draw of 64 bits."""
+    """Draw N uniform int16 values, four from each 64-bit word."""
     words = like_N[:0].long().new_empty(-(-like_N.numel() // 4))
     words.random_(-(2**63), None, generator=generator)
     return words.view(like_N[:0].short().dtype)[: like_N.numel()]
 
 
 def _clamp_finite(values_N: Tensor, largest: float, codec: Codec) -> Tensor:
-    """A float32 copy of the values within ±largest; TrainingError for NaN and infinity."""
+    """Return a float32 copy clamped to ±largest, or raise TrainingError for NaN and infinity."""
     slab_N = values_N.to(values_N[:0].float().dtype, copy=True)
     raise_unless_finite(bool(peaks(slab_N[None]).isfinite().all()), codec)
     return slab_N.clamp_(-largest, largest)
 
 
 def _cast_to_packet(values_N: Tensor, dtype: torch.dtype, largest: float, codec: Codec) -> Tensor:
-    """The packet of a vector in another dtype; values beyond `largest` saturate."""
+    """Cast a vector to `dtype` and return its bytes. Values beyond `largest` saturate."""
     out_N = values_N.new_empty(values_N.numel(), dtype=dtype)
     for slab in slabs(values_N, 1):
         out_N[slab].copy_(_clamp_finite(values_N[slab], largest, codec))
@@ -506,7 +501,7 @@ def _cast_to_packet(values_N: Tensor, dtype: torch.dtype, largest: float, codec:
 
 
 def _cast_from_packet(packed: Tensor, dtype: torch.dtype, like_N: Tensor) -> Tensor:
-    """The values in a packet, in the dtype of `like_N`."""
+    """Return the values in a packet, in the dtype of `like_N`."""
     size = like_N[:0].to(dtype).element_size()
     check_packet_size(packed, size * like_N.numel())
     out_N = like_N.new_empty(like_N.numel())
@@ -517,10 +512,16 @@ def _cast_from_packet(packed: Tensor, dtype: torch.dtype, like_N: Tensor) -> Ten
 
 @dataclass(frozen=True, repr=False)
 class Int4(Blockwise):
-    """Send each value in 7ths of the largest in its block: about an eighth of the bytes.
+    """Quantise each value to 4 bits with one scale per block, for about an eighth of the size.
 
-    Dettmers & Zettlemoyer 2023, The Case for 4-bit Precision (block-wise linear codes). A packet
-    is the bfloat16 steps of the blocks, then two codes in each byte. Wrap it in ErrorFeedback.
+    The levels are linear, in steps of 1/7 of the block's largest value (Dettmers and Zettlemoyer
+    2023). Wrap it in `ErrorFeedback`.
+
+    Args:
+        block: The number of values that share a scale.
+
+    Raises:
+        StrategyError: If `block` is not a positive integer.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -535,13 +536,12 @@ class Int4(Blockwise):
     unpack_ns: ClassVar[float] = 2.3
 
     def bound(self, norm: float | None) -> float | None:
-        """A value moves by at most half a step: norm · (1 + 1.02 · √block / 14)."""
+        """Bound the norm, given that a value changes by at most half a step."""
         if norm is None:
             return None
         return norm * (1 + (1 + 2**-6) * math.sqrt(self.block) / (2 * INT4_MAX))
 
     def efficiency(self) -> float:
-        """Prior: close to Int8."""
         return 0.99
 
     def _code_bits(self) -> int:
@@ -562,12 +562,17 @@ class Int4(Blockwise):
 
 @dataclass(frozen=True, repr=False)
 class E3M0(Blockwise):
-    """Send each value as a sign and the nearest power of two, 2^-6 … 1 of its block's largest.
+    """Send each value as a 4-bit float, as in Streaming DiLoCo (Douillard et al. 2025).
 
-    Douillard et al. 2025, Streaming DiLoCo with Overlapping Communication (4-bit floats of one
-    sign, three exponent and no mantissa bits). Values nearest to 2^-7 or less become zero. A
-    value moves by at most a third of itself, small or large: Int4 is more exact for large values,
-    this for small ones. A packet is the bfloat16 maxima of the blocks, then two codes in each byte.
+    A value becomes a sign and the nearest power of two between 2^-6 and 1 times its block's largest
+    value. Smaller values become zero. `Int4` is more exact for large values, and this codec for
+    small ones.
+
+    Args:
+        block: The number of values that share a scale.
+
+    Raises:
+        StrategyError: If `block` is not a positive integer.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -582,11 +587,11 @@ class E3M0(Blockwise):
     unpack_ns: ClassVar[float] = 2.5
 
     def bound(self, norm: float | None) -> float | None:
-        """A value grows by at most a third: from 3/4 of a power of two to all of it."""
+        """Bound the norm, given that rounding to a power of two adds at most a third."""
         return None if norm is None else norm * 4 / 3
 
     def efficiency(self) -> float:
-        """Prior: 4-bit pseudo-gradients cost no quality (Streaming DiLoCo, 2025)."""
+        """Estimate little loss, as Streaming DiLoCo (2025) reports for 4-bit updates."""
         return 0.985
 
     def _code_bits(self) -> int:
@@ -615,7 +620,7 @@ class E3M0(Blockwise):
 
 
 def int4_step(peak_K: Tensor) -> Tensor:
-    """The step of 4-bit codes, (K,): a 7th of the peak, before rounding to a bfloat16.
+    """Return the step of each block's 4-bit codes, before it is rounded to a bfloat16.
 
     >>> import torch
     >>> float(int4_step(torch.tensor([7.0])).bfloat16())
@@ -625,7 +630,7 @@ def int4_step(peak_K: Tensor) -> Tensor:
 
 
 def dequantize_int4(codes_N: Tensor, out_N: Tensor) -> Tensor:
-    """The levels −7 … 7 of 4-bit codes, written to `out_N`.
+    """Write the levels −7 to 7 of 4-bit codes to `out_N`, and return it.
 
     >>> import torch
     >>> dequantize_int4(torch.tensor([1, 8, 15], dtype=torch.uint8), torch.zeros(3))
@@ -636,12 +641,17 @@ def dequantize_int4(codes_N: Tensor, out_N: Tensor) -> Tensor:
 
 @dataclass(frozen=True, repr=False)
 class Sign(Blockwise):
-    """Send each value as its sign, in one bit, times the mean absolute value of its block.
+    """Send only the sign of each value, as in 1-bit SGD and signSGD (Seide et al. 2014).
 
-    Seide et al. 2014, 1-Bit Stochastic Gradient Descent; Karimireddy et al. 2019, Error Feedback
-    Fixes SignSGD; Tang et al. 2021, 1-bit Adam. Wrap it in ErrorFeedback: without, it does not
-    converge in general. A packet is the float32 means of the blocks, then eight signs in each
-    byte. Zero counts as positive; a block of zeros stays zero.
+    A value decodes to its sign times the mean absolute value of its block. Zero counts as positive,
+    but a block of zeros stays zero. Wrap it in `ErrorFeedback`, without which it does not converge
+    in general (Karimireddy et al. 2019).
+
+    Args:
+        block: The number of values that share a scale.
+
+    Raises:
+        StrategyError: If `block` is not a positive integer.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -655,11 +665,11 @@ class Sign(Blockwise):
     unpack_ns: ClassVar[float] = 2.1
 
     def bound(self, norm: float | None) -> float | None:
-        """The norm: √B times the mean absolute value of B values never exceeds their norm."""
+        """Return `norm`, because replacing values by their mean magnitude never raises the norm."""
         return norm
 
     def efficiency(self) -> float:
-        """Prior: 1-bit Adam (2021) needed no more samples, but only after an exact warm-up."""
+        """Estimate some loss, since 1-bit Adam (2021) needs an uncompressed warm-up."""
         return 0.9
 
     def _code_bits(self) -> int:

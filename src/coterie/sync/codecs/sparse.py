@@ -1,7 +1,8 @@
-"""Codecs that send only some of the values.
+"""Codecs that send only some of the values, with the selection and bit packing that they need.
 
-Legend of shape suffixes: N values of the update, K of them that are sent (of each chunk, where
-there are C chunks of V values), G groups of them that share a magnitude, P bytes.
+Shape suffixes: N values of the update, K those that are sent, C chunks of V values, G groups that
+share a magnitude, P bytes. A slab of R × B values has B blocks as its columns, because reductions
+over columns are faster.
 """
 
 from __future__ import annotations
@@ -33,22 +34,28 @@ if TYPE_CHECKING:
 
     from coterie.types import Layout, StepContext
 
-MAX_INDEXABLE_VALUES = 2**31  # by an int32
+MAX_INDEXABLE_VALUES = 2**31  # indices are int32
 COST_PER_HALVING = 0.12  # prior; see `_sparse_efficiency`
 BLOCK = 8  # values whose maximum is checked before they are
 SLAB = 2**18  # values that stay in the cache while they are read again
 MAXIMA_PER_VALUE = 3  # maxima that set the threshold, for each value wanted
 WORD_BYTES = 4  # a code spans at most these
-MAX_BITS = 25  # of a code, which may start at any bit of the first byte
+MAX_BITS = 25  # the widest code, since it may start at any bit of a byte
 
 
 @dataclass(frozen=True, repr=False)
 class TopK(Codec):
-    """Send the share `density` of the values that is largest in magnitude, as exact float32.
+    """Send only the values with the largest magnitudes (top-k sparsification; Aji and Heafield
+    2017).
 
-    Aji & Heafield 2017, Sparse Communication; Stich et al. 2018, Sparsified SGD with Memory. A
-    packet is int32 indices, then their values: eight bytes for each value sent. Of equal values
-    that of lower index is sent. The rest is lost: wrap it in ErrorFeedback.
+    Each sent value takes eight bytes: an int32 index and a float32. Ties go to the lower index. The
+    other values are dropped, so wrap it in `ErrorFeedback` (Stich et al. 2018).
+
+    Args:
+        density: The fraction of the values to send.
+
+    Raises:
+        StrategyError: If `density` is not above 0 and at most 1.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -66,12 +73,11 @@ class TopK(Codec):
         _check_density(self.density, self)
 
     def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        """The packet of K indices and K values."""
         size = delta_N.numel()
         if size > MAX_INDEXABLE_VALUES:
             raise TrainingError(
-                f"expected at most {MAX_INDEXABLE_VALUES} values for {self}, found {size}; "
-                "use ChunkTopK, whose indices are relative to a chunk"
+                f"{self} can index at most {MAX_INDEXABLE_VALUES} values, but the model has "
+                f"{size}. Use ChunkTopK instead."
             )
         values_N, num = delta_N.float(), _num_kept(self.density, size)
         packed = as_bytes(values_N[:0]).new_empty(self.packet_bytes(size))
@@ -84,7 +90,6 @@ class TopK(Codec):
         return packed
 
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        """The sent values at their indices, zeros elsewhere."""
         check_packet_size(packed, self.packet_bytes(like_N.numel()))
         index_bytes = packed.numel() // 2
         index_K = from_bytes(packed[:index_bytes], like_N[:0].int().dtype).long()
@@ -92,21 +97,26 @@ class TopK(Codec):
         return _scatter_values(values_K, index_K, like_N)
 
     def packet_bytes(self, size: int) -> int:
-        """Eight bytes for each of the ⌈density · size⌉ values sent."""
         return 2 * BYTES_PER_VALUE * _num_kept(self.density, size)
 
     def efficiency(self) -> float:
-        """Prior: see `_sparse_efficiency`."""
         return _sparse_efficiency(self.density)
 
 
 @dataclass(frozen=True, repr=False)
 class ChunkTopK(Codec):
-    """Send the `k` largest of each `chunk` values, by index, sign and rank: 0.26 bit a parameter.
+    """Send the largest values of each chunk, as in SparseLoCo (Sarfi et al. 2025).
 
-    Sarfi et al. 2025, SparseLoCo, with another encoding than its 2-bit values: indices are sent in
-    order of falling magnitude, so that ranks need no bits, and the ranks 1, 2, 3–4, 5–8, 9–16 …
-    share a float32, the mean magnitude of their group. The rest is lost: wrap it in ErrorFeedback.
+    The defaults take 0.26 bits per parameter. Unlike the paper, it sends the indices and signs in
+    order of falling magnitude, and one mean magnitude for each of the ranks 1, 2, 3–4, 5–8 and so
+    on. The other values are dropped, so wrap it in `ErrorFeedback`.
+
+    Args:
+        chunk: The number of values in a chunk.
+        k: The number of values to send from each chunk.
+
+    Raises:
+        StrategyError: If `k` is not between 1 and `chunk`, or `chunk` is above 2^24.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -124,17 +134,16 @@ class ChunkTopK(Codec):
     def __post_init__(self) -> None:
         if not (is_count(self.chunk) and is_count(self.k) and self.k <= self.chunk):
             raise StrategyError(
-                f"expected k of at least one, and no more than the values of a chunk, "
-                f"found {self}; write for example ChunkTopK(4096, 64)"
+                f"In {self}, k must be between 1 and the chunk size, as in ChunkTopK(4096, 64)."
             )
         if self._code_bits() > MAX_BITS:
             raise StrategyError(
-                f"expected chunks of at most {1 << MAX_BITS - 1} values, found {self}; "
-                "write for example ChunkTopK(4096, 64)"
+                f"The chunks in {self} can have at most {1 << MAX_BITS - 1} values. Write, for "
+                "example, ChunkTopK(4096, 64)."
             )
 
     def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        """One row of bytes for each chunk: G magnitudes, then K indices with their signs."""
+        """Encode each chunk as one row of bytes: G magnitudes, then K indices with their signs."""
         values_N = delta_N.float()
         packed = as_bytes(values_N[:0]).new_empty(self.packet_bytes(values_N.numel()))
         start = 0
@@ -145,7 +154,6 @@ class ChunkTopK(Codec):
         return packed
 
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        """The group's magnitude with the sent signs at the sent indices, zeros elsewhere."""
         check_packet_size(packed, self.packet_bytes(like_N.numel()))
         decoded_N = like_N.new_zeros(like_N.shape)
         start = 0
@@ -157,18 +165,16 @@ class ChunkTopK(Codec):
         return decoded_N
 
     def packet_bytes(self, size: int) -> int:
-        """For each chunk four bytes a group, then all indices and signs in whole bytes."""
         return sum(
             num_rows * self._row_bytes(num_kept)
             for _, num_rows, num_kept in self._chunk_ranges(size)
         )
 
     def efficiency(self) -> float:
-        """Prior: see `_sparse_efficiency`."""
         return _sparse_efficiency(self.k / self.chunk)
 
     def _chunk_ranges(self, size: int) -> Iterator[tuple[slice, int, int]]:
-        """Slice, number of chunks and values kept of each: whole chunks, then a shorter one."""
+        """Yield the slice, chunk count and kept values of the whole chunks and of the rest."""
         size_of_whole_chunks = size - size % self.chunk
         if size_of_whole_chunks:
             yield slice(0, size_of_whole_chunks), size_of_whole_chunks // self.chunk, self.k
@@ -183,7 +189,7 @@ class ChunkTopK(Codec):
         return BYTES_PER_VALUE * groups + -(-num_kept * self._code_bits() // 8)
 
     def _encode_chunks(self, values_CV: Tensor, num_kept: int) -> Tensor:
-        """The rows of bytes of some chunks of one length."""
+        """Encode chunks of equal length, each into one row of bytes."""
         largest = values_CV.abs().topk(num_kept)  # sorted by magnitude: the order gives the ranks
         negative_CK = values_CV.gather(1, largest.indices) < 0
         codes_CK = (largest.indices * 2 + negative_CK).int()
@@ -199,7 +205,7 @@ class ChunkTopK(Codec):
         return rows_CP
 
     def _decode_chunks(self, rows_CP: Tensor, num_kept: int, like_N: Tensor) -> Tensor:
-        """The values of some chunks of one length, as a flat vector."""
+        """Decode chunks of equal length into a flat vector."""
         groups = list(_rank_groups(num_kept))
         magnitude_bytes = BYTES_PER_VALUE * len(groups)
         magnitudes = from_bytes(rows_CP[:, :magnitude_bytes].flatten(), like_N[:0].float().dtype)
@@ -216,11 +222,16 @@ class ChunkTopK(Codec):
 
 @dataclass(frozen=True, repr=False)
 class RandomK(Sketch):
-    """Average a random share `density` of the values, the same on all members: no indices are sent.
+    """Average a random subset of the values (random-k sparsification; Stich et al. 2018).
 
-    Stich et al. 2018, Sparsified SGD with Memory; without the factor 1 / density, since the rest is
-    meant for ErrorFeedback around it. The round number determines the values: the indices are
-    (a·i + b) mod N, with a coprime to N, so that over the rounds all are equally likely.
+    All agents derive the same indices from the round number, so no indices are sent. The values are
+    not rescaled by `1 / density`, so wrap it in `ErrorFeedback`.
+
+    Args:
+        density: The fraction of the values to send.
+
+    Raises:
+        StrategyError: If `density` is not above 0 and at most 1.
 
     >>> import torch
     >>> from coterie.types import StepContext
@@ -238,29 +249,26 @@ class RandomK(Sketch):
     def synchronize(
         self, own_N: Tensor, share: float, memory: Memory, layout: Layout, ctx: StepContext
     ) -> Collective[tuple[Tensor, Memory]]:
-        """One `AllReduce` of the drawn values; the others of the result are zero."""
         raise_unless_finite(all_finite(own_N), self)
         values_K = yield AllReduce(self.select(own_N, ctx) * share)
         return self.scatter(values_K, own_N, ctx), memory
 
     def select(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        """The values of this round, of shape (K,), as a new vector."""
+        """Return this round's values as a new vector of shape (K,)."""
         return delta_N.index_select(0, self._round_indices(delta_N, ctx))
 
     def scatter(self, values_K: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        """The values of this round at their indices, zeros elsewhere, as a new vector."""
+        """Return a new vector with this round's values at their indices, and zeros elsewhere."""
         return _scatter_values(values_K, self._round_indices(like_N, ctx), like_N)
 
     def num_bytes(self, layout: Layout) -> int:
-        """Four bytes for each of the ⌈density · N⌉ values."""
         return BYTES_PER_VALUE * _num_kept(self.density, layout.size)
 
     def codec_time_ns(self) -> tuple[float, float]:
-        """Few values are read; the others are set to zero."""
         return self.density * VALUE_PASS_NS, VALUE_PASS_NS
 
     def efficiency(self) -> float:
-        """Prior: as the largest values of half the density, since random ones hold less."""
+        """Estimate the efficiency of top-k at half the density, since random values carry less."""
         return _sparse_efficiency(self.density / 2)
 
     def _round_indices(self, like_N: Tensor, ctx: StepContext) -> Tensor:
@@ -273,28 +281,31 @@ class RandomK(Sketch):
 def _check_density(density: object, codec: Codec | Sketch) -> None:
     if not (is_number(density) and 0 < density <= 1):  # type: ignore[operator]
         raise StrategyError(
-            f"expected a density above 0 and at most 1, found {codec}; "
-            f"write for example {type(codec).__name__}(0.01)"
+            f"The density in {codec} must be above 0 and at most 1, as in "
+            f"{type(codec).__name__}(0.01)."
         )
 
 
 def _sparse_efficiency(density: float) -> float:
-    """Prior: 1 / (1 + 0.12·log2(1/density)).
+    """Estimate the progress per sample for updates with this density.
 
-    With feedback, 0.1 % of the values lost nothing in long runs (Lin et al. 2018, Deep Gradient
-    Compression). In runs of 100 to 400 steps, 1.6 % took 1.2 to 2.1 times the steps of dense
-    updates (docs/benchmarks.md).
+    With error feedback, sending 0.1 % of the values lost nothing in long runs (Lin et al. 2018,
+    Deep Gradient Compression). In our runs of 100 to 400 steps, sending 1.6 % took 1.2 to 2.1 times
+    as many steps as dense updates.
     """
     return 1 / (1 + COST_PER_HALVING * math.log2(1 / density))
 
 
 def _num_kept(density: float, size: int) -> int:
-    """⌈density · size⌉ without rounding errors of the product; at least one, if there is any."""
+    """Return ⌈density · size⌉, ignoring rounding errors. A non-empty vector keeps at least one."""
     return min(size, max(1, math.ceil(round(density * size, 6))))
 
 
 def _draw_stride(size: int, num: int, round_: int) -> tuple[int, int]:
-    """The step and start of a round, equal on all machines and Python versions."""
+    """Draw a round's step and start, which are equal on all machines and Python versions.
+
+    The indices are `(step * i + start) % size`. The step is coprime to the size, so none repeats.
+    """
     digest = hashlib.sha256(f"{size} {round_}".encode()).digest()
     # num · step must fit in an int64.
     step = 1 + int.from_bytes(digest[:16], "big") % max(1, min(size, 2**62 // max(1, num)))
@@ -304,17 +315,17 @@ def _draw_stride(size: int, num: int, round_: int) -> tuple[int, int]:
 
 
 def _scatter_values(values_K: Tensor, index_K: Tensor, like_N: Tensor) -> Tensor:
-    """A new vector with these values at these indices and zeros elsewhere."""
+    """Return a new vector with these values at these indices and zeros elsewhere."""
     if index_K.numel() and not 0 <= int(index_K.amin()) <= int(index_K.amax()) < like_N.numel():
         raise TrainingError(
-            f"expected indices below {like_N.numel()} in a packet, found {int(index_K.amin())} to "
-            f"{int(index_K.amax())}; members must have the same model and strategy"
+            f"A packet has indices from {int(index_K.amin())} to {int(index_K.amax())}, but the "
+            f"vector has {like_N.numel()} values. All agents must use the same model and strategy."
         )
     return like_N.new_zeros(like_N.shape).index_copy_(0, index_K, values_K.to(like_N))
 
 
 def _rank_groups(num: int) -> Iterator[slice]:
-    """Ranks that share a magnitude: 1, 2, 3–4, 5–8, 9–16 … up to `num`."""
+    """Yield the ranks that share a magnitude: 1, 2, 3–4, 5–8 and so on, up to `num`."""
     start, stop = 0, 1
     while start < num:
         yield slice(start, min(stop, num))
@@ -322,7 +333,7 @@ def _rank_groups(num: int) -> Iterator[slice]:
 
 
 def _slabs(values_N: Tensor) -> Iterator[tuple[int, Tensor]]:
-    """The vector in slabs (R, B) that fit the cache, each with its first index."""
+    """Yield the vector in slabs of shape (R, B) that fit the cache, each with its first index."""
     size = values_N.numel()
     step = SLAB if values_N.device.type == "cpu" else max(BLOCK, size - size % BLOCK)
     even = size - size % BLOCK
@@ -333,7 +344,7 @@ def _slabs(values_N: Tensor) -> Iterator[tuple[int, Tensor]]:
 
 
 def block_peaks(values_N: Tensor) -> list[Tensor]:
-    """The largest magnitude of each block, slab by slab; NaN where a block holds one.
+    """Return the largest magnitude of each block for each slab, or NaN if a block contains one.
 
     >>> import torch
     >>> block_peaks(torch.tensor([1.0, -3.0]))
@@ -344,7 +355,7 @@ def block_peaks(values_N: Tensor) -> list[Tensor]:
 
 
 def largest_indices(values_N: Tensor, peaks: list[Tensor], num: int) -> Tensor:
-    """The indices of the `num` largest magnitudes, of shape (K,); of equal ones the lowest.
+    """Find the indices of the `num` largest magnitudes without sorting. Ties go to lower indices.
 
     >>> import torch
     >>> values_N = torch.tensor([1.0, -3.0, 3.0, 2.0])
@@ -366,10 +377,10 @@ def largest_indices(values_N: Tensor, peaks: list[Tensor], num: int) -> Tensor:
 
 
 def _magnitude_floor(peak_B: Tensor, num: int) -> Tensor:
-    """A high magnitude that at least `num` values reach.
+    """Return a high threshold that at least `num` magnitudes reach.
 
-    The `num`-th largest maximum of disjoint groups of values is one, however values are spread.
-    Maxima are combined first, because selecting among few is faster.
+    The `num`-th largest maximum of disjoint groups is such a threshold for any distribution. Groups
+    are merged first, because selecting among fewer maxima is faster.
     """
     if peak_B.numel() < num:
         return peak_B.new_zeros(()) - 1  # fewer blocks than values wanted: consider all values
@@ -379,7 +390,7 @@ def _magnitude_floor(peak_B: Tensor, num: int) -> Tensor:
 
 
 def _indices_above(values_N: Tensor, peaks: list[Tensor], floor: Tensor) -> Tensor:
-    """The indices of magnitudes above the floor, in rising order."""
+    """Return the indices of magnitudes above the floor, in rising order."""
     found = [peaks[0][:0].long()]
     for (start, slab_RB), peak_B in zip(_slabs(values_N), peaks, strict=True):
         candidates = (peak_B > floor).nonzero().flatten()
@@ -391,7 +402,7 @@ def _indices_above(values_N: Tensor, peaks: list[Tensor], floor: Tensor) -> Tens
 
 
 def _indices_equal_to(values_N: Tensor, floor: Tensor, num: int) -> Tensor:
-    """The first `num` indices of magnitudes equal to the floor, in rising order."""
+    """Return the first `num` indices of magnitudes equal to the floor, in rising order."""
     found = [values_N[:0].long()]
     for start, slab_RB in _slabs(values_N):
         missing = num - sum(part.numel() for part in found)
@@ -402,12 +413,12 @@ def _indices_equal_to(values_N: Tensor, floor: Tensor, num: int) -> Tensor:
 
 
 def arange_like(like: Tensor, num: int) -> Tensor:
-    """0, 1, … num − 1, of the integer dtype of `like`."""
+    """Return the integers from 0 to `num - 1`, with the dtype and device of `like`."""
     return like.new_ones(num).cumsum(0).sub_(1).to(like)
 
 
 def pack_bits(codes_CK: Tensor, width: int) -> Tensor:
-    """Codes of `width` bits, lowest first, end to end in (C, P) bytes; spare bits are zero.
+    """Pack each row's codes of `width` bits into bytes, lowest bits first, padded with zeros.
 
     >>> import torch
     >>> pack_bits(torch.tensor([[1, 2, 3]]), width=4)
@@ -424,7 +435,7 @@ def pack_bits(codes_CK: Tensor, width: int) -> Tensor:
 
 
 def unpack_bits(packed_CP: Tensor, width: int, num: int) -> Tensor:
-    """The (C, K) codes packed by `pack_bits`, as int64.
+    """Unpack the result of `pack_bits` into int64 codes of shape (C, K).
 
     >>> import torch
     >>> unpack_bits(torch.tensor([[33, 3]], dtype=torch.uint8), width=4, num=3)
@@ -441,6 +452,6 @@ def unpack_bits(packed_CP: Tensor, width: int, num: int) -> Tensor:
 
 
 def _code_offsets(like: Tensor, width: int, num: int) -> tuple[Tensor, Tensor]:
-    """The first byte of each code, and its bit offset there."""
+    """Return the first byte of each code, and its bit offset there."""
     bit_K = arange_like(like.long(), num) * width
     return bit_K >> 3, bit_K & 7

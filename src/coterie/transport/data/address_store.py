@@ -1,7 +1,7 @@
-"""Where the members of a group publish the addresses on which they reach one another.
+"""The store in which the agents of a group publish their addresses to each other.
 
-Each agent serves a store of its own. Connecting takes the key in its endpoint, host:port#key, which
-the coordinator tells only to agents that it has admitted. torch's TCPStore answers everybody.
+Each agent serves its own store. A connection needs the key in the endpoint (host:port#key), which
+the coordinator gives only to admitted agents. torch's TCPStore would respond to anyone.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ LOST_STATES = (Handshake.DISCONNECTED, Handshake.KEY_REFUSED, Handshake.WRONG_LI
 # A machine that is cut off is noticed by its silence.
 PING_MS, SILENCE_MS = 15_000, 60_000
 
-# One for all stores, and never ended: that would wait for ever for a store that is still in use.
+# All stores share one context. It is never terminated, which would block while one is in use.
 _CONTEXT = zmq.Context()
 _CONTEXT.set(zmq.MAX_SOCKETS, _CONTEXT.get(zmq.SOCKET_LIMIT))
 
@@ -43,7 +43,9 @@ class AddressStoreServer:
     def __init__(self, address: str) -> None:
         public_key, secret_key = zmq.curve_keypair()
         self._values: dict[bytes, bytes] = {}
-        self._waiting: dict[bytes, Request] = {}  # by client, which waits for one answer at a time
+        self._waiting: dict[
+            bytes, Request
+        ] = {}  # by client, which waits for one response at a time
         self._socket = _configure(_CONTEXT.socket(zmq.ROUTER))
         self._socket.curve_server = True  # it never sends its public key: clients have to know it
         self._socket.curve_secretkey = secret_key
@@ -62,14 +64,14 @@ class AddressStoreServer:
         for client, (number, operation, arguments) in list(self._waiting.items()):
             try:
                 answer = self._answer(operation, arguments)
-            except ValueError:  # to add to a text costs only who asked for it
+            except ValueError:  # adding to a non-number fails only for that client
                 answer = []
             if answer is not None:
                 del self._waiting[client]
                 self._socket.send_multipart([client, number, *answer])
 
     def _answer(self, operation: bytes, arguments: list[bytes]) -> list[bytes] | None:
-        """The answer to a request; None as long as it has to wait for a value."""
+        """Return the response to a request, or None while it has to wait for a value."""
         values = self._values
         match operation, arguments:
             case b"set", [key, value]:
@@ -102,7 +104,7 @@ class AddressStore(Store):
         super().__init__()
         address, _, hex_key = endpoint.partition("#")
         if not is_key(key := bytes.fromhex(hex_key)):
-            raise ValueError(f"expected host:port#key of an address store, found {address!r:.80}")
+            raise ValueError(f"{address!r:.80} is not a store's address of the form host:port#key.")
         self._timeout, self._lock, self._num_requests = timeout, threading.Lock(), 0
         self._socket = _configure(_CONTEXT.socket(zmq.DEALER))
         self._socket.curve_serverkey = key
@@ -120,33 +122,33 @@ class AddressStore(Store):
         self._request(b"set", key, value)
 
     def get(self, key: str) -> bytes:
-        """A value, once it is published."""
+        """Wait until a value is published, and return it."""
         return self._request(b"get", key)[0]
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        """Wait until all of these are published; DistStoreError after the time-out."""
+        """Wait until all these keys are published, or raise DistStoreError after the time-out."""
         self._request(b"get", *keys, timeout=timeout)
 
     def check(self, keys: list[str]) -> bool:
-        """Whether all of these are published."""
+        """Return whether all these keys are published."""
         return bool(self._request(b"check", *keys))
 
     def add(self, key: str, value: int) -> int:
-        """Add to a number, which begins at 0; the sum."""
+        """Add to a counter that starts at 0, and return the sum."""
         return int(self._request(b"add", key, str(value))[0])
 
     def compare_set(
         self, key: str, expected_value: str | bytes, desired_value: str | bytes
     ) -> bytes:
-        """Replace a value if it is still the expected one; the value after that."""
+        """Replace a value if it is still the expected one, and return the current value."""
         return self._request(b"compare_set", key, expected_value, desired_value)[0]
 
     def deleteKey(self, key: str) -> bool:
-        """Delete a value; whether there was one."""
+        """Delete a value, and return whether it existed."""
         return bool(self._request(b"delete", key))
 
     def getNumKeys(self) -> int:
-        """The number of values."""
+        """Return the number of values."""
         return int(self._request(b"count")[0])
 
     def _request(
@@ -164,7 +166,7 @@ class AddressStore(Store):
                     raise dist.DistNetworkError("the address store is lost, or has another key")
                 if self._socket in ready:
                     reply: list[bytes] = self._socket.recv_multipart()
-                    if reply[0] == number:  # and not one that was given up
+                    if reply[0] == number:  # skip responses to abandoned requests
                         return reply[1:]
         raise dist.DistStoreError("the address store has no such value yet")
 
@@ -172,5 +174,5 @@ class AddressStore(Store):
 def _configure(socket: Any) -> Any:
     socket.linger, socket.maxmsgsize = 0, MAX_VALUE_BYTES
     socket.heartbeat_ivl, socket.heartbeat_timeout = PING_MS, SILENCE_MS
-    socket.reconnect_ivl_max = SILENCE_MS  # to the store of an agent that is gone: ever less often
+    socket.reconnect_ivl_max = SILENCE_MS  # back off if the store's agent is gone
     return socket

@@ -1,6 +1,7 @@
-"""Calls to processes that connect outwards: frames there, frames back, many at once.
+"""Concurrent request-response calls to processes that can only connect outwards.
 
-A call is answered or lost, never repeated here: the caller knows whether it may be asked twice.
+A call either gets a response or is lost. It is never repeated here, because only the caller knows
+whether that is safe.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ from coterie.transport.data.relay import BUFFER_BYTES, split_address
 
 CHUNK_BYTES, JOINED_BYTES = 1 << 18, 1 << 16
 RECONNECT_MS = 100
-SERVER_TIMEOUT_S = 60.0  # without a connection, after which who answers gives up
-# In place of a call's number: who answers has connected, perhaps again; the server has ended.
+SERVER_TIMEOUT_S = 60.0  # without a connection, after which the callee gives up
+# These replace a call's number. READY: the callee has connected. GOODBYE: the server has ended.
 # From the caller, READY followed by a number cancels that call.
 READY, GOODBYE = b"", b"\0"
-PING_MS, PING_TIMEOUT_MS = 2_000, 8_000  # of the connection; a busy process still answers
+PING_MS, PING_TIMEOUT_MS = 2_000, 8_000  # of the connection; a busy process still responses
 PROBE_S, PROBE_GAP_S = 0.5, 0.01  # after a connection has closed: ZeroMQ does not say whose
 
-Frames = Sequence[Any]  # bytes, or what has a buffer
+Frames = Sequence[Any]  # bytes, or objects with the buffer protocol
 Buffers = list[memoryview]
 Answer = Callable[[Buffers], Awaitable[Frames]]
 
@@ -43,17 +44,17 @@ _LOGGER = logging.getLogger("coterie.calls")
 
 
 class CallLost(CoterieError):
-    """Who was called has gone; `was_sent` tells whether the call may have had an effect."""
+    """The callee is gone. `was_sent` tells whether the call may have had an effect."""
 
     def __init__(self, name: str, was_sent: bool) -> None:
-        super().__init__(f"expected an answer of {name}, found it gone")
+        super().__init__(f"{name} disconnected before it responded.")
         self.was_sent = was_sent
 
 
 class CallServer:
-    """Calls whoever has connected with an admitted key; made and used in one event loop.
+    """Calls the processes that have connected with an admitted key, within one event loop.
 
-    `on_ready` gets a name and what its owner says of itself, `on_gone` the name.
+    `on_ready` receives a process's name and its description of itself. `on_gone` receives the name.
 
     >>> from coterie.transport.control.keys import CoordinatorKeys
     >>> async def add(frames):
@@ -93,7 +94,7 @@ class CallServer:
         self._tasks = [asyncio.create_task(work) for work in (self._receive(), self._watch())]
 
     async def call(self, name: str, frames: Frames) -> Buffers:
-        """The answer to some frames; CallLost if there will be none."""
+        """Send a request and return the response, or raise CallLost if there will be none."""
         calls = self._open.get(name)
         if calls is None:
             raise CallLost(name, was_sent=False)
@@ -113,7 +114,7 @@ class CallServer:
             answer.cancel()  # nobody waits any more
 
     def forget(self, name: str) -> None:
-        """Give up all calls to someone who is known to be gone, until it connects again."""
+        """Fail all open calls to a process that is gone, and refuse new ones until it is back."""
         calls = self._open.pop(name, None)
         if calls is None:
             return
@@ -123,7 +124,7 @@ class CallServer:
                 answer.set_exception(CallLost(name, was_sent=True))
 
     async def close(self) -> None:
-        """Give up all calls and close the port, unless that was done."""
+        """Fail all open calls and close the port. Calling it again does nothing."""
         if self._context.closed:
             return
         await _cancel(self._tasks)
@@ -135,7 +136,7 @@ class CallServer:
         self._context.destroy(linger=LINGER_MS)
 
     async def _send(self, name: str, frames: Frames) -> bool:
-        """Send to someone; whether it was still there."""
+        """Send frames to a process, and return whether it was still connected."""
         try:
             await self._router.send_multipart([padded_identity(name), *frames], copy=False)
         except zmq.ZMQError:
@@ -149,17 +150,17 @@ class CallServer:
             name = name_of_identity(identity.bytes)
             number, *buffers = [frame.buffer for frame in frames] or [memoryview(READY)]
             if bytes(number) == READY:
-                self.forget(name)  # what was on its way when the connection broke is lost
+                self.forget(name)  # calls in flight were lost with the connection
                 self._open[name] = {}
                 self._on_ready(name, buffers)
             elif (answer := self._open.get(name, {}).get(bytes(number))) and not answer.done():
                 if buffers:
                     answer.set_result(join_frames(buffers))
-                else:  # it failed there
+                else:  # the callee failed
                     answer.set_exception(CallLost(name, was_sent=True))
 
     async def _watch(self) -> None:
-        """After a connection has closed, find out whose it was, and give up its calls."""
+        """Find out whose connection has closed, and fail its calls."""
         monitor: Any = self._router.get_monitor_socket(zmq.EVENT_DISCONNECTED)
         while True:
             await monitor.recv_multipart()
@@ -170,7 +171,7 @@ class CallServer:
 
 
 class CallAnswerer:
-    """Answers calls, many at once; `about` is what the caller hears first.
+    """Responds to concurrent calls. `about` describes this process to the caller.
 
     `forwarder` is a port that forwards to the address.
     """
@@ -190,7 +191,9 @@ class CallAnswerer:
         self._answers: dict[bytes, asyncio.Task[None]] = {}  # by the number of the call
 
     async def run(self, answer: Answer) -> None:
-        """Answer until the server ends; JoinError if it refuses the key, or is gone for long."""
+        """Respond until the server ends. Raise JoinError if it refuses the key or stays
+        unreachable.
+        """
         loops = [asyncio.create_task(work) for work in (self._introduce(), self._receive(answer))]
         try:
             done, _ = await asyncio.wait(loops, return_when=asyncio.FIRST_COMPLETED)
@@ -202,7 +205,7 @@ class CallAnswerer:
             self._context.destroy(linger=LINGER_MS)
 
     async def _introduce(self) -> None:
-        """Say who answers, after each connection."""
+        """Describe this process to the server after each connection."""
         loop = asyncio.get_running_loop()
         give_up_s: float | None = loop.time() + SERVER_TIMEOUT_S
         try:
@@ -215,10 +218,13 @@ class CallAnswerer:
                 elif result is Handshake.DISCONNECTED:
                     give_up_s = give_up_s or loop.time() + SERVER_TIMEOUT_S
                 elif result is Handshake.KEY_REFUSED:
-                    raise JoinError(f"expected {self._endpoint} to know this key, found it refused")
+                    raise JoinError(
+                        f"The server at {self._endpoint} refused this key. Copy its join.key again."
+                    )
         except TimeoutError:
             raise JoinError(
-                f"expected a server at {self._endpoint}, found none for {SERVER_TIMEOUT_S:.0f} s"
+                f"No server has responded at {self._endpoint} for {SERVER_TIMEOUT_S:.0f} s. Check "
+                "the address and that the server is running."
             ) from None
 
     async def _receive(self, answer: Answer) -> None:
@@ -241,15 +247,15 @@ class CallAnswerer:
         try:
             reply = split_frames(await answer(frames))
         except Exception:
-            _LOGGER.exception("a call could not be answered")
+            _LOGGER.exception("A call failed.")
             reply = []
         await self._dealer.send_multipart([number, *reply], copy=False)
 
 
 def split_frames(frames: Frames) -> list[Any]:
-    """Frames as ZeroMQ sends them: small ones together, large ones in parts.
+    """Prepare frames for ZeroMQ by joining small ones and splitting large ones.
 
-    Each costs time; and a ping waits for the part that is being sent, however slow the link.
+    Each frame costs time, and a ping has to wait for the frame that is being sent.
 
     >>> [len(part) for part in split_frames([b"head", b"body"])]
     [28]
@@ -268,7 +274,7 @@ def split_frames(frames: Frames) -> list[Any]:
 
 
 def join_frames(parts: Buffers) -> Buffers:
-    """The frames that were split.
+    """Restore the frames that `split_frames` joined or split.
 
     >>> parts = [memoryview(part) for part in split_frames([b"", bytes(CHUNK_BYTES), b"end"])]
     >>> [len(frame) for frame in join_frames(parts)]

@@ -1,7 +1,7 @@
-"""Collective operations inside one process: for simulations, and as a reference for transports.
+"""Collective operations within one process, for simulations and as a reference for transports.
 
-Nothing blocks here: the last member to submit its call completes the operation for all. Legend: N
-values of a vector, M members.
+Nothing blocks: the last agent to submit its call completes the operation for all. Shape suffixes: N
+values of a vector, M agents.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from torch import Tensor
 
 @dataclass(frozen=True)
 class PendingCollective:
-    """One member's call of a collective operation.
+    """One agent's call of a collective operation.
 
     `op` is "form", "total" (all-reduce), "gather" (all-gather), "shuffle" (all-to-all), "swap"
     (send and receive at once) or "pass:SENDER:RECEIVER".
@@ -25,15 +25,15 @@ class PendingCollective:
     group_version: int
     op: str
     vector_N: Tensor | None = None
-    among: tuple[str, ...] = ()  # the members that take part; empty for all
-    parts: tuple[Tensor, ...] = ()  # of a shuffle, one for each member
+    among: tuple[str, ...] = ()  # the agents that take part; empty for all
+    parts: tuple[Tensor, ...] = ()  # of a shuffle, one for each agent
     to: str = ""  # of a swap
     origin: str = ""
 
 
 @dataclass
 class MemoryTransport:
-    """Collects the members' calls, and computes the results.
+    """Collects the agents' calls, and computes the results.
 
     >>> transport = MemoryTransport()
     >>> transport.add_group(1, ("a", "b"))
@@ -48,15 +48,15 @@ class MemoryTransport:
     )
 
     def add_group(self, group_version: int, members: tuple[str, ...]) -> None:
-        """Set the members of a group."""
+        """Set the agents of a group."""
         self._members[group_version] = members
 
     def members(self, group_version: int) -> tuple[str, ...]:
-        """The members of a group."""
+        """Return the agents of a group."""
         return self._members[group_version]
 
     def submit(self, member: str, call: PendingCollective) -> dict[str, Any] | None:
-        """Add a member's call; returns the results by member once all have called, else None."""
+        """Add an agent's call. Once all agents have called, return each agent's result."""
         participants = self._participants(call)
         key = (call.group_version, call.op, participants)
         calls = self._pending_calls.setdefault(key, {})
@@ -67,7 +67,7 @@ class MemoryTransport:
         return _complete(call.op, {participant: calls[participant] for participant in participants})
 
     def withdraw(self, member: str) -> None:
-        """Remove the call that a member waits for, if any."""
+        """Remove the call that an agent waits for, if any."""
         for calls in self._pending_calls.values():
             calls.pop(member, None)
 

@@ -1,8 +1,8 @@
-"""Sends knowledge updates through a topic of a Kafka broker, if a job names one.
+"""Sends knowledge updates through a Kafka topic, if a job names one.
 
-All write to and read from one partition, which keeps one order, starting with updates that are
-written after they connect. Securing the connection is up to the broker; receivers validate each
-update whatever its transport.
+All agents use one partition, which keeps the updates in order, and read only what is written after
+they connect. Securing the connection is up to the broker. Receivers validate every update, whatever
+its transport.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class KafkaTopic:
         if self._unreported_error:
             self._unreported_error = ""  # the next call tries again
             raise JoinError(
-                f"expected a Kafka broker, found none: {self._last_error}; check knowledge.store"
+                f"Cannot reach the Kafka broker: {self._last_error}. Check knowledge.store."
             )
         try:
             self._producer.produce(
@@ -67,15 +67,14 @@ class KafkaTopic:
                 on_delivery=self._on_delivery,
             )
         except BufferError as error:
-            raise JoinError(f"expected a Kafka broker that accepts updates: {error}") from error
+            raise JoinError(f"The Kafka broker is not accepting updates: {error}") from error
         except self._kafka.KafkaException as error:
             raise KnowledgeUpdateError(_rejection_text(len(data), error.args[0])) from error
 
     def read(self) -> list[bytes]:
-        """What others have written since the last call, without waiting.
+        """Return what other agents have written since the last call, without waiting.
 
-        Messages without a value are left out: compacted topics hold them where something was
-        deleted.
+        Messages without a value, which mark deletions in compacted topics, are skipped.
         """
         messages = self._consumer.consume(READ_BATCH, timeout=0.0)
         valid = [m for m in messages if m.error() is None and m.value() is not None]
@@ -100,9 +99,8 @@ class KafkaTopic:
 
 def _rejection_text(num_bytes: int, error: Any) -> str:
     return (
-        f"expected Kafka to accept an update of {num_bytes:,} bytes, found: {error.str()}; "
-        "compress it with knowledge.codec, or raise message.max.bytes of the broker, up to "
-        f"{MAX_MESSAGE_BYTES:,}"
+        f"Kafka rejected an update of {num_bytes:,} bytes: {error.str()}. Compress it with "
+        f"knowledge.codec, or raise the broker's message.max.bytes, up to {MAX_MESSAGE_BYTES:,}."
     )
 
 
@@ -111,7 +109,7 @@ def _import_kafka() -> Any:
         import confluent_kafka
     except ImportError:
         raise JobError(
-            "expected confluent-kafka, found none; pip install 'coterie[kafka]', or leave out "
-            "knowledge.store"
+            "Kafka needs the package confluent-kafka. Run pip install 'coterie[kafka]', or "
+            "remove knowledge.store from the job."
         ) from None
     return confluent_kafka

@@ -1,6 +1,6 @@
-"""Sums tensors on GPUs by NCCL, which leaves them there.
+"""Sums tensors with NCCL, without moving them off the GPUs.
 
-It needs a GPU for each member. Gloo sums such tensors too, through page-locked main memory.
+NCCL needs a separate GPU for each agent. Otherwise Gloo sums them through pinned main memory.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ import torch.distributed as dist
 from torch import Tensor
 
 c10d: Any = dist  # torch has no types for the stores and groups used here
-CONNECT_TIMEOUT_S = 30.0  # members that have failed wait in Gloo meanwhile
+CONNECT_TIMEOUT_S = 30.0  # agents that have failed wait in Gloo meanwhile
 # Read once by torch and NCCL, when they connect first.
 ENVIRONMENT = {
-    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # torch would end the process when a member is lost
+    "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # torch would end the process when an agent is lost
     "TORCH_NCCL_NONBLOCKING_TIMEOUT": "60",  # seconds to connect
 }
 
 
 def have_own_gpus(devices: Sequence[str]) -> bool:
-    """Whether each of several members has a GPU of its own, given the ids of their devices.
+    """Return whether there are several agents and each has its own GPU, given their device IDs.
 
     >>> have_own_gpus(["cuda 1", "cuda 2"])
     True
@@ -38,21 +38,21 @@ def have_own_gpus(devices: Sequence[str]) -> bool:
 
 @dataclass(frozen=True)
 class NcclWork:
-    """A sum that runs on the GPU; `done` is the event after it."""
+    """A sum that is running on the GPU. `done` is the CUDA event that follows it."""
 
     done: Any
     tensors: Sequence[Tensor]  # kept until then
 
 
 class NcclGroup:
-    """Members that have a GPU each; they connect by the interface with this address."""
+    """A group of agents with one GPU each, connected through the interface with this address."""
 
     def __init__(self, address: str) -> None:
         self._address = address
         self._group: Any = None
 
     def connect(self, store: Any, rank: int, size: int, probe: Tensor) -> None:
-        """Connect, and sum a small tensor to be sure; RuntimeError where that fails."""
+        """Connect, and test the connection with a small sum. Raise RuntimeError if that fails."""
         os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={_interface_of(self._address)}")
         for name, value in ENVIRONMENT.items():
             os.environ.setdefault(name, value)
@@ -67,17 +67,19 @@ class NcclGroup:
         """Start to sum a tensor, in place."""
         work = self._group.allreduce(tensors)
         with torch.cuda.stream(self._stream):
-            work.wait()  # this stream waits, and neither the caller nor its next computations
+            work.wait()  # only this stream waits, not the caller's computations
             return NcclWork(self._stream.record_event(), tensors)
 
     def abort(self) -> None:
-        """End what runs, in a thread: the GPU would wait for a lost member for ever."""
+        """Abort running operations from a thread, since the GPU would wait for a lost agent
+        forever.
+        """
         if self._group is not None:
             threading.Thread(target=self._group.abort, daemon=True).start()
 
 
 def _interface_of(address: str) -> str:
-    """The network interface with an address; RuntimeError if there is none."""
+    """Return the name of the network interface with this address, or raise RuntimeError."""
     for name, entries in psutil.net_if_addrs().items():
         if any(entry.address == address for entry in entries):
             return name

@@ -1,4 +1,4 @@
-"""Pipeline parallelism: one batch passes through stages on different members.
+"""Pipeline parallelism: one batch passes through stages on different agents.
 
 Micro-batches follow the 1F1B schedule (one forward, one backward) and may differ in size and shape,
 which a header announces. Only waiting happens in other threads: the caller's thread computes, so
@@ -67,10 +67,10 @@ class PipelineTransport:
     def form(
         self, group_version: int, worker_group: tuple[str, ...], me: str, store_endpoint: str
     ) -> None:
-        """Build the pipeline, with the members' order as the order of stages.
+        """Build the pipeline, with the agents' order as the order of stages.
 
         `store_endpoint` is an address store's, which may serve other groups too. Raises Aborted if
-        a member does not connect.
+        an agent does not connect.
         """
         self.leave()
         self._group = self._builder.build(
@@ -84,13 +84,18 @@ class PipelineTransport:
     def compute_gradients(
         self, stage: nn.Module, inputs: Any, targets: Any, loss: LossFunction, micro_batches: int
     ) -> float | None:
-        """Compute the gradient of the mean loss over one batch, in the stage's own parameters.
+        """Compute the gradient of a batch's mean loss in this stage's parameters.
 
-        The first member passes `inputs`, the last one `targets` (nested tensors, samples first)
-        and receives the loss; the others pass and receive None. `loss` is a mean over samples. A
-        batch smaller than `micro_batches` is split into single samples. Raises Aborted, after which
-        the pipeline has to be formed again. 1F1B: Narayanan et al. 2019, flushed after each batch
-        as in 2021.
+        The first stage passes `inputs` and the last one `targets`, as nested tensors with samples
+        along the first axis. The other stages pass None. A batch smaller than `micro_batches` is
+        split into single samples. The schedule is 1F1B with a flush after each batch (Narayanan et
+        al. 2021).
+
+        Returns:
+            The loss on the last stage, and None on the others.
+
+        Raises:
+            Aborted: If a stage is lost. The pipeline must then be formed again.
         """
         if self._group is None:
             raise Aborted("there is no pipeline")
@@ -105,7 +110,7 @@ class PipelineTransport:
             link.close()
 
     def leave(self) -> None:
-        """Release the pipeline; peers that wait for this member are aborted."""
+        """Release the pipeline, which aborts the peers that are waiting for this agent."""
         group, self._group = self._group, None
         if group is not None:
             # In a thread, as the destructor joins threads that may wait for a silent peer.
@@ -115,7 +120,7 @@ class PipelineTransport:
 
 
 def schedule_1f1b(index: int, num_stages: int, num_micro: int) -> list[tuple[bool, int]]:
-    """The forward (True) and backward passes of a stage in 1F1B, each with its micro-batch.
+    """Return a stage's forward (True) and backward (False) passes, each with its micro-batch.
 
     >>> schedule_1f1b(0, 2, 2)
     [(True, 0), (True, 1), (False, 0), (False, 1)]
@@ -132,7 +137,7 @@ def schedule_1f1b(index: int, num_stages: int, num_micro: int) -> list[tuple[boo
 
 
 class _StageBatch:
-    """One batch in one stage."""
+    """The work of one stage on one batch."""
 
     def __init__(
         self, link: _StageLink, stage: nn.Module, loss: LossFunction, inputs: Any, targets: Any
@@ -171,7 +176,7 @@ class _StageBatch:
         self._activations[number] = received, output_tensors
 
     def _loss_part(self, predictions: Any, number: int) -> Tensor:
-        """A micro-batch's contribution to the mean loss over the batch."""
+        """Return a micro-batch's contribution to the mean loss over the batch."""
         targets = _part(self._targets, number, self._num_micro)
         loss_part = self._loss(predictions, targets) * (_size(targets) / _size(self._targets))
         self._loss_parts.append(float(loss_part.detach()))
@@ -192,7 +197,7 @@ class _StageBatch:
 
 
 class _StageLink:
-    """Exchanges tensors with the neighbouring stages; sending never waits, to avoid deadlocks."""
+    """Exchanges tensors with the neighbouring stages. Sending never waits, to avoid deadlocks."""
 
     def __init__(self, group: Any, inbox: Inbox, while_waiting: WaitContext) -> None:
         self._group, self._inbox, self._while_waiting = group, inbox, while_waiting
@@ -208,20 +213,22 @@ class _StageLink:
             if not isinstance(value, Tensor) or value.dtype not in DTYPES:
                 kind = getattr(value, "dtype", type(value).__name__)
                 raise JobError(
-                    f"expected plain tensors between stages, found {kind}; cut the model elsewhere"
+                    f"A value of type {kind} cannot be sent between stages. Cut the model "
+                    "elsewhere."
                 )
             header += [DTYPES.index(value.dtype), value.requires_grad, value.dim(), *value.shape]
         if len(header) > HEADER_LENGTH:
             raise JobError(
-                f"expected fewer tensors between stages, found {len(values)}, whose shapes take "
-                f"{len(header)} of {HEADER_LENGTH} numbers; cut the model elsewhere"
+                f"Too many tensors pass between two stages: the shapes of {len(values)} tensors "
+                f"take {len(header)} numbers, and the limit is {HEADER_LENGTH}. Cut the model "
+                "elsewhere."
             )
         self.send(self.index + 1, torch.tensor(header + [0] * (HEADER_LENGTH - len(header))))
         for value in values:
             self.send(self.index + 1, value)
 
     def receive_inputs(self, device: torch.device) -> tuple[int, list[Tensor]]:
-        """The number of micro-batches, and the outputs of the previous stage."""
+        """Receive the number of micro-batches and the outputs of the previous stage."""
         num_micro, values, needs_grad = self._wait(self._receive_announced)
         moved = [value.to(device) for value in values]
         return num_micro, [
@@ -229,7 +236,7 @@ class _StageLink:
         ]
 
     def receive_gradients(self, outputs: Sequence[Tensor]) -> list[Tensor]:
-        """The gradients of outputs that were sent, each on its output's device."""
+        """Receive the gradients of outputs that were sent, each on its output's device."""
         peer = self.index + 1
         buffers = self._wait(
             lambda: [self._receive(peer, like.shape, like.dtype) for like in outputs]
@@ -253,7 +260,7 @@ class _StageLink:
         return buffer
 
     def send(self, peer: int, value: Tensor) -> None:
-        """Start sending; `flush` waits for it."""
+        """Start sending a tensor. `flush` waits until it is delivered."""
         buffer = value.detach().cpu().contiguous()
         work = call_or_abort(lambda: self._group.send([buffer], peer, 0))
         self._in_flight.append((work, buffer))
@@ -279,7 +286,7 @@ class _StageLink:
 
 
 def _size(data: Any) -> int:
-    """The number of samples in nested tensors."""
+    """Return the number of samples in nested tensors."""
     match data:
         case Tensor() if data.dim() and len(data):
             return len(data)
@@ -288,13 +295,14 @@ def _size(data: Any) -> int:
         case tuple() | list() if data:
             return _size(data[0])
     raise JobError(
-        f"expected tensors with samples along their first axis, found a {type(data).__name__} "
-        "without any; pass inputs to the first stage and targets to the last one"
+        "A pipeline needs tensors with samples along their first axis, but got a "
+        f"{type(data).__name__} without any. Pass inputs to the first stage and targets to the "
+        "last."
     )
 
 
 def _part(data: Any, number: int, num_parts: int) -> Any:
-    """One of `num_parts` nearly equal parts of nested tensors, the larger ones first."""
+    """Return one of `num_parts` nearly equal parts of nested tensors, the larger ones first."""
     match data:
         case Tensor():
             return data.tensor_split(num_parts)[number]
@@ -305,8 +313,8 @@ def _part(data: Any, number: int, num_parts: int) -> Any:
         case tuple() | list():
             return type(data)(_part(value, number, num_parts) for value in data)
     raise JobError(
-        f"expected a batch that consists of tensors, found a {type(data).__name__} in it; "
-        "convert it in collate"
+        "A pipeline's batches may contain only tensors, but one contains a "
+        f"{type(data).__name__}. Convert it in `collate`."
     )
 
 

@@ -1,8 +1,9 @@
-"""The peer-to-peer transport: process groups, rebuilt when the membership changes.
+"""The peer-to-peer transport: process groups that are rebuilt when the membership changes.
 
-Gloo carries all operations, NCCL the sums of tensors on GPUs where each member has one.
-Collective operations wait on the agent's inbox, so that the coordinator can interrupt them when a
-member dies, even if the operating system has not noticed. Legend: N values of a vector.
+Gloo carries all operations, except that NCCL sums GPU tensors if each agent has its own GPU. No
+call has a time limit. Calls wait on the agent's inbox instead, so the coordinator can interrupt
+them when an agent dies, even if the operating system has not noticed. The shape suffix N stands for
+the values of a vector.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ from coterie.transport.data.nccl import NcclGroup, NcclWork, c10d, have_own_gpus
 from coterie.transport.data.silent_connections import closed_when_silent
 
 RELEASE_POLL_S = 1.0  # between checks whether abandoned calls have ended
-CONNECT_TIMEOUT_S = 60.0  # between members that are all present
-GATHER_POLL_S = 1.0  # after which an abandoned wait for members ends
+CONNECT_TIMEOUT_S = 60.0  # between agents that are all present
+GATHER_POLL_S = 1.0  # after which an abandoned wait for agents ends
 NO_LIMIT = timedelta(days=365)
 
 
 class PeerToPeerTransport:
-    """Collective operations among the members of one group, interruptible by an urgent message.
+    """Collective operations among the agents of one group, interruptible by an urgent message.
 
     `address` is the interface on which other agents reach this one; nothing listens elsewhere.
     """
@@ -43,7 +44,7 @@ class PeerToPeerTransport:
         self._builder = GroupBuilder(address, inbox)
         self.store_endpoint = AddressStoreServer(address).endpoint
         self._membership: _Membership | None = None
-        self._groups: dict[tuple[str, ...], Any] = {}  # by members
+        self._groups: dict[tuple[str, ...], Any] = {}  # by agents
         self._nccl_groups: dict[tuple[str, ...], NcclGroup | None] = {}  # None: they cannot use it
         self._can_use_nccl = c10d.is_nccl_available()
         self._abandoned_calls: list[Callable[[], bool]] = []  # each tells whether it has ended
@@ -57,9 +58,9 @@ class PeerToPeerTransport:
         store_endpoint: str,
         devices: tuple[str, ...] = (),
     ) -> None:
-        """Build a group; raises Aborted if a member does not connect.
+        """Build a group, or raise Aborted if an agent does not connect.
 
-        `devices` are the ids of the members' devices, by which they know whether to use NCCL.
+        `devices` are the IDs of the agents' devices, which determine whether NCCL is used.
         """
         self.leave()
         prefix = f"group-{group_version}"
@@ -70,28 +71,28 @@ class PeerToPeerTransport:
         self._groups = {members: group}
 
     def connect_spare_store(self, endpoint: str) -> None:
-        """Connect in the background to the store of the next group, if this one's is lost."""
+        """Connect in the background to the store that is used if the current one is lost."""
         self._builder.connect_in_background(endpoint)
 
     def all_reduce(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> Tensor:
-        """The sum of the members' vectors, in place; bitwise the same on all."""
+        """Sum the agents' vectors in place. The result is bitwise identical on all of them."""
         self.wait(self.start_all_reduce(vector_N, among))
         return vector_N
 
     def start_all_reduce(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> Any:
-        """Start the sum of the members' vectors, in place; what to `wait` for."""
+        """Start summing the agents' vectors in place, and return a handle for `wait`."""
         group = self._nccl_group(vector_N, among) if vector_N.is_cuda else None
         group = group or self._group(among)
         self.sent_bytes += vector_N.nbytes
         return call_or_abort(lambda: group.allreduce([vector_N]))
 
     def stream_all_reduce(self) -> AllReduceStream:
-        """Starts sums of several tensors one by one, and waits for all at the end."""
+        """Return a stream that starts several sums one by one and waits for all at the end."""
         self._require_membership()
         return AllReduceStream(self)
 
     def all_gather(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> list[Tensor]:
-        """The members' vectors, in the group's order; all have the same length."""
+        """Return the agents' vectors in the group's order. All must have the same length."""
         group = self._group(among)
         rows = [torch.empty_like(vector_N) for _ in range(group.size())]
         self.sent_bytes += vector_N.nbytes
@@ -99,7 +100,7 @@ class PeerToPeerTransport:
         return rows
 
     def all_to_all(self, parts: tuple[Tensor, ...], among: tuple[str, ...] = ()) -> list[Tensor]:
-        """Send part j to the j-th member; returns the parts for this one, in the group's order."""
+        """Send part j to agent j, and return the parts for this agent in the group's order."""
         group = self._group(among)
         outgoing = torch.cat([part.reshape(-1) for part in parts])
         sizes, own_size = [part.numel() for part in parts], parts[group.rank()].numel()
@@ -111,7 +112,7 @@ class PeerToPeerTransport:
         return list(incoming.view(len(parts), own_size))
 
     def send_receive(self, to: str, origin: str, vector_N: Tensor) -> Tensor:
-        """Send a vector to one member, and receive one of the same length from another."""
+        """Send a vector to one agent, and receive one of the same length from another."""
         group, to_rank, origin_rank = self._group(()), self._rank(to), self._rank(origin)
         received = torch.empty_like(vector_N)
         self.sent_bytes += vector_N.nbytes
@@ -125,19 +126,19 @@ class PeerToPeerTransport:
         return received
 
     def send(self, peer: str, vector_N: Tensor) -> None:
-        """Send a vector to one member."""
+        """Send a vector to one agent."""
         group, rank = self._group(()), self._rank(peer)
         self.sent_bytes += vector_N.nbytes
         self._run_in_thread(lambda: group.send([vector_N], rank, 0).wait(NO_LIMIT))
 
     def receive(self, peer: str, into_N: Tensor) -> Tensor:
-        """Receive a vector of known length from one member, in place."""
+        """Receive a vector of known length from one agent, in place."""
         group, rank = self._group(()), self._rank(peer)
         self._run_in_thread(lambda: group.recv([into_N], rank, 0).wait(NO_LIMIT))
         return into_N
 
     def wait(self, work: Any) -> None:
-        """Wait for a collective operation that was started; raises Aborted if it fails."""
+        """Wait for a collective operation that was started, or raise Aborted if it fails."""
         if isinstance(work, NcclWork):
             if not work.done.query():
                 self._run_in_thread(work.done.synchronize)
@@ -151,7 +152,9 @@ class PeerToPeerTransport:
         call_or_abort(work.wait)
 
     def leave(self) -> None:
-        """Release the groups; the coordinator informs members that still wait for this one."""
+        """Release the groups. The coordinator interrupts agents that are still waiting for this
+        one.
+        """
         for nccl_group in filter(None, self._nccl_groups.values()):
             nccl_group.abort()
         self._nccl_groups = {}
@@ -169,7 +172,7 @@ class PeerToPeerTransport:
         return self._require_membership().members.index(member)
 
     def _group(self, among: tuple[str, ...]) -> Any:
-        """The group of all members, or of those in `among`, which is built when first needed."""
+        """Return the group of all agents or of those in `among`, and build it on first use."""
         prefix, members, me, store_endpoint, _ = self._require_membership()
         participants = _participants(members, among)
         if participants not in self._groups:
@@ -183,7 +186,7 @@ class PeerToPeerTransport:
         return self._groups[participants]
 
     def _nccl_group(self, vector_N: Tensor, among: tuple[str, ...]) -> NcclGroup | None:
-        """The NCCL group of these members, connected at first use; None where they cannot."""
+        """Return the NCCL group of these agents, or None if they cannot use NCCL."""
         membership = self._require_membership()
         participants = _participants(membership.members, among)
         if participants not in self._nccl_groups:
@@ -195,7 +198,7 @@ class PeerToPeerTransport:
         return self._nccl_groups[participants]
 
     def _connect_nccl(self, participants: tuple[str, ...], probe: Tensor) -> NcclGroup | None:
-        """An NCCL group that works on all of its members; else None, on all of them."""
+        """Connect an NCCL group. If that fails on any agent, all of them return None."""
         prefix, _, me, store_endpoint, _ = self._require_membership()
         if not self._do_all(self._can_use_nccl, participants):  # one may have failed before
             return None
@@ -218,7 +221,7 @@ class PeerToPeerTransport:
         return group if self._do_all(self._can_use_nccl, participants) else None
 
     def _do_all(self, can_do: bool, participants: tuple[str, ...]) -> bool:
-        """Whether all of these members can do something."""
+        """Return whether `can_do` is true on all of these agents."""
         return bool(self.all_reduce(torch.tensor([float(not can_do)]), participants) == 0)
 
     def _run_collective(self, start: Callable[[], Any]) -> None:
@@ -235,7 +238,7 @@ class PeerToPeerTransport:
 
 
 class _Membership(NamedTuple):
-    """What is needed to build groups of some of the members."""
+    """The facts that are needed to build a subgroup."""
 
     prefix: str
     members: tuple[str, ...]
@@ -245,7 +248,7 @@ class _Membership(NamedTuple):
 
 
 class AllReduceStream:
-    """Sums that run while further tensors are computed; all members start them in one order."""
+    """Sums that run while later tensors are computed. All agents start them in the same order."""
 
     def __init__(self, transport: PeerToPeerTransport) -> None:
         self._transport = transport
@@ -256,14 +259,14 @@ class AllReduceStream:
         self._works.append((self._transport.start_all_reduce(part), part))
 
     def finish(self) -> list[Tensor]:
-        """Wait for the sums, in the order of `add`; raises Aborted if one fails."""
+        """Wait for the sums in the order of `add`, or raise Aborted if one fails."""
         for work, _ in self._works:
             self._transport.wait(work)
         return [part for _, part in self._works]
 
 
 def _participants(members: tuple[str, ...], among: tuple[str, ...]) -> tuple[str, ...]:
-    """All members, or those in `among`."""
+    """Return all agents, or only those in `among`."""
     return tuple(m for m in members if m in among) if among else members
 
 
@@ -280,7 +283,7 @@ def _release(groups: list[Any], abandoned_calls: list[Callable[[], bool]]) -> No
 
 
 class CallAbandoned(Aborted):
-    """The caller stopped waiting; the call continues in its thread until a connection closes."""
+    """The caller stopped waiting. The call continues in its thread until a connection closes."""
 
     def __init__(self, reason: str, thread: threading.Thread) -> None:
         super().__init__(reason)
@@ -316,7 +319,7 @@ class GroupBuilder:
     def build(
         self, endpoint: str, prefix: str, members: tuple[str, ...], me: str, abort_reason: str
     ) -> Any:
-        """A group whose members find each other in a store by `prefix`; raises Aborted."""
+        """Build a group whose agents meet in a store under `prefix`, or raise Aborted."""
 
         def interruptibly(call: Callable[[], Any]) -> Any:
             return call_interruptibly(call, self._inbox, abort_reason)
@@ -332,13 +335,13 @@ class GroupBuilder:
     def connect(
         self, endpoint: str, call: Callable[[Any], None], abort_reason: str, timeout_s: float
     ) -> None:
-        """Call a function that connects members by a store; raises Aborted after the time-out."""
+        """Run a function that connects agents through a store. Raise Aborted after the time-out."""
         with self._connected(endpoint, abort_reason) as store:
             call_interruptibly(lambda: call(store), self._inbox, abort_reason, timeout_s)
 
     @contextmanager
     def _connected(self, endpoint: str, abort_reason: str) -> Iterator[Any]:
-        """A connection to a store, which is used again only if no call on it was abandoned."""
+        """Lend a connection to a store. It is reused only if no call on it was abandoned."""
         store = self._stores.pop(endpoint, None)  # an abandoned call keeps it locked
         if store is None:
             store = call_interruptibly(
@@ -353,7 +356,7 @@ class GroupBuilder:
 
 
 def _are_present(store: Any, members: tuple[str, ...]) -> bool:
-    """Whether all members have come to form a group; some may compute for long before."""
+    """Return whether all agents have arrived to form the group. Some may still be computing."""
     try:
         store.wait([f"present/{name}" for name in members], timedelta(seconds=GATHER_POLL_S))
     except c10d.DistStoreError:
@@ -362,17 +365,17 @@ def _are_present(store: Any, members: tuple[str, ...]) -> bool:
 
 
 def call_or_abort(call: Callable[[], Any]) -> Any:
-    """The result of a call; raises Aborted for RuntimeError, by which torch reports lost peers."""
+    """Return a call's result. torch reports a lost peer as RuntimeError, which becomes Aborted."""
     try:
         return call()
     except RuntimeError as error:
-        raise Aborted(f"a member has left: {str(error).splitlines()[0]:.120}") from error
+        raise Aborted(f"an agent has left: {str(error).splitlines()[0]:.120}") from error
 
 
 def call_interruptibly(
     call: Callable[[], Any], inbox: Inbox, abort_reason: str, timeout_s: float | None = None
 ) -> Any:
-    """The result of a blocking call, made in a thread.
+    """Run a blocking call in a thread, and return its result.
 
     Raises CallAbandoned if an urgent message arrives first, or after the time-out.
     """

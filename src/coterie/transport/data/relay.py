@@ -36,7 +36,7 @@ from coterie.transport.data.relay_chunks import (
 from coterie.transport.data.relay_collectives import RelayCollectives
 from coterie.transport.data.relay_mailbox import WINDOW, Mailbox
 
-BUFFER_BYTES = 1 << 18  # of the kernel, in each direction: small messages cannot pass what is there
+BUFFER_BYTES = 1 << 18  # per direction; small, as urgent messages queue behind it
 SERVER_TIMEOUT_S = 15.0  # without a connection, after which waiting for messages is aborted
 MAX_FRAME_BYTES = 1 << 20  # ZeroMQ closes connections that send more
 MAX_NAME_BYTES = 64
@@ -76,7 +76,7 @@ class ServerTransport(RelayCollectives):
         self._thread.start()
 
     def close(self) -> None:
-        """Disconnect at once; queued messages are lost."""
+        """Disconnect at once. Queued messages are lost."""
         self._stop(self._thread)
         self._context.destroy(linger=0)
 
@@ -114,13 +114,13 @@ class ServerTransport(RelayCollectives):
             case Handshake.KEY_REFUSED:
                 self._mark_lost("the server refused this agent's key; use its join.key file")
             case Handshake.WRONG_LISTENER:
-                self._mark_lost(f"what listens on {self._endpoint} is another server or program")
+                self._mark_lost(f"another server or program is listening on {self._endpoint}")
 
     def _check_connection(self) -> None:
         silence_s = time.monotonic() - self._last_connected_s
         if not (self._is_connected or self.lost_reason) and silence_s > SERVER_TIMEOUT_S:
             self._mark_lost(
-                f"the server at {self._endpoint} has not answered for {SERVER_TIMEOUT_S:.0f} s"
+                f"the server at {self._endpoint} has not responded for {SERVER_TIMEOUT_S:.0f} s"
             )
 
     def _on_frames(self, frames: list[bytes]) -> None:
@@ -135,7 +135,7 @@ class ServerTransport(RelayCollectives):
             self._is_connected, self.lost_reason = True, ""
 
     def _send_pending(self, dealer: zmq.Socket[bytes]) -> bool:
-        """Send as much as ZeroMQ accepts; returns whether more is waiting."""
+        """Send as much as ZeroMQ accepts, and return whether more is waiting."""
         if self._pending_hello is not None:
             if not self._send(dealer, self._pending_hello):
                 return True
@@ -239,15 +239,15 @@ class RelayServer(Mailbox):
             self._on_rejected(origin[:MAX_NAME_BYTES], str(error))
 
     def _checked_chunk(self, identity: bytes, origin: str, frames: list[bytes]) -> MessageChunk:
-        """The chunk that a peer sent; raises BadMessage if it may not send it."""
+        """Decode a peer's chunk, or raise BadMessage if the peer may not send it."""
         chunk = decode_chunk(frames)
         is_named = padded_identity(origin) == identity and len(origin.encode()) <= MAX_NAME_BYTES
         if chunk.kind == PEER_JOINED or (
             chunk.kind == HELLO and (origin == self.me or not is_named)
         ):
-            raise BadMessage("expected a frame that peers may send, found one of the server")
+            raise BadMessage("It sent a frame that only the server may send.")
         if chunk.kind != HELLO and origin not in self._peers:
-            raise BadMessage("expected a HELLO first, found a chunk of an unknown peer")
+            raise BadMessage("It sent a chunk before its HELLO.")
         return chunk
 
     def _route(self, origin: str, chunk: MessageChunk) -> None:
@@ -264,14 +264,12 @@ class RelayServer(Mailbox):
         elif chunk.kind >= ACK:
             self._send(chunk.peer, forwarded)
         elif peer.chunks.count(origin) >= 2 * WINDOW:
-            raise BadMessage(
-                f"expected at most {WINDOW} unacknowledged chunks, found more for {chunk.peer}"
-            )
+            raise BadMessage(f"It sent more than {WINDOW} unacknowledged chunks to {chunk.peer}.")
         else:
             peer.chunks.put(forwarded)
 
     def _announce(self, name: str, session: int) -> None:
-        """Announce a new peer to the others, and them to it; all resend what was lost."""
+        """Introduce a new peer and the others to each other, so that all resend what was lost."""
         for other, peer in self._peers.items():
             if other != name:
                 peer.chunks.drop(lambda origin, _: origin == name)
@@ -305,8 +303,8 @@ def _receive_frames(sock: zmq.Socket[bytes]) -> Iterator[list[bytes]]:
 
 
 def split_address(address: str) -> tuple[str, bytes]:
-    """The parts of host:port#key; the key itself may contain `:` and `#`."""
+    """Split host:port#key into the endpoint and the key, which may itself contain `:` and `#`."""
     endpoint, key = address[: -KEY_LENGTH - 1], address[-KEY_LENGTH:]
     if not endpoint or address[-KEY_LENGTH - 1] != "#" or not is_key(key.encode()):
-        raise JoinError(f"expected a server's host:port#key, found {address!r:.80}")
+        raise JoinError(f"{address!r:.80} is not a server's address of the form host:port#key.")
     return endpoint, key.encode()

@@ -37,7 +37,7 @@ class MessageChunk(NamedTuple):
 
     @property
     def key(self) -> tuple[str, int, int]:
-        """Identifies the chunk among those of one process."""
+        """The key that identifies this chunk among those of one process."""
         return self.peer, self.message_id, self.chunk_number
 
     @property
@@ -46,13 +46,13 @@ class MessageChunk(NamedTuple):
         return (self.chunk_number + 1) * CHUNK_BYTES >= self.total_bytes
 
     def follows(self, other: MessageChunk) -> bool:
-        """Whether the other chunk has to arrive before this one."""
+        """Return whether the other chunk has to arrive before this one."""
         if (self.peer, self.channel) != (other.peer, other.channel):
             return False
         return (self.message_id, self.chunk_number) > (other.message_id, other.chunk_number)
 
     def frames(self) -> list[bytes | memoryview]:
-        """The chunk as frames: a header and a payload."""
+        """Encode the chunk as two frames, a header and a payload."""
         peer, channel = self.peer.encode(), self.channel.encode()
         lengths = len(peer), len(channel)
         header = HEADER.pack(_MAGIC, self.kind, *lengths, *self[3:7])
@@ -60,34 +60,34 @@ class MessageChunk(NamedTuple):
 
 
 def decode_chunk(frames: Sequence[bytes]) -> MessageChunk:
-    """The chunk in some frames; raises BadMessage for anything else.
+    """Decode a chunk from its frames, or raise BadMessage if they are malformed.
 
     >>> decode_chunk(MessageChunk(CHUNK, "bob", "greeting", 7, 0, 2, 0, b"hi").frames()).payload
     b'hi'
     """
     if len(frames) != 2 or len(frames[0]) < HEADER.size:
-        raise BadMessage(f"expected a header and a payload, found {len(frames)} frames")
+        raise BadMessage(f"The {len(frames)} frames are not a header and a payload.")
     header, names, payload = frames[0][: HEADER.size], frames[0][HEADER.size :], frames[1]
     magic, kind, *lengths, message_id, number, total_bytes, previous_id = HEADER.unpack(header)
     if magic != _MAGIC or not HELLO <= kind <= NACK or len(names) != sum(lengths) or not lengths[0]:
-        raise BadMessage("expected the header of a chunk, found something else")
+        raise BadMessage("The chunk's header is malformed.")
     if total_bytes > MAX_MESSAGE_BYTES:
-        raise BadMessage(f"expected a message of at most {MAX_MESSAGE_BYTES} bytes, found a larger")
+        raise BadMessage(f"The message is larger than {MAX_MESSAGE_BYTES} bytes.")
     remaining_bytes = total_bytes - number * CHUNK_BYTES
     if kind in (CHUNK, DISCARDED) and remaining_bytes <= 0 < number:
-        raise BadMessage(f"expected a chunk of {total_bytes} bytes, found number {number}")
+        raise BadMessage(f"A message of {total_bytes} bytes has no chunk {number}.")
     expected_bytes = min(CHUNK_BYTES, remaining_bytes) if kind == CHUNK else 0
     if len(payload) != expected_bytes:
-        raise BadMessage(f"expected {expected_bytes} bytes of payload, found {len(payload)}")
+        raise BadMessage(f"The payload has {len(payload)} bytes instead of {expected_bytes}.")
     try:
         peer, channel = names[: lengths[0]].decode(), names[lengths[0] :].decode()
     except UnicodeDecodeError as error:
-        raise BadMessage("expected names in UTF-8, found other bytes") from error
+        raise BadMessage("The chunk's names are not valid UTF-8.") from error
     return MessageChunk(kind, peer, channel, message_id, number, total_bytes, previous_id, payload)
 
 
 def split_message(to: str, channel: str, message_id: int, data: bytes) -> Iterator[MessageChunk]:
-    """The chunks of a message, in order.
+    """Yield the chunks of a message in order.
 
     >>> [len(chunk.payload) for chunk in split_message("bob", "c", 1, bytes(CHUNK_BYTES + 1))]
     [65536, 1]
@@ -99,7 +99,7 @@ def split_message(to: str, channel: str, message_id: int, data: bytes) -> Iterat
 
 
 class RoundRobinQueue:
-    """One queue of chunks for each (peer, channel), served in turn: small messages pass large ones.
+    """A queue for each peer and channel, served in turn so that small messages pass large ones.
 
     >>> queue = RoundRobinQueue()
     >>> for channel in "aab":
@@ -116,7 +116,7 @@ class RoundRobinQueue:
         self._queues.setdefault((chunk.peer, chunk.channel), deque()).append(chunk)
 
     def take(self, is_allowed: Callable[[str], bool] = bool) -> MessageChunk | None:
-        """The next chunk for a peer that `is_allowed`; None if there is none."""
+        """Remove and return the next chunk for an allowed peer, or None if there is none."""
         key = next((key for key in self._queues if is_allowed(key[0])), None)
         if key is None:
             return None
@@ -127,9 +127,9 @@ class RoundRobinQueue:
         return chunk
 
     def count(self, peer: str) -> int:
-        """The number of chunks of a peer."""
+        """Return the number of queued chunks for a peer."""
         return sum(len(queue) for key, queue in self._queues.items() if key[0] == peer)
 
     def drop(self, is_unwanted: Callable[[str, str], bool]) -> None:
-        """Remove queues by (peer, channel)."""
+        """Remove the queues whose peer and channel are unwanted."""
         self._queues = {key: q for key, q in self._queues.items() if not is_unwanted(*key)}

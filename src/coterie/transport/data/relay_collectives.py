@@ -1,6 +1,6 @@
-"""Collective operations over messages between members.
+"""Collective operations built on messages through the relay.
 
-The coordinator imports this module without torch. Legend: N values of a vector.
+The coordinator imports this module without torch. The shape suffix N stands for a vector's values.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 class RelayCollectives(Mailbox):
-    """Collective operations of a group, which all members call in the same order.
+    """Collective operations of a group, which all agents call in the same order.
 
-    Messages between two members are numbered within a group, so that one member may run ahead.
+    Messages between two agents are numbered within a group, so that one agent may run ahead.
     Results have the dtype and the device of the argument.
     """
 
@@ -28,13 +28,13 @@ class RelayCollectives(Mailbox):
         super().__init__(me, inbox)
         self._group_version = 0
         self._members: tuple[str, ...] = ()
-        self._num_sent: Counter[str] = Counter()  # in this group, by member
+        self._num_sent: Counter[str] = Counter()  # in this group, by agent
         self._num_received: Counter[str] = Counter()
 
     def form(
         self, group_version: int, members: tuple[str, ...], timeout_s: float | None = None
     ) -> None:
-        """Wait for the members of a new group; raises Aborted if one is silent for `timeout_s`."""
+        """Wait for the agents of a new group. Raise Aborted if one is silent for `timeout_s`."""
         self._members = ()
         self._discard_older(group_version)
         self._group_version = group_version
@@ -45,13 +45,13 @@ class RelayCollectives(Mailbox):
             self._send_bytes(member, member_list)
         for member in others:
             if self._receive_bytes(member, timeout_s) != member_list:
-                raise Aborted(f"{member} has other members in group {group_version}")
+                raise Aborted(f"{member} has other agents in group {group_version}")
         self._members = members
 
     def all_reduce(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> Tensor:
-        """The sum of the members' vectors, in a fixed order: bitwise the same on all.
+        """Sum the agents' vectors in a fixed order, so the result is bitwise identical on all.
 
-        Every member sends its vector to every other: for small vectors only.
+        Every agent sends its vector to every other, so this suits only small vectors.
         """
         first_N, *rows = self.all_gather(vector_N, among)
         for row_N in rows:
@@ -59,7 +59,7 @@ class RelayCollectives(Mailbox):
         return first_N
 
     def all_gather(self, vector_N: Tensor, among: tuple[str, ...] = ()) -> list[Tensor]:
-        """The members' vectors, in the group's order; all have the same length and dtype."""
+        """Return the agents' vectors in the group's order. All have the same length and dtype."""
         members = self._participants(among)
         data = _bytes_of(vector_N)
         for member in members:
@@ -67,7 +67,7 @@ class RelayCollectives(Mailbox):
         return [self._receive_vector(member, vector_N) for member in members]
 
     def all_to_all(self, parts: Sequence[Tensor], among: tuple[str, ...] = ()) -> list[Tensor]:
-        """Send part j to the j-th member; returns the parts for this one, in the group's order."""
+        """Send part j to agent j, and return the parts for this agent in the group's order."""
         members = self._participants(among)
         for member, part_N in zip(members, parts, strict=True):
             self._send_bytes(member, _bytes_of(part_N))
@@ -75,23 +75,23 @@ class RelayCollectives(Mailbox):
         return [self._receive_vector(member, own_part_N) for member in members]
 
     def send_receive(self, to: str, origin: str, vector_N: Tensor) -> Tensor:
-        """Send a vector to one member, and receive one of the same length from another."""
+        """Send a vector to one agent, and receive one of the same length from another."""
         self.send(to, vector_N)
         return self._receive_vector(origin, vector_N)
 
     def send(self, peer: str, vector_N: Tensor) -> None:
-        """Send a vector to one member; returns before it arrives."""
+        """Send a vector to one agent, without waiting for it to arrive."""
         self._participants()
         self._send_bytes(peer, _bytes_of(vector_N))
 
     def receive(self, peer: str, into_N: Tensor) -> Tensor:
-        """Receive a vector of known length from one member, in place."""
+        """Receive a vector of known length from one agent, in place."""
         self._participants()
         into_N.copy_(self._receive_vector(peer, into_N))
         return into_N
 
     def _participants(self, among: tuple[str, ...] = ()) -> list[str]:
-        """The group's members, or those of them in `among`."""
+        """Return the group's agents, or only those in `among`."""
         if not self._members:
             raise Aborted("there is no group")
         return [member for member in self._members if not among or member in among]
@@ -112,8 +112,8 @@ class RelayCollectives(Mailbox):
         view = memoryview(row_N.view(_uint8_dtype(row_N)).numpy())  # type: ignore[arg-type]
         if len(data) != len(view):
             raise TrainingError(
-                f"expected {len(view)} bytes from {member}, found {len(data)}; "
-                "start all members with the same job and version"
+                f"{member} sent {len(data)} bytes instead of {len(view)}. Start all agents with "
+                "the same job and version."
             )
         view[:] = data
         return row_N.to(like_N.device)

@@ -87,7 +87,7 @@ class _ReceiveBuffer:
         self._finished_ids: dict[str, deque[int]] = {}  # the latest of each peer
 
     def add_chunk(self, chunk: MessageChunk) -> int:
-        """Add a chunk; returns the answer, ACK or NACK."""
+        """Add a chunk, and return the acknowledgement to send: ACK or NACK."""
         key = (chunk.peer, chunk.message_id)
         finished = self._finished_ids.setdefault(chunk.peer, deque(maxlen=8 * WINDOW))
         if chunk.kind == DISCARDED or 0 <= _version_of(chunk.channel) < self.oldest_version:
@@ -117,7 +117,7 @@ class _ReceiveBuffer:
         return next((message for message in messages if origin in ("", message[0])), None)
 
     def num_chunks(self, channel: str, origin: str) -> int:
-        """Received chunks of incomplete messages: they show that a sender is alive."""
+        """Count the chunks of incomplete messages, which show that a sender is alive."""
         partial = self._partial.items()
         return sum(len(c) for (o, _), (ch, c) in partial if ch == channel and origin in ("", o))
 
@@ -151,11 +151,11 @@ class Mailbox:
         self._wakeup_writer.setblocking(False)
 
     def send_message(self, to: str, channel: str, data: bytes | bytearray | memoryview) -> None:
-        """Queue a message; returns at once. It waits for a peer that has not connected yet."""
+        """Queue a message and return at once. It is held until its peer has connected."""
         if len(data) > MAX_MESSAGE_BYTES:
             raise TrainingError(
-                f"expected a message of at most {MAX_MESSAGE_BYTES} bytes, found {len(data)}; "
-                "split it"
+                f"A message of {len(data)} bytes exceeds the limit of {MAX_MESSAGE_BYTES}. "
+                "Compress the updates with a codec."
             )
         data = bytes(data)  # a copy, unless it is immutable already
         with self._lock:
@@ -170,7 +170,7 @@ class Mailbox:
     def receive_message(
         self, channel: str, origin: str = "", timeout_s: float | None = None
     ) -> tuple[str, bytes]:
-        """The next message as (origin, data); its sender may compute for long before.
+        """Wait for the next message, and return its origin and its data.
 
         Raises Aborted if an urgent message arrives first, if the server cannot be reached, or if no
         part of a message arrives for `timeout_s`.
@@ -194,9 +194,11 @@ class Mailbox:
         return message
 
     def await_message(self, channel: str, timeout_s: float) -> bool:
-        """Wait for a message while bytes flow: a request may take long over a slow link.
+        """Wait for a message as long as data flows, since a transfer over a slow link may take
+        long.
 
-        False after an urgent message, or once nothing was sent or received for `timeout_s`.
+        Returns:
+            False if an urgent order arrives, or if nothing was sent or received for `timeout_s`.
         """
         num_bytes = -1
         while not self._inbox.wait(lambda: self.has_message(channel), timeout_s):
@@ -206,7 +208,7 @@ class Mailbox:
         return True
 
     def has_message(self, channel: str, origin: str = "") -> bool:
-        """Whether a complete message has arrived."""
+        """Return whether a complete message has arrived."""
         with self._lock:
             return self._incoming.find(channel, origin) is not None
 
@@ -268,7 +270,7 @@ class Mailbox:
 
 
 def group_channel(group_version: int, serial: int) -> str:
-    """The channel of one message between two members of a group.
+    """Return the channel of one message between two agents of a group.
 
     >>> group_channel(3, 17)
     'group-3/17'
@@ -277,6 +279,6 @@ def group_channel(group_version: int, serial: int) -> str:
 
 
 def _version_of(channel: str) -> int:
-    """The group version in a channel's name, or -1."""
+    """Return the group version in a channel's name, or -1."""
     number = channel.removeprefix("group-").partition("/")[0]
     return int(number) if channel.startswith("group-") and number.isdecimal() else -1

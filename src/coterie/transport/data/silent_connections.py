@@ -1,8 +1,8 @@
-"""Has the kernel close connections to machines that no longer answer.
+"""Makes the kernel close connections to machines that no longer respond.
 
-Messages between members have no time limit: a large model may take hours over a slow link, and a
-member may compute for long before it takes part. A machine that is cut off is noticed by its
-silence, which only the kernel sees: a machine that lives confirms what it receives.
+Messages between agents have no time limit, because a large model may take hours over a slow link
+and an agent may compute for a long time before it takes part. A disconnected machine is detected by
+its silence instead, which only the kernel can see.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ TCP_OPTIONS = {
 
 @contextmanager
 def closed_when_silent() -> Iterator[None]:
-    """Connections that this process opens meanwhile are closed after a minute of silence."""
+    """Make the connections opened within the block close after a minute of silence."""
     process = psutil.Process()
     before = set(process.net_connections("tcp"))
     yield
     for connection in set(process.net_connections("tcp")) - before:
-        if connection.fd >= 0 and connection.raddr:  # Windows does not tell the first
+        if connection.fd >= 0 and connection.raddr:  # Windows reports no descriptors
             with suppress(OSError):  # another thread has closed it since
                 _limit_silence(connection.fd)
 
