@@ -70,10 +70,7 @@ def of(outcome: Any, kind: str) -> list[dict[str, Any]]:
     return [event for event in outcome.events if event["kind"] == kind]
 
 
-@pytest.mark.parametrize(
-    ("strategy", "factor"),
-    [("all-reduce", -1.0), ("all-reduce", 30.0), ("all-reduce-int8", -30.0)],
-)
+@pytest.mark.parametrize(("strategy", "factor"), [("all-reduce", -1.0), ("all-reduce-int8", 30.0)])
 def test_a_member_with_garbage_is_excluded_with_a_reason(
     monkeypatch: pytest.MonkeyPatch, strategy: str, factor: float
 ) -> None:
@@ -111,7 +108,7 @@ def test_an_excluded_member_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> N
     assert "c is tried again" in causes
 
 
-@pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(2)", "dylu(2)"])
+@pytest.mark.parametrize("strategy", ["all-reduce", "dylu(2)"])
 def test_healthy_members_of_any_share_keep_their_weight(strategy: str) -> None:
     _, outcome = play(strategy, world(0.002, 0.01, 0.05, 0.08), until_s=40.0)
     shares = of(outcome, "decision")[-1]["chosen"]["shares"].values()

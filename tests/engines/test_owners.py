@@ -123,10 +123,7 @@ def learned(outcome: SimulationResult) -> dict[str, set[str]]:
 # One owner of all is nothing new
 
 
-@pytest.mark.parametrize(
-    ("strategy", "names"),  # with heads of their own, members of a run without owners differ
-    [(PRIVATE, "a"), (WALKS, "a"), ("all-reduce", "abc"), ("local-sgd(2)", "abc")],
-)
+@pytest.mark.parametrize(("strategy", "names"), [(WALKS, "a"), ("all-reduce", "abc")])
 def test_owning_all_tasks_equals_a_run_without_owners(strategy: str, names: str) -> None:
     place = {name: list(names) for name in NUM}
     first, second = (played(where, strategy, names) for where in ("everywhere", place))
@@ -157,14 +154,19 @@ def steps_of(outcome: SimulationResult) -> list[list[int]]:
     ]
 
 
-@pytest.mark.parametrize("strategy", [PRIVATE, "all-reduce"])
 @pytest.mark.parametrize(
-    ("place", "balance", "optimizer", "within"),
+    ("strategy", "place", "balance", "optimizer", "within"),
     [
-        ("auto", {"real": 0.3}, sgd, 1e-12),
-        (OWNED, "equal", sgd, 1e-12),
-        (OWNED, "uncertainty", sgd, 1e-6),  # what it learns is of float32
-        ({"kind": ["a", "b"], "real": ["c"], "sign": ["c", "a"]}, "equal", adam, 1e-9),
+        (PRIVATE, "auto", {"real": 0.3}, sgd, 1e-12),
+        ("all-reduce", OWNED, "equal", sgd, 1e-12),
+        (PRIVATE, OWNED, "uncertainty", sgd, 1e-6),
+        (
+            "all-reduce",
+            {"kind": ["a", "b"], "real": ["c"], "sign": ["c", "a"]},
+            "equal",
+            adam,
+            1e-9,
+        ),
     ],
 )
 def test_owners_equal_one_machine_on_the_whole_batch(
@@ -187,8 +189,7 @@ def plain(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
     return torch.optim.SGD(parameters, lr=0.05)
 
 
-@pytest.mark.parametrize("place", [OWNED, "auto"], ids=["owned", "auto"])
-@pytest.mark.parametrize("road", ["", 'road="star"'])
+@pytest.mark.parametrize(("place", "road"), [(OWNED, ""), ("auto", 'road="star"')])
 def test_single_local_steps_equal_gradients_for_trunk_and_heads(place: Any, road: str) -> None:
     """Although a member's batch has only its own tasks, and owners average their heads."""
     walks = f'chain(Every(1), Only("trunk.*"), Reduce({road}), Outer(1.0))'

@@ -80,7 +80,16 @@ def test_a_round_continues_without_non_finite_contributions(
     assert set(run.run.membership.group.members) == {"a", "b", "c"}
 
 
-@every_sentence
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        "all-reduce-int8",
+        "streaming-diloco(4, 2, 1)",
+        "gossip(2, 'ring')",
+        "parameter-server()",
+        "asynchronous(2)",
+    ],
+)
 def test_a_member_that_stays_non_finite_is_evicted_and_the_others_finish(
     played: Play, monkeypatch: pytest.MonkeyPatch, strategy: str
 ) -> None:
@@ -96,7 +105,16 @@ def test_a_member_that_stays_non_finite_is_evicted_and_the_others_finish(
     assert_exact(run, 6)
 
 
-@pytest.mark.parametrize("strategy", [s for s in STRATEGIES if isinstance(s, str)])
+@pytest.mark.parametrize(
+    "strategy",
+    [
+        "all-reduce-int8",
+        "streaming-diloco(4, 2, 1)",
+        "gossip(2, 'ring')",
+        "parameter-server()",
+        "asynchronous(2)",
+    ],
+)
 def test_the_run_fails_if_no_member_is_finite(
     played: Play, monkeypatch: pytest.MonkeyPatch, strategy: str
 ) -> None:

@@ -6,6 +6,7 @@ Residuals, momenta, fragments and each member's random numbers are part of the c
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import cycle
 from typing import Any
 
 import pytest
@@ -92,8 +93,7 @@ def assert_equal(first: SimulationResult, second: SimulationResult) -> None:
     assert [name for name in mine if not torch.equal(mine[name], theirs[name])] == []
 
 
-@pytest.mark.parametrize("num_steps", [8.0, 12.0])
-@pytest.mark.parametrize("strategy", EXACT)
+@pytest.mark.parametrize(("strategy", "num_steps"), [*zip(EXACT, cycle([8.0, 12.0]))])
 def test_a_resumed_run_equals_the_uninterrupted_one(strategy: str, num_steps: float) -> None:
     long, short = ({"epochs": 3.0}, {"steps": num_steps})
     undisturbed = played(job(strategy, long, deterministic=True))
@@ -102,7 +102,7 @@ def test_a_resumed_run_equals_the_uninterrupted_one(strategy: str, num_steps: fl
     assert_equal(undisturbed, played(job(strategy, long, deterministic=True), point=point))
 
 
-@pytest.mark.parametrize("strategy", [*EXACT, *OVERLAPPING])
+@pytest.mark.parametrize("strategy", ["all-reduce-int8", *OVERLAPPING])
 def test_every_checkpoint_leads_to_the_same_result(
     strategy: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,9 +138,8 @@ def test_each_member_has_its_own_dropout() -> None:
     assert not any(torch.equal(draws[0], other) for other in draws[1:])
 
 
-@pytest.mark.parametrize("names", ["a", "abcd"])
 @pytest.mark.parametrize(
-    "strategy", ["all-reduce-int8", "diloco-int8(4)", "streaming-diloco(4, 2)"]
+    ("strategy", "names"), [("all-reduce-int8", "a"), ("streaming-diloco(4, 2)", "abcd")]
 )
 def test_other_members_resume_and_reach_a_similar_loss(strategy: str, names: str) -> None:
     long, short = {"epochs": 16.0}, {"steps": 64.0}

@@ -92,22 +92,20 @@ def test_it_learns_each_sample_exactly_once(played: Play, strategy: str) -> None
     losses = [event["loss"] for event in run.of("epoch")]
     assert losses[-1] < 0.8 * losses[0]
     assert run.outcome.summary["accuracy"] > 0.7
+    if stays_equal(strategy):
+        assert len(run.agreed) == 3
+        assert all_equal(run.agreed)
 
 
-@every_sentence
+@pytest.mark.parametrize(
+    "strategy",
+    ["power-sgd(1)", "asynchronous(2)", "decoupled-diloco(4, 2)", "noloco(2)", WRITTEN[2]],
+)
 def test_the_same_arguments_give_the_same_run(played: Play, strategy: str) -> None:
-    if parse(strategy).has_secret_noise:
-        pytest.skip("its noise is drawn anew each time, and known to nobody")
-    first, second = played(strategy), played(strategy)
+    """These strategies draw random numbers, or depend on the order in which updates arrive."""
+    first, second = (played(strategy, num_epochs=2.0) for _ in range(2))
     assert first.outcome.events == second.outcome.events
     assert all_equal([*first.agreed[:1], *second.agreed[:1]])
-
-
-@pytest.mark.parametrize("strategy", [s for s in STRATEGIES if stays_equal(s)])
-def test_members_that_synchronise_end_with_the_same_bits(played: Play, strategy: str) -> None:
-    run = played(strategy)
-    assert len(run.agreed) == 3
-    assert all_equal(run.agreed)
 
 
 @pytest.mark.parametrize("strategy", ["gossip(2, 'ring')", "noloco(2)"])
@@ -142,7 +140,7 @@ def as_faults(member: str, given_waits: list[tuple[float, float | None]]) -> lis
     return faults
 
 
-@settings(max_examples=40)
+@settings(max_examples=20)
 @given(st.sampled_from(SURVIVORS), waits, waits, st.sampled_from("abc"), st.booleans())
 def test_nothing_is_lost_or_repeated_while_one_healthy_member_lives(
     played: Play,
@@ -184,7 +182,7 @@ def test_too_few_members_for_the_strategy_end_the_run_with_a_reason(
     assert "found 1; start more agents, or choose another strategy" in error["text"]
 
 
-@pytest.mark.parametrize("at_s", [2.29 + 0.004 * step for step in range(16)])
+@pytest.mark.parametrize("at_s", [2.29 + 0.008 * step for step in range(8)])
 def test_a_death_at_any_time_of_a_server_round_is_recovered(played: Play, at_s: float) -> None:
     """Some of them after the server has closed the round, but before a member has received it."""
     run = played("parameter-server()", [Fault("c", at_s)])

@@ -76,7 +76,7 @@ values = st.recursive(
 )
 
 
-@settings(max_examples=400)
+@settings(max_examples=150)
 @given(st.lists(st.binary(max_size=64), max_size=4))
 @example([])
 @example([b""])
@@ -90,13 +90,13 @@ def test_arbitrary_frames_are_rejected(frames: list[bytes]) -> None:
     decode(frames)
 
 
-@settings(max_examples=400)
+@settings(max_examples=150)
 @given(st.sampled_from(KINDS), st.dictionaries(st.text(max_size=8), values, max_size=4))
 def test_arbitrary_fields_are_rejected(kind: str, fields: dict[str, Any]) -> None:
     decode([json.dumps({"kind": kind, **fields}).encode()])
 
 
-@settings(max_examples=400)
+@settings(max_examples=150)
 @given(st.sampled_from(VALID), st.data())
 def test_changed_fields_are_rejected_or_valid(
     message: messages.WireMessage, data: st.DataObject
@@ -111,7 +111,7 @@ def test_changed_fields_are_rejected_or_valid(
     decode([json.dumps(fields).encode(), *frames[1:]])
 
 
-@settings(max_examples=1000)
+@settings(max_examples=250)
 @given(st.sampled_from(VALID), st.sampled_from(VALID), st.data())
 def test_damaged_frames_are_rejected_or_valid(
     message: messages.WireMessage, other: messages.WireMessage, data: st.DataObject

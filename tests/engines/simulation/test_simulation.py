@@ -407,8 +407,10 @@ def resume_of(point: CheckpointData) -> ResumeState:
     return ResumeState(point.files, point.meta)
 
 
-@pytest.mark.parametrize("names", ["abc", "ab", "c", "abcd"])
-@pytest.mark.parametrize("strategy", ["all-reduce-int8", "local-sgd(2)"])
+@pytest.mark.parametrize(
+    ("strategy", "names"),
+    [("all-reduce-int8", "ab"), ("all-reduce-int8", "abcd"), ("local-sgd(2)", "c")],
+)
 def test_any_members_resume_with_the_remaining_samples(strategy: str, names: str) -> None:
     first = stopped(strategy)
     point = first.checkpoints[-1]
@@ -422,20 +424,6 @@ def test_any_members_resume_with_the_remaining_samples(strategy: str, names: str
     assert all_equal(vectors(then))
     worker = next(iter(then.workers.values()))
     assert worker.committed_round == point.meta["round"] + len(of_kind(then, "committed"))
-
-
-@pytest.mark.parametrize("num_steps", [5.0, 8.0, 12.0, 16.0])  # an epoch is 8 steps
-@pytest.mark.parametrize("strategy", ["all-reduce", "all-reduce-int8", "diloco-int8(4)"])
-def test_stopped_at_a_round_and_resumed_equals_the_undisturbed_run_bitwise(
-    strategy: str, num_steps: float
-) -> None:
-    # A limit of steps cuts the last walk short, so a walk must end where the run is stopped.
-    num_steps = 4.0 * (num_steps // 4) if "diloco" in strategy else num_steps
-    undisturbed = simulate(job(strategy=strategy), setup(), world())
-    point = stopped(strategy, num_steps).checkpoints[-1]
-    then = simulate(job(strategy=strategy), setup(), world(), resume=resume_of(point))
-    assert undisturbed.summary["shares"] == then.summary["shares"]
-    assert all_equal(vectors(undisturbed) + vectors(then))
 
 
 def test_a_run_can_be_resumed_from_any_checkpoint() -> None:

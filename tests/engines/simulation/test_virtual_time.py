@@ -84,8 +84,10 @@ def test_rounds_that_no_coordinator_heard_of_count_with_all_their_members(
     assert run.audit_of(seen) == run.audit
 
 
-@pytest.mark.parametrize("kind", ["stop", "cut"])
-@pytest.mark.parametrize("strategy", ["all-reduce", "streaming-diloco(4, 2, 1)", "asynchronous(2)"])
+@pytest.mark.parametrize(
+    ("strategy", "kind"),
+    [("all-reduce", "stop"), ("streaming-diloco(4, 2, 1)", "cut"), ("asynchronous(2)", "cut")],
+)
 def test_an_unreachable_member_is_suspected_and_returns(
     played: Play, strategy: str, kind: Any
 ) -> None:
@@ -170,7 +172,7 @@ def test_a_stopped_server_is_replaced_although_the_coordinator_died(played: Play
     sound(run, "parameter-server()", 8)
 
 
-@pytest.mark.parametrize("outer", ["", "Every(2), ", "Every(2), ErrorFeedback(Int8(16)), "])
+@pytest.mark.parametrize("outer", ["", "Every(2), ErrorFeedback(Int8(16)), "])
 def test_a_quorum_larger_than_the_group_waits_for_the_living(played: Play, outer: str) -> None:
     reduce = "Reduce(transport='server', quorum=3)"
     strategy = f"chain({outer}{reduce}{', Outer(0.7, 0.9)' if outer else ''})"

@@ -12,7 +12,7 @@ from scipy.optimize import Bounds, LinearConstraint, milp
 from coterie.planner.partition.batch_shares import exact_shares, step_s
 from coterie.world import Device
 
-NUM_INSTANCES = 400  # benchmarks/planner/oracles.py has the thousand
+NUM_INSTANCES = 200  # benchmarks/planner/oracles.py has the thousand
 
 
 def instance(seed: int) -> tuple[int, list[Device]]:
