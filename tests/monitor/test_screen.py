@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from coterie.monitor.screen import (
     summary_rows,
 )
 from coterie.monitor.screen_state import MAX_EVENT_ROWS, ScreenState
+from coterie.monitor.summary_table import load_lines
 from coterie.runs.event_log import read
 
 Event = dict[str, Any]
@@ -278,6 +280,31 @@ def test_the_last_state_stays_on_the_terminal() -> None:
     screen.close()
     screen.close()  # closing twice is closing once
     assert "runs/digits" in file.getvalue().rpartition("digits, 2 agents")[2]
+
+
+def test_the_summary_of_the_demo_fits_on_one_screen() -> None:
+    folder = "runs/demo-20260101-120000"
+    best = {
+        "metric": "accuracy",
+        "value": 0.9917,
+        "step": 122,
+        "path": f"{folder}/best.safetensors",
+    }
+    weights = f'safetensors.torch.load_file("/home/ann/project/{best["path"]}")'
+    summary = {
+        **{"kind": "summary", "seconds": 126, "folder": folder, "best": [best]},
+        **{"metrics": {"accuracy": 0.9917, "test_loss": 0.02355}, "strategy": STRATEGY},
+        **{"shares": {"agent-0": 135, "agent-1": 77, "agent-2": 44}, "pause_s": 0.0277},
+        **{"ideal_fraction": 0.91, "vs_equal": 1.38, "kills_survived": 1, "rejoined": 1},
+        **{"samples_lost": 0, "samples_repeated": 0, "reasons": ["A long reason. " * 9] * 5},
+        "load_code": ["import it", "model = it.model()", f"model.load_state_dict({weights})"],
+    }
+    run = {**RUN, "name": folder[5:], "agents": 3, "until": {"minutes": 0.9}, "cores": 2}
+    text = text_of(state_of(run, *EVENTS[1:-1], summary))
+    lines = [*text.splitlines(), *load_lines(summary)]
+    assert sum(max(1, math.ceil(len(line) / 80)) for line in lines) < 24  # One is for the prompt.
+    for figure in ("91% of", "1.38x", "1 rejoined", "0 samples lost", "135, 77 and 44"):
+        assert figure in " ".join(text.split())
 
 
 def test_a_pipe_gets_lines_and_a_terminal_a_live_screen() -> None:
