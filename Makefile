@@ -1,4 +1,10 @@
-# demo | test | test-processes | test-long | test-libraries | check | bench | fmt | clean. The first use makes .venv; later ones need no network.
+# The first target that needs it creates .venv. Later calls work offline.
+#   demo            train on three unequal agents, one of which is killed
+#   test            the quick tests
+#   test-processes  tests with real processes, links and failures
+#   test-libraries  tests with transformers, peft, Lightning and Keras
+#   check           formatting, types, imports, doctests and the manual
+#   test-all        all of these, and the suites that CI leaves out
 
 PYTHON ?= python3
 VENV ?= .venv
@@ -7,7 +13,8 @@ READY := $(VENV)/.stamp
 SOURCES := src tests $(wildcard examples) $(wildcard benchmarks)
 PAGES := docs $(wildcard README.md)
 
-.PHONY: demo test test-processes test-long test-libraries test-ray check lint types arrows doctests fmt clean
+.PHONY: demo test test-processes test-long test-libraries test-trackers test-ray test-all
+.PHONY: libraries check lint types arrows doctests fmt clean
 .PHONY: bench bench-ray
 
 demo: $(READY)
@@ -16,38 +23,64 @@ demo: $(READY)
 test: $(READY)
 	$(BIN)/python -m pytest tests -q -n 2 --dist worksteal -m "not processes" --ignore tests/libraries
 
-# Real agents, links and deaths: one test at a time, since some of them judge by silence.
+# These tests run one at a time, because some of them detect failures by silence.
 test-processes: $(READY)
 	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries --durations=20
 
-# Deaths under strategies that virtual time plays too, in `make test`: CI has no time for them.
+# Failures of real processes under the strategies that `make test` covers in virtual time.
 test-long: $(READY)
 	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --durations=5
 
-# Models of other libraries, in an environment of its own: .ci/libraries.
-LIBRARIES ?= .venv-libraries
-test-libraries:
-	test -x $(LIBRARIES)/bin/python || $(PYTHON) -m venv $(LIBRARIES)
-	$(LIBRARIES)/bin/python -m pip install --quiet -c constraints.txt setuptools
-	$(LIBRARIES)/bin/python -m pip install --quiet -c constraints.txt -c constraints-libraries.txt --no-build-isolation -e ".[dev,libraries,track]" ipykernel nbclient
-	KERAS_BACKEND=torch HF_HUB_OFFLINE=1 $(LIBRARIES)/bin/python -m pytest tests/libraries -q -rs
+test-all:
+	$(MAKE) --keep-going check test test-processes test-libraries \
+		test-long test-trackers test-ray test-flower test-containers
 
-# With Ray, in an environment of its own; its tests skip without it. SPARK=pyspark brings Spark along, half a GB; it needs Java.
+# Optional libraries get their own environments, so that the other tests run without them.
+# Each environment also sees the packages of .venv, which saves installing torch again.
+define extend_venv
+	test -x $(1)/bin/python || $(PYTHON) -m venv $(1)
+	$(BIN)/python -c 'import site; print("import site; site.addsitedir(%r)" % site.getsitepackages()[0])' \
+		> "$$($(1)/bin/python -c 'import site; print(site.getsitepackages()[0])')/base.pth"
+	$(1)/bin/python -m pip install --quiet -c constraints.txt setuptools
+endef
+
+LIBRARIES ?= .venv-libraries
+INSTALL_LIBRARIES := $(LIBRARIES)/bin/python -m pip install --quiet --no-build-isolation \
+	-c constraints.txt -c constraints-libraries.txt
+test-libraries test-trackers: export KERAS_BACKEND := torch
+test-libraries test-trackers: export HF_HUB_OFFLINE := 1
+libraries: $(LIBRARIES)/.stamp
+test-libraries: libraries
+	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -rs -n 2 --dist worksteal \
+		--ignore tests/libraries/test_trackers.py --durations=5
+test-trackers: libraries
+	$(INSTALL_LIBRARIES) -e ".[track]" ipykernel nbclient
+	$(LIBRARIES)/bin/python -m pytest tests/libraries/test_trackers.py -q -rs
+$(LIBRARIES)/.stamp: $(READY) constraints-libraries.txt
+	$(call extend_venv,$(LIBRARIES))
+	$(INSTALL_LIBRARIES) -e ".[libraries]"
+	touch $@
+
+# Add SPARK=pyspark to test Spark as well. It needs Java and half a gigabyte.
 RAY_VENV ?= .venv-ray
 test-ray: $(RAY_VENV)/.stamp
 	$(if $(SPARK),$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt $(SPARK))
 	$(RAY_VENV)/bin/python -m pytest tests/faults/test_ray.py tests/e2e/test_ray.py tests/e2e/test_spark.py -q -rs --durations=5
+$(RAY_VENV)/.stamp: $(READY)
+	$(call extend_venv,$(RAY_VENV))
+	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[ray]"
+	touch $@
 
-# Flower pins other versions of the web server and of Ray, so only torch's pin holds there.
+# Flower pins other versions of uvicorn and Ray, so only the pin of torch applies here.
 FLOWER_VENV ?= .venv-flower
 .PHONY: test-flower bench-flower
 test-flower: $(FLOWER_VENV)/.stamp
 	$(FLOWER_VENV)/bin/python -m pytest tests/test_flower.py -q
 bench-flower: $(FLOWER_VENV)/.stamp
 	$(FLOWER_VENV)/bin/python -m benchmarks.federated.flower $(ARGS)
-$(FLOWER_VENV)/.stamp: pyproject.toml constraints.txt
-	$(PYTHON) -m venv $(FLOWER_VENV)
-	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr[simulation]==1.42.0" pytest hypothesis -e ".[demo,flower]"
+$(FLOWER_VENV)/.stamp: $(READY)
+	$(call extend_venv,$(FLOWER_VENV))
+	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr[simulation]==1.42.0" -e ".[flower]"
 	touch $@
 
 # The image, compose.yaml and generated pods, run with podman; docs/guides/containers.md says what that needs.
@@ -90,18 +123,12 @@ clean:
 	rm -rf $(VENV) $(LIBRARIES) $(RAY_VENV) $(FLOWER_VENV) build dist src/*.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 	find src tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
-# The build tool comes first and pinned, so that an environment once made can be refreshed offline.
-# Compiling uses all cores, which pip does not, and includes our sources; some files of torch are for newer Pythons.
+# A pinned setuptools is installed first, so that the environment can be refreshed offline.
+# compileall uses all cores, unlike pip. It may fail on files of torch that need a newer Python.
 $(READY): pyproject.toml constraints.txt
-	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "expected Python 3.11 or newer, found %d.%d: set PYTHON=" % sys.version_info[:2])'
+	$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Coterie needs Python 3.11 or newer, not %d.%d. Choose one with PYTHON=." % sys.version_info[:2])'
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet -c constraints.txt setuptools
 	$(BIN)/python -m pip install --quiet -c constraints.txt --no-build-isolation --no-compile -e ".[dev]"
 	$(BIN)/python -m compileall -qq -j 0 -x '/tests/' src $(VENV)/lib || true
-	touch $@
-
-$(RAY_VENV)/.stamp: pyproject.toml constraints.txt
-	test -x $(RAY_VENV)/bin/python || $(PYTHON) -m venv $(RAY_VENV)
-	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt setuptools
-	$(RAY_VENV)/bin/python -m pip install --quiet -c constraints.txt --no-build-isolation -e ".[dev,ray]"
 	touch $@

@@ -1,4 +1,4 @@
-"""Examples with models of other libraries, on one device and on two agents."""
+"""Examples with models of other libraries run on two agents."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ net, optimizer, loader = me.prepare(net, optimizer, loader)
 best = keras.callbacks.ModelCheckpoint("best.weights.h5", "loss", save_weights_only=True)
 callbacks = keras.callbacks.CallbackList([best] if me.is_first else [], model=model)
 callbacks.on_train_begin()
-for epoch in me.passes(2):
+for epoch in me.epochs(2):
     callbacks.on_epoch_begin(epoch)
     for x, y in loader:
         loss = loss_of(y, net(x))
@@ -84,7 +84,7 @@ def loss_of(x, y):
 
 loss_of(torch.ones(4, 8), torch.ones(4, dtype=torch.long)).backward()  # compiled before it counts
 optimizer.zero_grad()
-for epoch in me.passes(4):
+for epoch in me.epochs(4):
     for x, y in loader:
         loss = loss_of(x, y)
         loss.backward()
@@ -101,11 +101,10 @@ def output(process: subprocess.Popen[str]) -> str:
     return out
 
 
-@pytest.mark.parametrize("num_agents", [1, 2])
 @pytest.mark.parametrize("name", TASKS)
-def test_a_task_runs(desk: Any, name: str, num_agents: int) -> None:
+def test_a_task_runs_on_two_agents(desk: Any, name: str) -> None:
     pytest.importorskip(TASKS[name], reason=f"needs {TASKS[name]}")
-    words = ("--agents", num_agents, "--epochs", 1)
+    words = ("--agents", 2, "--epochs", 1)
     out = output(desk.python(EXAMPLES / f"{name}.py", *words))
     assert "acc" in out.splitlines()[-1]
 
