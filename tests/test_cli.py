@@ -283,7 +283,7 @@ class TestCluster:
         result = coterie("plan", self.JOB, "--cluster", self.HOME)
         assert result.exit_code == 0
         for words in (
-            "Plan: ",
+            "Chosen: ",
             "Until minutes: 2 min 00 s.",
             "One more laptop: ",
             "Bottleneck: ",

@@ -109,6 +109,7 @@ def test_a_notebook_shows_a_run_and_its_plot():
     notebook = v4.new_notebook(cells=[v4.new_code_cell(CELL), v4.new_code_cell("result.plot()")])
     training, plot = nbclient.execute(notebook).cells
     screen, curves = [each.data for each in training.outputs if each.output_type == "display_data"]
-    assert "steps 40 of 40" in screen["text/html"]
+    assert "test_loss" in screen["text/html"]
+    assert "result" in screen["text/plain"]
     assert "image/png" in curves
     assert "image/png" in plot.outputs[-1].data

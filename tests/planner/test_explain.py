@@ -64,7 +64,7 @@ def test_a_decision_has_all_its_fields() -> None:
 def test_a_decision_without_measurements_has_no_outcome() -> None:
     (found,) = explain([decision(), outcome(2, 0.55)])
     assert found["outcome"] is None
-    assert describe_decisions([found])[-1] == "  Outcome: not measured."
+    assert describe_decisions([found])[-1] == "Outcome: not measured."
 
 
 def test_the_last_outcome_counts() -> None:
@@ -87,18 +87,18 @@ def test_events_are_left_as_they_were() -> None:
 def test_a_decision_is_described_with_its_estimates_and_alternatives() -> None:
     assert describe_decisions(explain([decision(), outcome(1, 0.525)])) == [
         "Decision 1: pi was lost.",
-        "  Plan: desk and pi train with local SGD (20 local steps) and batch sizes 200 and 56.",
-        f"  Strategy: {LOCAL_SGD}",
-        "  Reasons:",
+        "Chosen: desk and pi train with local SGD (20 local steps) and batch sizes 200 and 56. "
+        f"The full strategy is {LOCAL_SGD}.",
+        "Reasons:",
         "  - 20 steps hide the slow link.",
-        "  Estimates:",
+        "Estimates:",
         "  - desk: 4.0 ms per step plus 0.5 ms per sample, or 1,920 samples/s alone at batch size "
         "192. At most 192 samples fit into memory.",
         "  - Link from desk to pi: 117 MB/s, latency 0.2 ms.",
-        "  Alternatives, by training progress per second:",
+        "Alternatives, by training progress per second:",
         "  - All-reduce on desk, pi would be 4x slower. It would process 250 samples/s.",
         "  - All-reduce on desk, pi is impossible: pi is full.",
-        "  Outcome: a round took 525 ms, 5% longer than the predicted 500 ms.",
+        "Outcome: a round took 525 ms, 5% longer than the predicted 500 ms.",
     ]
 
 
@@ -124,12 +124,12 @@ def test_missing_fields_are_left_out() -> None:
     lines = describe_decisions(explain([{**bare, "rejected": [{"strategy": EVERY_STEP}]}]))
     assert lines == [
         "Decision 3: no cause was recorded.",
-        "  Plan: none was recorded.",
-        "  Estimates:",
+        "Chosen: no plan was recorded.",
+        "Estimates:",
         "  - pi: not measured.",
-        "  Alternatives, by training progress per second:",
+        "Alternatives, by training progress per second:",
         "  - All-reduce.",
-        "  Outcome: not measured.",
+        "Outcome: not measured.",
     ]
 
 
@@ -142,16 +142,16 @@ def test_trials_and_measurements_are_listed_with_their_decision() -> None:
     trial = {"kind": "trial", "decision": 1, "text": "chain(Reduce()) was tried"}
     kept = {"kind": "kept", "decision": 1, "text": "chain(Reduce()) keeps 0.78 of the progress"}
     lines = describe_decisions(explain([decision(), trial, kept, noise, decision(2)]))
-    at = lines.index("  Trials:")
+    at = lines.index("Trials:")
     assert lines[at + 1 : at + 7] == [
         "  - chain(Reduce()) was tried.",
-        "  Measured:",
+        "Measured:",
         "  - chain(Reduce()) keeps 0.78 of the progress.",
         "  - A batch of 512 would reach more.",
         "",
         "Decision 2: pi was lost.",
     ]
-    assert "  Trials:" not in lines[at + 1 :]
+    assert "Trials:" not in lines[at + 1 :]
 
 
 def test_observations_are_listed_with_the_decision_that_follows() -> None:
@@ -166,9 +166,9 @@ def test_observations_are_listed_with_the_decision_that_follows() -> None:
     assert (before["before"], before["since"]) == ([], [])
     assert describe_decisions([after])[:5] == [
         "Decision 2: c deviated.",
-        "  Observed before:",
+        "Observed before:",
         "  - the weight of c is now 0.25: its updates are long.",
         f"  - c: {out}.",
         "  - b is granted 1 cores instead of 2.",
     ]
-    assert describe_decisions([after])[-2:] == ["  Observed since:", "  - links are probed again."]
+    assert describe_decisions([after])[-2:] == ["Observed since:", "  - links are probed again."]

@@ -76,7 +76,7 @@ def describe_decisions(explained: Iterable[Mapping[str, Any]]) -> list[str]:
     >>> outcome = {"predicted_round_s": 0.118, "achieved_round_s": 0.124}
     >>> decision = {"number": 1, "cause": "first plan", "chosen": {}, "outcome": outcome}
     >>> describe_decisions([decision])[-1]
-    '  Outcome: a round took 124 ms, 5% longer than the predicted 118 ms.'
+    'Outcome: a round took 124 ms, 5% longer than the predicted 118 ms.'
     """
     return [printable(line) for each in explained for line in ("", *_decision_lines(each))][1:]
 
@@ -111,9 +111,9 @@ def _decision_lines(decision: Event) -> Iterator[str]:
     chosen, rejected = decision["chosen"], decision.get("rejected") or ()
     yield f"Decision {decision['number']}: {decision['cause'] or 'no cause was recorded'}."
     yield from _section("Observed before", decision.get("before"))
-    yield f"  Plan: {_describe_plan(chosen)}."
-    if str(chosen.get("strategy")).startswith("chain("):
-        yield f"  Strategy: {chosen.get('strategy')}"
+    strategy = str(chosen.get("strategy"))
+    expression = f" The full strategy is {strategy}." if strategy.startswith("chain(") else ""
+    yield f"Chosen: {_describe_plan(chosen)}.{expression}"
     yield from _section("Reasons", map(with_strategy_names, decision.get("reasons") or ()))
     yield from _section("Handed over", decision.get("handovers"))
     measurements = [
@@ -126,7 +126,7 @@ def _decision_lines(decision: Event) -> Iterator[str]:
     yield from _section(
         "Alternatives, by training progress per second", map(_describe_rejected, rejected)
     )
-    yield f"  Outcome: {_describe_outcome(decision.get('outcome'))}."
+    yield f"Outcome: {_describe_outcome(decision.get('outcome'))}."
     yield from _section("Trials", decision.get("trials"))
     yield from _section("Measured", [*decision.get("kept", ()), *filter(None, [noise.get("text")])])
     yield from _section("Observed since", decision.get("since"))
@@ -134,7 +134,7 @@ def _decision_lines(decision: Event) -> Iterator[str]:
 
 def _section(heading: str, texts: Iterable[object] | None) -> list[str]:
     items = [f"  - {str(text).rstrip('.')}." for text in texts or ()]
-    return [f"  {heading}:", *items] if items else []
+    return [f"{heading}:", *items] if items else []
 
 
 def _describe_observation(event: Event) -> str:
@@ -201,7 +201,7 @@ def _link_speed(link: Event) -> tuple[Any, Any]:
 
 def _describe_plan(option: Event) -> str:
     plan = describe_plan(str(option.get("strategy", "")), option.get("shares") or {})
-    return plan or "none was recorded"
+    return plan or "no plan was recorded"
 
 
 def _describe_rejected(option: Event) -> str:

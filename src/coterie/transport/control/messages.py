@@ -204,6 +204,7 @@ class RoundReport(WireMessage):
     cpu_s: NonNegative | None = None  # the agent's CPU time since its previous report
     learning_rate: float | None = None  # the first parameter group's rate
 
+
 class Reconnected(WireMessage):
     """An agent introduces itself to a restarted coordinator, with its state and reports."""
 
