@@ -76,7 +76,9 @@ def test_a_full_disk_leaves_the_earlier_ones(
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(best_weights, "write_synced", fail)
-    with pytest.raises(CheckpointError, match="No space left on device; the earlier ones are kept"):
+    with pytest.raises(
+        CheckpointError, match=r"No space left on device\. The earlier ones are kept"
+    ):
         keep_if_better(tmp_path, BEST_FILE, weights({"accuracy": 0.95}))
     assert [path.name for path in tmp_path.iterdir()] == [BEST_FILE]
     score = read_score(tmp_path / BEST_FILE)

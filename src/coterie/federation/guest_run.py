@@ -22,6 +22,7 @@ from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.event_text import format_number
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.recorder import RunRecorder
+from coterie.runs.run_folder import write_job_file
 from coterie.runs.run_lock import exclusive_use
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.allowed_calls import check_calls
@@ -120,7 +121,7 @@ class GuestRun:
             else CallableRef(call=f"{THIS_PROCESS}:Dataset")
         )
         task = job.task.model_copy(update={"train": named, "test": named})
-        (self._folder / "job.yaml").write_text(dump_job(job.model_copy(update={"task": task})))
+        write_job_file(self._folder, dump_job(job.model_copy(update={"task": task})))
         self._run.start(events.Run(batch=job.batch))
         self._run.log(events.ModelSignature(**self._data.terms.signature.model_dump()))
 

@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import json
 import math
-import os
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -22,6 +20,7 @@ from safetensors import SafetensorError, safe_open
 
 from coterie.config.best_metric import BestMetric
 from coterie.errors import CheckpointError
+from coterie.machine.atomic_file import atomic_write
 from coterie.runs.checkpoint import free_path, write_synced
 from coterie.runs.file_data import FileData
 
@@ -107,30 +106,27 @@ def keep_if_better(run: Path, name: str, data: FileData) -> BestScore | None:
 
     Raises CheckpointError if the disk fails or the data is damaged: the earlier file is kept.
     """
-    path, partial = run / name, run / f".{name}.partial"
+    path = run / name
     try:
-        write_synced(partial, data)
-        if (score := read_score(partial)) is None:
-            raise CheckpointError(
-                f"expected weights with their scores for {path}, found damaged ones; "
-                "the earlier ones are kept"
-            )
-        earlier = read_score(path)
-        if earlier is not None and score.metric in earlier.metrics:
-            if not score.beats(earlier.metrics[score.metric]):
-                return None
-        elif path.exists():  # chosen by another metric, or not ours: they cannot be compared
-            path.rename(free_path(run / f"{path.stem}{_EARLIER}{path.suffix}"))
-        os.replace(partial, path)
-        return score
+        with atomic_write(path) as partial:
+            write_synced(partial, data)
+            if (score := read_score(partial)) is None:
+                raise CheckpointError(
+                    f"The new best weights for {path} are damaged. The earlier ones are kept."
+                )
+            earlier = read_score(path)
+            if earlier is not None and score.metric in earlier.metrics:
+                if not score.beats(earlier.metrics[score.metric]):
+                    partial.unlink()
+                    return None
+            elif path.exists():  # chosen by another metric, or the user's file: not comparable
+                path.rename(free_path(run / f"{path.stem}{_EARLIER}{path.suffix}"))
     except OSError as error:
         raise CheckpointError(
-            f"the best weights could not be written to {path}: {error.strerror or error}; "
-            "the earlier ones are kept; check the disk"
+            f"The best weights could not be written to {path}: {error.strerror or error}. "
+            "The earlier ones are kept. Check the disk."
         ) from error
-    finally:
-        with suppress(OSError):
-            partial.unlink(missing_ok=True)
+    return score
 
 
 def event_fields(path: Path, score: BestScore) -> dict[str, Any]:

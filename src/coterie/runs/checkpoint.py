@@ -22,6 +22,7 @@ from pathlib import Path, PurePosixPath
 from typing import Any, cast
 
 from coterie.errors import CheckpointError
+from coterie.machine.atomic_file import sync_folder
 from coterie.runs.file_data import FileData, blocks_of
 from coterie.runs.manifest import (
     JSON,
@@ -290,17 +291,6 @@ def write_synced(path: Path, data: FileData) -> None:
             file.write(block)
         file.flush()
         os.fsync(file.fileno())
-
-
-def sync_folder(folder: Path) -> None:
-    """Wait until the names in a folder are on the disk."""
-    if os.name == "nt":  # Windows cannot open folders; its journal keeps renames
-        return
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def _clean_up(folder: Path) -> OSError | None:

@@ -12,6 +12,7 @@ OWN_FILES = re.compile(
     r"|[\w-]+\.guest\.key|([\w-]+\.)?privacy\.json"
     r"|final\.safetensors|tracker-\w+\.(json|partial|log(\.1)?)|events\.out\.tfevents\..+"
     r"|terms\.json|\.save|\.stop|events\.index(\.[0-9a-f]{8})?"
+    r"|\..+\.[0-9a-f]{8}\.partial"
 )
 
 

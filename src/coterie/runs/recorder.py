@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, Self
 
 from coterie.config.best_metric import best_metric_of
 from coterie.config.job import Job
@@ -96,7 +96,7 @@ class RunRecorder:
         self._next_poll_s = -math.inf
         self.start_clock()
 
-    def __enter__(self) -> RunRecorder:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:

@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from coterie.config.job import Job, dump_job, load_job
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import CheckpointError, CoterieError, JobError
+from coterie.machine.atomic_file import atomic_write
 from coterie.runs import checkpoint
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_log import WARNING_PREFIX, StoredEvents
@@ -62,7 +63,7 @@ def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]
             stack.enter_context(exclusive_use(run_folder))
             job_file = run_folder / "job.yaml"
             previous_job = job_file.read_text() if job_file.exists() else None
-            _replace_file(job_file, dump_job(job))
+            write_job_file(run_folder, dump_job(job))
         except OSError as error:
             raise CoterieError(
                 f"expected to write the run to {runs / job.name}, found: {error}"
@@ -74,7 +75,7 @@ def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]
             if resumed_folder is None and str(run_folder) not in str(refusal):
                 stack.callback(_remove_new_folder, run_folder)
             elif previous_job is not None:
-                _replace_file(job_file, previous_job)
+                write_job_file(run_folder, previous_job)
             raise CoterieError(str(refusal)) from None
 
 
@@ -101,14 +102,10 @@ def _folder_of_run(resume: Path) -> Path | None:
     return resume if (resume / "checkpoints").exists() else None
 
 
-def _replace_file(path: Path, text: str) -> None:
-    """Write a file whole or not at all: a full disk leaves the previous one."""
-    partial = path.with_name(f".{path.name}.partial")
-    try:
+def write_job_file(run_folder: Path, text: str) -> None:
+    """Replace the job file of a run. On a full disk, the previous one is kept."""
+    with atomic_write(run_folder / "job.yaml") as partial:
         partial.write_text(text)
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
 
 
 class _RunMeta(BaseModel):

@@ -22,6 +22,7 @@ from torch.export import Dim, ExportedProgram
 
 from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
+from coterie.machine.atomic_file import atomic_write
 from coterie.runs.signature import Signature
 from coterie.serving.export_inputs import BATCH, Axis, Case, Cases, axis_of, sizes_to_check
 from coterie.serving.open import OpenedModel
@@ -67,7 +68,7 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
             "A model that generates text cannot be exported in this format. Use its folder, "
             "which transformers can open."
         )
-    partial, description = path.with_name(f".{path.name}.partial"), path.with_suffix(".json")
+    description = path.with_suffix(".json")
     if path == description:
         raise JobError(f"{path} is needed for the description. End --out in {SUFFIXES[kind]}.")
     # A trace would drop a Python number, or freeze it at the value of the traced input.
@@ -77,11 +78,8 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
     module = _NamedModule(_on_cpu(model.module), model.signature, bool(tensors)).eval()
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
-        try:
+        with atomic_write(path) as partial:
             checked = _write_and_check(module, model, kind, partial)
-            partial.replace(path)
-        finally:
-            partial.unlink(missing_ok=True)
         described = describe_model(model, kind, path.name)
         notes = () if kind == "safetensors" else _add_sizes(described, checked)
         if omitted and kind != "safetensors":

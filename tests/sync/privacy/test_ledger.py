@@ -3,7 +3,6 @@ import errno
 import pytest
 
 from coterie.errors import CheckpointError, JobError
-from coterie.sync.privacy import ledger
 from coterie.sync.privacy.accountant import Budget, Releases
 from coterie.sync.privacy.ledger import BudgetSpent, LedgerFile
 
@@ -57,10 +56,10 @@ def test_damage_is_noticed(path):
 
 def test_a_full_disk_keeps_the_ledger_and_stops_the_release(path, monkeypatch):
     def write_half(file, data):
-        file.write_bytes(data[:20])
+        file.write_text(data[:20].decode())
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(ledger, "write_synced", write_half)
+    monkeypatch.setattr(type(path), "write_bytes", write_half)
     with pytest.raises(CheckpointError, match="Nothing was released"):
         LedgerFile(path, BUDGET).charge(ROUND)
     assert LedgerFile(path, BUDGET).ledger.num_releases == 1

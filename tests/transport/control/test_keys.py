@@ -101,7 +101,9 @@ def test_a_failed_write_keeps_the_previous_file(
     path = tmp_path / "join.key"
     KEYS.join_key.write(path)
     with monkeypatch.context() as patch:
-        patch.setattr("os.fdopen", MagicMock(side_effect=OSError(28, "No space left on device")))
+        patch.setattr(
+            Path, "write_text", MagicMock(side_effect=OSError(28, "No space left on device"))
+        )
         with pytest.raises(OSError, match="No space left"):
             OTHER.join_key.write(path)
     assert JoinKey.read(path) == KEYS.join_key

@@ -30,6 +30,7 @@ from coterie.agents.user_loop.wrappers import DeviceLoader, PreparedObjects
 from coterie.config.installed import installed_trackers
 from coterie.errors import CheckpointError, JobError
 from coterie.former_names import with_former_attributes
+from coterie.machine.atomic_file import atomic_write
 from coterie.machine.torch_device import best_device
 from coterie.tasks.passes import Streamed
 from coterie.training.serialization import copy_to_cpu, pack_state, unpack_state
@@ -259,9 +260,8 @@ class ScriptAgent(ABC):
             state["scheduler"] = [each.state_dict() for each in prepared.schedulers]
         path = Path(os.path.realpath(path))  # a link stays one
         path.parent.mkdir(parents=True, exist_ok=True)
-        partial_path = path.with_name(f".{path.name}.{os.getpid()}.partial")
-        partial_path.write_bytes(pack_state(copy_to_cpu({**state, "extras": extras})))
-        os.replace(partial_path, path)
+        with atomic_write(path) as partial_path:
+            partial_path.write_bytes(pack_state(copy_to_cpu({**state, "extras": extras})))
 
     def load(self, path: str | Path) -> dict[str, Any]:
         """Load a file that `save` wrote. Call this on every agent before the first epoch.

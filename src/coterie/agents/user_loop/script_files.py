@@ -19,6 +19,8 @@ import psutil
 import safetensors.torch
 import torch
 
+from coterie.machine.atomic_file import atomic_write
+
 
 class ScriptStatus(Enum):
     """Describes whether a script's weights match the epoch that the script has reached."""
@@ -46,14 +48,12 @@ class ScriptFiles:
         if not self._may_write(path):
             print(f"coterie: {target} was not written, since this agent missed some training.")
             return
-        partial = path.with_name(f".{path.name}.{os.getpid()}.partial")
-        try:
+        with atomic_write(path) as partial:
             save(partial)
             if self._may_write(path):  # an agent that has trained may have saved meanwhile
                 self._own_times_ns[path] = partial.stat().st_mtime_ns
-                os.replace(partial, path)
-        finally:
-            partial.unlink(missing_ok=True)
+            else:
+                partial.unlink(missing_ok=True)
 
     def _may_write(self, path: Path) -> bool:
         status = self._get_status()

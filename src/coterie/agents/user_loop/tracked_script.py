@@ -18,6 +18,7 @@ from coterie.agents.user_loop.script_calls import SeenLoss, follow_script
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.config.best_metric import best_metric_of
 from coterie.errors import quoted
+from coterie.machine.atomic_file import atomic_write
 from coterie.runs import events
 from coterie.runs.best_weights import BEST_FILE, BestScore, event_fields, keep_if_better
 from coterie.runs.file_data import copy_parts
@@ -142,10 +143,9 @@ class TrackedScript(SingleScores):
     def _save_final(self, run: RunRecorder, model: nn.Module, path: Path) -> None:
         self._log_progress(run)
         try:
-            with path.open("wb") as file:
+            with atomic_write(path) as partial, partial.open("wb") as file:
                 file.writelines(tensor_parts(model.state_dict(), {}))
         except OSError as error:
-            path.unlink(missing_ok=True)
             run.warn(f"The final weights could not be written: {error}")
 
 

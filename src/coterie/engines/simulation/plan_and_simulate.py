@@ -15,7 +15,7 @@ from coterie.capacity.forecast import Forecast, JobOutline, forecast
 from coterie.capacity.job_allocation import ClusterAllocation, JobRequest, allocate_machines
 from coterie.config.cluster import Cluster
 from coterie.config.cluster_schema import JobStepCost, PrioritizedJob
-from coterie.config.job import Job, dump_job, parse_job
+from coterie.config.job import Job, parse_job
 from coterie.config.support import unsupported
 from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
@@ -32,10 +32,9 @@ from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.event_log import StoredEvents
 from coterie.runs.event_text import Event, EventCallback
 from coterie.runs.find_run import EVENTS_FILE
-from coterie.runs.folders import reserve_folder
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.recorder import RunEnd, RunRecorder
-from coterie.runs.run_lock import exclusive_use
+from coterie.runs.run_folder import open_run_folder
 from coterie.sync.parser import parse
 from coterie.sync.transforms import Only
 from coterie.transport.control.messages import SERVER, ProbeSteps
@@ -176,10 +175,12 @@ def simulate(
     world = replace(world, chain=measure_stages(job))
     faults = _faults(kills, cluster, world)
     hidden_kinds = PER_MACHINE_EVENTS if cluster.num_machines > MAX_SHOWN_MACHINES else ()
-    folder = reserve_folder(runs, job.name)
-    (folder / "job.yaml").write_text(dump_job(job))
-    run = _SimulationRecorder(folder, show, hidden_kinds)
-    with exclusive_use(folder), run, _single_threaded(), call_on_interrupt(run.interrupt):
+    with (
+        open_run_folder(job, runs, None) as folder,
+        _SimulationRecorder(folder, show, hidden_kinds) as run,
+        _single_threaded(),
+        call_on_interrupt(run.interrupt),
+    ):
         run.start(_start_event(job, world))
         simulation = ClusterSimulation(job, learner.setup, (cluster, world), faults, run.on_event)
         if failure_rate_factor:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import secrets
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache
@@ -19,6 +18,7 @@ import orjson
 from pydantic import NonNegativeInt, TypeAdapter
 
 from coterie import __version__
+from coterie.machine.atomic_file import atomic_write
 from coterie.monitor.dashboard.digest import IGNORED_KINDS, Digest
 from coterie.runs.find_run import EVENTS_FILE
 
@@ -115,10 +115,5 @@ def _load(path: Path) -> LogIndex:
 
 
 def _save(index: LogIndex, path: Path) -> None:
-    temporary = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
-    with suppress(OSError):
-        try:
-            temporary.write_bytes(_adapter().dump_json(index))
-            temporary.replace(path)
-        finally:
-            temporary.unlink(missing_ok=True)
+    with suppress(OSError), atomic_write(path) as temporary:
+        temporary.write_bytes(_adapter().dump_json(index))

@@ -6,6 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from coterie.machine.atomic_file import atomic_write
 from coterie.monitor.curves import Position, scalars
 from coterie.monitor.settings import read_settings
 from coterie.monitor.trackers.base import Outcome, Row, TrackedRun, Tracker
@@ -78,9 +79,8 @@ class Forwarder:
         return tracker
 
     def _save(self, tracker: Tracker) -> None:
-        partial = self._state_file.with_suffix(".partial")
-        partial.write_text(json.dumps({"run_id": tracker.run_id, "seq": self._sent_seq}))
-        partial.replace(self._state_file)
+        with atomic_write(self._state_file) as partial:
+            partial.write_text(json.dumps({"run_id": tracker.run_id, "seq": self._sent_seq}))
 
 
 def weight_files(folder: Path) -> dict[str, Path]:

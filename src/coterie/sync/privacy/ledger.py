@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
@@ -11,7 +10,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from coterie.errors import CheckpointError, CoterieError, JobError
-from coterie.runs.checkpoint import sync_folder, write_synced
+from coterie.machine.atomic_file import atomic_write
 from coterie.runs.manifest import digest
 from coterie.sync.privacy.accountant import Budget, Releases, spent_epsilon
 
@@ -110,11 +109,12 @@ def _checksum(values: object) -> str:
 
 
 def _write(path: Path, ledger: Ledger) -> None:
-    values, partial = ledger.as_json(), path.with_name(f".{path.name}.partial")
+    values = ledger.as_json()
     try:
-        write_synced(partial, json.dumps({"ledger": values, "sha256": _checksum(values)}).encode())
-        os.replace(partial, path)
-        sync_folder(path.parent)
+        with atomic_write(path, is_durable=True) as partial:
+            partial.write_bytes(
+                json.dumps({"ledger": values, "sha256": _checksum(values)}).encode()
+            )
     except OSError as error:
         raise CheckpointError(
             f"The privacy ledger {path} could not be written: {error.strerror or error}. Nothing "

@@ -6,8 +6,6 @@ which holds the coordinator's public key and the agents' secret key.
 
 from __future__ import annotations
 
-import os
-import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -15,6 +13,7 @@ import zmq
 
 from coterie.config.text_encoding import decode_text
 from coterie.errors import JoinError
+from coterie.machine.atomic_file import atomic_write
 
 KEY_LENGTH = 40  # the length of a CURVE key in Z85
 
@@ -75,14 +74,8 @@ class JoinKey:
 
 def write_secret(path: Path, text: str) -> None:
     """Atomically write a file that only its owner can read."""
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")  # mode 0600
-    try:
-        with os.fdopen(descriptor, "w") as file:
-            file.write(text + "\n")
-        os.replace(temporary, path)
-    except BaseException:
-        os.unlink(temporary)
-        raise
+    with atomic_write(path, is_secret=True) as temporary:
+        temporary.write_text(text + "\n")
 
 
 def is_key(text: bytes) -> bool:

@@ -1,0 +1,57 @@
+"""Writes a file completely or not at all."""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+
+@contextmanager
+def atomic_write(path: Path, is_durable: bool = False, is_secret: bool = False) -> Iterator[Path]:
+    """Yield a temporary path beside `path`, and rename it to `path` when the block ends.
+
+    If the block raises an exception or deletes the temporary file, `path` is left as it was.
+    Several processes may write the same path at once.
+
+    Args:
+        path: The file to create or replace.
+        is_durable: Whether to wait until the file would survive a power failure.
+        is_secret: Whether only the file's owner may read it.
+
+    >>> import tempfile
+    >>> with tempfile.TemporaryDirectory() as folder:
+    ...     with atomic_write(Path(folder, "job.yaml")) as temporary:
+    ...         _ = temporary.write_text("batch: 8")
+    ...     os.listdir(folder)
+    ['job.yaml']
+    """
+    temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.partial")
+    try:
+        if is_secret:
+            temporary.touch(mode=0o600, exist_ok=False)
+        yield temporary
+        if not temporary.exists():
+            return
+        if is_durable:
+            with temporary.open("r+b") as file:
+                os.fsync(file.fileno())
+        os.replace(temporary, path)
+        if is_durable:
+            sync_folder(path.parent)
+    finally:
+        with suppress(OSError):
+            temporary.unlink(missing_ok=True)
+
+
+def sync_folder(folder: Path) -> None:
+    """Wait until the entries of a folder are on the disk."""
+    if os.name == "nt":  # Windows cannot open folders, and its journal keeps renames
+        return
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
