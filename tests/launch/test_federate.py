@@ -7,7 +7,13 @@ from tests.support.federations import samples, small_task
 
 @pytest.mark.parametrize(
     ("guests", "options", "text"),
-    [(3, {"rule": "median"}, "go into federation="), (0, {}, "guests"), ({"a": []}, {}, "of a to")],
+    [
+        (3, {"rule": "median"}, "Pass federation={'rule'"),
+        (3, {"federation": {"guests": 2}}, "remove them"),
+        (3, {"scor_every": 2}, "Did you mean 'score_every'"),
+        (0, {}, "guests"),
+        ({"a": []}, {}, "of a to"),
+    ],
 )
 def test_bad_arguments_leave_no_folder(tmp_path, guests, options, text):
     with pytest.raises(coterie.JobError, match=text):
@@ -22,3 +28,11 @@ def test_an_autoencoder_is_learned(tmp_path):
     coterie.federate(task, torch.optim.SGD, 8, {"rounds": 2}, 2, runs=tmp_path, show=events.append)
     first, second = (e["metrics"]["negative_loss"] for e in events if e["kind"] == "scores")
     assert second > first
+
+
+def test_job_keys_are_options(tmp_path):
+    options = {"name": "other", "best": "test_loss", "keep_checkpoints": 1, "resume": None}
+    result = coterie.federate(
+        small_task(), torch.optim.SGD, 8, {"rounds": 1}, 2, runs=tmp_path, show=len, **options
+    )
+    assert (result.folder.name, result.summary["best"][0]["metric"]) == ("other", "test_loss")

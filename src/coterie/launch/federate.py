@@ -4,23 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from functools import partial
 from pathlib import Path
-from typing import Any, TypedDict, Unpack
-
-from rich.console import Console
+from typing import Any, Unpack
 
 from coterie.config.installed import installed_trackers
 from coterie.config.job import Job, parse_job
 from coterie.errors import CoterieError, JobError
 from coterie.federation.networked import NetworkLink
 from coterie.federation.owner import OwnerAgent
-from coterie.federation.schedule import MakeScheduler
 from coterie.federation.server import FederatedRun, GuestLink
 from coterie.federation.simulated import SimulatedLink, simulated_data
 from coterie.launch.result import RunResult
-from coterie.launch.train import MakeOptimizer, describe_job, reference_to
-from coterie.monitor.error_lines import print_error
-from coterie.monitor.screen import choose_screen
+from coterie.launch.train import (
+    MakeOptimizer,
+    RunOptions,
+    check_options,
+    describe_job,
+    reference_to,
+    start_with_options,
+)
 from coterie.runs import checkpoint
 from coterie.runs.event_text import EventCallback
 from coterie.runs.recorder import RunRecorder
@@ -32,19 +35,11 @@ from coterie.tasks.kinds import validate_task
 from coterie.tasks.samples import resolve_dataset
 
 
-class FederateOptions(TypedDict, total=False):
-    """Further arguments of `federate`."""
+class FederateOptions(RunOptions, total=False):
+    """The keyword arguments of `federate`."""
 
-    federation: Mapping[str, Any]  # as in a job file; `trusted` is the data set itself
+    federation: Mapping[str, Any]
     privacy: Mapping[str, Any]
-    scheduler: MakeScheduler  # steps once in each round
-    strategy: str  # compresses uploads
-    seed: int
-    score_every: int
-    track: str | Sequence[str]  # experiment trackers
-    runs: str | Path
-    resume: str | Path
-    show: EventCallback  # called with every event; a screen by default
 
 
 def federate(
@@ -55,11 +50,39 @@ def federate(
     guests: int | Sequence[str] | Mapping[str, Any],
     **options: Unpack[FederateOptions],
 ) -> RunResult:
-    """Learn a task with simulated guests, until a metric or a number of rounds or minutes.
+    """Train a task by federated learning with simulated guests, all in this process.
 
-    `guests` are a number or names, among which the task's training data are split; or by name a
-    data set, or a tuple (train, test). The model is scored on the task's test data. Raises
-    CoterieError for bad input.
+    The global model is evaluated on the task's test data.
+
+    Args:
+        task: The task.
+        optimizer: A function that creates each guest's optimizer from the model's parameters.
+        batch: The batch size of each guest.
+        until: The stop conditions, such as `{"rounds": 50}`. The keys are `rounds`, `minutes` and
+            the task's metrics. The first one reached ends the run.
+        guests: A number of guests or their names, among which the task's training data is split.
+            A mapping instead gives each guest its own data set, or a tuple of training and test
+            data.
+        **options: The keyword arguments below, and these keys of the job file: `name`, `seed`,
+            `strategy`, `privacy`, `deterministic`, `score_every`, `best`, `checkpoint_every_s`,
+            `keep_checkpoints`, `track` and `root`. An option that is None has its default.
+
+    Keyword Args:
+        federation: The `federation` section of a job file, without `guests`. Its key `trusted`
+            takes the data set itself.
+        scheduler: A function that creates a learning-rate scheduler from the optimizer. The
+            scheduler steps once per round.
+        runs: The folder in which the run folder is created. The default is "runs".
+        resume: The run folder or checkpoint folder to resume from.
+        show: A function that is called with each event, instead of showing progress on the screen.
+
+    Returns:
+        The run's folder, exit code and summary. Check `exit_code`, because a run that fails or is
+        interrupted after it has started also returns a result.
+
+    Raises:
+        JobError: If an argument is invalid or unknown.
+        CoterieError: If the run cannot start, for example because its checkpoint is damaged.
 
     >>> import tempfile, torch
     >>> from coterie.tasks import Supervised
@@ -70,35 +93,23 @@ def federate(
     >>> result.exit_code, result.summary["rounds"]
     (0, 3)
     """
-    if unknown := options.keys() - FederateOptions.__optional_keys__:
+    check_options("coterie.federate", options, FederateOptions.__optional_keys__)
+    settings = {**(options.get("federation") or {})}
+    if "guests" in settings:
         raise JobError(
-            f"expected one of {', '.join(FederateOptions.__annotations__)}, found {min(unknown)}; "
-            "keys of the job's federation go into federation={...}"
+            "Pass the guests as the argument `guests`, and remove them from `federation`."
         )
-    settings = {**options.get("federation", {})}
     settings["guests"] = guests if isinstance(guests, int | str) else list(guests)
     if (trusted := settings.get("trusted")) is not None:
         settings["trusted"], trusted = reference_to(trusted), resolve_dataset("trusted", trusted)
-    data = describe_job([task], optimizer, batch, until, {})
-    del data["agents"]
-    data |= {key: value for key, value in options.items() if key not in ("runs", "resume", "show")}
-    if (scheduler := options.get("scheduler")) is not None:
-        data["scheduler"] = reference_to(scheduler)
+    data = describe_job([task], optimizer, batch, until, options)
     job = parse_job({**data, "federation": settings}, "coterie.federate")
     task = with_transformed_tables(task, transform_of(job, task))
-    owner = OwnerAgent(job, validate_task(task), optimizer, trusted, scheduler)
+    owner = OwnerAgent(job, validate_task(task), optimizer, trusted, options.get("scheduler"))
     link = SimulatedLink(
         owner, simulated_data(owner, guests if isinstance(guests, Mapping) else None)
     )
-    runs = Path(options.get("runs", "runs"))
-    resume = Path(options["resume"]) if "resume" in options else None
-    if "show" in options:
-        return run_federation(owner, link, runs, resume, options["show"])
-    with closing(choose_screen(Console())) as screen:
-        result = run_federation(owner, link, runs, resume, screen.show)
-    if "error" in result.summary:
-        print_error(str(result.summary["error"]))
-    return result
+    return start_with_options("coterie.federate", partial(run_federation, owner, link), options)
 
 
 def launch_federation(

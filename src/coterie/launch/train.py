@@ -6,9 +6,10 @@ import functools
 import inspect
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import asdict
+from difflib import get_close_matches
 from pathlib import Path
 from typing import Any, Literal, TypedDict, Unpack
 
@@ -17,6 +18,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from coterie.config.federation import Federation
 from coterie.config.job import Job, parse_job
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.support import unsupported
@@ -29,6 +31,7 @@ from coterie.monitor.error_lines import print_error
 from coterie.monitor.keras_callbacks import KerasCallbacks
 from coterie.monitor.screen import choose_screen
 from coterie.runs.event_text import EventCallback
+from coterie.runs.limits import BUDGET_KEYS
 from coterie.tasks.base import NamedTask
 from coterie.tasks.keras import find_lower_is_better
 from coterie.tasks.kinds import check_stop_conditions, validate_task
@@ -44,24 +47,39 @@ MakeOptimizer = Callable[..., Optimizer]
 MakeScheduler = Callable[..., LRScheduler]
 
 
-class TrainOptions(TypedDict, total=False):
-    """Further arguments of `train`."""
+class RunOptions(TypedDict, total=False):
+    """The keyword arguments that `train` and `federate` share."""
 
-    scheduler: MakeScheduler
-    scheduler_every: Literal["epoch", "step"]
-    agents: int | Mapping[str, Any]
-    strategy: str
-    seed: int
     runs: str | Path
-    resume: str | Path
-    listen: str
-    checkpoint_every_s: float | Literal["auto"]
+    resume: str | Path | None
+    show: EventCallback | None
+    scheduler: MakeScheduler | None
+    # Keys of the job file.
+    name: str
+    seed: int
+    strategy: str
     deterministic: bool
-    knowledge: Mapping[str, Any]  # of several tasks: how they share knowledge
-    priority: Mapping[str, float]  # of several tasks: the weight of each, by its name
+    checkpoint_every_s: float | Literal["auto"]
+    keep_checkpoints: int
+    score_every: int
+    best: str | Mapping[str, str]
+    track: str | Sequence[str]
+    root: str
+
+
+class TrainOptions(RunOptions, total=False):
+    """The keyword arguments of `train`."""
+
+    scheduler_every: Literal["epoch", "step"]
+    priority: Mapping[str, float]
+    # Keys of the job file.
+    agents: int | Mapping[str, Any]
     engine: Mapping[str, Any]
-    track: str | Sequence[str]  # experiment trackers
-    show: EventCallback  # called with every event; a screen by default
+    listen: str
+    keys_folder: str
+    knowledge: Mapping[str, Any]
+    baselines: Sequence[str]
+    drill: Mapping[str, Any]
 
 
 def train(
@@ -71,16 +89,43 @@ def train(
     until: Mapping[str, float] | None = None,
     **options: Unpack[TrainOptions],
 ) -> RunResult:
-    """Train a task until a metric, or a number of steps, epochs or minutes, is reached.
+    """Train a task, and record the run in a run folder.
 
-    Tasks of reinforcement learning have an optimizer and a batch of their own, others need both.
+    By default, one agent trains in this process with a plain PyTorch loop, and the task may
+    contain any objects. Several agents are separate processes that each build the task. The model,
+    data sets, loss, metrics, optimizer and scheduler must then be functions or classes at the top
+    level of a module, or a `functools.partial` of one with plain keyword values.
 
-    One agent, the default, trains in this process with a plain torch loop, and takes any objects.
-    Several agents are processes of their own that build the task: model, data sets, loss, metrics,
-    optimizer and scheduler must then be functions or classes at the top of a module (or a
-    `functools.partial` of one with plain keyword values). `optimizer` is called with the
-    parameters. Several tasks are trained separately, each with its own model, and share knowledge
-    as `knowledge` says. Raises CoterieError for bad input.
+    Args:
+        task: The task. Several tasks are trained separately, each with its own model.
+        optimizer: A function that creates the optimizer from the model's parameters. Reinforcement
+            learning tasks have a default.
+        batch: The number of samples per step, over all agents. Reinforcement learning tasks have a
+            default.
+        until: The stop conditions, such as `{"epochs": 10, "accuracy": 0.95}`. The keys are
+            `epochs`, `steps`, `minutes` and the task's metrics. The first one reached ends the run.
+        **options: The keyword arguments below, and these keys of the job file: `name`, `seed`,
+            `agents`, `strategy`, `deterministic`, `score_every`, `best`, `checkpoint_every_s`,
+            `keep_checkpoints`, `track`, `knowledge`, `engine`, `listen`, `keys_folder`,
+            `baselines`, `drill` and `root`. An option that is None has its default.
+
+    Keyword Args:
+        scheduler: A function that creates a learning-rate scheduler from the optimizer.
+        scheduler_every: When the scheduler steps: after each "epoch" (the default) or "step".
+        priority: The weight of each of several tasks, by name. The default is 1.
+        runs: The folder in which the run folder is created. The default is "runs".
+        resume: The run folder or checkpoint folder to resume from.
+        show: A function that is called with each event, instead of showing progress on the screen.
+
+    Returns:
+        The run's folder, exit code and summary. Check `exit_code`, because a run that fails or is
+        interrupted after it has started also returns a result.
+
+    Raises:
+        JobError: If an argument is invalid or unknown.
+        CoterieError: If the run cannot start, for example because its checkpoint is damaged.
+        Exception: Whatever the task's own code raises while one task trains in this process. The
+            run is saved first.
 
     >>> import tempfile, torch
     >>> from coterie.tasks import Supervised
@@ -92,27 +137,60 @@ def train(
     >>> result.exit_code, result.summary["steps"]
     (0, 3)
     """
+    check_options("coterie.train", options, TrainOptions.__optional_keys__)
     tasks = _check_tasks(task)
-    runs = Path(options.get("runs", "runs"))
-    resume = Path(options["resume"]) if "resume" in options else None
     data = describe_job(tasks, optimizer, batch, until, options)
-    job = parse_job(data, "coterie.train")
+    job = parse_job({"agents": 1, **data}, "coterie.train")
+    setups = None
     if not is_in_process(job):
-        _check_importable({**data["task"], "optimizer": data.get("optimizer", {})})
+        parts = {key: data.get(key, {}) for key in ("optimizer", "scheduler")}
+        _check_importable({**data["task"], **parts})
     if isinstance(show := options.get("show"), KerasCallbacks):
         show.prepare(job, find_lower_is_better(_metrics_of(tasks[0])), is_in_process(job))
-    setups = None
     if is_in_process(job):
         setups = _build_setups(job, tasks, optimizer or _optimizer_of(job), options)
-    if show is not None:
-        return launch(job, runs, resume, show, setups)
+    start = functools.partial(launch, job, setups=setups)
+    return start_with_options("coterie.train", start, options)
+
+
+def start_with_options(
+    function: str,
+    start: Callable[[Path, Path | None, EventCallback], RunResult],
+    options: RunOptions,
+) -> RunResult:
+    """Call `start` with `runs`, `resume` and `show`. Without `show`, the screen shows the run."""
+    runs, resume = Path(options.get("runs") or "runs"), options.get("resume")
+    resume_path = None if resume is None else Path(resume)
+    if (show := options.get("show")) is not None:
+        return start(runs, resume_path, show)
     with closing(choose_screen(Console())) as screen:
-        result = launch(job, runs, resume, screen.show, setups)
+        result = start(runs, resume_path, screen.show)
     if result.exit_code and result.resume_argument:
-        print(f"to resume: coterie.train(..., {result.resume_argument})", file=sys.stderr)
+        print(f"to resume: {function}(..., {result.resume_argument})", file=sys.stderr)
     if "error" in result.summary:
         print_error(str(result.summary["error"]))
     return result
+
+
+def check_options(function: str, options: Mapping[str, object], known: Collection[str]) -> None:
+    """Raise JobError for an unknown keyword argument, and suggest what may have been meant."""
+    for name in options:
+        if name in known:
+            continue
+        similar = get_close_matches(name, [*known, "batch", "optimizer", "until"], n=1)
+        if name in BUDGET_KEYS:
+            advice = f"Pass until={{{name!r}: ...}} instead."
+        elif name in ("lr", "learning_rate"):
+            advice = "Pass an optimizer such as functools.partial(torch.optim.Adam, lr=...)."
+        elif name in Federation.model_fields and "federation" in known:
+            advice = f"Pass federation={{{name!r}: ...}} instead."
+        elif name in ("federation", "privacy", "guests"):
+            advice = "Use coterie.federate() to train with guests."
+        elif similar:
+            advice = f"Did you mean {similar[0]!r}?"
+        else:
+            advice = f"Its options are {', '.join(sorted(known))}."
+        raise JobError(f"{function}() has no option {name!r}. {advice}")
 
 
 def _metrics_of(task: NamedTask) -> dict[str, Any]:
@@ -143,7 +221,7 @@ def _build_setups(
             task=validate_task(task),
             optimizer=optimizer,
             scheduler=options.get("scheduler"),
-            scheduler_every=options.get("scheduler_every", "epoch"),
+            scheduler_every=options.get("scheduler_every") or "epoch",
             device=best_device(),
             seed=job.seed,
             batch=job.batch,
@@ -178,32 +256,29 @@ def describe_job(
     optimizer: MakeOptimizer | None,
     batch: int | None,
     until: Mapping[str, float] | None,
-    options: TrainOptions,
+    options: Mapping[str, Any],
 ) -> dict[str, Any]:
-    """The values that a job file would have; objects without a name are `this.process:…`."""
-    task_spec = (
-        _task_spec(tasks[0])
-        if len(tasks) == 1
-        else _separate_spec(tasks, options.get("priority", {}))
-    )
-    agents = options.get("agents", 1)
+    """Return the content of the job file that corresponds to the arguments of a Python call."""
+    given = {key: value for key, value in options.items() if value is not None}
+    if "priority" in given and len(tasks) == 1:
+        raise JobError("`priority` weighs several tasks, but there is only one. Remove it.")
+    if "scheduler_every" in given and "scheduler" not in given:
+        raise JobError("`scheduler_every` has no effect without `scheduler`. Add one or remove it.")
+    is_single, priority = len(tasks) == 1, given.get("priority", {})
     data: dict[str, Any] = {
-        "name": tasks[0].name if len(tasks) == 1 else "apart",
-        "task": task_spec,
+        "name": tasks[0].name if is_single else "apart",
+        "task": _task_spec(tasks[0]) if is_single else _separate_spec(tasks, priority),
         "until": {key: float(limit) for key, limit in (until or {}).items()},
-        "agents": dict(agents) if isinstance(agents, Mapping) else agents,
         "root": str(Path(sys.argv[0]).resolve().parent if _has_main_file() else Path.cwd()),
     }
+    for key in given.keys() & Job.model_fields.keys():
+        data[key] = dict(given[key]) if isinstance(given[key], Mapping) else given[key]
+    data["root"] = str(Path(data["root"]).resolve())
     data |= {"optimizer": reference_to(optimizer)} if optimizer is not None else {}
     data |= {"batch": batch} if batch is not None else {}
-    if "scheduler" in options:
-        every = options.get("scheduler_every", "epoch")
-        data["scheduler"] = {**reference_to(options["scheduler"]), "every": every}
-    data |= {"knowledge": options["knowledge"]} if "knowledge" in options else {}
-    data |= {"track": options["track"]} if "track" in options else {}
-    for key in ("strategy", "seed", "listen", "checkpoint_every_s", "deterministic", "engine"):
-        if key in options:
-            data[key] = options[key]
+    if "scheduler" in given:
+        every = {"every": given["scheduler_every"]} if "scheduler_every" in given else {}
+        data["scheduler"] = {**reference_to(given["scheduler"]), **every}
     return data
 
 
