@@ -164,7 +164,7 @@ def _plan_privacy(
 
 def _plan_serving(jobs: Sequence[Job], cluster: Cluster, write_output: WriteOutput) -> None:
     from coterie.capacity.serving_plan import describe_serving_plan
-    from coterie.engines.simulation.plan_serving import plan_answers
+    from coterie.engines.simulation.plan_and_simulate import plan_answers
 
     if len(jobs) > 1:
         raise JobError(f"--serve plans one job at a time, but got {len(jobs)} jobs.")

@@ -11,11 +11,11 @@ from dataclasses import replace
 from typing import Literal
 
 from coterie.config.job import Job
+from coterie.coordinator.state.agents import RaisedErrors
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.planning import Measurements, PlanningState, uses_server
 from coterie.coordinator.state.progress import RunResults, TrainingProgress
-from coterie.coordinator.state.raised_errors import RaisedErrors
 from coterie.planner.cost.goodput import sizes_to_time
 from coterie.planner.deterministic import (
     check_deterministic,

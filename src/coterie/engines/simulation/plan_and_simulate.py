@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from coterie.capacity.budget import BudgetPlan, plan_budget
 from coterie.capacity.forecast import Forecast, JobOutline, forecast
 from coterie.capacity.job_allocation import ClusterAllocation, JobRequest, allocate_machines
+from coterie.capacity.serving_plan import ServingPlan, plan_serving
 from coterie.config.cluster import Cluster
 from coterie.config.cluster_schema import JobStepCost, PrioritizedJob
 from coterie.config.job import Job, parse_job
@@ -353,3 +354,10 @@ def parse_kill(text: str) -> tuple[str, float]:
     if not (name and separator and 0 <= at_s < float("inf")):
         raise JobError(f"expected --kill NAME@SECONDS, such as pi-3@12.5, found {text!r}")
     return name, at_s
+
+
+def plan_answers(job: Job, cluster: Cluster) -> ServingPlan:
+    """How the cluster answers its requests with a job's model; JobError if it cannot."""
+    model = build_learner(job).model
+    model_bytes = sum(values.nbytes for values in model.state_dict().values())
+    return plan_serving(cluster, model_bytes, measure(job, seconds=0.0).chain)
