@@ -6,7 +6,7 @@ and carry out what is in the run's outbox.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from coterie.config.job import Job
@@ -15,6 +15,7 @@ from coterie.coordinator.message_handlers import handle_message
 from coterie.coordinator.restore import restore_run
 from coterie.coordinator.rounds.regroup import is_silence_harmless, replace_server
 from coterie.coordinator.state.agents import AgentRecord
+from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.state.failure_detector import (
     MIN_MISSED_HEARTBEATS,
     STUCK_S,
@@ -36,7 +37,7 @@ ONCE_PER_AGENT = (messages.TaskReady, messages.JobRefused)
 REMINDER_INTERVAL_S = 60.0  # between reminders that a script still runs after the training
 
 
-class Coordinator:
+class Coordinator(BaseCoordinator[Run]):
     """Coordinates one run. `past_events` are those of a coordinator that was killed.
 
     >>> from coterie.config.job import CallableRef, TaskSpec
@@ -103,20 +104,6 @@ class Coordinator:
         run.lose_agent(name, reason)
         self._advance()
 
-    def reject(self, name: str, reason: str, now_s: float) -> None:
-        """Continue without an agent that sent something invalid."""
-        self.run.expel(name, reason)
-        self.handle_loss(name, reason, now_s)
-
-    def confirm_loss(self, name: str, reason: str, since_s: float, now_s: float) -> bool:
-        """Decide whether an agent that its engine cannot see is lost; returns whether it could."""
-        agent = self.run.membership.find(name)
-        is_lost = agent is not None and agent.detector.confirms_loss(since_s, now_s)
-        if is_lost:
-            self.run.outbox.evicted.append(name)
-            self.handle_loss(name, reason, now_s)
-        return is_lost is not None
-
     def tick(self, now_s: float) -> None:
         """Do what is due at this time."""
         run, membership = self.run, self.run.membership
@@ -138,11 +125,6 @@ class Coordinator:
         self._advance()
         if not run.is_done:
             self._waits.report(now_s)
-
-    def stop(self, reason: str) -> None:
-        """End the run after the rounds in progress, with a checkpoint."""
-        self.run.stop_reason = self.run.stop_reason or reason
-        self._advance()
 
     # -- failures ---------------------------------------------------------------------------------
 
@@ -298,17 +280,10 @@ class Coordinator:
     def _advance(self) -> None:
         """Continue the lifecycle as far as possible."""
         while not self.run.is_done and self._waits.is_over(self.run.now_s):
-            self._run_guarded(self._advance_once)
-
-    def _advance_once(self) -> None:
-        try:
-            self._waits.begin(next(self._lifecycle), self.run.now_s)
-        except StopIteration:
-            self._waits.end(self.run.now_s)
-            self.run.is_done = True
-
-    def _run_guarded(self, act: Callable[[], None]) -> None:
-        try:
-            act()
-        except CoterieError as error:
-            self.run.fail(str(error))
+            try:
+                self._waits.begin(next(self._lifecycle), self.run.now_s)
+            except StopIteration:
+                self._waits.end(self.run.now_s)
+                self.run.is_done = True
+            except CoterieError as error:
+                self.run.fail(str(error))

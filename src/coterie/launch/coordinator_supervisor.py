@@ -24,6 +24,7 @@ from coterie.machine.signals import call_on_interrupt
 from coterie.runs import checkpoint
 from coterie.runs.event_log import WARNING_PREFIX, count_events, follow
 from coterie.runs.event_text import EventCallback
+from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.process_logs import COORDINATOR, append_line
 from coterie.runs.run_folder import RunRefused
 from coterie.runs.run_lock import descriptors_to_inherit
@@ -38,7 +39,7 @@ NEW_PROCESS_GROUP: int = getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0)
 
 def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) -> RunResult:
     """Start the coordinator of a run and show the run's events until it ends."""
-    events_file = run_folder / "events.jsonl"
+    events_file = run_folder / EVENTS_FILE
     num_seen, summary = count_events(events_file), dict[str, Any]()
     has_decided = False  # before a first decision, agents hold nothing that could be lost
     coordinator = _CoordinatorSupervisor(run_folder, resume)

@@ -17,6 +17,7 @@ from coterie.errors import JobError
 from coterie.machine.torch_device import best_device
 from coterie.runs import checkpoint
 from coterie.runs.best_weights import best_file
+from coterie.runs.find_run import EVENTS_FILE
 from coterie.tasks.interference import Interference, interference
 from coterie.tasks.kinds import from_spec
 from coterie.tasks.multitask import MultiTask
@@ -44,7 +45,7 @@ class TrainedAgent:
         if not isinstance(spec, ReinforcementSpec):
             raise JobError(
                 f"expected a run of kind reinforcement, found {getattr(spec, 'kind', 'a script')}; "
-                f"its scores are in {folder / 'events.jsonl'}"
+                f"its scores are in {folder / EVENTS_FILE}"
             )
         task = from_spec(name or job.name, spec.as_stored(), job.root)
         assert isinstance(task, ReinforcementTask)

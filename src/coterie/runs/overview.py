@@ -13,7 +13,9 @@ from typing import Any
 from coterie.errors import CoterieError
 from coterie.runs.best_weights import all_scores
 from coterie.runs.event_text import json_numbers, run_metrics, text_of
+from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.folders import OWN_FILES
+from coterie.runs.limits import INTERRUPTED
 from coterie.runs.run_lock import find_user
 
 TAIL_BYTES = 1 << 18  # of the log, in which the end of a run is looked for
@@ -46,7 +48,7 @@ class RunOverview:
 
 def overview_of(folder: Path) -> RunOverview:
     """What the list says of a run."""
-    log = folder / "events.jsonl"
+    log = folder / EVENTS_FILE
     events = _last_events(log)
     best = {_score_name(path, s.metric): s.value for path, s in all_scores(folder).items()}
     scores = best or next(filter(None, map(run_metrics, reversed(events))), {})
@@ -126,4 +128,4 @@ def _state(folder: Path, events: Sequence[Mapping[str, Any]]) -> str:
         return "cut short"
     if ends[-1].get("ok"):
         return "done"
-    return "interrupted" if text_of(ends[-1], "reason") == "interrupted" else "failed"
+    return "interrupted" if text_of(ends[-1], "reason") == INTERRUPTED else "failed"

@@ -21,6 +21,7 @@ import psutil
 
 from coterie.errors import CoterieError
 from coterie.runs.event_log import StoredEvents
+from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.requests import drop_requests
 
 try:
@@ -157,7 +158,7 @@ def _endpoint(run_folder: Path) -> str:
     if not (run_folder / JOIN_KEY_FILE).exists():
         return ""
     try:
-        events = StoredEvents(run_folder / "events.jsonl")
+        events = StoredEvents(run_folder / EVENTS_FILE)
         endpoints = [str(event["endpoint"]) for event in events if event.get("endpoint")]
     except CoterieError:
         return ""

@@ -12,6 +12,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
+from coterie.runs.find_run import EVENTS_FILE
+
 SIGNATURE_EVENT = "signature"
 MAX_NAMES = 10_000  # of classes or columns; more are left out
 MAX_NAME_CHARS = 200
@@ -48,7 +50,7 @@ class Signature(_Part):
 def read_signature(run: Path, task: str = "") -> Signature | None:
     """The last signature in a run's events, of one of several tasks; None in older runs."""
     found = None
-    for fields in _signature_events(run / "events.jsonl"):
+    for fields in _signature_events(run / EVENTS_FILE):
         if fields.get("task", "") == task:
             try:
                 found = Signature.model_validate(fields)

@@ -22,6 +22,7 @@ from coterie.coordinator.state_cost import chunk_sizes_bytes, estimate_state_cos
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.goodput import equal_shares_for
 from coterie.runs import events
+from coterie.runs.checkpoint import describe_layout
 from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.transport.control import messages
 
@@ -233,7 +234,7 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
         "num_train": ledger.num_train,
         "free": {str(epoch): [list(span) for span in free] for epoch, free in ledger.free.items()},
         "in_parts": sorted(ledger.partitioned_epochs),
-        "layout": {"names": list(layout.names), "shapes": [list(s) for s in layout.shapes]},
+        "layout": describe_layout(layout),
         "strategy": repr(run.planning.strategy),
         "members": list(run.membership.group.members),
         "metrics": run.results.scores.metrics if run.results.scores else {},

@@ -19,6 +19,7 @@ from coterie.coordinator.separate.learners import LearnerState, files_of
 from coterie.coordinator.separate.placement import LearnerPlacement
 from coterie.coordinator.separate.run_state import SeparateRun
 from coterie.coordinator.state.agents import AgentRecord
+from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.state.failure_detector import Liveness
 from coterie.coordinator.waits import Wait, WaitMonitor
 from coterie.runs import events
@@ -43,7 +44,7 @@ GOODBYE_TIMEOUT_S = 10.0  # of silence, after which agents' last states are not 
 IDENTITY_QUERY_S = 1.0  # between requests that an unknown agent identify itself
 
 
-class SeparateCoordinator:
+class SeparateCoordinator(BaseCoordinator[SeparateRun]):
     """Coordinates one run. `past_events` are those of a coordinator that was killed.
 
     >>> from coterie.config.task_specs import SeparateSpec, SeparateTask
@@ -162,25 +163,6 @@ class SeparateCoordinator:
             run.outbox.log(events.Server(state="lost", reason=reason))
         self._remove_agent(name, reason)
         run.membership.suspects.pop(name, None)
-        self._advance()
-
-    def reject(self, name: str, reason: str, now_s: float) -> None:
-        """Continue without an agent that sent something invalid."""
-        self.run.expel(name, reason)
-        self.handle_loss(name, reason, now_s)
-
-    def confirm_loss(self, name: str, reason: str, since_s: float, now_s: float) -> bool:
-        """Decide whether an agent that its engine cannot see is lost; returns whether it could."""
-        agent = self.run.membership.find(name)
-        is_lost = agent is not None and agent.detector.confirms_loss(since_s, now_s)
-        if is_lost:
-            self.run.outbox.evicted.append(name)
-            self.handle_loss(name, reason, now_s)
-        return is_lost is not None
-
-    def stop(self, reason: str) -> None:
-        """End the run early, with a checkpoint."""
-        self.run.stop_reason = reason
         self._advance()
 
     def tick(self, now_s: float) -> None:

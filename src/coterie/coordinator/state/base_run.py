@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Collection
+from typing import Generic, TypeVar
 
 from coterie.config.job import Job
 from coterie.coordinator.state.membership import AgentRegistry
@@ -59,3 +61,39 @@ class BaseRun:
             self.outbox.log(events.Error(text=reason))
             self.send_to_all(Stop(reason=reason, at_once=True, should_rejoin=self.is_model_lost))
             self.is_done = True
+
+
+RunT = TypeVar("RunT", bound=BaseRun)
+
+
+class BaseCoordinator(ABC, Generic[RunT]):
+    """What both coordinators do about lost agents, invalid messages and requests to stop."""
+
+    run: RunT
+
+    @abstractmethod
+    def handle_loss(self, name: str, reason: str, now_s: float) -> None:
+        """Continue without an agent or a server that has failed."""
+
+    @abstractmethod
+    def _advance(self) -> None:
+        """Continue the run as far as its current state allows."""
+
+    def reject(self, name: str, reason: str, now_s: float) -> None:
+        """Continue without an agent that has sent an invalid message."""
+        self.run.expel(name, reason)
+        self.handle_loss(name, reason, now_s)
+
+    def confirm_loss(self, name: str, reason: str, since_s: float, now_s: float) -> bool:
+        """Check whether an agent that its engine cannot reach is lost. Return False if unclear."""
+        agent = self.run.membership.find(name)
+        is_lost = agent is not None and agent.detector.confirms_loss(since_s, now_s)
+        if is_lost:
+            self.run.outbox.evicted.append(name)
+            self.handle_loss(name, reason, now_s)
+        return is_lost is not None
+
+    def stop(self, reason: str) -> None:
+        """End the run with a checkpoint, after the work in progress."""
+        self.run.stop_reason = self.run.stop_reason or reason
+        self._advance()
