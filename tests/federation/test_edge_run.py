@@ -48,3 +48,15 @@ def test_it_learns_alone_also_across_restarts_and_reconciles(tmp_path, personal)
     assert [event["used"] for event in events if event["kind"] == "reconciled"] == [True]
     final = FinalModel(ticket=10, payload=payload)
     assert take_part(terms, tmp_path / "stays", [final, *CUT])[1] == waited
+
+
+def test_it_trains_offline_with_compression_and_outlasts_a_change_of_it(tmp_path):
+    run = SmallFederation(job={"strategy": "all-reduce-int8"}, download="int8")
+    terms, first = run.owner.terms(), run.rounds._orders(["ann"])["ann"]
+    later = first.model_copy(update={"ticket": 9, "round": 9})
+    answer, _ = take_part(terms, tmp_path / "cut", [first, *CUT, later])
+    assert len(answer.payload) == run.owner.trainer.uploads.num_bytes
+    assert answer != take_part(terms, tmp_path / "uncut", [first, later])[0]
+    exact = Train(ticket=10, round=10, payload=to_bytes(run.owner.first_values_N))
+    answer, _ = take_part(SmallFederation().owner.terms(), tmp_path / "cut", [*CUT, exact])
+    assert len(answer.payload) == len(exact.payload)

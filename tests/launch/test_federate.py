@@ -36,3 +36,11 @@ def test_job_keys_are_options(tmp_path):
         small_task(), torch.optim.SGD, 8, {"rounds": 1}, 2, runs=tmp_path, show=len, **options
     )
     assert (result.folder.name, result.summary["best"][0]["metric"]) == ("other", "test_loss")
+
+
+def test_a_setting_without_effect_is_reported(tmp_path):
+    events, settings = [], {"proximal_mu": 0.5}
+    arguments = (small_task(), torch.optim.SGD, 16, {"rounds": 1}, 2)
+    coterie.federate(*arguments, federation=settings, runs=tmp_path, show=events.append)
+    (warning,) = (event["text"] for event in events if event["kind"] == "warning")
+    assert warning.startswith("Federated jobs ignore `federation.proximal_mu`")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from coterie.errors import CheckpointError
@@ -12,7 +13,7 @@ from coterie.federation import messages
 from coterie.federation.connection import FederationConnection
 from coterie.federation.guest import Guest
 from coterie.federation.guest_run import GuestRun
-from coterie.federation.messages import FederationMessage, FinalModel, Train
+from coterie.federation.messages import FederationMessage, FinalModel, Refusal, Train
 from coterie.federation.offline import OfflineGuest, why_not_alone
 from coterie.runs import events
 from coterie.runs.event_text import format_number
@@ -42,7 +43,9 @@ class EdgeRun(GuestRun):
         super()._restore(files)
         request = messages.decode(messages.TO_GUEST, bytes(files[REQUEST_FILE]))
         assert isinstance(request, Train | FinalModel)
-        self._newest = request
+        with suppress(Refusal):  # `federation.download` has changed, so wait for a new request
+            self._guest.load_model(request)
+            self._newest = request
         if isinstance(self._guest, OfflineGuest) and OFFLINE_FILE in files:
             self._guest.restore(unpack_state(files[OFFLINE_FILE]))
 

@@ -29,6 +29,7 @@ from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.event_text import join_some
 from coterie.runs.limits import INTERRUPTED, Limits
 from coterie.runs.recorder import RunEnd, RunRecorder
+from coterie.sync.codecs import Pack
 from coterie.sync.privacy.ledger import LEDGER_FILE
 from coterie.tasks.data_signature import describe_data
 from coterie.tracebacks import traceback_of
@@ -92,7 +93,7 @@ class FederatedRun:
         )
         self._start = events.Run(
             guests=owner.settings.num_guests,
-            strategy=describe_strategy(owner.settings),
+            strategy=describe_strategy(owner.settings, owner.trainer.uploads.pack),
             until=owner.job.until,
             batch=owner.job.batch,
             **link.open(run.folder, parties),
@@ -164,7 +165,7 @@ class FederatedRun:
         summary = events.Summary(
             metrics=self._metrics,
             guest_scores=dict(sorted(rounds.guest_scores.items())),
-            strategy=describe_strategy(rounds.settings),
+            strategy=self._start.strategy,
             rounds=self._state.round,
             refusals=rounds.roster.num_refusals,
             seconds=progress.elapsed_s,
@@ -380,7 +381,7 @@ def _starting_point(
     return state, unpack_state(saved.files[PARTIES_FILE])
 
 
-def describe_strategy(settings: Federation) -> str:
+def describe_strategy(settings: Federation, pack: Pack | None = None) -> str:
     """The rounds in a line.
 
     >>> describe_strategy(Federation(guests=100, cohort=10, buffer=3))
@@ -389,4 +390,5 @@ def describe_strategy(settings: Federation) -> str:
     updates = f"{settings.buffer:,} buffered updates" if settings.buffer else "updates"
     guests = f"{settings.num_guests:,} guests"
     guests = f"{settings.cohort:,} of {guests} at once" if settings.cohort else guests
-    return f"{settings.algorithm}, {settings.rule} of {updates}, from {guests}"
+    codec = f", compressed with {pack}" if pack else ""
+    return f"{settings.algorithm}, {settings.rule} of {updates}, from {guests}{codec}"
