@@ -53,7 +53,7 @@ def test_a_guest_that_leaves_and_returns_keeps_its_personal_head(tmp_path):
 
 def test_other_installed_code_and_another_model_are_refused(tmp_path):
     terms = SmallFederation().owner.terms()
-    with pytest.raises(JobError, match="found another of 23"):
+    with pytest.raises(JobError, match="differs from the federation's: it has 23 values"):
         take_part(terms.model_copy(update={"layout": "other"}), tmp_path, [])
     terms.job["task"]["model"] = "math:hypot"
     with pytest.raises(JobError, match="--allow math"):

@@ -113,7 +113,7 @@ def test_a_run_stops_at_its_budget_although_a_checkpoint_was_lost(tmp_path, unit
 @pytest.mark.parametrize("privacy", [None, FOUR_ROUNDS | {"epsilon": 3}])
 def test_a_run_cannot_resume_with_less_privacy(tmp_path, privacy):
     folder = federate(tmp_path, FOUR_ROUNDS, 1).folder
-    with pytest.raises(CoterieError, match="a promise has to hold"):
+    with pytest.raises(CoterieError, match="A guarantee must hold"):
         federate(tmp_path, privacy, 2, resume=folder)
 
 

@@ -57,8 +57,8 @@ def test_an_interrupted_run_resumes_bit_for_bit(federate, settings):
 @pytest.mark.parametrize(
     ("change", "text"),
     [
-        ({"federation": {"algorithm": "fedadam"}}, "found one of fedavg"),
-        ({"privacy": {"secure_aggregation": True}}, "has to hold for all rounds"),
+        ({"federation": {"algorithm": "fedadam"}}, "was trained with fedavg"),
+        ({"privacy": {"secure_aggregation": True}}, "must hold for all rounds"),
     ],
 )
 def test_a_run_resumes_with_its_own_algorithm_and_privacy(federate, change, text):

@@ -1,4 +1,4 @@
-"""An edge agent: a guest whose folder always has a model to serve, and which outlasts any cut."""
+"""An edge agent, which is a guest that survives outages and always has a model ready to serve."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.snapshot import state_file
 
 REQUEST_FILE, OFFLINE_FILE = "request.bin", state_file("offline")
-SAVE_EVERY_S = 5.0  # at most: a server opens each model that is saved
-PATIENCE_ROUNDS = 10  # without a better model; pauses between further ones double
+SAVE_EVERY_S = 5.0  # the least time between saves, since a server reloads each model
+PATIENCE_ROUNDS = 10  # without improvement, after which the pauses between rounds double
 MAX_PAUSE_DOUBLINGS = 12  # about an hour
 
 
 class EdgeRun(GuestRun):
-    """Takes part until it is stopped; learns alone while the federation is out of reach."""
+    """Takes part until it is stopped, and trains offline while the federation is unreachable."""
 
     _is_alone = _is_unsaved = False
     _next_save_s = _next_round_s = -math.inf
@@ -35,7 +35,7 @@ class EdgeRun(GuestRun):
 
     def _make_guest(self) -> Guest:
         if reason := why_not_alone(self._data.job):
-            self._say(f"While cut off, this agent keeps its model and does not learn: {reason}.")
+            self._say(f"While offline, this agent keeps its model and does not train: {reason}.")
             return super()._make_guest()
         return OfflineGuest(self._name, self._task, self._has_test, self._trainer)
 
@@ -69,11 +69,11 @@ class EdgeRun(GuestRun):
         answer, guest = super()._answer(request), self._guest
         self._is_unsaved |= request is self._newest
         if isinstance(request, FinalModel):
-            self._say("The federation has ended. This agent waits, in case it is continued.")
+            self._say("The federation has ended. This agent waits, in case it is resumed.")
         elif self._is_alone and isinstance(guest, OfflineGuest):
             is_used = guest.change_N is not None
             outcome = "is added to its updates" if is_used else "would not improve the newer model"
-            text = f"what {self._name} has learned alone {outcome}"
+            text = f"the offline training of {self._name} {outcome}"
             self._run.log(events.Reconciled(member=self._name, used=is_used, text=text))
             self._say(text)
         self._is_alone, self._num_without_gain, self._next_round_s = False, 0, -math.inf
@@ -91,7 +91,7 @@ class EdgeRun(GuestRun):
         if guest.learn_alone(request):
             self._is_unsaved, self._num_without_gain = True, 0
             number, loss = guest.num_rounds_alone, guest.held_out_loss
-            text = f"round {number} alone: held-out loss {format_number(loss)}"
+            text = f"offline round {number}: held-out loss {format_number(loss)}"
             self._run.log(
                 events.TrainedOffline(member=self._name, round=number, test_loss=loss, text=text)
             )
@@ -106,6 +106,6 @@ class EdgeRun(GuestRun):
             try:
                 self._save()
                 self._is_unsaved = False
-            except CheckpointError as error:  # a full disk: the model before goes on answering
+            except CheckpointError as error:  # on a full disk, the previous model keeps serving
                 self._say(str(error))
             self._next_save_s = time.monotonic() + SAVE_EVERY_S

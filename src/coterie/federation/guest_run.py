@@ -1,4 +1,4 @@
-"""A real guest at work. It has a run folder of its own, with the model and all that it sent."""
+"""The run of a real guest. Its own run folder holds the model and a log of all that it sent."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ MEMORY_FILE = state_file("guest")
 
 
 class GuestRun:
-    """Checks a guest's code and data, and then answers a federation until its end."""
+    """Checks a guest's code and data, and then responds to a federation until it ends."""
 
     def __init__(
         self,
@@ -56,8 +56,9 @@ class GuestRun:
         layout = self._trainer.values.layout
         if (layout.digest, layout.size) != (terms.layout, terms.num_values):
             raise JobError(
-                f"expected the federation's model of {terms.num_values:,} values, found another of "
-                f"{layout.size:,}; install the versions of the packages that its owner has"
+                f"Your model differs from the federation's: it has {layout.size:,} values, and "
+                f"the federation's has {terms.num_values:,}. Install the same package versions as "
+                "the federation's owner."
             )
         if terms.frozen and (names := differing(terms.frozen, self._trainer.frozen)):
             raise JobError(
@@ -67,17 +68,18 @@ class GuestRun:
             )
         with forgetting_records(self._trainer, self._task):
             data.check(self._task, self._trainer.model, samples)
-        say(f"Your data fit: {len(train):,} samples to learn from, {len(test or ()):,} held out.")
+        say(f"Your data fit: {len(train):,} training samples, {len(test or ()):,} held out.")
         self._newest: Train | FinalModel | None = None
         self._num_saves = 0
 
     def take_part(self, connection: FederationConnection) -> None:
-        """Answer until the final model has come. However it ends, the newest model is kept."""
+        """Respond until the final model arrives. The newest model is saved even on failure."""
         try:
             self._folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         except OSError as error:
             raise JobError(
-                f"expected to write {self._folder}, found {error.strerror}; set --runs"
+                f"Cannot write to {self._folder}: {error.strerror}. Choose another folder with "
+                "--runs."
             ) from None
         with exclusive_use(self._folder), RunRecorder(self._folder) as self._run:
             self._begin()
@@ -138,7 +140,7 @@ class GuestRun:
     def _answer_all(self, connection: FederationConnection) -> None:
         answer: FederationMessage | None = None
         while (request := self._next_request(connection)) is not None:
-            if answer is None or answer.ticket != request.ticket:  # else the same bytes again
+            if answer is None or answer.ticket != request.ticket:  # a repeat gets the same bytes
                 answer = self._answer(request)
             self._run.log(events.Sent(message=answer.model_dump(), num_bytes=len(answer.payload)))
             connection.send(answer)
@@ -150,7 +152,7 @@ class GuestRun:
         guest.scores = {}
         if not isinstance(request, Train | FinalModel):
             return guest.answer(request)
-        guest.load_model(request)  # raises for what is no model
+        guest.load_model(request)  # raises Refusal if the payload is invalid
         self._newest = request
         answer = guest.answer(request)
         figures = [f"{name} {format_number(value)}" for name, value in guest.scores.items()]
@@ -159,13 +161,13 @@ class GuestRun:
             self._say(f"On your held-out samples: {', '.join(figures)}")
         if isinstance(request, Train):
             self._say(f"round {request.round}: {self._describe(answer)}")
-            if guest.memory:  # before the answer can count
+            if guest.memory:  # save it before the response can count
                 self._save()
         return answer
 
     def _describe(self, answer: FederationMessage) -> str:
         if isinstance(answer, BudgetUsed):
-            return "left out, as the privacy budget is spent"
+            return "skipped, because the privacy budget is spent"
         if isinstance(self._guest, PrivateGuest) and self._guest.records is not None:
             return f"epsilon {self._guest.records.ledger_file.ledger.epsilon:.3g} spent"
         return f"loss {format_number(self._guest.loss)}"

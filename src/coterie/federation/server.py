@@ -1,4 +1,4 @@
-"""Drives the rounds of a federation, with simulated or real guests, in a run folder."""
+"""The server's loop, which drives the rounds of a federation with simulated or real guests."""
 
 from __future__ import annotations
 
@@ -40,39 +40,39 @@ from coterie.training.snapshot import MODEL_FILE, state_file
 
 T = TypeVar("T")
 
-LONG_WAIT_S = 10.0  # after which a run says whom it waits for
+LONG_WAIT_S = 10.0  # after this time, the run reports which guests it is waiting for
 STATE_FILE, PARTIES_FILE = state_file("federation"), state_file("parties")
 OWNER = "owner"
 MAX_PAUSE_S = 60  # between tries of a round
-MAX_SIMULATED_FAILURES = 20  # real guests may be mended meanwhile, so that run goes on trying
+MAX_SIMULATED_FAILURES = 20  # real guests can be fixed, so a real run never gives up
 
 
 class GuestLink(Protocol):
-    """How a run reaches its guests."""
+    """The connection between a run and its guests."""
 
     is_real: bool
 
     def open(self, folder: Path, saved: Mapping[str, Any]) -> dict[str, Any]:
-        """Begin, with what `state` returned earlier; the fields of the run's first event."""
+        """Open the link with an earlier result of `state`, and return fields for the `run` event."""
 
     def admit(self, roster: Roster) -> None:
-        """Name the guests that are taken to be present."""
+        """Add the guests that count as present from the start to the roster."""
 
     def wait(self, roster: Roster, wait: Wait, should_stop: Callable[[], bool]) -> None:
-        """Carry messages both ways until a wait is over."""
+        """Send and receive messages until the wait is over."""
 
     def round_fields(self) -> dict[str, Any]:
-        """What the event of a round says of the link."""
+        """Return the link's fields for a `round` event."""
 
     def state(self, roster: Roster) -> dict[str, Any]:
-        """What a checkpoint keeps of the link."""
+        """Return the link's state for a checkpoint."""
 
     def close(self, is_over: bool) -> None:
-        """End; for good if the run `is_over`."""
+        """Close the link. If the run `is_over`, also dismiss the guests."""
 
 
 class _Stopped(Exception):
-    """The user, or the job's time limit, has ended a wait."""
+    """The user or the job's time limit has ended a wait."""
 
 
 class FederatedRun:
@@ -220,21 +220,21 @@ class FederatedRun:
         rounds, roster = self._rounds, self._rounds.roster
         if rounds.stop_reason():
             return
-        text = f"expected enough updates for round {self._state.round + 1}, found too few"
-        text += f" (last refused: {roster.last_refusal})" if roster.last_refusal else ""
+        text = f"Round {self._state.round + 1} got too few updates"
+        text += f" (last refused: {roster.last_refusal})." if roster.last_refusal else "."
         if not self._link.is_real and rounds.num_failures == MAX_SIMULATED_FAILURES:
             raise TrainingError(
-                f"{text} in {rounds.num_failures} tries; lower the learning rate if values are not "
-                "finite, or else federation.quorum"
+                f"{text} The run gave up after {rounds.num_failures} tries. If values are not "
+                "finite, lower the learning rate. Otherwise lower `federation.quorum`."
             )
         pause_s = min(2 ** (rounds.num_failures - 1) - 1, MAX_PAUSE_S)
         when = f" in {pause_s} s" if pause_s else ""
-        self._run.log(events.Quorum(text=f"{text}; trying again{when}"))
+        self._run.log(events.Quorum(text=f"{text} Trying again{when}."))
         num_free = len(roster.free())
         yield Wait(lambda: len(roster.free()) > num_free, pause_s, tuple)
 
     def _drive(self, waits: Waits[T], is_timed: bool = False) -> T:
-        """The result of a generator of waits; raises _Stopped."""
+        """Run a generator of waits and return its result, or raise `_Stopped`."""
         is_timed = is_timed and "minutes" in self._owner.job.until
 
         def should_stop() -> bool:
@@ -356,19 +356,19 @@ class FederatedRun:
 def _starting_point(
     owner: OwnerAgent, saved: LoadedCheckpoint | None
 ) -> tuple[FederationState, dict[str, Any]]:
-    """The state of the rounds, and that of the owner and the link."""
+    """Return the initial or resumed state of the rounds, and that of the owner and link."""
     if saved is None:
         return owner.aggregation.first_state(owner.first_values_N), {}
     if (found := saved.meta.get("algorithm", "another kind of run")) != owner.settings.algorithm:
         raise CheckpointError(
-            f"expected a checkpoint of a federation with {owner.settings.algorithm} in "
-            f"{saved.folder}, found one of {found}; resume with its own job, or start a new run"
+            f"The checkpoint {saved.folder} was trained with {found}, but the job uses "
+            f"{owner.settings.algorithm}. Resume it with its own job, or start a new run."
         )
     privacy = owner.job.model_dump(mode="json")["privacy"]
     if (stored := saved.meta.get("privacy")) != privacy:
         raise CheckpointError(
-            f"expected the privacy of the run's earlier rounds, {stored}, found {privacy}; a "
-            "promise has to hold for all rounds: keep it, or start a new run"
+            f"The run's `privacy` was {stored}, but the job now has {privacy}. A guarantee must "
+            "hold for all rounds, so keep the settings or start a new run."
         )
     checkpoint.check_layout(owner.layout.whole, saved.meta)
     frozen: Any = saved.meta.get("frozen", owner.trainer.frozen)  # older checkpoints have none
@@ -382,7 +382,7 @@ def _starting_point(
 
 
 def describe_strategy(settings: Federation, pack: Pack | None = None) -> str:
-    """The rounds in a line.
+    """Describe the algorithm, rule, cohort and compression in one line.
 
     >>> describe_strategy(Federation(guests=100, cohort=10, buffer=3))
     'fedavg, mean of 3 buffered updates, from 10 of 100 guests at once'
