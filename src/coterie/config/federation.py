@@ -107,7 +107,7 @@ class Federation(JobSection):
     label: str = "label"
     """The column of the guests' tables that holds the target."""
     simulation: SimulatedGuests = SimulatedGuests()
-    """The guests that `coterie federate --simulate` creates."""
+    """The data, speeds and attacks of the guests that `coterie federate --simulate` creates."""
 
     @property
     def names(self) -> tuple[str, ...]:

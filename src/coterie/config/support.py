@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from coterie.errors import JobError
 
-if TYPE_CHECKING:
-    from coterie.config.job import Job
-
-Condition = Callable[["Job"], object]
+AnyJob = Any  # a `Job`, whose module imports this one
+Condition = Callable[[AnyJob], object]
 
 _REMOVE = "Remove it from the job file."
 
@@ -40,7 +38,7 @@ class Restriction:
         return f"{self.kind} {verb} {self.feature}{found}. {self.reason} {self.remedy}"
 
 
-def _value(job: Job, path: str) -> Any:
+def _value(job: AnyJob, path: str) -> Any:
     """Return the value of a dotted key, or None if it is absent or has its default."""
     value: Any = job
     for key in path.split("."):
@@ -71,16 +69,16 @@ def _group(name: str, kind: str, is_kind: Condition, *rows: Restriction) -> list
     ]
 
 
-def _task_kind(job: Job) -> str | None:
-    return job.task.kind if job.task else None
+def _task_kind(job: AnyJob) -> str:
+    return str(job.task.kind) if job.task else ""
 
 
-def _algorithm(job: Job) -> str:
-    return job.federation.algorithm if job.federation else ""
+def _algorithm(job: AnyJob) -> str:
+    return str(job.federation.algorithm) if job.federation else ""
 
 
-def _follows_losses(job: Job) -> bool:
-    return job.scheduler is not None and job.scheduler.call.endswith(":ReduceLROnPlateau")
+def _follows_losses(job: AnyJob) -> bool:
+    return bool(job.scheduler and job.scheduler.call.endswith(":ReduceLROnPlateau"))
 
 
 def _sum_only(compares: str, remedy: str) -> list[Restriction]:
@@ -570,14 +568,14 @@ the batch size. Remove it from the job file."
     return RESTRICTIONS[key].message(detail)
 
 
-def check_job(job: Job) -> None:
+def check_job(job: AnyJob) -> None:
     """Raise JobError for the first unsupported combination in a job."""
     for row in RESTRICTIONS.values():
         if not row.is_ignored and row.applies and row.applies(job):
             raise JobError(row.message())
 
 
-def ignored_settings(job: Job) -> list[str]:
+def ignored_settings(job: AnyJob) -> list[str]:
     """Return a warning for each setting that has no effect on a job."""
     rows = RESTRICTIONS.values()
     return [row.message() for row in rows if row.is_ignored and row.applies and row.applies(job)]

@@ -155,7 +155,7 @@ def decode(direction: TypeAdapter[Any], data: bytes) -> FederationMessage:
         >>> decode(FROM_GUEST, b'{"kind": "update", "layout": "a1", "num_samples": -900}')
         Traceback (most recent call last):
         coterie.federation.messages.Refusal: num_samples: expected greater than or equal to 1, \
-    found -900
+found -900
         
     """
     header, _, payload = data.partition(b"\n")

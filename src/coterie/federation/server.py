@@ -53,7 +53,7 @@ class GuestLink(Protocol):
     is_real: bool
 
     def open(self, folder: Path, saved: Mapping[str, Any]) -> dict[str, Any]:
-        """Open the link with an earlier result of `state`, and return fields for the `run` event."""
+        """Open the link with its saved state, and return fields for the `run` event."""
 
     def admit(self, roster: Roster) -> None:
         """Add the guests that count as present from the start to the roster."""
