@@ -136,7 +136,7 @@ def test_parsing_a_strategy_needs_no_torch() -> None:
 
 def test_the_version_is_that_of_the_installed_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metadata, "version", lambda name: f"1.2.3 of {name}")
-    assert runpy.run_path(coterie.__file__)["__version__"] == "1.2.3 of coterie"
+    assert runpy.run_path(coterie.__file__, run_name="coterie")["__version__"] == "1.2.3 of coterie"
 
 
 def test_a_checkout_that_was_never_installed_has_a_version(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -144,4 +144,4 @@ def test_a_checkout_that_was_never_installed_has_a_version(monkeypatch: pytest.M
         raise metadata.PackageNotFoundError(name)
 
     monkeypatch.setattr(metadata, "version", absent)
-    assert runpy.run_path(coterie.__file__)["__version__"] == "0+unknown"
+    assert runpy.run_path(coterie.__file__, run_name="coterie")["__version__"] == "0+unknown"

@@ -25,6 +25,7 @@ from coterie.errors import (
     TrainingError,
     UserCodeError,
 )
+from coterie.former_modules import add_former_modules
 from coterie.former_names import add_former_names
 
 if TYPE_CHECKING:
@@ -110,6 +111,7 @@ __all__ = [
 ]
 
 add_former_names(globals())
+add_former_modules()
 
 try:
     __version__ = metadata.version("coterie")

@@ -16,6 +16,8 @@ from typing import Any
 
 import pytest
 
+from coterie.former_modules import MODULES as FORMER_MODULES
+
 ROOT = Path(__file__).resolve().parents[2]
 SRC = ROOT / "src"
 
@@ -272,3 +274,10 @@ def test_no_package_is_pinned_twice():
     text = "".join(path.read_text() for path in ROOT.glob("constraints*.txt"))
     names = [line.partition("==")[0].lower() for line in text.splitlines() if "==" in line]
     assert [name for name in set(names) if names.count(name) > 1] == []
+
+
+@every_module
+def test_former_modules_are_not_imported(path: Path) -> None:
+    former = {f"coterie.{name}" for name in FORMER_MODULES}
+    modules = {node.module for node in ast.walk(tree(path)) if isinstance(node, ast.ImportFrom)}
+    assert modules & former == set()
