@@ -1,4 +1,4 @@
-"""Environments in which agents act: Gymnasium's, one's own, and fast ones written with arrays."""
+"""Reinforcement learning environments: Gymnasium's, custom ones, and fast array-native ones."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""What an agent perceives and may do, and the interface of several environments side by side.
+"""Observation and action spaces, and the interface of parallel environments.
 
-Legend: V environments, K those that are addressed.
+Legend: V environments, K selected environments.
 """
 
 from __future__ import annotations
@@ -21,16 +21,15 @@ Indices = NDArray[np.intp]
 class Spaces:
     """The shapes of observations and actions.
 
-    Discrete actions are numbers from 0 on. Those of continuous actions that have bounds are scaled
-    to −1..1.
+    Discrete actions are numbered from 0. Bounded continuous actions are scaled to [-1, 1].
     """
 
     observation_shape: tuple[int, ...]
-    num_actions: int = 0  # to choose from; 0 if actions are continuous
-    action_size: int = 0  # the numbers of a continuous action
-    is_bounded: bool = True  # whether each of these has bounds
+    num_actions: int = 0  # 0 if the actions are continuous
+    action_size: int = 0  # dimensions of a continuous action
+    is_bounded: bool = True  # whether every dimension is bounded
     observation_dtype: type[np.generic] = np.float32  # or uint8, for images and grids
-    # The rest is known only of Gymnasium's spaces.
+    # The remaining fields are set only for Gymnasium spaces.
     parts: tuple[Part, ...] = field(default=(), compare=False, repr=False)
     actions: Choices | Bounds | None = field(default=None, compare=False, repr=False)
     # Where the flattened observation holds an action mask.
@@ -38,7 +37,7 @@ class Spaces:
 
     @property
     def is_discrete(self) -> bool:
-        """Whether an action is one of several.
+        """Whether the actions are discrete.
 
         >>> Spaces((4,), num_actions=2).is_discrete
         True
@@ -47,40 +46,40 @@ class Spaces:
 
 
 class Outcome(NamedTuple):
-    """What a step of some environments brought."""
+    """The result of one step in the selected environments."""
 
-    observations: NDArray[Any]  # where an episode has ended, its last one
+    observations: NDArray[Any]  # the final observation where an episode ended
     rewards: NDArray[np.float32]
-    terminated: NDArray[np.bool_]  # nothing can follow
-    truncated: NDArray[np.bool_]  # cut off, as by a time limit
-    successes: Mapping[int, bool] = {}  # by position among those addressed, where it is known
-    lost: tuple[int, ...] = ()  # positions of failed steps, from which nothing is to be learned
+    terminated: NDArray[np.bool_]
+    truncated: NDArray[np.bool_]
+    successes: Mapping[int, bool] = {}  # by position in the selection, if reported
+    lost: tuple[int, ...] = ()  # positions of failed steps, which must not be trained on
 
 
 class Environments(Protocol):
-    """Several equal environments; an episode that has ended begins anew by `reset` only."""
+    """Parallel copies of an environment. A finished episode restarts only when `reset` is called."""
 
     spaces: Spaces
     num: int
-    problems: Sequence[str]  # errors after which an environment was started again
+    problems: Sequence[str]  # warnings about restarted environments
 
     def reset(self, which: Indices) -> NDArray[Any]:
-        """Begin new episodes; their first observations."""
+        """Start new episodes in the selected environments, and return their first observations."""
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
-        """Act in these environments, once in each."""
+        """Take one step in each selected environment."""
 
     def state(self) -> dict[str, Any] | None:
-        """Plain values from which the episodes can go on; None if they cannot."""
+        """Return the running episodes as plain values, or None if they cannot be saved."""
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned; CheckpointError if these episodes cannot."""
+        """Resume the episodes of a saved state, or raise CheckpointError if that is impossible."""
 
     def close(self) -> None:
-        """Free what the environments hold."""
+        """Release the resources of the environments."""
 
 
 def masks_of(environments: Environments, which: Indices) -> NDArray[np.bool_] | None:
-    """The actions that these environments allow now, (K, choices); None if they give no masks."""
+    """Return the current action masks of the selected environments, or None if there are none."""
     masks = getattr(environments, "action_masks", None)
     return masks(which) if masks else None

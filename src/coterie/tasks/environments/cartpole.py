@@ -1,6 +1,6 @@
-"""CartPole-v1 with arrays: all environments step at once, with the formulas of Gymnasium's.
+"""An array-native CartPole-v1 that uses Gymnasium's equations and steps all copies at once.
 
-Legend: V environments, K those that are addressed.
+Legend: V environments, K selected environments.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ FORCE = 10.0
 STEP_S = 0.02
 MAX_POSITION = 2.4
 MAX_ANGLE = 12 * 2 * math.pi / 360
-MAX_STEPS = 500  # of an episode
+MAX_STEPS = 500  # per episode
 START_RANGE = 0.05
 
 
 class CartPole:
-    """A cart is pushed left or right, to keep a pole upright.
+    """A cart that is pushed left or right to keep a pole upright.
 
     >>> environments = CartPole(num=2, seed=0)
     >>> which = np.arange(2)
@@ -46,7 +46,6 @@ class CartPole:
         self._num_steps_V = np.zeros(num, dtype=np.int64)
 
     def reset(self, which: Indices) -> NDArray[Any]:
-        """Begin new episodes, near the upright position."""
         started_4K = self._random.uniform(-START_RANGE, START_RANGE, size=(len(which), 4)).T
         self._state_4V[:, which] = started_4K
         self._num_steps_V[which] = 0
@@ -80,7 +79,6 @@ class CartPole:
         )
 
     def state(self) -> dict[str, Any]:
-        """The episodes that are under way, and the random numbers of later ones."""
         return {
             "state": self._state_4V.tolist(),
             "num_steps": self._num_steps_V.tolist(),
@@ -88,10 +86,8 @@ class CartPole:
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned."""
         self._state_4V = np.array(state["state"])
         self._num_steps_V = np.array(state["num_steps"], dtype=np.int64)
         self._random.bit_generator.state = state["random"]
 
-    def close(self) -> None:
-        """Nothing is held."""
+    def close(self) -> None: ...

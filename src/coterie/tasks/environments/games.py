@@ -1,12 +1,12 @@
-"""Markov games, in which several players act, in the form of environments for one.
+"""Represents a multi-agent game as a single-agent environment.
 
-The observation of a game is a table with a row for each player: the four columns named below, what
-the player sees, a 1 for each choice that is forbidden, then zeros. Its action is those of all
-players in a row, each as wide as the widest; a choice is one number. So games are restarted, stored
-and recorded as other environments are.
+The observation is a table with one row per player. A row holds the four columns named below, the
+player's observation, a 1 for each forbidden action, and zero padding. The action concatenates the
+actions of all players, each padded to the widest, and a discrete action takes one number. Games can
+therefore be restarted, saved and recorded like any other environment.
 
-Legend: K games that are addressed, P players, D numbers that a player sees, W columns of the table,
-A choices, X numbers of an action.
+Legend: K selected games, P players, D observation size, W columns of the table, A discrete actions,
+X action dimensions.
 """
 
 from __future__ import annotations
@@ -24,25 +24,25 @@ from coterie.tasks.environments.base import Outcome, Spaces
 Players = Mapping[str, Spaces]  # by name
 
 ACTING = 0  # whether it is the player's turn
-REWARD = 1  # of the last step, whoever acted in it
-TERMINATED = 2  # whether the player's episode ended in that step, and nothing can follow
-TRUNCATED = 3  # or it was cut off there
-FIRST_SEEN = 4
+REWARD = 1  # the player's reward in the last step, even if it did not act
+TERMINATED = 2  # whether the player's episode terminated in that step
+TRUNCATED = 3  # whether it was truncated in that step
+FIRST_SEEN = 4  # the first column of the player's observation
 
 
 def seen_columns(spaces: Spaces) -> slice:
-    """Where a player's observation is in its row."""
+    """Return the columns that hold a player's observation."""
     return slice(FIRST_SEEN, FIRST_SEEN + math.prod(spaces.observation_shape))
 
 
 def forbidden_columns(spaces: Spaces) -> slice:
-    """Where the choices are marked that it may not take."""
+    """Return the columns that mark a player's forbidden actions."""
     first = seen_columns(spaces).stop
     return slice(first, first + spaces.num_actions)
 
 
 def joint_spaces(players: Players) -> Spaces:
-    """The shapes of the table and of the action of all.
+    """Return the spaces of the table and of the joint action.
 
     >>> joint = joint_spaces({"a": Spaces((3,), num_actions=2), "b": Spaces((1,), action_size=4)})
     >>> joint.observation_shape, joint.action_size
@@ -54,7 +54,7 @@ def joint_spaces(players: Players) -> Spaces:
 
 
 def table_of(observations_KPD: NDArray[Any], joint: Spaces) -> NDArray[np.float32]:
-    """The tables of games in which all players act, and may choose anything."""
+    """Build the tables of games in which every player acts and all actions are allowed."""
     table_KPW = np.zeros((len(observations_KPD), *joint.observation_shape), dtype=np.float32)
     table_KPW[..., ACTING] = 1.0
     table_KPW[..., FIRST_SEEN : FIRST_SEEN + observations_KPD.shape[2]] = observations_KPD
@@ -64,13 +64,13 @@ def table_of(observations_KPD: NDArray[Any], joint: Spaces) -> NDArray[np.float3
 def timed_outcome(
     table_KPW: NDArray[np.float32], rewards_KP: NDArray[Any], is_over_K: NDArray[np.bool_]
 ) -> Outcome:
-    """The outcome of a step of games that end by a time limit only."""
+    """Build the outcome of a step in games that end only by a time limit."""
     table_KPW[..., REWARD], table_KPW[..., TRUNCATED] = rewards_KP, is_over_K[:, None]
     return Outcome(table_KPW, table_KPW[..., REWARD].mean(1), np.zeros_like(is_over_K), is_over_K)
 
 
 def kind_of(player: str) -> str:
-    """A player's name without its number.
+    """Return a player's name without its trailing number.
 
     >>> kind_of("predator_2"), kind_of("Striker?team=1?agent_id=7"), kind_of("3")
     ('predator', 'Striker?team=1', 'player')
@@ -81,7 +81,7 @@ def kind_of(player: str) -> str:
 def random_actions(
     players: Players, tables_KPW: NDArray[Any], random: np.random.Generator
 ) -> NDArray[Any]:
-    """Any action that is allowed, (K, P, X)."""
+    """Sample an allowed action for each player, with shape (K, P, X)."""
     size = joint_spaces(players).action_size // len(players)
     actions_KPX = random.uniform(-1, 1, (*tables_KPW.shape[:2], size))
     for row, spaces in enumerate(players.values()):

@@ -1,6 +1,6 @@
-"""A game of PettingZoo as one environment of Gymnasium, with the table that `games` describes.
+"""Wraps a PettingZoo or Unity game as one Gymnasium environment, in the format of `games`.
 
-Legend: P players, W columns of the table, X numbers of an action.
+Legend: P players, W columns of the table, X action dimensions.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ OBSERVATION = "observation"
 
 
 class Seat:
-    """The row of one player."""
+    """Converts between one player's observations and actions and its row of the table."""
 
     def __init__(self, game: Any, player: Any, space_version: int = SPACE_VERSION) -> None:
         self.player = player
@@ -46,30 +46,30 @@ class Seat:
         self.spaces = spaces_of(self._seen, self._actions)
 
     def action(self, numbers_X: NDArray[Any]) -> Any:
-        """The action as the game takes it."""
+        """Convert a policy's outputs to the action that the game takes."""
         size = self.spaces.action_size
         return self._actions(numbers_X[:size] if size else numbers_X[0])
 
     def write(self, row_W: NDArray[Any], report: Report) -> None:
-        """Put a report into the player's row."""
+        """Write a report into the player's row."""
         row_W[ACTING] = report.is_acting
         row_W[REWARD:FIRST_SEEN] += report.reward, report.terminated, report.truncated
         if report.observation is not None:
             row_W[seen_columns(self.spaces)] = self._seen(report.observation).ravel()
         is_allowed = True if report.is_allowed is None else report.is_allowed
-        if isinstance(is_allowed, list | tuple) and np.ndim(is_allowed[0]):  # several choices
+        if isinstance(is_allowed, list | tuple) and np.ndim(is_allowed[0]):  # multi-discrete
             is_allowed = functools.reduce(np.logical_and.outer, is_allowed)
         row_W[forbidden_columns(self.spaces)] = np.logical_not(is_allowed).ravel()
 
 
 class JointEnvironment(gymnasium.Env[Any, Any]):
-    """All players of a game as one; the reward is the mean of theirs."""
+    """A game as a single environment, whose reward is the mean reward of the players."""
 
     def __init__(self, game: Any, space_version: int = SPACE_VERSION) -> None:
         self._game, self._calls = game, calls_of(game)
         self._seats = [Seat(game, player, space_version) for player in self._calls.players()]
         if not self._seats:
-            raise JobError("expected a game with players, found no possible_agents; name them")
+            raise JobError("The game has no players. List them in its `possible_agents`.")
         self.players = {str(seat.player): seat.spaces for seat in self._seats}
         joint = joint_spaces(self.players)
         self.observation_space = gymnasium.spaces.Box(-np.inf, np.inf, joint.observation_shape)
@@ -83,7 +83,7 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
     def reset(self, *, seed: int | None = None, options: Any = None) -> tuple[Any, dict[str, Any]]:
         super().reset(seed=seed)
         self._table_PW[:], self._taken_rows = 0.0, set()
-        # A seed for each episode, so that one can be played again after a resume.
+        # Each episode gets its own seed, so that it can be replayed after a resume.
         return self._table(self._calls.reset(int(self.np_random.integers(2**31)))), {}
 
     def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
@@ -108,13 +108,15 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
         return self._table_PW.copy()
 
     def _free_row(self, player: Any) -> int:
-        """The row of one of its kind who has left: Unity gives players who return new names."""
+        """Reuse the row of a departed player of the same kind. Unity renames returning players."""
         kind = kind_of(str(player))
         for row, seat in enumerate(self._seats):
             if row not in self._taken_rows and kind_of(str(seat.player)) == kind:
                 self._rows[player], seat.player = self._rows.pop(seat.player), player
                 return row
-        raise ValueError(f"{player} is one more than the possible_agents at the start")
+        raise ValueError(
+            f"There is no free place for {player} among the initial `possible_agents`."
+        )
 
     def render(self) -> Any:
         return self._game.render()
@@ -126,7 +128,7 @@ class JointEnvironment(gymnasium.Env[Any, Any]):
 def _action_map(space: Any, space_version: int) -> ActionMap:
     if not (isinstance(space, gymnasium.spaces.Box) and np.issubdtype(space.dtype, np.integer)):
         return ActionMap.of(space, space_version)
-    # ML-Agents 1.1 declares continuous actions so, and would cut all between −1 and 1 to 0.
+    # ML-Agents 1.1 declares continuous actions as integers, which would truncate them to 0.
     floats = ActionMap.of(
         gymnasium.spaces.Box(np.float32(space.low), np.float32(space.high)), space_version
     )
@@ -138,10 +140,10 @@ def _action_map(space: Any, space_version: int) -> ActionMap:
 
 
 class Report(NamedTuple):
-    """What a game tells one player."""
+    """One player's result of a step."""
 
-    observation: Any  # None if nothing is new
-    is_allowed: Any  # for each choice, or a list of these for several at once; None for all
+    observation: Any  # None if it has not changed
+    is_allowed: Any  # a mask, a list of masks for multi-discrete actions, or None
     is_acting: bool
     reward: float = 0.0
     terminated: bool = False
@@ -152,26 +154,26 @@ Reports = dict[Any, Report]  # by player
 
 
 class ParallelCalls:
-    """The parallel API: all players who are left act at once."""
+    """Drives PettingZoo's parallel API, in which all remaining players act at once."""
 
     def __init__(self, game: Any) -> None:
         self.game = game
 
     def players(self) -> list[Any]:
-        """All who may take part."""
+        """Return all possible players."""
         return list(self.game.possible_agents)
 
     def turn(self, observation: Any, info: Mapping[str, Any] | None = None) -> Report:
-        """For a player who is to act on an observation."""
+        """Build the report for a player that has to act on an observation."""
         return Report(*_split(observation, info), is_acting=True)
 
     def reset(self, seed: int) -> Reports:
-        """Begin an episode."""
+        """Start an episode, and return the first reports."""
         observations, infos = self.game.reset(seed=seed)
         return {name: self.turn(observations[name], infos.get(name)) for name in self.game.agents}
 
     def step(self, actions: Mapping[Any, Any]) -> tuple[Reports, bool]:
-        """What the actions brought, and whether the episode is over."""
+        """Apply the actions, and return the reports and whether the episode is over."""
         observations, rewards, terminated, truncated, infos = self.game.step(actions)
         reports, living = {}, set(self.game.agents)
         for name in {*actions, *living}:
@@ -183,7 +185,7 @@ class ParallelCalls:
 
 
 class TurnCalls(ParallelCalls):
-    """The AEC API: one player acts after the other, as in board games."""
+    """Drives PettingZoo's AEC API, in which players take turns."""
 
     def reset(self, seed: int) -> Reports:
         self.game.reset(seed=seed)
@@ -210,14 +212,14 @@ class TurnCalls(ParallelCalls):
 
 
 class UnityCalls(ParallelCalls):
-    """UnityParallelEnv of ML-Agents, whose players decide at their own times and begin anew alone.
+    """Drives ML-Agents' `UnityParallelEnv`, whose players act and respawn independently.
 
-    The episode is over when each of its first players has ended once. Version 1.1 takes no seed
-    and returns one flag for both kinds of end; later ones follow PettingZoo in this.
+    The episode is over when each of its initial players has finished once. Version 1.1 takes no
+    seed and returns a single `done` flag, whereas later versions follow PettingZoo.
     """
 
     def players(self) -> list[Any]:
-        self.reset(seed=0)  # it knows them only then
+        self.reset(seed=0)  # Unity lists its players only after a reset
         return super().players()
 
     def reset(self, seed: int) -> Reports:
@@ -233,7 +235,7 @@ class UnityCalls(ParallelCalls):
         return reports, not self._unfinished
 
     def turn(self, observation: Any, info: Mapping[str, Any] | None = None) -> Report:
-        seen, forbidden = _split(observation, info)  # by sensor, and by branch of choices
+        seen, forbidden = _split(observation, info)  # by sensor and by action branch
         is_allowed = None if forbidden is None else [np.logical_not(each) for each in forbidden]
         is_single = isinstance(seen, list) and len(seen) == 1
         return Report(seen[0] if is_single else seen, is_allowed, is_acting=True)
@@ -242,7 +244,7 @@ class UnityCalls(ParallelCalls):
         reports, living = {}, set(self.game.agents)
         for name, given in observations.items():
             info = infos.get(name, {})
-            # Only this key tells of an end where a player begins anew in the same step.
+            # This key is the only sign of an end if the player respawns in the same step.
             has_ended, is_cut = "interrupted" in info, bool(info.get("interrupted"))
             reports[name] = Report(
                 *self.turn(given)[:2],
@@ -255,32 +257,35 @@ class UnityCalls(ParallelCalls):
 
 
 def calls_of(game: Any) -> ParallelCalls:
-    """The calls that suit a game; JobError if it is none of PettingZoo's."""
+    """Return the driver for a game's API, or raise JobError if it is not a PettingZoo game."""
     if not (callable(getattr(game, "action_space", None)) and hasattr(game, "possible_agents")):
         found = type(getattr(game, "unwrapped", game)).__name__
         raise JobError(
-            f"expected a game as PettingZoo defines it, found {found} without possible_agents or "
-            "action_space(agent); for one player use ppo"
+            f"{found} is not a PettingZoo game, because it lacks `possible_agents` or "
+            "`action_space(agent)`. For a single-agent environment, use `ppo`."
         )
     is_unity, has_turns = hasattr(game, "side_channel"), hasattr(game, "agent_iter")
     if is_unity and has_turns:
-        raise JobError("expected UnityParallelEnv, found UnityAECEnv; wrap the build in the first")
+        raise JobError(
+            "`UnityAECEnv` is not supported. Wrap the Unity build in `UnityParallelEnv`."
+        )
     return (UnityCalls if is_unity else TurnCalls if has_turns else ParallelCalls)(game)
 
 
 def without_mask(parts: Any) -> Any:
-    """An observation, or the parts of its space, without the mask of choices.
+    """Remove the action mask from an observation or an observation space.
 
     >>> without_mask({"observation": 7, "action_mask": [1]}), without_mask({"a": 1})
     (7, {'a': 1})
     """
-    if not isinstance(parts, Mapping) or MASK not in list(parts):  # `in` asks a space for values
+    # `in` would test a space's values
+    if not isinstance(parts, Mapping) or MASK not in list(parts):
         return parts
     others = {key: part for key, part in parts.items() if key != MASK}
     return others[OBSERVATION] if list(others) == [OBSERVATION] else others
 
 
 def _split(observation: Any, info: Mapping[str, Any] | None) -> tuple[Any, Any]:
-    """What is seen, and the mask of choices, which may be in either."""
+    """Return the observation and the action mask, which may be in the observation or in `info`."""
     mask = observation.get(MASK) if isinstance(observation, Mapping) else None
     return without_mask(observation), (info or {}).get(MASK) if mask is None else mask

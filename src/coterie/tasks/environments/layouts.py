@@ -1,6 +1,6 @@
-"""How observations and actions of Gymnasium's spaces are laid out in a policy's arrays.
+"""Describes how the values of Gymnasium spaces are laid out in a policy's arrays.
 
-Legend: A choices, X numbers of an action, M entries of an action mask.
+Legend: A discrete actions, X action dimensions, M entries of an action mask.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-MIN_IMAGE_SIDE = 36  # of which the convolutions leave one pixel
+MIN_IMAGE_SIDE = 36  # the CNN reduces this size to one pixel
 MAX_CHANNELS = 4
 MAX_PIXEL = 255
 MAX_CODE = 31  # bytes up to this value are codes or counts, and are not scaled
-HUGE_BOUND = 1e8  # such a bound stands for infinity
+HUGE_BOUND = 1e8  # bounds of this size are treated as infinite
 
 
 @dataclass(frozen=True)
 class Part:
-    """One array of an observation: all of it, or an entry of a Dict or Tuple."""
+    """One array of an observation: either the whole observation or an entry of a Dict or Tuple."""
 
     start: int  # in the flattened observation
     shape: tuple[int, ...]
@@ -34,7 +34,7 @@ class Part:
 
     @property
     def is_image(self) -> bool:
-        """Whether it is an image or a stack of frames that is large enough for convolutions.
+        """Whether this is an image or a frame stack that is large enough for the CNN.
 
         >>> Part(0, (84, 84), 255).is_image, Part(0, (84, 84)).is_image
         (True, False)
@@ -49,7 +49,7 @@ class Part:
 
     @property
     def is_ambiguous(self) -> bool:
-        """Whether only its values can tell pixels from codes: MiniGrid declares 0 to 255, too."""
+        """Whether the bytes could be pixels or codes. MiniGrid also declares 0 to 255 for codes."""
         return self.max_byte == MAX_PIXEL and not self.is_image
 
     @property
@@ -64,18 +64,18 @@ class Part:
 
 @dataclass(frozen=True, eq=False)
 class Choices:
-    """Discrete actions; several choices at once are one choice among their combinations."""
+    """A discrete action space. A multi-discrete space is flattened into its combinations."""
 
     actions_A: NDArray[Any]  # the environment's action for each choice
     sizes: tuple[int, ...]  # of each dimension
 
     @property
     def mask_size(self) -> int:
-        """The entries of an action mask: those of all dimensions, one after the other."""
+        """The length of an action mask, which concatenates the masks of all dimensions."""
         return sum(self.sizes)
 
     def allowed(self, mask: Any) -> NDArray[np.bool_]:
-        """The choices that an action mask allows. A dimension of zeros forbids nothing.
+        """Return the combinations that a mask allows. An all-zero dimension forbids nothing.
 
         >>> Choices(np.zeros((6, 2)), (2, 3)).allowed(([0, 1], [1, 0, 1])).nonzero()[0].tolist()
         [3, 5]
@@ -94,18 +94,18 @@ class Choices:
 
 @dataclass(frozen=True, eq=False)
 class Bounds:
-    """Continuous actions: `offset + scale * output`, clipped to the bounds."""
+    """A continuous action space. An action is `offset + scale * output`, clipped to the bounds."""
 
     low_X: NDArray[Any]
     high_X: NDArray[Any]
     offset_X: NDArray[np.float64]
     scale_X: NDArray[np.float64]
     shape: tuple[int, ...]
-    is_bounded: bool  # whether −1..1 covers the range of every number
+    is_bounded: bool  # whether [-1, 1] covers the range of every dimension
 
     @classmethod
     def of(cls, low: NDArray[Any], high: NDArray[Any], space_version: int) -> Bounds:
-        """Scale each number that has two bounds; the others start at the value nearest to zero.
+        """Scale the bounded dimensions, and offset the others to the allowed value nearest to zero.
 
         >>> bounds = Bounds.of(np.array([10, 5, -1e30]), np.array([30, np.inf, 1e30]), 2)
         >>> bounds.action(np.array([0.5, 0.5, 0.5])).tolist()
@@ -125,8 +125,8 @@ class Bounds:
         return cls(low.ravel(), high.ravel(), offset_X, scale_X, low.shape, bool(is_scaled_X.all()))
 
     def action(self, outputs_X: NDArray[Any]) -> NDArray[Any]:
-        """The environment's action for a policy's outputs."""
-        if self.is_bounded:  # stored episodes are played again, which needs the same rounding
+        """Convert a policy's outputs to the environment's action."""
+        if self.is_bounded:  # replaying saved episodes needs exactly this rounding
             scaled_X = self.low_X + (outputs_X + 1.0) / 2 * (self.high_X - self.low_X)
         else:
             scaled_X = self.offset_X + self.scale_X * outputs_X

@@ -1,4 +1,4 @@
-"""Makes environments from a name of Gymnasium, or from a function that returns one."""
+"""Creates environments from a Gymnasium ID or from a function."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from coterie.tasks.environments.single import SingleEnvironments
 
 EnvironmentSource = str | Callable[[], Any]
 
-OWN: dict[str, Callable[[int, int], Environments]] = {  # which Gymnasium does not have
+OWN: dict[str, Callable[[int, int], Environments]] = {  # not in Gymnasium
     "Crossings-v0": Crossings,
     "JobShop-v0": JobShop,
     "Spread-v0": Spread,
@@ -35,35 +35,40 @@ ARRAY_NATIVE: dict[str, Callable[[int, int], Environments]] = {
 
 @dataclass(frozen=True)
 class Versioned:
-    """A source whose spaces are read by the rules of an earlier `space_version`."""
+    """An environment source that uses the scaling rules of an earlier `space_version`."""
 
     source: EnvironmentSource
     space_version: int
 
     def __call__(self, **options: Any) -> Any:
-        """One environment, with Gymnasium's interface."""
+        """Create one environment with Gymnasium's interface."""
         return make_single(self.source, **options)
 
 
 def space_version_of(source: EnvironmentSource) -> int:
-    """The version of the rules by which the spaces of a source are read."""
+    """Return the version of the scaling rules that a source uses."""
     return source.space_version if isinstance(source, Versioned) else SPACE_VERSION
 
 
 @dataclass(frozen=True)
 class Game:
-    """The source of a game of several players, as that of an environment: see `games`."""
+    """Marks an environment source as a multi-agent game, in the format that `games` describes.
+
+    Args:
+        source: The name of an array-native game, or a function that returns a PettingZoo
+            environment.
+    """
 
     source: EnvironmentSource
 
     def __call__(self, **options: Any) -> Any:
-        """One game, with Gymnasium's interface."""
+        """Create one game with Gymnasium's interface."""
         from coterie.tasks.environments.joint import JointEnvironment
 
         return JointEnvironment(make_single(self.source, **options), space_version_of(self.source))
 
     def players(self) -> Players:
-        """What each player perceives and may do; JobError if this is no game."""
+        """Return the spaces of each player, or raise JobError if the source is not a game."""
         with _explaining_errors(self):
             game: Any = make_environments(self, 1, seed=0) if is_array_native(self) else self()
             game.close()
@@ -71,9 +76,9 @@ class Game:
 
 
 def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environments:
-    """`num` equal environments; JobError if they cannot be made.
+    """Create `num` parallel environments, or raise JobError.
 
-    Where there is one written with arrays, it takes the place of Gymnasium's.
+    An array-native implementation replaces Gymnasium's if one exists.
 
     >>> type(make_environments("CartPole-v1", 2, seed=0)).__name__
     'CartPole'
@@ -85,17 +90,14 @@ def make_environments(source: EnvironmentSource, num: int, seed: int) -> Environ
         environments = native(num, seed)
     is_game, name = hasattr(environments, "players"), describe(source)
     if is_game and not isinstance(source, Game):
-        raise JobError(
-            f"expected an environment for one agent, found {name}, for several; use the algorithm "
-            "ippo or mappo"
-        )
+        raise JobError(f"{name} is a multi-agent game. Use the algorithm `ippo` or `mappo`.")
     if isinstance(source, Game) and not is_game:
-        raise JobError(f"expected a game of several players, found {name}, for one; use ppo")
+        raise JobError(f"{name} is a single-agent environment. Use the algorithm `ppo`.")
     return environments
 
 
 def is_array_native(source: EnvironmentSource) -> bool:
-    """Whether all copies step at once, so that many cost little more than one.
+    """Return whether all copies step at once, so that many cost little more than one.
 
     >>> is_array_native(functools.partial(Spread, num_players=5)), is_array_native("Acrobot-v1")
     (True, False)
@@ -120,21 +122,21 @@ def _explaining_errors(source: EnvironmentSource) -> Iterator[None]:
         yield
     except CoterieError:
         raise
-    except Exception as error:  # of the user's code, or of a package that it needs
+    except Exception as error:  # raised by the user's code or its dependencies
         raise JobError(
-            f"expected to make the environment {describe(source)}, found {quoted(error)}; "
-            "correct its name, or install what it needs"
+            f"Cannot create the environment {describe(source)}: {quoted(error)}. Check its name, "
+            "and install the packages that it needs."
         ) from error
 
 
 def make_single(source: EnvironmentSource, **options: Any) -> Any:
-    """One environment with Gymnasium's interface; a function gets the options that it takes."""
+    """Create one Gymnasium environment. A function receives only the options that it accepts."""
     if isinstance(source, Versioned):
         return source(**options)
     if source in OWN if isinstance(source, str) else is_array_native(source):
         raise JobError(
-            f"expected an environment that draws images, found {describe(source)}, which is "
-            "array-native and does not; evaluate it without --render"
+            f"{describe(source)} is array-native and cannot render images. Evaluate it without "
+            "--render."
         )
     if isinstance(source, str):
         import gymnasium
@@ -148,7 +150,7 @@ def make_single(source: EnvironmentSource, **options: Any) -> Any:
 
 
 def describe(source: EnvironmentSource) -> str:
-    """The name of an environment, or of the function that makes it.
+    """Return the name of an environment or of the function that creates it.
 
     >>> describe("Acrobot-v1"), describe(functools.partial(dict, a=1))
     ('Acrobot-v1', 'dict')

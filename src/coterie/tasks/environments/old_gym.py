@@ -1,4 +1,4 @@
-"""Adapts the interface of `gym` before 0.26, which the wrappers of Unity ML-Agents have."""
+"""Adapts the API of `gym` before 0.26, which the Unity ML-Agents wrappers still use."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import numpy as np
 
 
 def as_gymnasium_space(space: Any) -> Any:
-    """Gymnasium's equal of a space of `gym`; any other one as it is."""
+    """Convert a `gym` space to Gymnasium, and return any other space unchanged."""
     from gymnasium import spaces
 
     match type(space).__name__ if type(space).__module__.startswith("gym.") else "":
@@ -29,20 +29,20 @@ def as_gymnasium_space(space: Any) -> Any:
 
 
 def with_gymnasium_calls(environment: Any) -> Any:
-    """The environment, adapted if its `reset` takes no seed."""
+    """Wrap the environment in an adapter if its `reset` does not take a seed."""
     try:
         inspect.signature(getattr(environment, "unwrapped", environment).reset).bind(seed=0)
     except TypeError:
         return OldGymAdapter(environment)
-    except ValueError:  # compiled code shows no signature
+    except ValueError:  # compiled code has no signature
         return environment
     return environment
 
 
 class OldGymAdapter:
-    """Gymnasium's `reset` and `step` for an environment that has one flag for all ends."""
+    """Provides Gymnasium's `reset` and `step` for an environment with a single `done` flag."""
 
-    np_random = None  # its random numbers are not known
+    np_random = None  # its random state is not accessible
 
     def __init__(self, environment: Any) -> None:
         self._environment = environment
@@ -51,19 +51,17 @@ class OldGymAdapter:
         return getattr(self._environment, name)
 
     def reset(self, seed: int | None = None) -> tuple[Any, dict[str, Any]]:
-        """The first observation of a new episode, and information."""
         if seed is not None and callable(getattr(self._environment, "seed", None)):
             self._environment.seed(seed)
         match given := self._environment.reset():
-            case (observation, dict(info)):  # one of Gymnasium's that only lacks the seed
+            case (observation, dict(info)):  # a Gymnasium environment that only lacks `seed`
                 return observation, info
         return given, {}
 
     def step(self, action: Any) -> tuple[Any, float, bool, bool, dict[str, Any]]:
-        """Observation, reward, terminated, truncated, information."""
         observation, reward, is_done, *truncated, info = self._environment.step(action)
         if truncated:
             return observation, reward, is_done, truncated[0], info
-        is_interrupted = np.any(getattr(info.get("step"), "interrupted", False))  # Unity's limit
+        is_interrupted = np.any(getattr(info.get("step"), "interrupted", False))  # time limit
         is_cut = bool(is_done and (is_interrupted or info.get("TimeLimit.truncated")))
         return observation, reward, is_done and not is_cut, is_cut, info

@@ -1,4 +1,4 @@
-"""Plays a few random steps to find out what an environment's spaces do not declare.
+"""Takes a few random steps to discover what an environment's spaces do not declare.
 
 Legend: T steps, P players, W columns of a game's table.
 """
@@ -21,14 +21,14 @@ NUM_STEPS = 64
 
 
 class Sample(NamedTuple):
-    """The range of observations, and whether action masks appeared, in a few random steps."""
+    """The largest observed values, and whether action masks appeared."""
 
-    largest: NDArray[Any]  # of each number of an observation
+    largest: NDArray[Any]  # for each entry of an observation
     has_masks: bool
 
 
 def sample_steps(source: EnvironmentSource, players: games.Players | None = None) -> Sample:
-    """Take random steps with a fixed seed, so that all agents find the same."""
+    """Take random steps with a fixed seed, so that all agents get the same result."""
     random, which = np.random.default_rng(0), np.arange(1)
     with closing(make_environments(source, 1, seed=0)) as environments:
         seen = environments.reset(which)
@@ -56,14 +56,14 @@ def _random_action(
 
 
 def resolve_bytes(spaces: Spaces, source: EnvironmentSource) -> Spaces:
-    """The spaces with the observed range of small byte arrays that hold codes, not pixels."""
+    """Return spaces in which small byte arrays that hold codes are not scaled like pixels."""
     if not any(part.is_ambiguous for part in spaces.parts):
         return spaces
     return _with_codes(spaces, sample_steps(source).largest.ravel())
 
 
 def resolve_bytes_of_players(players: games.Players, game: Game) -> games.Players:
-    """The spaces of all players with that range; players who see alike are treated alike."""
+    """Apply `resolve_bytes` to a game. Players with equal spaces get the same result."""
     if not any(part.is_ambiguous for spaces in players.values() for part in spaces.parts):
         return players
     largest_PW = sample_steps(game, players).largest

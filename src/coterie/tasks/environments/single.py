@@ -1,6 +1,6 @@
-"""Several environments that step one by one: those of Gymnasium, and one's own with its interface.
+"""Steps several Gymnasium environments one after another, and restarts those that fail or hang.
 
-Legend: V environments, K those that are addressed, A choices.
+Legend: V environments, K selected environments, A discrete actions.
 """
 
 from __future__ import annotations
@@ -32,23 +32,23 @@ from coterie.tasks.environments.spaces import (
     spaces_of,
 )
 
-MAX_FAILURES = 5  # of one environment without a step between them
-MAX_PROBLEMS = 20  # that are reported: each error may have a text of its own
+MAX_FAILURES = 5  # consecutive failures of one environment
+MAX_PROBLEMS = 20  # limits the warnings, because every error may have a different text
 STEP_TIMEOUT_S = 60.0  # unless the environment has a `timeout_s`
 START_TIMEOUT_S = 600.0
 
 
-MAX_ACTIONS = 20_000  # of an episode that is played again
+MAX_ACTIONS = 20_000  # the longest episode that can be replayed
 
 
 class _UnfitMask(JobError):
-    """An action mask has the wrong size, which no restart can repair."""
+    """An action mask has the wrong size, which a restart cannot fix."""
 
 
 class SingleEnvironments:
-    """Environments with Gymnasium's interface.
+    """Parallel environments with Gymnasium's interface.
 
-    One that raises an error, or does not answer in time, loses this step and is built anew.
+    An environment that raises an error or times out loses the current step and is recreated.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class SingleEnvironments:
         self._space_version = space_version
         self._make, self._seeds = make, np.random.default_rng(seed)
         self._environments: list[Any] = []
-        # Also when these are dropped, or the program ends: simulators are processes of their own.
+        # Simulators are separate processes, so close them on garbage collection and at exit too.
         self._close = weakref.finalize(self, _close_all, self._environments, STEP_TIMEOUT_S)
         self._environments.extend(self._start() for _ in range(num))
         first = self._environments[0]
@@ -69,8 +69,8 @@ class SingleEnvironments:
         self._actions = ActionMap.of(first.action_space, space_version)
         mask_columns = find_mask_columns(first.observation_space, self._actions, space_version)
         self.spaces = spaces_of(self._observations, self._actions, mask_columns)
-        self._masks_VA: NDArray[np.bool_] | None = None  # until an environment gives one
-        self._is_seeded = [False] * num  # once each: a seed at every reset would repeat episodes
+        self._masks_VA: NDArray[np.bool_] | None = None  # None until an environment provides a mask
+        self._is_seeded = [False] * num  # seeding every reset would repeat episodes
         self._num_failures = [0] * num
         blank = np.zeros(self._observations.shape, self._observations.dtype)
         self._last_observations = [blank] * num
@@ -83,7 +83,6 @@ class SingleEnvironments:
         return with_gymnasium_calls(environment)
 
     def reset(self, which: Indices) -> NDArray[Any]:
-        """Begin new episodes; their first observations."""
         return np.stack([self._reset(index) for index in which.tolist()])
 
     def _reset(self, index: int) -> NDArray[Any]:
@@ -94,7 +93,7 @@ class SingleEnvironments:
                     self._environments[index] = self._start()
                 self._begin(index, EpisodeLog.before_reset(self._environments[index], seed))
                 return self._last_observations[index]
-            except Exception as error:  # of the user's code
+            except Exception as error:  # raised by the user's code
                 self._discard(index, "reset", error)
 
     def _begin(self, index: int, log: EpisodeLog) -> None:
@@ -121,7 +120,7 @@ class SingleEnvironments:
         try:
             allowed_A = True if mask is None else choices.allowed(mask)
         except ValueError as error:
-            if self._space_version == 1:  # such runs were trained, and have to open
+            if self._space_version == 1:  # existing runs with such masks must still open
                 return
             raise _UnfitMask(
                 f"The environment's `{MASK}` does not fit its action space: {error}. Return a 1 "
@@ -132,11 +131,10 @@ class SingleEnvironments:
         self._masks_VA[index] = allowed_A
 
     def action_masks(self, which: Indices) -> NDArray[np.bool_] | None:
-        """The actions that these environments allow now, (K, A); None if they give no masks."""
+        """Return the current action masks, (K, A), or None if the environments provide none."""
         return None if self._masks_VA is None else self._masks_VA[which]
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
-        """Act in these environments, once in each."""
         rewards_K = np.zeros(len(which), dtype=np.float32)
         terminated_K, truncated_K = np.zeros((2, len(which)), dtype=bool)
         successes: dict[int, bool] = {}
@@ -148,7 +146,7 @@ class SingleEnvironments:
                     given = self._environments[index].step(self._actions(action))
                     observation, rewards_K[at], terminated_K[at], truncated_K[at], info = given
                     self._observe(index, observation, info, rewards_K[at])
-                except Exception as error:  # of the user's code
+                except Exception as error:  # raised by the user's code
                     self._discard(index, "step", error)
                     rewards_K[at], terminated_K[at], truncated_K[at] = 0.0, False, True
                     lost.append(at)
@@ -162,27 +160,27 @@ class SingleEnvironments:
         return Outcome(observations, rewards_K, terminated_K, truncated_K, successes, tuple(lost))
 
     def image(self, index: int) -> Any:
-        """What an environment that was made for it shows."""
+        """Render an environment that was created with a render mode."""
         return self._environments[index].render()
 
     def _discard(self, index: int, call: str, error: Exception) -> None:
-        """Close a failed environment, for `reset` to replace; TrainingError if it always fails."""
+        """Close a failed environment so that `reset` replaces it. Raise if it keeps failing."""
         if isinstance(error, _UnfitMask):
             raise error
         self._num_failures[index] += 1
         if self._num_failures[index] >= MAX_FAILURES:
             raise TrainingError(
-                f"expected the environment to {call}, found {quoted(error)}, {MAX_FAILURES} times "
-                "in a row; correct the environment"
+                f"The environment's `{call}` failed {MAX_FAILURES} times in a row: "
+                f"{quoted(error)}. Fix the environment."
             ) from error
-        text = f"an environment was started again, since its {call} failed: {quoted(error)}"
+        text = f"An environment was restarted because its `{call}` failed: {quoted(error)}"
         if text not in self.problems and len(self.problems) < MAX_PROBLEMS:
             self.problems = (*self.problems, text)
         _close_all([self._environments[index]], self._timeout_s)
         self._environments[index], self._is_seeded[index] = None, False
 
     def state(self) -> dict[str, Any] | None:
-        """What it takes to play the episodes again up to here; None if that is not known."""
+        """Return the seeds and actions that replay the running episodes, or None if incomplete."""
         if not all(log.is_complete for log in self._logs):
             return None
         return {
@@ -192,15 +190,15 @@ class SingleEnvironments:
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Play the episodes again; CheckpointError if they lead somewhere else this time."""
+        """Replay the saved episodes, and raise CheckpointError if the observations differ."""
         self._seeds.bit_generator.state = state["seeds"]
         for index, checksum in enumerate(state["checksums"]):
             try:
                 self._play_again(index, EpisodeLog(**state["logs"][index]))
-            except Exception as error:  # of the user's code
-                raise CheckpointError(f"playing them again failed: {quoted(error)}") from error
+            except Exception as error:  # raised by the user's code
+                raise CheckpointError(f"Replaying them failed with {quoted(error)}") from error
             if zlib.crc32(self._last_observations[index].tobytes()) != checksum:
-                raise CheckpointError("the same seed and actions led to other observations")
+                raise CheckpointError("The same seed and actions led to different observations.")
 
     def _play_again(self, index: int, log: EpisodeLog) -> None:
         environment = self._environments[index]
@@ -212,7 +210,6 @@ class SingleEnvironments:
             self._observe(index, observation, info)
 
     def close(self) -> None:
-        """Close all environments."""
         self._close()
 
 
@@ -225,14 +222,14 @@ def _close_all(environments: Sequence[Any], timeout_s: float) -> None:
 def _check_interface(environment: Any) -> None:
     if inspect.ismethod(getattr(environment, "observation_space", None)):
         raise JobError(
-            "expected an environment for one agent, found one of PettingZoo, for several; "
-            "use the algorithm ippo, mappo or self-play"
+            "This is a multi-agent PettingZoo environment. Use the algorithm `ippo`, `mappo` or "
+            "`self-play`."
         )
     needed = ("reset", "step", "observation_space", "action_space")
     if missing := [name for name in needed if not hasattr(environment, name)]:
         raise JobError(
-            f"expected an environment as Gymnasium defines it, found {type(environment).__name__} "
-            f"without {', '.join(missing)}; return a gymnasium.Env"
+            f"{type(environment).__name__} is not a Gymnasium environment, because it lacks "
+            f"{', '.join(missing)}. Return a `gymnasium.Env`."
         )
 
 
@@ -241,16 +238,16 @@ class StillRunning(CoterieError):
 
 
 class Deadline:
-    """Raises StillRunning in a `with` block that takes longer than some seconds.
+    """Raises StillRunning if a `with` block takes longer than `seconds`.
 
-    Only the main thread can be interrupted, not on Windows, and no code that never returns to
-    Python; elsewhere the block runs without a limit.
+    The limit applies only in the main thread, and not on Windows. Native code that never returns to
+    Python cannot be interrupted.
 
     >>> import time
     >>> with Deadline(0.05):
     ...     time.sleep(60)
     Traceback (most recent call last):
-    coterie.tasks.environments.single.StillRunning: no answer in 0.05 s
+    coterie.tasks.environments.single.StillRunning: The environment did not respond within 0.05 s.
     """
 
     def __init__(self, seconds: float) -> None:
@@ -265,9 +262,9 @@ class Deadline:
         return self
 
     def renew(self) -> None:
-        """Count the seconds from now on, which costs far less than another block."""
+        """Restart the timer, which is much cheaper than entering another block."""
         if self._is_active:
-            # Again and again: a signal just before the code begins to wait does not wake it.
+            # The timer repeats, because a signal just before a blocking call does not interrupt it.
             signal.setitimer(signal.ITIMER_REAL, self._seconds, self._seconds)
 
     def __exit__(self, *_: object) -> None:
@@ -277,11 +274,11 @@ class Deadline:
 
     def _interrupt(self, _signal: int, _frame: FrameType | None) -> None:
         signal.setitimer(signal.ITIMER_REAL, 0.0)
-        raise StillRunning(f"no answer in {self._seconds:g} s")
+        raise StillRunning(f"The environment did not respond within {self._seconds:g} s.")
 
 
 class EpisodeLog:
-    """The seed of an episode, or the state of the environment's generator, and its actions.
+    """The seed or initial random state of an episode, and its actions.
 
     >>> log = EpisodeLog(seed=7)
     >>> log.add(np.array(1))
@@ -300,7 +297,7 @@ class EpisodeLog:
 
     @classmethod
     def before_reset(cls, environment: Any, seed: int | None) -> EpisodeLog:
-        """For the episode that begins next; complete only with Gymnasium's `np_random`."""
+        """Start the log of the next episode. Replaying it needs Gymnasium's `np_random`."""
         bits = getattr(getattr(environment, "np_random", None), "bit_generator", None)
         if isinstance(bits, np.random.PCG64):
             return cls(seed, bits.state if seed is None else None)
@@ -309,16 +306,15 @@ class EpisodeLog:
         return log
 
     def add(self, action: NDArray[Any]) -> None:
-        """Note an action."""
         self.is_complete &= len(self.actions) < MAX_ACTIONS
         if self.is_complete:
             self.actions.append(action.tolist())
 
     def rewind(self, environment: Any) -> None:
-        """Let a new environment draw the random numbers of this episode."""
+        """Restore the episode's initial random state in a new environment."""
         if self._random is not None:
             environment.np_random.bit_generator.state = self._random
 
     def state(self) -> dict[str, Any]:
-        """Plain values, as the constructor takes them."""
+        """Return the constructor's arguments as plain values."""
         return {"seed": self.seed, "random": self._random, "actions": list(self.actions)}

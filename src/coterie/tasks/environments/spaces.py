@@ -1,4 +1,4 @@
-"""Turns observations and actions of Gymnasium's spaces into arrays, and back."""
+"""Converts between the values of Gymnasium spaces and a policy's arrays."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from coterie.tasks.environments.base import Spaces
 from coterie.tasks.environments.layouts import Bounds, Choices, Part
 from coterie.tasks.environments.old_gym import as_gymnasium_space
 
-MAX_COMBINATIONS = 4096  # of several choices: a network has an output for each
+MAX_COMBINATIONS = 4096  # the network needs an output for each combination of actions
 MASK = "action_mask"
 
 
 @dataclass(frozen=True)
 class ObservationMap:
-    """Makes an array of each observation: a Box keeps its shape, and other spaces are flattened.
+    """Converts observations to arrays. A Box keeps its shape, and other spaces are flattened.
 
-    Bytes in three or more dimensions stay bytes, and all else becomes float32.
+    A Box of bytes with three or more dimensions stays uint8. Everything else becomes float32.
     """
 
     shape: tuple[int, ...]
@@ -34,7 +34,7 @@ class ObservationMap:
 
     @classmethod
     def of(cls, space: Any, space_version: int = SPACE_VERSION) -> ObservationMap:
-        """For a space; numbers of a choice become vectors with a single 1.
+        """Create the map for a space. Discrete values become one-hot vectors.
 
         >>> from gymnasium.spaces import Discrete
         >>> ObservationMap.of(Discrete(3))(2).tolist()
@@ -54,21 +54,21 @@ class ObservationMap:
             flat = None
         if not isinstance(flat, spaces.Box):
             raise JobError(
-                f"expected observations of a fixed size, found {space}; wrap the environment so "
-                "that it returns arrays, for example in gymnasium.wrappers.FilterObservation"
+                f"Observations must have a fixed size, but the space is {space}. Wrap the "
+                "environment so that it returns arrays, for example in "
+                "`gymnasium.wrappers.FilterObservation`."
             )
         parts = _parts_of(space, space_version)
         return cls(tuple(flat.shape), np.float32, lambda x: spaces.flatten(space, x), parts)
 
     def __call__(self, observation: Any) -> NDArray[Any]:
-        """The array of an observation."""
         # Copied: some environments write each observation into the same array.
         return np.array(self.convert(observation), dtype=self.dtype).reshape(self.shape)
 
 
 @dataclass(frozen=True)
 class ActionMap:
-    """Makes an action of the environment from a choice 0, 1, ... or from numbers in −1..1."""
+    """Converts an action index, or continuous outputs in [-1, 1], to the environment's action."""
 
     num_choices: int
     size: int
@@ -78,7 +78,7 @@ class ActionMap:
 
     @classmethod
     def of(cls, space: Any, space_version: int = SPACE_VERSION) -> ActionMap:
-        """For a space of choices, or of arrays of numbers.
+        """Create the map for a discrete, multi-discrete or continuous space.
 
         >>> from gymnasium.spaces import Box, Discrete
         >>> float(ActionMap.of(Box(-2, 2, (1,)))(np.array([0.5]))[0])
@@ -99,27 +99,27 @@ class ActionMap:
             return cls(int(space.n), 0, True, lambda choice: start + int(choice), choices)
         if not isinstance(space, spaces.Box) or not np.issubdtype(space.dtype, np.floating):
             raise JobError(
-                f"expected actions that are choices (Discrete, MultiDiscrete) or numbers (Box), "
-                f"found {space}; wrap the environment so that it takes one of these"
+                f"The action space {space} is not supported. Wrap the environment so that it takes "
+                "Discrete, MultiDiscrete or floating-point Box actions."
             )
         bounds = Bounds.of(space.low, space.high, space_version)
         return cls(0, int(space.low.size), bounds.is_bounded, bounds.action, bounds)
 
     @classmethod
     def _of_combinations(cls, space: Any) -> ActionMap:
-        """Several choices at once are one choice among their combinations."""
+        """Flatten a multi-discrete space into one action for each combination."""
         sizes = space.nvec.ravel().tolist()
         if (num := math.prod(sizes)) > MAX_COMBINATIONS:
             raise JobError(
-                f"expected at most {MAX_COMBINATIONS:,} combinations of choices, found {num:,} in "
-                f"{space}; wrap the environment so that it takes fewer, or numbers"
+                f"The action space {space} has {num:,} combinations, but at most "
+                f"{MAX_COMBINATIONS:,} are supported. Wrap the environment so that it takes fewer "
+                "actions, or continuous ones."
             )
         table = np.indices(sizes, space.dtype).reshape(len(sizes), num).T.reshape(num, *space.shape)
         choices = Choices(space.start + table, tuple(sizes))
         return cls(num, 0, True, lambda choice: choices.actions_A[int(choice)].copy(), choices)
 
     def __call__(self, action: NDArray[Any]) -> Any:
-        """The action as the environment takes it."""
         return self.convert(action)
 
 
@@ -140,7 +140,10 @@ def spaces_of(
 
 
 def find_mask_columns(space: Any, actions: ActionMap, space_version: int) -> slice | None:
-    """Where a flattened Dict observation holds its action mask; JobError if that does not fit."""
+    """Return the columns of the action mask in a flattened Dict observation, if it has one.
+
+    Raises JobError if the mask does not fit the action space.
+    """
     from gymnasium import spaces
 
     space, choices = as_gymnasium_space(space), actions.layout
@@ -152,10 +155,10 @@ def find_mask_columns(space: Any, actions: ActionMap, space_version: int) -> sli
     start = sum(spaces.flatdim(space[name]) for name in names[: names.index(MASK)])
     size = spaces.flatdim(space[MASK])
     step = 2 if isinstance(space[MASK], spaces.MultiDiscrete) else 1  # each entry is one-hot
-    if (space[MASK].shape or ())[1:] == (choices.mask_size,):  # of stacked frames, the newest
+    if (space[MASK].shape or ())[1:] == (choices.mask_size,):  # use the newest of stacked frames
         start, size = start + size - step * choices.mask_size, step * choices.mask_size
     if size != step * choices.mask_size:
-        if space_version == 1:  # such runs were trained, and have to open
+        if space_version == 1:  # existing runs with such masks must still open
             return None
         raise JobError(
             f"The observation's `{MASK}` is {space[MASK]}, which does not fit the action space. "
@@ -165,7 +168,7 @@ def find_mask_columns(space: Any, actions: ActionMap, space_version: int) -> sli
 
 
 def _parts_of(space: Any, space_version: int) -> tuple[Part, ...]:
-    """The arrays of an observation, in the order in which Gymnasium flattens them."""
+    """Return the arrays of an observation, in the order in which Gymnasium flattens them."""
     from gymnasium import spaces
 
     parts, start = [], 0

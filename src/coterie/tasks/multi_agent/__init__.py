@@ -1,4 +1,4 @@
-"""Reinforcement learning for games of several players."""
+"""Multi-agent reinforcement learning."""
 
 from __future__ import annotations
 

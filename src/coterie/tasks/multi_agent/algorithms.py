@@ -1,7 +1,6 @@
-"""PPO for games: independent learners, a central critic, and self-play.
+"""Multi-agent PPO: independent learners, a centralised critic, and self-play.
 
-Legend: E episodes, V games, K those that are under way, P players, W columns of a table, X numbers
-of an action.
+Legend: E episodes, V games, K running games, P players, W columns of a table, X action dimensions.
 """
 
 from __future__ import annotations
@@ -44,16 +43,27 @@ from coterie.types import Batch
 
 @dataclass(frozen=True, eq=False)
 class IPPO(PPO):
-    """Each player learns by PPO from what it sees itself (de Witt et al. 2020).
+    """Independent PPO (de Witt et al. 2020), in which each player sees only its own observations.
 
-    `environment` is the name of an array-native game, or a function that returns one of
-    PettingZoo's. A step is one of the game, however many players act in it.
+    A step is one step of the game, however many players act in it. The other arguments of `PPO`
+    also apply, but recurrent models are not supported.
+
+    Args:
+        environment: The name of an array-native game such as "Spread-v0", or a function that
+            returns a PettingZoo environment.
+        model: A feature extractor for one player's observations, or a function that returns one.
+        policies: Which players share a policy. "kind" groups players whose names differ only by a
+            number and whose spaces are equal, "shared" uses one policy for all, and "independent"
+            uses one each. A list of patterns such as `["red_*"]` gives one policy to each pattern.
+
+    Raises:
+        JobError: If an argument is invalid.
 
     >>> len(IPPO("Spread-v0", policies="independent").build().teams)
     3
     """
 
-    policies: Sharing = "kind"  # who shares one: kind, shared, independent, or patterns of names
+    policies: Sharing = "kind"
     n_epochs: int = 4
     minibatches: int = 8
     ent_coef: float = 0.01
@@ -61,22 +71,22 @@ class IPPO(PPO):
 
     @functools.cached_property
     def players(self) -> Players:
-        """What each player perceives and may do; JobError if there is no such game."""
+        """The spaces of each player. Raises JobError if the game cannot be created."""
         game = Game(self.environment_source)
         return resolve_bytes_of_players(game.players(), game)
 
     @functools.cached_property
     def spaces(self) -> Spaces:
-        """The input of the model: a row for each player, as wide as the widest needs."""
+        """The model's input space, with a row for each player, padded to the largest observation."""
         width = max(math.prod(each.observation_shape) for each in self.players.values())
         return Spaces((len(self.players), width))
 
     def build(self) -> GamePolicies:  # type: ignore[override]
-        """New policies, with their critics."""
+        """Create an actor and a critic for each team."""
         if self.is_recurrent:
             raise JobError(
-                "expected a model without memory for a game, found a recurrent one; let "
-                "observations hold what is needed of earlier ones"
+                "Multi-agent algorithms do not support recurrent models. Use a feed-forward "
+                "model, and include the necessary history in the observations."
             )
         spaces, central_size = list(self.players.values()), self._central_size()
         is_normalised = self.normalise is not False
@@ -87,7 +97,6 @@ class IPPO(PPO):
         return GamePolicies(self.players, teams, self.space_version)
 
     def collector(self, model: nn.Module) -> GameCollector:  # type: ignore[override]
-        """A new one, with games of its own."""
         policies = cast("GamePolicies", model)
         return GameCollector(
             policies,
@@ -98,13 +107,13 @@ class IPPO(PPO):
         )
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """That of PPO, for the team whose decisions these are."""
+        """Compute the PPO loss of the team that the batch belongs to."""
         number, experience = batch.data
         team = cast("GamePolicies", model).teams[number]
         return super().loss(team, replace(batch, data=experience))
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Matches:
-        """Whole games: the mean return of all players, and of each kind if there are several."""
+        """Play complete games, and report the mean return of all players and of each kind."""
         returns_EP, lengths = self._play(model, _preferred(model), num_episodes, seed)
         kinds = grouped(self.players, kind_of)
         by_kind = {f"{k}/return": float(returns_EP[:, rows].mean()) for k, rows in kinds.items()}
@@ -112,7 +121,7 @@ class IPPO(PPO):
         return Matches(returns_EP.mean(1).tolist(), lengths, further=further)
 
     def record(self, model: nn.Module, seed: int, path: Path) -> int:
-        """Write a game of the policies as an animated image; the number of its images."""
+        """Write one game to a GIF, and return the number of frames."""
         with eval_mode(model):
             return record_episode(self.policy(model), Game(self.environment_source), seed, path)
 
@@ -133,9 +142,20 @@ class IPPO(PPO):
 
 @dataclass(frozen=True, eq=False)
 class MAPPO(IPPO):
-    """The same with critics that see what all players see (Yu et al. 2022); actors do not.
+    """Multi-agent PPO with a centralised critic (Yu et al. 2022).
 
-    For players whose rewards depend on what they cannot see.
+    The critics see the observations of all players, while each actor sees only its own. Use it when
+    a player's reward depends on what it cannot observe. Image observations are not supported. The
+    other arguments of `PPO` also apply.
+
+    Args:
+        environment: The name of an array-native game, or a function that returns a PettingZoo
+            environment.
+        model: A feature extractor for the actors, or a function that returns one.
+        policies: Which players share a policy, as in `IPPO`.
+
+    Raises:
+        JobError: If an argument is invalid.
 
     >>> MAPPO("Spread-v0").build()(torch.zeros(5, 3, 18)).shape
     torch.Size([5, 3, 1])
@@ -143,30 +163,41 @@ class MAPPO(IPPO):
 
     def _central_size(self) -> int:
         if any(each.observation_dtype is np.uint8 for each in self.players.values()):
-            raise JobError("expected numbers as observations for mappo, found images; use ippo")
+            raise JobError("MAPPO does not support image observations. Use `ippo`.")
         return sum(math.prod(each.observation_shape) for each in self.players.values())
 
 
 @dataclass(frozen=True, eq=False)
 class SelfPlay(IPPO):
-    """Two sides learn against each other, and against their earlier versions.
+    """PPO for two-sided games, in which the sides play each other and their own past versions.
 
-    Against itself a policy always comes out even, so tests are against a side that acts at random.
+    A policy always breaks even against itself, so it is evaluated against a random opponent. The
+    other arguments of `IPPO` also apply.
+
+    Args:
+        environment: A function that returns a PettingZoo game with two players, or two kinds of
+            players.
+        model: A feature extractor, or a function that returns one.
+        against_past: The fraction of games in which one side is a past version.
+        num_versions: The number of past versions that each agent keeps.
+
+    Raises:
+        JobError: If an argument is invalid.
     """
 
-    against_past: float = 0.5  # the part of games in which one side is an earlier version
-    num_versions: int = 20  # that each agent keeps
+    against_past: float = 0.5
+    num_versions: int = 20
     ent_coef: float = 0.05
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not 0 <= self.against_past <= 1:
-            raise JobError(f"expected against_past from 0 to 1, found {self.against_past}")
-        if self.num_versions < 1:
-            raise JobError(f"expected num_versions of 1 or more, found {self.num_versions}")
+        self._check_fractions("against_past")
+        self._check_counts("num_versions")
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Matches:
-        """Games on either side in turn; a success is a higher return than that of the other."""
+        """Play a random opponent on alternating sides. A higher return than its counts as a
+        success.
+        """
         is_own_EP = alternating_seats(two_sides(self.players), num_episodes)
         preferred, random = _preferred(model), np.random.default_rng([seed, 1])
 

@@ -1,7 +1,7 @@
-"""Plays segments of games, and gives each policy the decisions of its players to learn from.
+"""Collects rollouts of multi-agent games, and splits them into the experience of each team.
 
-Legend: T steps and one after them, V games, P players, W columns of a table, X numbers of an
-action, M players of a team, C those of all games (V × M), N all their rows (T × C).
+Legend: T steps plus one, V games, P players, W columns of a table, X action dimensions, M players
+of a team, C = V × M team players in all games, N = T × C rows.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from coterie.tasks.reinforcement.segments import (
 from coterie.tasks.samples import device_of
 from coterie.types import Batch
 
-NUM_EXAMPLE_STEPS = 8  # of each game, to try a model
+NUM_EXAMPLE_STEPS = 8  # steps of each game in the example batch
 
 
 class _Played:
-    """Some steps of all games; the last one was not taken, and holds the tables after them."""
+    """A rollout of all games. An extra last step holds the tables that follow the rollout."""
 
     def __init__(self, num_steps: int, num_games: int, model: GamePolicies) -> None:
         shape, (num_players, width) = (num_steps + 1, num_games), model.joint.observation_shape
@@ -45,7 +45,7 @@ class _Played:
 
 
 class GameCollector:
-    """Steps of the policies as they are; a batch is the number of a team, and its experience."""
+    """Collects rollouts with the current policies. A batch is a team's index and its experience."""
 
     def __init__(
         self,
@@ -62,25 +62,24 @@ class GameCollector:
         self.remarks = episodes.remarks
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
-        """Take as many steps of games, then yield minibatches for one team after the other."""
-        with suitable_threads(self._model):  # also while the optimizer steps on them
+        """Take `num_samples` game steps, and yield the minibatches of each team in turn."""
+        with suitable_threads(self._model):  # also covers the optimizer's steps
             for number, experience in enumerate(self.experiences(num_samples)):
                 for batch in self._minibatches(experience):
                     yield replace(batch, data=(number, batch.data))
 
     def example(self) -> Batch:
-        """A few steps, to try the loss on."""
         experiences = self.experiences(NUM_EXAMPLE_STEPS * self._episodes.num)
         number, largest = max(enumerate(experiences), key=lambda each: len(each[1].actions_N))
         return Batch((number, largest), len(largest.actions_N))
 
     @torch.no_grad()
     def experiences(self, num_samples: int) -> list[Experience]:
-        """Take as many steps of games; the decisions of each team."""
+        """Take `num_samples` game steps, and return the experience of each team."""
         played = self._play(num_samples)
         experiences = [self._experience(team, played) for team in self._model.teams]
         tables_BPW = self._tensor(played.before_TVPW[played.is_valid_TV])
-        for team in self._model.teams:  # last, since all have acted by the old scales
+        for team in self._model.teams:  # last, because the rollout used the old statistics
             is_acting_N = tables_BPW[:, team.rows, ACTING].flatten() > 0
             if is_acting_N.any():
                 team.scaled.update(team.observations(tables_BPW)[is_acting_N])
@@ -107,7 +106,7 @@ class GameCollector:
             played.is_valid_TV[step, :num] = True
             played.is_valid_TV[step, list(outcome.lost)] = False
         played.before_TVPW[-1] = episodes.observations_V
-        if opponents:  # what earlier policies did is not learned from
+        if opponents:  # do not train on the actions of past policies
             played.before_TVPW[:, opponents.seats_VP, ACTING] = 0.0
         return played
 
@@ -130,7 +129,9 @@ class GameCollector:
         )
 
     def _steps(self, team: TeamPolicy, played: _Played) -> Segment:
-        """The scaled rewards of a team, with estimates of what would have followed a limit."""
+        """Return a team's rollout with scaled rewards, in which truncated episodes are
+        bootstrapped.
+        """
         after_TVPW, size = played.after_TVPW, len(team.rows)
         is_terminated_TC = _column(after_TVPW, team, TERMINATED) > 0
         is_cut_TC = (_column(after_TVPW, team, TRUNCATED) > 0) | played.is_over_TV.repeat(size, 1)
@@ -157,14 +158,12 @@ class GameCollector:
         return torch.from_numpy(values).to(self._device)
 
     def state(self) -> dict[str, Any]:
-        """The episodes under way, and earlier policies."""
         state = {**self._episodes.state(), "sums": torch.from_numpy(self._sums_VP.copy())}
         if opponents := self._opponents:
             state |= {"versions": list(opponents.versions), "num_versions": opponents.num_seen}
         return state
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned."""
         self._episodes.restore(state)
         if state["sums"].shape == self._sums_VP.shape:
             self._sums_VP = state["sums"].numpy().copy()
@@ -173,23 +172,23 @@ class GameCollector:
             self._opponents.num_seen = state["num_versions"]
 
     def restart(self) -> None:
-        """Go on with new episodes."""
         self._episodes.restore({})
         self._sums_VP[:] = 0.0
 
 
 def _column(tables_TVPW: NDArray[Any], team: TeamPolicy, column: int) -> NDArray[Any]:
-    """One number of each step and each player of a team in all games, (T, C)."""
+    """Return one column of the tables for a team's players in all games, with shape (T, C)."""
     return tables_TVPW[..., column][..., team.rows].reshape(len(tables_TVPW), -1)
 
 
 def turn_advantages(
     steps: Segment, is_acting_TC: NDArray[np.bool_], values_TC: NDArray[Any], horizon: Horizon
 ) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
-    """The advantage of each decision, and where there is one.
+    """Return the advantage of each decision, and a mask of the steps that are decisions.
 
-    A decision earns all rewards up to the player's next one, and the gamma counts decisions.
-    The last step must be one that does not count: it holds what players see after the segment.
+    A decision earns all rewards until the player's next one, and discounting counts decisions
+    instead of steps. The last step must be invalid, because it only holds the observations after
+    the rollout.
 
     >>> steps = Segment(num_steps=3, num_environments=1)
     >>> steps.rewards_TV[:2, 0], steps.is_valid_TV[:2] = (1.0, 2.0), True
@@ -220,9 +219,9 @@ def turn_advantages(
 
 
 class PastOpponents:
-    """A uniform sample of all versions so far (Bansal et al. 2018), who take some of the seats.
+    """A uniform sample of past policies (Bansal et al. 2018), which play the seats in `seats_VP`.
 
-    Against its present self alone, a policy may go in circles and forget how to beat older ones.
+    A policy that plays only its current self can cycle and forget how to beat older strategies.
     """
 
     def __init__(self, model: GamePolicies, seats_VP: NDArray[np.bool_], size: int) -> None:
@@ -233,7 +232,7 @@ class PastOpponents:
         self._opponent = copy.deepcopy(model).requires_grad_(False)
 
     def draw(self) -> GamePolicies:
-        """Offer the present version to the sample; any one of it."""
+        """Offer the current policy to the reservoir sample, and return a random member of it."""
         self.num_seen += 1
         is_full = len(self.versions) >= self._size
         at = int(torch.randint(self.num_seen, ())) if is_full else len(self.versions)
@@ -245,7 +244,7 @@ class PastOpponents:
 
 
 def alternating_seats(sides: Sequence[Team], num_games: int) -> NDArray[np.bool_]:
-    """The players of one side in each game, the sides in turn.
+    """Return a mask of one side's players in each game, alternating between the sides.
 
     >>> alternating_seats([[0], [1, 2]], 3).astype(int).tolist()
     [[1, 0, 0], [0, 1, 1], [1, 0, 0]]

@@ -1,7 +1,6 @@
-"""Plays whole games to test policies.
+"""Plays complete games to evaluate multi-agent policies.
 
-Legend: E episodes, K those that are under way, P players, W columns of a table, X numbers of an
-action.
+Legend: E episodes, K running episodes, P players, W columns of a table, X action dimensions.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ from coterie.tasks.environments.base import Indices
 from coterie.tasks.environments.make import Game, is_array_native
 from coterie.tasks.reinforcement.episodes import MAX_ENVIRONMENTS, MAX_EPISODE_STEPS, Episodes
 
-MAX_TRIES = 20  # of an episode in which the game fails
+MAX_TRIES = 20  # attempts at an episode in which the game fails
 
 Choose = Callable[[NDArray[Any], Indices], NDArray[Any]]  # tables and their episodes → actions
 
 
 @dataclass
 class Matches(Episodes):
-    """The results of games, with further scores by name."""
+    """The results of evaluation games, with additional metrics in `further`."""
 
     further: Mapping[str, float] = field(default_factory=dict)
 
@@ -38,9 +37,21 @@ class Matches(Episodes):
 def play_matches(
     choose: Choose, game: Game, num_episodes: int, seed: int, max_games: int = MAX_ENVIRONMENTS
 ) -> tuple[NDArray[np.float64], Indices]:
-    """The return of each player in each episode, (E, P), and the lengths of these.
+    """Play complete games. An episode in which the game fails is played again.
 
-    An episode in which the game fails is played again; TrainingError if that never ends.
+    Args:
+        choose: A function from the tables of the running games and their episode indices to the
+            actions of all players.
+        game: The game to play.
+        num_episodes: The number of episodes.
+        seed: The seed of the games.
+        max_games: The maximum number of parallel games, unless the game is array-native.
+
+    Returns:
+        Each player's return in each episode, with shape (E, P), and the episode lengths.
+
+    Raises:
+        TrainingError: If the game keeps failing.
 
     >>> rest = lambda tables_KPW, episodes_K: np.zeros(tables_KPW.shape[:2])
     >>> returns_EP, lengths_E = play_matches(rest, Game("Spread-v0"), 2, seed=0)
@@ -57,19 +68,19 @@ def play_matches(
             if lengths_E.all():
                 return returns_EP, lengths_E
     raise TrainingError(
-        f"expected test episodes to end, found that hardly any do: {environments.problems[-1]}; "
-        "correct the game"
+        "Almost all evaluation episodes failed, so the game needs to be fixed. "
+        f"{environments.problems[-1]}"
     )
 
 
 def _play_once(
     choose: Choose, environments: Environments, episodes: Indices
 ) -> tuple[NDArray[np.float64], Indices]:
-    """One episode in each game; a length of 0 where it failed."""
+    """Play one episode in each game. A failed episode has the length 0."""
     which = np.arange(len(episodes))
     tables_KPW = environments.reset(which)
     returns_EP, lengths_E = np.zeros(tables_KPW.shape[:2]), np.zeros_like(which)
-    counts_EP = np.ones_like(returns_EP, dtype=bool)  # until its end: Unity's players begin anew
+    counts_EP = np.ones_like(returns_EP, dtype=bool)  # Unity's players respawn
     while len(which) and lengths_E.max() < MAX_EPISODE_STEPS:
         actions_KPX = choose(tables_KPW, episodes[which])
         outcome = environments.step(which, actions_KPX.reshape(len(which), -1))

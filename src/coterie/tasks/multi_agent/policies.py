@@ -1,7 +1,8 @@
-"""The networks of a game: an actor and a critic for each team of players who share them.
+"""The networks of a multi-agent game. A team is a group of players that share an actor and a
+critic.
 
-Legend: B tables, P players, M players of a team, N decisions (B × M), W columns of a table,
-D numbers that a player sees, A choices, X numbers of an action.
+Legend: B tables, P players, M players of a team, N = B × M decisions, W columns of a table, D
+observation size, A discrete actions, X action dimensions.
 """
 
 from __future__ import annotations
@@ -27,12 +28,12 @@ from coterie.tasks.reinforcement.masks import FORBIDDEN_LOGIT
 from coterie.tasks.reinforcement.networks import ModelSource, head, make_body
 from coterie.tasks.samples import device_of, eval_mode
 
-Team = list[int]  # rows of players
+Team = list[int]  # row indices of players
 Sharing = str | Sequence[str]
 
 
 class _OwnPart(nn.Module):
-    """A network that reads only what the player sees; forbidden choices get no probability."""
+    """Applies a network to the player's own observation, and masks forbidden actions."""
 
     def __init__(self, network: nn.Module, shape: tuple[int, ...], num_choices: int = 0) -> None:
         super().__init__()
@@ -47,10 +48,11 @@ class _OwnPart(nn.Module):
 
 
 class TeamPolicy(ActorCritic):
-    """The networks of some players.
+    """The actor and critic of one team.
 
-    An input is a player's scaled observation and its forbidden choices. A central critic then
-    reads who the player is, and the `central_size` numbers that all players see.
+    An input is a player's scaled observation followed by its forbidden actions. A centralised
+    critic also reads the player's one-hot index and the `central_size` values that all players
+    observe.
     """
 
     def __init__(
@@ -64,7 +66,7 @@ class TeamPolicy(ActorCritic):
     ) -> None:
         shape = spaces.observation_shape
         if source is None and len(shape) >= 3 and sorted(shape)[-2] < MIN_IMAGE_SIDE:
-            shape = (math.prod(shape),)  # a board
+            shape = (math.prod(shape),)  # flatten a board that is too small for the CNN
             spaces = replace(spaces, observation_shape=shape)
         super().__init__(spaces, source, is_normalised, width)
         self.spaces, self.rows, self.is_central = spaces, rows, central_size > 0
@@ -76,25 +78,25 @@ class TeamPolicy(ActorCritic):
             self.value = nn.Sequential(body, head(width, 1, gain=1.0))
 
     def observations(self, tables_BPW: Tensor) -> Tensor:
-        """What its players see, (N, ...), as the game gave it."""
+        """Return the raw observations of the team's players, with shape (N, ...)."""
         seen_BMD = tables_BPW[:, self.rows, games.seen_columns(self.spaces)]
         seen_N = seen_BMD.reshape(-1, *self.spaces.observation_shape)
         return seen_N.to(torch.uint8) if self.spaces.observation_dtype is np.uint8 else seen_N
 
     def inputs(self, tables_BPW: Tensor) -> Tensor:
-        """What the actor reads, one row for each table and player."""
+        """Return the actor's inputs, with one row for each table and player."""
         forbidden_NA = tables_BPW[:, self.rows, games.forbidden_columns(self.spaces)].flatten(0, 1)
         scaled_N = self.scaled(self.observations(tables_BPW))
         return torch.cat([scaled_N.reshape(scaled_N.shape[0], -1), forbidden_NA], dim=1)
 
     def prefer(self, inputs_N: Tensor) -> Tensor:
-        """The actions without exploration."""
+        """Return the greedy actions."""
         outputs_NA: Tensor = self.policy(inputs_N)
         return outputs_NA.argmax(1) if self.is_discrete else outputs_NA
 
 
 class GamePolicies(nn.Module):
-    """The policies of all players; each acts on its own observation alone."""
+    """The policies of all players. Each player acts only on its own observation."""
 
     def __init__(
         self, players: Players, teams: Sequence[TeamPolicy], space_version: int = SPACE_VERSION
@@ -105,17 +107,25 @@ class GamePolicies(nn.Module):
         self.teams = cast("Sequence[TeamPolicy]", nn.ModuleList(teams))
 
     def forward(self, observations_BPD: Tensor) -> Tensor:
-        """The preferred actions, (B, P, X), for flat observations that are padded with zeros."""
+        """Return the greedy actions, (B, P, X), for flattened and zero-padded observations."""
         num_after = self.joint.observation_shape[1] - games.FIRST_SEEN - observations_BPD.shape[2]
         tables_BPW = F.pad(observations_BPD, (games.FIRST_SEEN, num_after))
         return self.choose(tables_BPW, TeamPolicy.prefer)
 
     def greedy(self, tables_BPW: Tensor) -> Tensor:
-        """The preferred action of all, as a game takes it."""
+        """Return the greedy joint action in the format that a game takes."""
         return self.choose(tables_BPW, TeamPolicy.prefer).flatten(1)
 
     def act(self, game: Any, observations: Mapping[Any, Any]) -> dict[Any, Any]:
-        """The preferred actions by player, for the observations that a game of PettingZoo gave."""
+        """Choose greedy actions in a PettingZoo game.
+
+        Args:
+            game: The PettingZoo environment.
+            observations: The observation of each player that has to act.
+
+        Returns:
+            The action of each of these players.
+        """
         from coterie.tasks.environments.joint import Seat, calls_of
 
         table_PW, calls = np.zeros(self.joint.observation_shape, dtype=np.float32), calls_of(game)
@@ -131,7 +141,7 @@ class GamePolicies(nn.Module):
         return {seat.player: seat.action(actions_PX[row]) for row, seat in seats.items()}
 
     def choose(self, tables_BPW: Tensor, rule: Callable[[TeamPolicy, Tensor], Tensor]) -> Tensor:
-        """The actions, (B, P, X), that a rule takes from each policy and its inputs."""
+        """Apply `rule` to each team's policy and inputs, and return the actions as (B, P, X)."""
         num, num_players = tables_BPW.shape[:2]
         actions_BPX = tables_BPW.new_zeros(num, num_players, self.joint.action_size // num_players)
         for team in self.teams:
@@ -140,7 +150,7 @@ class GamePolicies(nn.Module):
         return actions_BPX
 
     def inputs(self, team: TeamPolicy, tables_BPW: Tensor) -> Tensor:
-        """What the actor and the critic of a team read, one row for each table and player."""
+        """Return the inputs of a team's actor and critic, with one row for each table and player."""
         own_N, num = team.inputs(tables_BPW), len(tables_BPW)
         if not team.is_central:
             return own_N
@@ -151,7 +161,7 @@ class GamePolicies(nn.Module):
 
 
 def grouped(players: Players, key: Callable[[str], Hashable]) -> dict[Hashable, Team]:
-    """The rows of players, by what a function makes of their names."""
+    """Group the players' rows by a key that is computed from their names."""
     teams: dict[Hashable, Team] = {}
     for row, name in enumerate(players):
         teams.setdefault(key(name), []).append(row)
@@ -159,7 +169,7 @@ def grouped(players: Players, key: Callable[[str], Hashable]) -> dict[Hashable, 
 
 
 def policy_teams(players: Players, policies: Sharing) -> list[Team]:
-    """The players of each policy; JobError if some that should share one cannot.
+    """Return the players of each policy. Raise JobError if they have different spaces.
 
     >>> from coterie.tasks.environments import Spaces
     >>> players = dict.fromkeys(["wolf_0", "wolf_1", "deer_0"], Spaces((2,), num_actions=2))
@@ -172,16 +182,16 @@ def policy_teams(players: Players, policies: Sharing) -> list[Team]:
     for pattern in patterns:
         if not any(fnmatchcase(name, pattern) for name in names):
             raise JobError(
-                f"expected in policies patterns of players ({', '.join(names):.200}), found "
-                f"{pattern!r}, which matches none; correct it"
+                f"The pattern {pattern!r} in `policies` matches no player. The players are "
+                f"{', '.join(names):.200}."
             )
     teams = grouped(players, lambda name: next((p for p in patterns if fnmatchcase(name, p)), name))
     for team in teams.values():
         first, *others = (names[row] for row in team)
         if unlike := [name for name in others if players[name] != players[first]]:
             raise JobError(
-                "expected equal observations and actions of players who share a policy, found "
-                f"others of {unlike[0]} than of {first}; use policies: kind"
+                f"{unlike[0]} and {first} cannot share a policy, because their observation or "
+                "action spaces differ. Use `policies: kind`."
             )
     return list(teams.values())
 
@@ -192,17 +202,17 @@ def _patterns(policies: Sharing) -> Sequence[str]:
     if isinstance(policies, list | tuple) and all(isinstance(each, str) for each in policies):
         return policies
     raise JobError(
-        "expected policies to be kind, shared, independent or a list of patterns such as "
-        f"['red_*'], found {policies!r}"
+        "`policies` must be kind, shared, independent or a list of patterns such as ['red_*'], "
+        f"but is {policies!r}."
     )
 
 
 def two_sides(players: Players) -> list[Team]:
-    """Two players, or those of two kinds; JobError for other games."""
+    """Split the players into two sides by name or by kind, or raise JobError."""
     sides = grouped(players, str if len(players) == 2 else kind_of)
     if len(sides) != 2:
         raise JobError(
-            "expected two players, or two kinds of them, for self-play, found "
-            f"{', '.join(players):.200}; use ippo"
+            "Self-play needs two players or two kinds of players, but this game has "
+            f"{', '.join(players):.200}. Use `ippo`."
         )
     return list(sides.values())

@@ -1,4 +1,4 @@
-"""Learning from one's own actions: algorithms of reinforcement learning."""
+"""Reinforcement learning algorithms, and the base class for custom ones."""
 
 from __future__ import annotations
 

@@ -1,6 +1,11 @@
-"""A policy, and an estimate of the return that it brings from a state on.
+"""The feed-forward and recurrent actor-critic networks of PPO.
 
-Legend: B observations, A choices or numbers of an action.
+A recurrent network reads rows that hold a scaled observation followed by the hidden states of the
+policy and value networks. Single steps can therefore be handled as for any other policy, while
+gradients flow through sequences of such rows.
+
+Legend: B observations or sequences, A action dimensions or discrete actions, L steps of a sequence,
+S state size, K running episodes.
 """
 
 from __future__ import annotations
@@ -26,15 +31,15 @@ from coterie.tasks.reinforcement.networks import (
 )
 from coterie.tasks.samples import built, device_of
 
-POLICY_GAIN = 0.01  # the first policy is nearly uniform
+POLICY_GAIN = 0.01  # makes the initial policy nearly uniform
 LOG_ROOT_TAU = 0.5 * math.log(2 * math.pi)
 
 
 class ActorCritic(nn.Module):
-    """Two networks that share nothing but the scale of observations.
+    """Separate policy and value networks that share only the observation scaling.
 
-    Choices are drawn by their logits, numbers from normal distributions around the outputs, whose
-    deviations depend on no observation.
+    Discrete actions are sampled from a categorical distribution. Continuous actions are sampled
+    from a Gaussian whose standard deviation does not depend on the observation.
 
     >>> model = ActorCritic(Spaces((4,), num_actions=2))
     >>> model(torch.zeros(3, 4)).shape, model.values(torch.zeros(3, 4)).shape
@@ -51,7 +56,7 @@ class ActorCritic(nn.Module):
         super().__init__()
         self.is_discrete = spaces.is_discrete
         self.scaled = Scaled(spaces, is_normalised)
-        self.returns = Scaled(Spaces(()), is_normalised)  # of discounted rewards
+        self.returns = Scaled(Spaces(()), is_normalised)  # running statistics of returns
         self.policy, self.value = self._networks(spaces, source, width)
         if not self.is_discrete:
             self.log_deviation = nn.Parameter(torch.zeros(spaces.action_size))
@@ -66,22 +71,23 @@ class ActorCritic(nn.Module):
         return policy, nn.Sequential(bodies[1], head(size, 1, gain=1.0))
 
     def forward(self, observations_B: Tensor) -> Tensor:
-        """The policy's outputs: logits of choices, or the means of numbers."""
+        """Return the logits of discrete actions, or the means of continuous ones."""
         outputs_BA: Tensor = self.policy(self.scaled(observations_B))
         return outputs_BA
 
     def values(self, scaled_B: Tensor) -> Tensor:
-        """The expected returns from these scaled observations on."""
+        """Estimate the state values of scaled observations."""
         values_B: Tensor = self.value(scaled_B)
         return values_B[:, 0]
 
     def greedy(self, observations_B: Tensor, action_mask: Tensor | None = None) -> Tensor:
-        """The actions that the policy prefers."""
-        outputs_BA: Tensor = type(self).forward(self, observations_B)  # not that of `coterie.load`
+        """Return the most probable allowed actions."""
+        # `coterie.load` patches `forward`
+        outputs_BA: Tensor = type(self).forward(self, observations_B)
         return best_allowed(outputs_BA, action_mask) if self.is_discrete else outputs_BA
 
     def draw(self, scaled_B: Tensor, masks_BA: Tensor | None = None) -> Tensor:
-        """Actions drawn from the policy for scaled observations."""
+        """Sample actions for scaled observations."""
         outputs_BA = masked(self.policy(scaled_B), masks_BA)
         if self.is_discrete:  # the Gumbel-max trick: faster than torch.multinomial
             return (outputs_BA - torch.empty_like(outputs_BA).exponential_().log_()).argmax(1)
@@ -91,7 +97,7 @@ class ActorCritic(nn.Module):
     def log_probabilities(
         self, scaled_B: Tensor, actions: Tensor, masks_BA: Tensor | None = None
     ) -> tuple[Tensor, Tensor]:
-        """Of these actions, and the mean entropy of the policy."""
+        """Return the log-probabilities of the actions and the mean entropy of the policy."""
         outputs_BA = masked(self.policy(scaled_B), masks_BA)
         if self.is_discrete:
             logs_BA = F.log_softmax(outputs_BA, dim=1)
@@ -103,15 +109,15 @@ class ActorCritic(nn.Module):
 
 
 class Sequences(NamedTuple):
-    """Consecutive inputs; episodes may begin within a sequence."""
+    """Sequences of consecutive inputs. A new episode may start within a sequence."""
 
     inputs_BL: Tensor
-    is_first_BL: Tensor  # of its episode
-    is_valid_BL: Tensor  # only these steps have outputs
+    is_first_BL: Tensor  # whether a step starts an episode
+    is_valid_BL: Tensor  # False for padding and failed steps
 
 
 class RecurrentNetwork(nn.Module):
-    """A recurrent module and a last layer; its state is the `position`-th one in an input."""
+    """A recurrent module with a linear head. `position` selects its hidden state in an input row."""
 
     def __init__(
         self, source: ModelSource, spaces: Spaces, num_outputs: int, gain: float, position: int
@@ -124,12 +130,12 @@ class RecurrentNetwork(nn.Module):
         self._state_columns = slice(start, start + self.cell.state_size)
 
     def step(self, inputs_B: Tensor, states_BS: Tensor | None = None) -> tuple[Tensor, Tensor]:
-        """Features and next states; from the states in the inputs, unless others are given."""
+        """Return the features and next states. The states default to those in the inputs."""
         states_BS = inputs_B[:, self._state_columns] if states_BS is None else states_BS
         return self.cell.forward(inputs_B[:, : self._size].reshape(-1, *self._shape), states_BS)
 
     def forward(self, given: Tensor | Sequences) -> Tensor:
-        """A row of outputs for each input, or for each valid step of sequences."""
+        """Return one row of outputs for each input, or for each valid step of the sequences."""
         features = self.step(given)[0] if isinstance(given, Tensor) else self._unroll(given)
         outputs: Tensor = self.head(features)
         return outputs
@@ -144,7 +150,7 @@ class RecurrentNetwork(nn.Module):
 
 
 class RecurrentActorCritic(ActorCritic):
-    """Two recurrent networks that share nothing but the scale of observations.
+    """Recurrent policy and value networks that share only the observation scaling.
 
     >>> model = RecurrentActorCritic(Spaces((4,), num_actions=2), nn.GRU(4, 8))
     >>> model(torch.zeros(3, 7, 4)).shape  # three episodes of seven observations so far
@@ -163,24 +169,23 @@ class RecurrentActorCritic(ActorCritic):
         return policy, RecurrentNetwork(source, spaces, 1, gain=1.0, position=1)
 
     def forward(self, observations_BL: Tensor) -> Tensor:
-        """The policy's outputs after all observations of episodes so far."""
+        """Return the policy's outputs after the last observation of each sequence."""
         outputs: Tensor = self.policy.head(self.policy.cell.after(self.scaled(observations_BL)))
         return outputs
 
     def next_states(self, inputs_B: Tensor) -> Tensor:
-        """Of both networks, side by side."""
+        """Return the concatenated next states of the policy and value networks."""
         return torch.cat([self.policy.step(inputs_B)[1], self.value.step(inputs_B)[1]], dim=1)
 
 
 class RecurrentPolicy:
-    """The preferred actions in some episodes, step after step."""
+    """A greedy policy that keeps a hidden state for each running episode."""
 
     def __init__(self, model: RecurrentActorCritic) -> None:
         self._model, self._device = model, device_of(model)
         self._states_KS: Tensor | None = None
 
     def __call__(self, observations_K: Tensor, action_mask: Tensor | None = None) -> Tensor:
-        """An action for the next observation of each episode."""
         network, scaled_K = self._model.policy, self._model.scaled(observations_K.to(self._device))
         if self._states_KS is None:
             self._states_KS = scaled_K.new_zeros(len(scaled_K), network.cell.state_size)
@@ -189,7 +194,6 @@ class RecurrentPolicy:
         return best_allowed(outputs, action_mask) if self._model.is_discrete else outputs
 
     def end_episodes(self, has_ended_K: NDArray[np.bool_], is_left_K: NDArray[np.bool_]) -> None:
-        """Forget episodes that have ended; only the environments that are left play on."""
         assert self._states_KS is not None
         self._states_KS[torch.from_numpy(has_ended_K)] = 0.0
         self._states_KS = self._states_KS[torch.from_numpy(is_left_K)]

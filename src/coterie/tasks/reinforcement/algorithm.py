@@ -1,6 +1,6 @@
-"""Algorithms of one's own: a model, how it collects steps, and a loss.
+"""The base class for custom reinforcement learning algorithms.
 
-Legend: V environments, A choices.
+Legend: V environments, A discrete actions.
 """
 
 from __future__ import annotations
@@ -24,25 +24,41 @@ from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.samples import device_of
 from coterie.types import Batch
 
-NUM_EXAMPLES = 64  # steps at a time, to try a model
+NUM_EXAMPLES = 64  # steps per attempt to collect an example batch
 MAX_WARMUP_STEPS = 100_000
 
 
 class Steps(NamedTuple):
-    """Steps of all environments, one row each, the earlier ones first."""
+    """A batch of environment steps, one row per step, in chronological order.
+
+    Attributes:
+        observations: The observation before each step.
+        actions: The action that was taken.
+        rewards: The reward that followed.
+        next_observations: The observation after each step. At the end of an episode, this is its
+            final observation.
+        terminated: Whether the episode terminated. A truncated episode does not count.
+        successors: The row of the episode's next step, or -1 if the batch does not contain it.
+    """
 
     observations: Tensor
     actions: Tensor
     rewards: Tensor
-    next_observations: Tensor  # of the same episode, also where it ended
-    terminated: Tensor  # nothing can follow
-    successors: Tensor  # the row of the episode's next step; -1 if it is not among these
+    next_observations: Tensor
+    terminated: Tensor
+    successors: Tensor
 
     @with_former_arguments
     def returns(self, gamma: float, next_values: Tensor | None = None) -> Tensor:
-        """The discounted sum of rewards from each step on.
+        """Compute the discounted return from each step onwards.
 
-        `next_values`, estimates for `next_observations`, stand for the rest of unfinished episodes.
+        Args:
+            gamma: The discount factor.
+            next_values: Value estimates of `next_observations`, which bootstrap unfinished
+                episodes. Without them, the rest of such an episode counts as zero.
+
+        Returns:
+            One return for each row.
 
         >>> ones = torch.ones(2)
         >>> Steps(ones, ones, ones, ones, ones < 0, torch.tensor([1, -1])).returns(0.5, 4 * ones)
@@ -57,23 +73,43 @@ class Steps(NamedTuple):
 
 @dataclass
 class Actor:
-    """Takes the steps that an agent has leased, in environments that go on from lease to lease."""
+    """Steps an agent's environments for `Algorithm.collect`. Episodes continue across calls.
 
-    num_left: int  # steps of this lease
-    memory: dict[str, Any]  # tensors and plain values of the algorithm; checkpoints have them
+    Attributes:
+        num_left: The number of steps that `collect` still has to take.
+        memory: Tensors and plain values that the algorithm keeps between calls. They are saved in
+            checkpoints.
+        action_masks: The action mask of each step of the last `play`, or None if the environment
+            provides no masks.
+    """
+
+    num_left: int
+    memory: dict[str, Any]
     _episodes: OngoingEpisodes
     _device: torch.device
-    action_masks: Tensor | None = None  # a row for each step of the last `play`, if there are any
+    action_masks: Tensor | None = None
 
     @torch.no_grad()
     def play(self, act: Act, num_steps: int | None = None) -> Steps:
-        """Take some of the steps that are left, or all, with the actions of `act(observations)`.
+        """Take steps in the environments.
 
-        If the environment gives action masks and `act` has a parameter `action_mask`, it gets them.
+        Args:
+            act: A function from a batch of observations to a batch of actions. If it has a
+                parameter `action_mask`, it also receives the environment's action masks.
+            num_steps: The maximum number of steps. By default, all remaining steps are taken.
+
+        Returns:
+            The steps that were taken, without those in which an environment failed.
+
+        Raises:
+            JobError: If no steps are left, or `act` returns the wrong number of actions.
         """
         num = self.num_left if num_steps is None else min(num_steps, self.num_left)
         if num < 1:
-            raise JobError(f"expected a step to play, found {num}; play while actor.num_left")
+            raise JobError(
+                f"`actor.play` needs at least 1 step, but got {num}. Call it only while "
+                "`actor.num_left` is above 0."
+            )
         self.num_left -= num
         episodes = self._episodes
         episodes.begin()
@@ -98,8 +134,8 @@ class Actor:
         )
         if actions_V.shape[:1] != (num,):
             raise JobError(
-                f"expected an action for each of {num} observations, found the shape "
-                f"{actions_V.shape}; correct the function that actor.play is given"
+                f"The function passed to `actor.play` returned the shape {actions_V.shape} for "
+                f"{num} observations. Return one action for each observation."
             )
         after_V, rewards_V, terminated_V, truncated_V, _, lost = self._episodes.step(actions_V)
         is_valid_V = np.ones(num, dtype=bool)
@@ -110,17 +146,31 @@ class Actor:
 
 @dataclass(frozen=True, eq=False)
 class Algorithm(ReinforcementTask):
-    """The base of one's own algorithms, which have `build`, `collect` and `loss`."""
+    """The base class for custom algorithms.
+
+    Subclasses implement `build`, `collect` and `loss`, and declare their hyperparameters as
+    dataclass fields. The constructor takes the arguments of `ReinforcementTask`.
+    """
 
     @abc.abstractmethod
     def collect(self, model: nn.Module, actor: Actor) -> Iterable[Any]:
-        """Play all steps of the actor, and yield what `loss` gets as `batch.data`.
+        """Take all of the actor's steps and yield training batches.
 
-        The optimizer steps on each before the next one is asked for.
+        Args:
+            model: The model that is being trained.
+            actor: Steps the environments. Call `actor.play` until `actor.num_left` is 0.
+
+        Yields:
+            The values that `loss` receives as `batch.data`. The optimizer steps on each one before
+                the next is requested.
         """
 
     def policy(self, model: nn.Module) -> Act:
-        """How the model acts in tests: by its highest output, or with its outputs as numbers."""
+        """Return the evaluation policy.
+
+        For discrete actions, it chooses the allowed action with the highest output. For continuous
+        actions, it uses the outputs themselves.
+        """
         device = device_of(model)
         if self.spaces.is_discrete:
             return lambda observations, action_mask=None: best_allowed(
@@ -129,12 +179,11 @@ class Algorithm(ReinforcementTask):
         return lambda observations: model(observations.to(device))
 
     def collector(self, model: nn.Module) -> AlgorithmCollector:
-        """A new one, with environments of its own."""
         return AlgorithmCollector(self, model)
 
 
 class AlgorithmCollector:
-    """Calls `collect` of an algorithm for each lease, and keeps what lasts between them."""
+    """Calls an algorithm's `collect` for each lease, and keeps its state between leases."""
 
     def __init__(self, algorithm: Algorithm, model: nn.Module) -> None:
         self._algorithm, self._model = algorithm, model
@@ -143,41 +192,37 @@ class AlgorithmCollector:
         self.remarks = self._episodes.remarks
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
-        """What the algorithm yields; JobError if it leaves steps that count as taken."""
+        """Yield the algorithm's batches, and raise JobError if it leaves leased steps untaken."""
         actor = Actor(num_samples, self._memory, self._episodes, device_of(self._model))
         with suitable_threads(self._model):
             batches: object = self._algorithm.collect(self._model, actor)
             if not isinstance(batches, Iterator | list):
                 raise JobError(
-                    f"expected collect to yield batches, found that it returns a "
-                    f"{type(batches).__name__}; write yield in place of return"
+                    f"`collect` returned a {type(batches).__name__}. Use `yield` instead of "
+                    "`return`."
                 )
             yield from (Batch(data, num_samples) for data in batches)
         if actor.num_left:
             raise JobError(
-                f"expected collect to play all {num_samples} steps, found {actor.num_left} left; "
-                "play while actor.num_left"
+                f"`collect` left {actor.num_left} of its {num_samples} steps untaken. Call "
+                "`actor.play` until `actor.num_left` is 0."
             )
 
     def example(self) -> Batch:
-        """The first batch, to try the loss on."""
         for _ in range(MAX_WARMUP_STEPS // NUM_EXAMPLES):
             for batch in self.collect(NUM_EXAMPLES):
                 return batch
         raise JobError(
-            f"expected collect to yield a batch, found none in {MAX_WARMUP_STEPS:,} steps; "
-            "yield what the loss needs"
+            f"`collect` yielded no batch in {MAX_WARMUP_STEPS:,} steps. Yield the data that the "
+            "loss needs."
         )
 
     def state(self) -> dict[str, Any]:
-        """The episodes under way, and the algorithm's memory."""
         return {**self._episodes.state(), "memory": self._memory}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned."""
         self._episodes.restore(state)
         self._memory = copy.deepcopy(state["memory"])
 
     def restart(self) -> None:
-        """Keep the memory, but go on with new episodes."""
         self._episodes.restore({})

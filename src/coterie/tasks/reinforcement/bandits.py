@@ -1,7 +1,4 @@
-"""Bandits: choosing among arms whose rewards are learned by choosing them.
-
-Each has `choose`, which returns an arm, and `learn`, which is told its reward.
-"""
+"""Multi-armed bandits. Call `choose` to select an arm, and `learn` to report its reward."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ Floats = NDArray[np.float64]
 
 
 class EpsilonGreedy:
-    """The arm of the highest mean reward, but any one with probability `exploration`.
+    """Selects the arm with the highest mean reward, or a random arm with probability `exploration`.
 
     >>> bandit = EpsilonGreedy(2, exploration=0.0)
     >>> for _ in range(5):
@@ -31,7 +28,7 @@ class EpsilonGreedy:
         self._exploration, self._random = exploration, np.random.default_rng(seed)
 
     def choose(self) -> int:
-        """An arm; each one is tried once first."""
+        """Select an arm. Every arm is tried once first."""
         if (untried := np.flatnonzero(self.counts == 0)).size:
             return int(untried[0])
         if self._random.random() < self._exploration:
@@ -39,22 +36,21 @@ class EpsilonGreedy:
         return int(self.means.argmax())
 
     def learn(self, arm: int, reward: float) -> None:
-        """Add the reward of an arm."""
+        """Record the reward of an arm."""
         self.counts[arm] += 1
         self.means[arm] += (reward - self.means[arm]) / self.counts[arm]
 
 
 class UCB(EpsilonGreedy):
-    """The arm that may be the best one, by a bound that falls as it is tried (Auer et al. 2002).
+    """UCB1 (Auer et al. 2002), which selects the arm with the highest upper confidence bound.
 
-    Rewards lie in 0..1.
+    Rewards must be between 0 and 1.
     """
 
     def __init__(self, num_arms: int) -> None:
         super().__init__(num_arms, exploration=0.0)
 
     def choose(self) -> int:
-        """An arm; each one is tried once first."""
         if (self.counts == 0).any():
             return super().choose()
         bounds = self.means + np.sqrt(2 * np.log(self.counts.sum()) / self.counts)
@@ -62,10 +58,7 @@ class UCB(EpsilonGreedy):
 
 
 class Thompson:
-    """Each arm with the probability that it is the best one (Thompson 1933).
-
-    Rewards lie in 0..1, such as clicks.
-    """
+    """Thompson sampling (Thompson 1933) with Beta posteriors, for rewards between 0 and 1."""
 
     def __init__(self, num_arms: int, seed: int = 0) -> None:
         _check_arms(num_arms)
@@ -73,34 +66,37 @@ class Thompson:
         self._random = np.random.default_rng(seed)
 
     def choose(self) -> int:
-        """An arm."""
+        """Select each arm with the posterior probability that it is the best."""
         return int(self._random.beta(self._gains, self._losses).argmax())
 
     def learn(self, arm: int, reward: float) -> None:
-        """Add the reward of an arm."""
+        """Record the reward of an arm."""
         if not 0 <= reward <= 1:
-            raise JobError(f"expected a reward from 0 to 1, found {reward}; scale it")
+            raise JobError(f"The reward must be between 0 and 1, but is {reward}. Rescale it.")
         self._gains[arm] += reward
         self._losses[arm] += 1 - reward
 
 
 class LinUCB:
-    """Arms whose rewards depend on a context, by a linear model for each (Li et al. 2010)."""
+    """A contextual bandit with a linear reward model for each arm (Li et al. 2010).
+
+    `width` scales the confidence bound, so a larger value explores more.
+    """
 
     def __init__(self, num_arms: int, num_features: int, width: float = 1.0) -> None:
         _check_arms(num_arms)
         self._inverses = np.stack([np.eye(num_features)] * num_arms)
         self._sums = np.zeros((num_arms, num_features))
-        self._width = width  # of the bound: more explores more
+        self._width = width
 
     def choose(self, context: Floats) -> int:
-        """The arm that may be the best one for these features."""
+        """Select the arm with the highest upper confidence bound for this context."""
         weighted = self._inverses @ context  # one row for each arm
         means = (self._sums * weighted).sum(1)
         return int((means + self._width * np.sqrt(weighted @ context)).argmax())
 
     def learn(self, arm: int, reward: float, context: Floats) -> None:
-        """Add the reward that an arm has brought for these features."""
+        """Record the reward of an arm in this context."""
         weighted = self._inverses[arm] @ context  # Sherman and Morrison (1950)
         self._inverses[arm] -= np.outer(weighted, weighted) / (1 + context @ weighted)
         self._sums[arm] += reward * context
@@ -108,4 +104,4 @@ class LinUCB:
 
 def _check_arms(num_arms: int) -> None:
     if num_arms < 1:
-        raise JobError(f"expected 1 arm or more, found {num_arms}")
+        raise JobError(f"`num_arms` must be at least 1, but is {num_arms}.")

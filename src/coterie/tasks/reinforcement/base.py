@@ -1,4 +1,4 @@
-"""What all tasks of reinforcement learning have in common."""
+"""The base class of all reinforcement learning tasks, and helpers that they share."""
 
 from __future__ import annotations
 
@@ -33,29 +33,38 @@ from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.samples import device_of, eval_mode
 from coterie.types import Batch
 
-NUM_CONFIRMING = 50  # episodes, at least, before a run ends by its return
-COMMON = (
-    "environment",
-    "model",
-    "name",
-    "space_version",
-)  # fields that are no settings of the algorithm
+NUM_CONFIRMING = 50  # minimum number of episodes that confirm a target return
+COMMON = ("environment", "model", "name", "space_version")  # not hyperparameters
 
 
 class Agent(Protocol):
-    """A model that acts."""
+    """A model that can choose actions."""
 
     def greedy(self, observations_B: Tensor) -> Tensor:
-        """The actions that it prefers for observations as the environment returns them."""
+        """Return the greedy actions for unscaled observations."""
 
 
 @with_former_attributes
 @dataclass(frozen=True, eq=False)
 class ReinforcementTask(abc.ABC):
-    """Learning from what one's own actions in an environment bring.
+    """The base class of reinforcement learning tasks. All algorithms take these arguments.
 
-    `environment` is a name of Gymnasium's, or a function that returns one of one's own. `model`
-    makes the first layers of the networks, from observations to features.
+    Args:
+        environment: A Gymnasium ID such as "CartPole-v1", or a function that returns an
+            environment.
+        model: A feature extractor from observations to one row of features each, or a function that
+            returns one. By default, images get a CNN and other observations an MLP.
+        name: The name of the run. It defaults to the name of the environment.
+        num_environments: The number of parallel environments of each agent.
+        steps_per_epoch: The number of environment steps between two evaluations.
+        test_episodes: The number of episodes in each evaluation.
+        gamma: The discount factor.
+        width: The width of the hidden layers of the default networks.
+        space_version: The version of the rules that scale observations and actions. A resumed run
+            keeps the version that it was trained with.
+
+    Raises:
+        JobError: If an argument is invalid.
     """
 
     kind: ClassVar[str] = "reinforcement"
@@ -63,44 +72,45 @@ class ReinforcementTask(abc.ABC):
     model: nn.Module | Callable[[], nn.Module] | None = None
     _: KW_ONLY
     name: str = ""
-    num_environments: int = 8  # of each agent, side by side
-    steps_per_epoch: int = 10_000  # of the environment, after which the policy is tested
+    num_environments: int = 8
+    steps_per_epoch: int = 10_000
     test_episodes: int = 20
-    gamma: float = 0.99  # of a reward for each step that it lies ahead
-    width: int = 64  # of hidden layers
-    space_version: int = SPACE_VERSION  # the rules by which observations and actions are scaled
+    gamma: float = 0.99
+    width: int = 64
+    space_version: int = SPACE_VERSION
 
     def __post_init__(self) -> None:
         if not isinstance(self.environment, str) and not callable(self.environment):
             raise JobError(
-                "expected environment to be a name, such as CartPole-v1, or a function that "
-                f"returns one, found a {type(self.environment).__name__}; give its class"
+                "`environment` must be a Gymnasium ID such as CartPole-v1 or a function that "
+                f"returns an environment, not a {type(self.environment).__name__}. Pass the class "
+                "instead of an instance."
             )
         self._check_counts("num_environments", "steps_per_epoch", "test_episodes", "width")
         self._check_fractions("gamma")
-        self._check(["space_version"], lambda value: value in (1, 2), "1 or 2 as {}")
+        self._check(["space_version"], lambda value: value in (1, 2), "1 or 2")
         object.__setattr__(self, "name", self.name or _default_name(self.environment))
 
     def _check_counts(self, *names: str) -> None:
-        self._check(names, lambda value: value >= 1, "{} of 1 or more")
-        self._check(names, lambda value: value % 1 == 0, "a whole number as {}")
+        self._check(names, lambda value: value >= 1, "at least 1")
+        self._check(names, lambda value: value % 1 == 0, "a whole number")
         for name in names:  # 1e6 is a float
             object.__setattr__(self, name, int(getattr(self, name)))
 
     def _check_fractions(self, *names: str) -> None:
-        self._check(names, lambda value: 0 <= value <= 1, "a {} from 0 to 1")
+        self._check(names, lambda value: 0 <= value <= 1, "between 0 and 1")
 
     def _check_positive(self, *names: str) -> None:
-        self._check(names, lambda value: value > 0, "{} above 0")
+        self._check(names, lambda value: value > 0, "greater than 0")
 
     def _check(self, names: Sequence[str], fits: Callable[[Any], bool], expected: str) -> None:
         for name in names:
             if not isinstance(value := getattr(self, name), Real) or not fits(value):
-                raise JobError(f"expected {expected.format(name)}, found {value!r}")
+                raise JobError(f"`{name}` must be {expected}, but is {value!r}.")
 
     @property
     def args(self) -> Mapping[str, Any]:
-        """The arguments as given; None for those that were not."""
+        """The arguments that recreate this task from a job. Omitted arguments are None."""
         settings = {
             field.name: getattr(self, field.name)
             for field in fields(self)
@@ -115,55 +125,55 @@ class ReinforcementTask(abc.ABC):
 
     @property
     def environment_source(self) -> EnvironmentSource:
-        """The environment, together with the rules by which its spaces are read."""
+        """The environment, tagged with its `space_version` if that is not the newest."""
         if self.space_version == SPACE_VERSION:
             return self.environment
         return Versioned(self.environment, self.space_version)
 
     @functools.cached_property
     def spaces(self) -> Spaces:
-        """What an agent perceives and may do; JobError if there is no such environment."""
+        """The observation and action spaces. Raises JobError if the environment cannot be created."""
         environments = make_environments(self.environment_source, 1, seed=0)
         environments.close()
         return resolve_bytes(environments.spaces, self.environment_source)
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """Of what the trained model reads for one action; -1 for any size."""
+        """The shape of the model's input for one action, with -1 for a variable size."""
         return self.spaces.observation_shape
 
     @property
     def num_train(self) -> int:
-        """The steps of an epoch, which agents lease."""
+        """The number of environment steps in an epoch."""
         return self.steps_per_epoch
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """Nothing but the number of steps: a collector takes them."""
+        """Return a placeholder batch whose size tells the collector how many steps to take."""
         return Batch(indices, len(indices))
 
     @abc.abstractmethod
     def build(self) -> nn.Module:
-        """A new model, which is an `Agent`."""
+        """Create a new model."""
 
     @abc.abstractmethod
     def collector(self, model: nn.Module) -> Collector:
-        """A new one, with environments of its own."""
+        """Create a collector with its own environments."""
 
     @abc.abstractmethod
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The scalar to minimise for a batch of the collector."""
+        """Compute the scalar loss for a batch from the collector."""
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """Mean return, its spread and the length of test episodes, without exploration."""
+        """Evaluate the greedy policy and return the statistics of its episodes."""
         return self.play(model, self.test_episodes, _seed_of(model)).scores()
 
     def confirm(self, model: nn.Module) -> dict[str, float]:
-        """The same of other episodes than those of `score`, and more of them."""
+        """Evaluate the greedy policy again, on at least 50 episodes that `score` did not use."""
         num_episodes = max(NUM_CONFIRMING, self.test_episodes)
         return self.play(model, num_episodes, _seed_of(model) + 1).scores()
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
-        """Whole episodes of the actions that the model prefers."""
+        """Play complete episodes with the greedy policy."""
         with eval_mode(model), original_forward(model), suitable_threads(model):
             return play_episodes(
                 self.policy(model),
@@ -174,17 +184,17 @@ class ReinforcementTask(abc.ABC):
             )
 
     def record(self, model: nn.Module, seed: int, path: Path) -> int:
-        """Write one such episode as a GIF; the number of its images."""
+        """Write one episode of the greedy policy to a GIF, and return the number of frames."""
         with eval_mode(model), original_forward(model):
             return record_episode(self.policy(model), self.environment_source, seed, path)
 
     def policy(self, model: nn.Module) -> Act:
-        """How the model acts in a test."""
+        """Return the policy that is used for evaluation."""
         return greedy_policy(model)
 
 
 def greedy_policy(model: nn.Module) -> Act:
-    """The actions that a model prefers, for observations on any device."""
+    """Return a model's greedy policy, which accepts observations on any device."""
     device, greedy = device_of(model), cast("Agent", model).greedy
     return lambda observations, action_mask=None: call_policy(
         greedy, observations.to(device), action_mask
@@ -192,7 +202,7 @@ def greedy_policy(model: nn.Module) -> Act:
 
 
 def _default_name(environment: EnvironmentSource) -> str:
-    """A valid name for a run, even if the environment is made by a lambda or a private function.
+    """Derive a valid run name, even from a lambda or a private function.
 
     >>> _default_name("ALE/Pong-v5"), _default_name(lambda: None)
     ('ALE-Pong-v5', 'lambda')
@@ -202,12 +212,12 @@ def _default_name(environment: EnvironmentSource) -> str:
 
 
 def _seed_of(model: nn.Module) -> int:
-    """Other episodes for each policy, but the same for equal ones: runs can be repeated."""
+    """Derive a seed from the weights, so that evaluations vary but runs stay reproducible."""
     return zlib.crc32(next(model.parameters()).detach().cpu().numpy().tobytes())
 
 
 class GradientClipping(TrainingHooks):
-    """Shortens a gradient that is longer than `max_norm`, all parameters together.
+    """Clips the total gradient norm to `max_norm` before each optimizer step.
 
     >>> model = nn.Linear(1, 1)
     >>> model.weight.grad, model.bias.grad = torch.tensor([[3.0]]), torch.tensor([4.0])
@@ -221,8 +231,7 @@ class GradientClipping(TrainingHooks):
         self._max_norm = max_norm
 
     def before_step(self) -> None:
-        """The gradient is in the parameters."""
-        # As clip_grad_norm_, which spends most of its time on sorting tensors by their device.
+        # `clip_grad_norm_` would spend most of its time grouping the tensors by device.
         if gradients := [p.grad for p in self._parameters if p.grad is not None]:
             norm = float(torch.linalg.vector_norm(torch.stack(foreach_norm(gradients))))
             if norm > self._max_norm:
@@ -230,11 +239,11 @@ class GradientClipping(TrainingHooks):
 
 
 class Patch(partial[Any]):
-    """A method that was added to one module. Copies of the module get a method of their own."""
+    """A method that is bound to a single module. A deep copy of the module binds it to the copy."""
 
 
 def patch(module: nn.Module, name: str, function: Callable[..., Any], *args: Any) -> None:
-    """Let `module.name(...)` call `function(module, *args, ...)`."""
+    """Make `module.name(...)` call `function(module, *args, ...)`, without changing its class."""
     method = Patch(function, module, *args)
     vars(method)["__name__"] = name
     vars(module)[name] = method
@@ -248,7 +257,7 @@ def unpatch(module: nn.Module, name: str) -> Patch | None:
 
 @contextmanager
 def original_forward(module: nn.Module) -> Iterator[None]:
-    """Within the block, the module computes what its class does."""
+    """Temporarily restore the `forward` of the module's class."""
     method = unpatch(module, "forward")
     try:
         yield

@@ -1,6 +1,6 @@
-"""Gives recurrent modules one interface, whatever their state consists of.
+"""A common interface for recurrent modules with any kind of hidden state.
 
-Legend: B observations, S numbers of a state, T steps.
+Legend: B observations, S state size, T steps.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ STATE_NAMES = ("state", "hidden", "hx")
 
 
 def is_recurrent(module: nn.Module) -> bool:
-    """Whether a module takes a state after its inputs.
+    """Return whether a module's `forward` takes a hidden state.
 
     >>> is_recurrent(nn.LSTM(2, 3)), is_recurrent(nn.Linear(2, 3))
     (True, False)
     """
-    if isinstance(module, torch.jit.ScriptModule):  # shows no signature
+    if isinstance(module, torch.jit.ScriptModule):  # has no signature
         return False
     return any(name in STATE_NAMES for name in inspect.signature(module.forward).parameters)
 
 
 class Cell(nn.Module):
-    """One step of `module(observations, state) -> (features, state)`, with the state as a matrix.
+    """Runs one step of `module(observations, state) -> (features, state)` on flattened states.
 
-    The module's own state is a tensor or a tuple of them; an episode begins with zeros.
+    The module's own state may be a tensor or a tuple of tensors. Episodes start with a zero state.
 
     >>> cell = Cell(nn.LSTM(4, 5, num_layers=2), observation_shape=(4,))
     >>> cell.num_features, cell.state_size
@@ -47,18 +47,18 @@ class Cell(nn.Module):
                 _, three = self._step(torch.zeros(3, *observation_shape), None)
             _, self.num_features = features.shape
             self._batch_dims = list(map(_batch_dim, _parts(two), _parts(three)))
-        except Exception as error:  # of the user's model
+        except Exception as error:  # raised by the user's model
             raise JobError(
-                f"expected a recurrent model that reads observations of shape "
-                f"{(2, *observation_shape)} with the state None, and returns a row of features for "
-                f"each and its state, found {quoted(error)}; correct its forward"
+                f"The recurrent model failed on observations of shape {(2, *observation_shape)} "
+                f"with the state None: {quoted(error)}. Its `forward` must return one row of "
+                "features for each observation, and the next state."
             ) from error
         self._is_single = isinstance(two, Tensor)
         self._shapes = [part.shape[1:] for part in self._batch_first(two)]
         self.state_size = sum(shape.numel() for shape in self._shapes)
 
     def forward(self, observations_B: Tensor, states_BS: Tensor) -> tuple[Tensor, Tensor]:
-        """Features, and the next states."""
+        """Return the features and the next states."""
         columns = torch.split(states_BS, [shape.numel() for shape in self._shapes], dim=1)
         parts = tuple(
             column.reshape(-1, *shape).movedim(0, dim).contiguous()
@@ -69,7 +69,7 @@ class Cell(nn.Module):
         return features_B, torch.cat(rows, dim=1)
 
     def after(self, observations_BT: Tensor) -> Tensor:
-        """The features at the end of sequences."""
+        """Run whole sequences from a zero state, and return the features of the last step."""
         states_BS = observations_BT.new_zeros(observations_BT.shape[0], self.state_size)
         for observations_B in observations_BT.unbind(1):
             features_B, states_BS = self.forward(observations_B, states_BS)
@@ -91,23 +91,23 @@ class Cell(nn.Module):
 
 
 class OverFrames(nn.Module):
-    """A recurrent module that reads a stack of the last observations, from the oldest one on.
+    """Runs a recurrent module over a stack of recent observations, oldest first.
 
-    For algorithms that learn from single steps, whose states would be those of older networks.
+    Off-policy algorithms need this, because stored hidden states would come from outdated networks.
     """
 
     def __init__(self, module: nn.Module, stack_shape: tuple[int, ...]) -> None:
         super().__init__()
         if len(stack_shape) < 2:
             raise JobError(
-                f"expected a stack of observations for a recurrent model, found the shape "
-                f"{stack_shape}; wrap the environment in gymnasium.wrappers.FrameStackObservation, "
-                "or use ppo, which keeps the state itself"
+                "With this algorithm, a recurrent model needs a stack of observations, but their "
+                f"shape is {stack_shape}. Wrap the environment in "
+                "`gymnasium.wrappers.FrameStackObservation`, or use `ppo`, which keeps the hidden "
+                "state itself."
             )
         self.cell = Cell(module, stack_shape[1:])
 
     def forward(self, observations_BT: Tensor) -> Tensor:
-        """The features after the newest observation."""
         return self.cell.after(observations_BT)
 
 

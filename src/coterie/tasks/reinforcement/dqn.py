@@ -1,6 +1,6 @@
-"""Deep Q-learning (Mnih et al. 2015), for choices.
+"""Deep Q-learning (Mnih et al. 2015).
 
-Legend: B observations, N samples, A choices.
+Legend: B observations, V environments, N samples, A discrete actions.
 """
 
 from __future__ import annotations
@@ -33,11 +33,7 @@ from coterie.types import Batch
 
 
 class ActionValues(nn.Module):
-    """The return that each choice promises.
-
-    With `is_duelling`, it is the value of the state plus the advantage of the choice (Wang et al.
-    2016).
-    """
+    """Estimates the Q-value of each action, optionally with a duelling head (Wang et al. 2016)."""
 
     def __init__(
         self, spaces: Spaces, source: ModelSource | None, is_duelling: bool, width: int
@@ -50,7 +46,6 @@ class ActionValues(nn.Module):
         self.value = head(size, 1, gain=1.0) if is_duelling else None
 
     def forward(self, observations_B: Tensor) -> Tensor:
-        """One value for each choice."""
         features_B = self.body(self.scaled(observations_B))
         advantages_BA: Tensor = self.advantages(features_B)
         if self.value is None:
@@ -60,19 +55,18 @@ class ActionValues(nn.Module):
 
 
 class QNetwork(nn.Module):
-    """The values of choices, and a slow copy of them as the target."""
+    """An online Q-network and its target network."""
 
     def __init__(self, values: ActionValues) -> None:
         super().__init__()
         self.values, self.target = values, SlowCopy(values)
 
     def forward(self, observations_B: Tensor) -> Tensor:
-        """The values of all choices."""
         values_BA: Tensor = self.values(observations_B)
         return values_BA
 
     def greedy(self, observations_B: Tensor, action_mask: Tensor | None = None) -> Tensor:
-        """The choices of the highest value."""
+        """Return the allowed actions with the highest Q-values."""
         return best_allowed(self.values(observations_B), action_mask)
 
     def explore(
@@ -89,16 +83,40 @@ class QNetwork(nn.Module):
         return torch.where(is_random_V, random_V, best_allowed(values_VA, masks_VA))
 
     def follow(self, rate: float) -> None:
-        """Move the target towards the values."""
+        """Update the target network by Polyak averaging."""
         self.target.follow(self.values, rate)
 
 
 @with_former_attributes
 @dataclass(frozen=True, eq=False)
 class DQN(ReplayTask):
-    """Learns the value of each choice from all steps so far.
+    """Deep Q-Network with double Q-learning, a duelling head, prioritised replay and n-step
+    returns.
 
-    Where steps are slow or dear, and actions are choices.
+    DQN needs discrete actions. It reuses past steps, so it suits environments whose steps are slow
+    or expensive. The keyword arguments of `ReinforcementTask`, such as `gamma`, also apply.
+
+    Args:
+        environment: A Gymnasium ID, or a function that returns an environment.
+        model: A feature extractor, or a function that returns one.
+        width: The width of the hidden layers.
+        buffer_size: The number of transitions in each agent's replay buffer. The buffer is saved in
+            checkpoints.
+        learning_starts: The number of random steps that each agent takes before training starts.
+        updates_per_step: The number of gradient updates per environment step.
+        replay_batch: The number of transitions in each update.
+        n_step: The number of steps in an n-step return.
+        tau: The Polyak coefficient. The target network is updated after every gradient update.
+        priority: The exponent α of prioritised replay. 0 samples uniformly.
+        exploration_steps: The number of steps of each agent, after `learning_starts`, over which ε
+            falls from 1 to `exploration`.
+        exploration: The final probability ε of a random action.
+        double: Whether to use double Q-learning.
+        duelling: Whether to use a duelling head.
+        max_grad_norm: The norm to which gradients are clipped.
+
+    Raises:
+        JobError: If an argument is invalid.
 
     >>> DQN("CartPole-v1").build()(torch.zeros(1, 4)).shape
     torch.Size([1, 2])
@@ -108,32 +126,32 @@ class DQN(ReplayTask):
     updates_per_step: float = 0.125
     n_step: int = 5
     tau: float = 0.05
-    exploration_steps: int = 5_000  # of each agent, in which random actions become rare
-    exploration: float = 0.05  # the part of random actions after these
-    double: bool = True  # the network itself chooses what its target estimates
-    duelling: bool = True  # state and choice have values of their own
-    priority: float = 0.6  # how much more often surprising steps are drawn; 0 for all alike
+    exploration_steps: int = 5_000
+    exploration: float = 0.05
+    double: bool = True
+    duelling: bool = True
+    priority: float = 0.6
     max_grad_norm: float = 10.0
 
     def build(self) -> QNetwork:
-        """A new network."""
+        """Create the Q-network, or raise JobError if the actions are continuous."""
         if not self.spaces.is_discrete:
             raise JobError(
-                "expected choices as actions for dqn, found numbers in "
-                f"{describe(self.environment)}; use sac or ppo"
+                f"DQN needs discrete actions, but {describe(self.environment)} has continuous "
+                "ones. Use `sac` or `ppo`."
             )
         return QNetwork(ActionValues(self.spaces, self.model, self.duelling, self.width))
 
     def schedule(self) -> Exploration:
-        """Random actions at first, then rarely."""
+        """Return the linear schedule of ε."""
         return Exploration(self.learning_starts, self.exploration_steps, self.exploration)
 
     def hooks(self, model: nn.Module, _progress: Progress) -> TrainingHooks:
-        """Clips the norm of the whole gradient."""
+        """Return hooks that clip the gradient norm."""
         return GradientClipping(model, self.max_grad_norm)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """How far the values are from the reward and the target's estimate of what follows."""
+        """Compute the importance-weighted Huber loss of the TD errors."""
         network, data = cast("QNetwork", model), Transitions(*batch.data)
         with torch.no_grad():
             next_NA = network.target.network(data.next_observations_N)

@@ -1,6 +1,6 @@
-"""Plays whole episodes to test a policy.
+"""Plays complete episodes to evaluate a policy or to record it as a GIF.
 
-Legend: V environments, K those that still play, A choices.
+Legend: V environments, K environments that are still playing, A discrete actions.
 """
 
 from __future__ import annotations
@@ -26,34 +26,34 @@ from coterie.tasks.environments.single import SingleEnvironments
 from coterie.tasks.reinforcement.masks import Act, call_policy
 
 MAX_EPISODE_STEPS = 20_000  # for environments that have no limit of their own
-MAX_ENVIRONMENTS = 10  # that are made for a test, if they step one by one
-MAX_REPEATS = 3  # of an episode whose environment fails; then it counts as far as it came
+MAX_ENVIRONMENTS = 10  # for an evaluation, unless they are array-native
+MAX_REPEATS = 3  # retries of a failed episode, after which its partial return counts
 
-FRAME_MS = 40  # viewers slow down images that change faster
+FRAME_MS = 40  # viewers slow down GIFs with shorter frames
 MAX_FRAMES = 1_000
 
 
 @runtime_checkable
 class StatefulAct(Protocol):
-    """A policy that remembers the episodes that it plays."""
+    """A policy that keeps a state for each running episode."""
 
     def __call__(self, observations_K: Tensor, /) -> Tensor:
-        """An action for the next observation of each episode."""
+        """Return an action for the next observation of each episode."""
 
     def end_episodes(self, has_ended_K: NDArray[np.bool_], is_left_K: NDArray[np.bool_]) -> None:
-        """Forget episodes that have ended; only the environments that are left play on."""
+        """Reset the states of finished episodes, and keep only the environments in `is_left_K`."""
 
 
 @dataclass
 class Episodes:
-    """The results of episodes, in the order in which they began."""
+    """The returns, lengths and successes of evaluation episodes."""
 
     returns: list[float] = field(default_factory=list)
     lengths: list[int] = field(default_factory=list)
-    successes: list[bool] = field(default_factory=list)  # where the environment says so
+    successes: list[bool] = field(default_factory=list)  # only if the environment reports them
 
     def scores(self) -> dict[str, float]:
-        """Means by name, and the standard deviation of returns as `spread`.
+        """Return the mean of each statistic, and the standard deviation of returns as `spread`.
 
         >>> Episodes(returns=[1.0, 3.0], lengths=[5, 7]).scores()
         {'return': 2.0, 'spread': 1.0, 'length': 6.0}
@@ -75,11 +75,12 @@ def play_episodes(
     max_steps: int = MAX_EPISODE_STEPS,
     max_environments: int = MAX_ENVIRONMENTS,
 ) -> Episodes:
-    """Play this many episodes.
+    """Play `num_episodes` complete episodes.
 
-    Each environment plays a fixed number of them: the first ones to end would be short ones.
+    Each environment plays a fixed quota, because taking the first episodes to finish would favour
+    short ones.
     """
-    steps_at_once = is_array_native(source)  # the more the better
+    steps_at_once = is_array_native(source)  # extra copies cost almost nothing
     num = num_episodes if steps_at_once else min(num_episodes, max_environments)
     environments = make_environments(source, num, seed)
     try:
@@ -139,13 +140,16 @@ def _play_quotas(
 
 
 def record_episode(act: Act, source: EnvironmentSource, seed: int, path: Path) -> int:
-    """Write one episode as a GIF; the number of its images. JobError if there is nothing to see."""
+    """Write one episode to a GIF, and return the number of frames.
+
+    Raises JobError if the environment cannot render images.
+    """
     require_package("PIL", f"the image {path}")
     return write_gif(_frames(act, source, seed), path)
 
 
 def write_gif(arrays: Iterable[Any], path: Path) -> int:
-    """Write images as a GIF; their number."""
+    """Write frames to a GIF, and return their number."""
     from PIL import Image
 
     frames = [Image.fromarray(array) for array in arrays]
@@ -155,7 +159,7 @@ def write_gif(arrays: Iterable[Any], path: Path) -> int:
         )
     except OSError as error:
         raise CoterieError(
-            f"expected to write {path}, found: {error.strerror or error}; choose another path"
+            f"Cannot write {path}: {error.strerror or error}. Choose another path."
         ) from error
     return len(frames)
 
@@ -173,17 +177,17 @@ def _frames(act: Act, source: EnvironmentSource, seed: int) -> list[Any]:
                 actions = call_policy(act, torch.from_numpy(observations), masks).cpu().numpy()
             observations, _, terminated, truncated, _, lost = environments.step(which, actions)
             if lost:
-                raise JobError(f"expected a whole episode, found that {environments.problems[0]}")
+                raise JobError(f"The episode could not be recorded. {environments.problems[0]}")
             has_ended = bool(terminated[0] or truncated[0])
             frames.append(environments.image(0))
         environments.close()
     except CoterieError:
         raise
-    except Exception as error:  # of the user's code, or of a package that it needs to draw
-        raise JobError(f"expected images of {describe(source)}, found {quoted(error)}") from error
+    except Exception as error:  # raised by the user's code or its renderer
+        raise JobError(f"Cannot render {describe(source)}: {quoted(error)}") from error
     if isinstance(frames[0], np.ndarray):
         return frames
     raise JobError(
-        f"expected images of {describe(source)}, found {type(frames[0]).__name__}; its function "
-        "should take render_mode='rgb_array', and its render() then return an array"
+        f"`render()` of {describe(source)} returned {type(frames[0]).__name__} instead of an "
+        "array. Make the environment's function accept render_mode='rgb_array'."
     )

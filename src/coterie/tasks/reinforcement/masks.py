@@ -1,6 +1,6 @@
-"""Applies action masks, in which True marks an action that is allowed.
+"""Helpers for action masks, in which True marks an allowed action.
 
-Legend: B observations, A choices.
+Legend: B observations, A discrete actions.
 """
 
 from __future__ import annotations
@@ -14,18 +14,18 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-FORBIDDEN_LOGIT = -1e9  # finite, so that the entropy is
+FORBIDDEN_LOGIT = -1e9  # finite, because -inf would make the entropy NaN
 
-Act = Callable[..., Tensor]  # observations, and `action_mask` if it has that parameter → actions
+Act = Callable[..., Tensor]  # maps observations and an optional `action_mask` to actions
 
 
 def masked(logits_BA: Tensor, masks_BA: Tensor | None) -> Tensor:
-    """Logits that give forbidden actions no probability."""
+    """Return logits that give forbidden actions zero probability."""
     return logits_BA if masks_BA is None else logits_BA.masked_fill(~masks_BA, FORBIDDEN_LOGIT)
 
 
 def best_allowed(values_BA: Tensor, masks_BA: Tensor | None) -> Tensor:
-    """The allowed actions with the highest values.
+    """Return the allowed action with the highest value in each row.
 
     >>> best_allowed(torch.tensor([[1.0, 2.0, 3.0]]), torch.tensor([[True, True, False]]))
     tensor([1])
@@ -36,14 +36,14 @@ def best_allowed(values_BA: Tensor, masks_BA: Tensor | None) -> Tensor:
 
 
 def as_tensor(masks_BA: NDArray[np.bool_] | None, device: torch.device) -> Tensor | None:
-    """Masks on a device, if there are any."""
+    """Convert optional masks to a tensor on a device."""
     return None if masks_BA is None else torch.from_numpy(masks_BA).to(device)
 
 
 def join_masks(
     masks: Sequence[NDArray[np.bool_] | None], counts: Sequence[int]
 ) -> NDArray[np.bool_] | None:
-    """The masks of several steps in one array; a step without masks has allowed everything."""
+    """Concatenate the masks of several steps. A step without a mask allows every action."""
     num_choices = next((each.shape[1] for each in masks if each is not None), 0)
     if not num_choices:
         return None
@@ -56,16 +56,16 @@ def join_masks(
 
 
 def takes_mask(act: Act) -> bool:
-    """Whether a policy has the parameter `action_mask`."""
+    """Return whether a policy has a parameter `action_mask`."""
     function = act.forward if isinstance(act, torch.nn.Module) else act
     try:
         return "action_mask" in inspect.signature(function).parameters
-    except ValueError:  # compiled code shows no signature
+    except ValueError:  # compiled code has no signature
         return False
 
 
 def call_policy(act: Act, observations_B: Tensor, masks_BA: Any) -> Tensor:
-    """The actions of a policy, which gets the masks if there are any and it takes them."""
+    """Call a policy, and pass it the masks if it accepts them."""
     if masks_BA is None or not takes_mask(act):
         return act(observations_B)
     return act(observations_B, action_mask=torch.as_tensor(masks_BA, device=observations_B.device))

@@ -1,4 +1,4 @@
-"""Networks of agents: their first layers by the shape of observations, and heads on these.
+"""Building blocks of policies: input scaling, feature extractors, heads and target networks.
 
 Legend: B observations, F features.
 """
@@ -25,17 +25,17 @@ from coterie.tasks.samples import built, eval_mode
 ModelSource = nn.Module | Callable[[], nn.Module]
 
 HIDDEN_GAIN = math.sqrt(2)
-NUM_EXAMPLES = 2  # observations, to find the size of features
+NUM_EXAMPLES = 2  # observations in the trial batch
 
 
 MAX_SMALL_PARAMETERS = 300_000
 
 
 class Scaled(nn.Module):
-    """Brings observations to a common scale: pixels to 0..1, numbers by their mean and deviation.
+    """Scales pixels to [0, 1], and optionally standardises other inputs with running statistics.
 
-    The statistics are buffers, so members average them, and whoever loads the weights has them.
-    The divisor of bytes is a buffer as well, unless they are large images from 0 to 255.
+    The statistics are buffers, so agents average them and they are saved with the weights. The
+    divisor of bytes is a buffer too, except for large images with values from 0 to 255.
 
     >>> scaled = Scaled(Spaces((1,)), is_normalised=True)
     >>> scaled.update(torch.tensor([[1.0], [3.0]]))
@@ -62,7 +62,7 @@ class Scaled(nn.Module):
             self.register_buffer("count", torch.tensor(1e-4))
 
     def forward(self, observations: Tensor) -> Tensor:
-        """The scaled observations; what is scaled already has to bypass this."""
+        """Scale raw observations. Do not pass observations that are already scaled."""
         if self.reads_bytes and observations.is_floating_point():
             return observations
         numbers = observations if observations.is_floating_point() else observations.float()
@@ -79,7 +79,7 @@ class Scaled(nn.Module):
         return ((numbers - self.mean) / deviation).clamp(-10.0, 10.0)
 
     def update(self, observations_B: Tensor) -> None:
-        """Add a batch to the statistics (Chan et al. 1979)."""
+        """Update the running statistics with a batch (Chan et al. 1979)."""
         if not self.is_normalised:
             return
         num = float(len(observations_B))
@@ -92,7 +92,7 @@ class Scaled(nn.Module):
 
 
 def _has_own_divisor(spaces: Spaces) -> bool:
-    """Whether bytes may be scaled otherwise than by `space_version` 1."""
+    """Return whether bytes may need another divisor than under `space_version` 1."""
     if spaces.observation_dtype is np.uint8:
         return any(not part.is_image or part.divisor != MAX_PIXEL for part in spaces.parts)
     return any(part.max_byte is not None and part.max_byte >= MAX_CODE for part in spaces.parts)
@@ -105,21 +105,20 @@ def _divisor_of(parts: Sequence[Part]) -> Tensor:
 
 
 def _keep_stored_scale(module: Scaled, state: dict[str, Tensor], prefix: str, *_: object) -> None:
-    """Weights without a divisor were trained with that of `space_version` 1."""
+    """Supply the divisor of `space_version` 1 when older weights without one are loaded."""
     divisor = torch.full_like(module.divisor, MAX_PIXEL if module.reads_bytes else 1)
     state.setdefault(f"{prefix}divisor", divisor)
 
 
 class ChannelsFirst(nn.Module):
-    """Images with the channels in front, as convolutions read them."""
+    """Converts images from (..., height, width, channels) to (..., channels, height, width)."""
 
     def forward(self, images: Tensor) -> Tensor:
-        """Move the channels of (..., height, width, channels) before the height."""
         return images.movedim(-1, -3)
 
 
 class ImagesAndNumbers(nn.Module):
-    """The features of each image in a flattened observation, followed by its other numbers."""
+    """Encodes each image in a flattened observation with a CNN, and appends the other values."""
 
     def __init__(self, parts: Sequence[Part]) -> None:
         super().__init__()
@@ -131,7 +130,6 @@ class ImagesAndNumbers(nn.Module):
         self._other_columns = [part.columns for part in parts if not part.is_image]
 
     def forward(self, observations_B: Tensor) -> Tensor:
-        """One row of features for each observation."""
         features = [
             body(observations_B[:, columns])
             for body, columns in zip(self.images, self._image_columns, strict=True)
@@ -140,7 +138,7 @@ class ImagesAndNumbers(nn.Module):
 
 
 def _is_image(spaces: Spaces) -> bool:
-    """Boards of games and grids have three dimensions too, but are too small for convolutions.
+    """Return whether observations are images. Boards and grids are too small for the CNN.
 
     >>> _is_image(Spaces((84, 84, 3))), _is_image(Spaces((7, 7, 3)))
     (True, False)
@@ -152,12 +150,12 @@ def _is_image(spaces: Spaces) -> bool:
 
 
 def _contains_images(spaces: Spaces) -> bool:
-    """Whether a Dict or Tuple holds images."""
+    """Return whether a Dict or Tuple observation contains images."""
     return not _is_image(spaces) and any(part.is_image for part in spaces.parts)
 
 
 def _image_body(shape: tuple[int, ...]) -> nn.Module:
-    """The convolutions of Mnih et al. (2015); stacked frames count as further channels."""
+    """Build the CNN of Mnih et al. (2015). Stacked frames become additional channels."""
     layers: list[nn.Module] = []
     if len(shape) == 2:
         layers.append(nn.Unflatten(1, (1, shape[0])))
@@ -177,7 +175,7 @@ def _image_body(shape: tuple[int, ...]) -> nn.Module:
 
 
 def default_body(spaces: Spaces, width: int, activation: type[nn.Module]) -> nn.Module:
-    """Convolutions for images, and two hidden layers for numbers, unless `width` is 0.
+    """Build a CNN for images, or else an MLP with two hidden layers (none if `width` is 0).
 
     >>> default_body(Spaces((4,), num_actions=2), 64, nn.Tanh)(torch.zeros(3, 4)).shape
     torch.Size([3, 64])
@@ -193,7 +191,7 @@ def default_body(spaces: Spaces, width: int, activation: type[nn.Module]) -> nn.
 def make_body(
     model: ModelSource | None, spaces: Spaces, width: int, activation: type[nn.Module]
 ) -> nn.Module:
-    """One's own first layers as they are, or the default ones with orthogonal weights."""
+    """Build the user's feature extractor, or the default one with orthogonal initialisation."""
     if model is not None:
         own = built("model", model)
         return OverFrames(own, spaces.observation_shape) if is_recurrent(own) else own
@@ -204,34 +202,34 @@ def make_body(
 
 
 def make_features(model: ModelSource | None, spaces: Spaces) -> nn.Module:
-    """One's own first layers, convolutions for images, or numbers as they are."""
+    """Build the user's feature extractor, a CNN for images, or else a plain `Flatten`."""
     if model is None and not (_is_image(spaces) or _contains_images(spaces)):
         return nn.Flatten()
     return make_body(model, spaces, 0, nn.ReLU)
 
 
 def feature_size(body: nn.Module, spaces: Spaces, num_extra: int = 0) -> int:
-    """The number of features that a network returns for an observation; JobError if none fits."""
+    """Return the size of a network's features plus `num_extra`. Raise JobError if it fails."""
     observations_B = torch.zeros(NUM_EXAMPLES, *spaces.observation_shape)
     try:
         with eval_mode(body):
             features: object = body(observations_B)
-    except Exception as error:  # of the user's model
+    except Exception as error:  # raised by the user's model
         raise JobError(
-            f"expected model to read observations of shape {tuple(observations_B.shape)}, found "
-            f"{quoted(error)}; correct its first layer"
+            f"The model failed on observations of shape {tuple(observations_B.shape)}: "
+            f"{quoted(error)}. Check the input size of its first layer."
         ) from error
     if isinstance(features, Tensor) and features.dim() == 2 and len(features) == NUM_EXAMPLES:
         return features.shape[1] + num_extra
     found = tuple(features.shape) if isinstance(features, Tensor) else type(features).__name__
     raise JobError(
-        f"expected model to return features of shape ({NUM_EXAMPLES}, any), found {found}; "
-        "flatten its output, or if it is recurrent, write forward(self, observations, state)"
+        f"The model must return features of shape ({NUM_EXAMPLES}, any), but returned {found}. "
+        "Flatten its output. If it is recurrent, define `forward(self, observations, state)`."
     )
 
 
 def head(num_features: int, num_outputs: int, gain: float) -> nn.Module:
-    """A last layer, whose first outputs are the smaller the lower the gain.
+    """Create a linear output layer. A low `gain` makes its initial outputs small.
 
     >>> head(8, 2, gain=0.01)(torch.zeros(3, 8)).shape
     torch.Size([3, 2])
@@ -242,7 +240,7 @@ def head(num_features: int, num_outputs: int, gain: float) -> nn.Module:
 
 
 def initialise(layer: nn.Module, gain: float) -> None:
-    """Orthogonal weights without a bias, as policy gradients need them."""
+    """Give a linear or convolutional layer orthogonal weights and a zero bias."""
     if isinstance(layer, nn.Linear | nn.Conv2d):
         nn.init.orthogonal_(layer.weight, gain)
         assert layer.bias is not None
@@ -250,7 +248,7 @@ def initialise(layer: nn.Module, gain: float) -> None:
 
 
 class SlowCopy(nn.Module):
-    """Starts equal to a network, and moves towards it when asked to.
+    """A target network: a frozen copy that slowly tracks the original.
 
     >>> network = nn.Linear(1, 1)
     >>> target = SlowCopy(network)
@@ -263,11 +261,11 @@ class SlowCopy(nn.Module):
     def __init__(self, network: nn.Module) -> None:
         super().__init__()
         self.network = copy.deepcopy(network).requires_grad_(False)
-        self._has_buffers = bool(list(network.buffers()))  # looking for them takes long
+        self._has_buffers = bool(list(network.buffers()))  # cached, because the search is slow
 
     @torch.no_grad()
     def follow(self, network: nn.Module, rate: float) -> None:
-        """Move each parameter by this part of the way; buffers are copied."""
+        """Update the target network by Polyak averaging. Buffers are copied."""
         own, other = list[Tensor](self.network.parameters()), list[Tensor](network.parameters())
         foreach_lerp_(own, other, rate)
         if not self._has_buffers:
@@ -278,7 +276,7 @@ class SlowCopy(nn.Module):
 
 @contextmanager
 def suitable_threads(model: nn.Module) -> Iterator[None]:
-    """One thread within the block, if the model is small.
+    """Use a single thread within the block if the model is too small to benefit from more.
 
     >>> with suitable_threads(nn.Linear(4, 2)):
     ...     torch.get_num_threads()

@@ -1,6 +1,6 @@
-"""The episodes that a learner is playing, from one collection to the next.
+"""Keeps a learner's episodes running from one rollout to the next.
 
-Legend: V environments, K those that act, A choices.
+Legend: V environments, K environments that act, A discrete actions.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MASK_IGNORED = (
 
 
 class OngoingEpisodes:
-    """Environments side by side, made at first use; an episode that has ended begins anew.
+    """Parallel environments that are created on first use and reset automatically.
 
     >>> episodes = OngoingEpisodes("CartPole-v1", num=2)
     >>> episodes.begin()
@@ -40,8 +40,8 @@ class OngoingEpisodes:
     def __init__(self, source: EnvironmentSource, num: int) -> None:
         self.num = num
         self.observations_V: NDArray[Any] = np.empty(0)
-        self.is_first_V = np.ones(num, dtype=bool)  # whether these begin their episodes
-        # What the observations of the last outcome allow, also where an episode has ended.
+        self.is_first_V = np.ones(num, dtype=bool)  # whether an episode has just started
+        # The action masks after the last step, from before any reset.
         self.next_masks_KA: NDArray[np.bool_] | None = None
         self._source = source
         self._environments: Environments | None = None
@@ -49,16 +49,19 @@ class OngoingEpisodes:
         self._problems: list[str] = []
 
     def begin(self) -> None:
-        """Make the environments, if there are none; they go on from what was restored."""
+        """Create the environments if necessary, and resume any restored episodes."""
         if self._environments is not None or self._resume():
             return
-        seed = int(torch.randint(2**31, ()))  # of the learner's own random numbers
+        seed = int(torch.randint(2**31, ()))  # follows the learner's seed
         self._environments = make_environments(self._source, self.num, seed)
         self.observations_V = self._environments.reset(np.arange(self.num))
         self.is_first_V[:] = True
 
     def _resume(self) -> bool:
-        """Whether the stored episodes go on; a resumed job may play another number of them."""
+        """Try to resume the stored episodes, and return whether that worked.
+
+        It fails, for example, if the resumed job has a different number of environments.
+        """
         stored = self._stored
         if stored.get("episodes") is None or len(stored["observations"]) != self.num:
             return False
@@ -67,7 +70,9 @@ class OngoingEpisodes:
             environments.restore(stored["episodes"])
         except CheckpointError as error:
             environments.close()
-            self._problems.append(f"episodes begin anew: {error}")
+            self._problems.append(
+                f"New episodes were started, because the saved ones could not be resumed: {error}"
+            )
             return False
         self._environments = environments
         self.observations_V = stored["observations"].numpy().copy()
@@ -81,12 +86,12 @@ class OngoingEpisodes:
         return self._environments.spaces
 
     def masks(self, num: int) -> NDArray[np.bool_] | None:
-        """The actions that the first environments allow now; None if they give no masks."""
+        """Return the action masks of the first `num` environments, or None if there are none."""
         assert self._environments is not None
         return masks_of(self._environments, np.arange(num))
 
     def step(self, actions_K: NDArray[Any]) -> Outcome:
-        """Act in the first environments, one action in each."""
+        """Step the first `len(actions_K)` environments, and reset those whose episode ends."""
         assert self._environments is not None
         which = np.arange(len(actions_K))
         masks_KA = masks_of(self._environments, which)
@@ -103,12 +108,12 @@ class OngoingEpisodes:
         return outcome
 
     def remarks(self) -> Sequence[str]:
-        """Why environments were started again, and whether their masks were ignored."""
+        """Return warnings about restarted environments and ignored action masks."""
         found = self._environments.problems if self._environments is not None else ()
         return [*self._problems, *found]
 
     def state(self) -> dict[str, Any]:
-        """The episodes under way, where the environments can be stored."""
+        """Return the running episodes for a checkpoint, if the environments can be saved."""
         if self._environments is None:
             return dict(self._stored)
         observations = torch.from_numpy(self.observations_V.copy())
@@ -119,7 +124,7 @@ class OngoingEpisodes:
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned; with new episodes, if it is empty."""
+        """Load a saved state. An empty state starts new episodes."""
         if self._environments is not None:
             self._problems = list(self.remarks())
             self._environments.close()

@@ -1,4 +1,4 @@
-"""Proximal policy optimisation (Schulman et al. 2017), for choices and for continuous actions.
+"""Proximal Policy Optimization (Schulman et al. 2017).
 
 Legend: N samples.
 """
@@ -38,24 +38,44 @@ from coterie.types import Batch
 @with_former_attributes
 @dataclass(frozen=True, eq=False)
 class PPO(ReinforcementTask):
-    """Learns several times from each segment, but stays near the policy that played it.
+    """Proximal Policy Optimization with a clipped objective.
 
-    The first choice: robust, for choices and for continuous actions, where steps are cheap.
+    PPO supports discrete and continuous actions, action masks and recurrent models. It is a good
+    first choice when environment steps are cheap. The job's `batch` is the number of steps in one
+    rollout over all agents. The keyword arguments of `ReinforcementTask`, such as `gamma`, also
+    apply.
+
+    Args:
+        environment: A Gymnasium ID, or a function that returns an environment.
+        model: A feature extractor, or a function that returns one. It may be recurrent.
+        n_epochs: The number of optimization epochs on each rollout.
+        minibatches: The number of minibatches in each of these epochs.
+        gae_lambda: The λ of generalized advantage estimation (GAE).
+        clip_range: How far the probability ratio may move from 1 before it is clipped.
+        ent_coef: The weight of the entropy bonus.
+        vf_coef: The weight of the value loss.
+        max_grad_norm: The norm to which gradients are clipped.
+        normalise: Whether to normalise observations and rewards with running statistics. By
+            default, they are normalised if the actions are continuous.
+        sequence_length: The number of steps of backpropagation through time for a recurrent model.
+
+    Raises:
+        JobError: If an argument is invalid.
 
     >>> task = PPO("CartPole-v1", num_environments=2)
     >>> task.name, task.build()(torch.zeros(1, 4)).shape
     ('CartPole-v1', torch.Size([1, 2]))
     """
 
-    n_epochs: int = 10  # over each segment
-    minibatches: int = 32  # of each pass
-    gae_lambda: float = 0.95  # λ: how far rewards count, rather than estimates
-    clip_range: float = 0.2  # how far the probability of an action may move, as a ratio
-    ent_coef: float = 0.0  # weight of a bonus for undecided policies
-    vf_coef: float = 0.5  # of the loss of the estimates
+    n_epochs: int = 10
+    minibatches: int = 32
+    gae_lambda: float = 0.95
+    clip_range: float = 0.2
+    ent_coef: float = 0.0
+    vf_coef: float = 0.5
     max_grad_norm: float = 0.5
-    normalise: bool | None = None  # observations and rewards; by default with continuous actions
-    sequence_length: int = 16  # steps through which the gradient of a recurrent model goes back
+    normalise: bool | None = None
+    sequence_length: int = 16
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -65,12 +85,12 @@ class PPO(ReinforcementTask):
 
     @functools.cached_property
     def is_recurrent(self) -> bool:
-        """Whether the model remembers the episode so far."""
+        """Whether the feature extractor is recurrent."""
         with fork_random_state():
             return self.model is not None and is_recurrent(built("model", self.model))
 
     def build(self) -> ActorCritic:
-        """A new policy, and the estimate of its returns."""
+        """Create the policy and value networks."""
         is_normalised = self.normalise
         if is_normalised is None:
             is_normalised = not self.spaces.is_discrete
@@ -78,7 +98,6 @@ class PPO(ReinforcementTask):
         return kind(self.spaces, self.model, is_normalised, self.width)
 
     def collector(self, model: nn.Module) -> SegmentCollector:
-        """A new one, with environments of its own."""
         episodes = OngoingEpisodes(self.environment_source, self.num_environments)
         horizon = Horizon(self.gamma, self.gae_lambda)
         if isinstance(model, RecurrentActorCritic):
@@ -90,23 +109,22 @@ class PPO(ReinforcementTask):
         )
 
     def policy(self, model: nn.Module) -> Act:
-        """How the model acts in a test."""
         if isinstance(model, RecurrentActorCritic):
             return RecurrentPolicy(model)
         return super().policy(model)
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """A recurrent model reads all observations of an episode so far."""
+        """The shape of one input. A recurrent model takes all observations of the episode so far."""
         shape = self.spaces.observation_shape
         return (-1, *shape) if self.is_recurrent else shape
 
     def hooks(self, model: nn.Module, _progress: Progress) -> TrainingHooks:
-        """Clips the norm of the whole gradient."""
+        """Return hooks that clip the gradient norm."""
         return GradientClipping(model, self.max_grad_norm)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The clipped objective, with that of the estimates and the bonus."""
+        """Compute the clipped surrogate loss plus the value loss, minus the entropy bonus."""
         policy, data = cast("ActorCritic", model), Experience(*batch.data)
         logs_N, entropy = policy.log_probabilities(
             data.observations_N, data.actions_N, data.masks_NA

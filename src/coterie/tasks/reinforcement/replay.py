@@ -1,6 +1,6 @@
-"""Keeps past steps, to learn from them several times.
+"""A replay buffer with prioritised sampling and n-step returns.
 
-Legend: N samples, V environments, A choices.
+Legend: N samples, V environments, A discrete actions.
 """
 
 from __future__ import annotations
@@ -13,29 +13,28 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-CORRECTION = 0.5  # β: how far weights undo that surprising steps are drawn more often
-MIN_ERROR = 1e-3  # so that every step can be drawn
+CORRECTION = 0.5  # β, the exponent of the importance-sampling weights
+MIN_ERROR = 1e-3  # keeps every priority above zero
 
 
 class Transitions(NamedTuple):
-    """Steps of earlier policies."""
+    """A batch of transitions from a replay buffer."""
 
     observations_N: Tensor
     actions_N: Tensor
     rewards_N: Tensor
-    next_observations_N: Tensor  # of the same episode, also where it ended
-    goes_on_N: Tensor  # 0.0 where nothing can follow, else the gamma of further steps
-    weights_N: Tensor  # of each sample in the loss
-    errors_N: Tensor  # the loss writes here how wrong the estimates were
-    next_masks_NA: Tensor | None = None  # the actions that the next observations allow
+    next_observations_N: Tensor  # the final observation where an episode ended
+    goes_on_N: Tensor  # 0 after termination, otherwise gamma ** (steps spanned - 1)
+    weights_N: Tensor  # importance-sampling weights
+    errors_N: Tensor  # the loss writes the TD errors into this tensor
+    next_masks_NA: Tensor | None = None  # action masks of the next observations
 
     def to(self, device: torch.device) -> Transitions:
-        """The transitions on a device."""
         return Transitions._make(None if each is None else each.to(device) for each in self)
 
 
 def as_transitions(columns: Sequence[Tensor], weights_N: Tensor) -> Transitions:
-    """Transitions from the columns of a replay."""
+    """Build a batch of transitions from the columns of a replay buffer."""
     observations, actions, rewards, next_observations, goes_on, *masks = columns
     errors_N = torch.zeros(len(weights_N))
     return Transitions(
@@ -44,11 +43,11 @@ def as_transitions(columns: Sequence[Tensor], weights_N: Tensor) -> Transitions:
 
 
 class Replay:
-    """The newest `size` steps; with `priority`, surprising ones are drawn more often.
+    """A ring buffer of the newest `size` transitions.
 
-    This is prioritised replay (Schaul et al. 2016): the probability of a step is proportional to
-    its error to the power of `priority`, and 0 draws all alike. A step is drawn together with those
-    that followed it, `n_step` in all, so that rewards reach earlier estimates sooner.
+    A transition is sampled with a probability proportional to its TD error to the power of
+    `priority` (Schaul et al. 2016), so 0 samples uniformly. Each sample spans up to `n_step`
+    consecutive steps of its episode.
 
     >>> replay = Replay(size=2, priority=0.0)
     >>> for reward in range(3):
@@ -61,18 +60,18 @@ class Replay:
     def __init__(self, size: int, priority: float, n_step: int = 1, gamma: float = 1.0) -> None:
         self._n_step, self._gamma = n_step, gamma
         self._size, self._priority = size, priority
-        self._columns: list[NDArray[Any]] = []  # made by the first step, whose shapes it has
+        self._columns: list[NDArray[Any]] = []  # allocated when the first step is added
         self._num_added = 0
         self._priorities = np.zeros(size, dtype=np.float64)
-        self._highest = 1.0  # of new steps, since nothing is known of them
-        self._gaps = np.zeros(size, dtype=np.int64)  # to the next step of the episode; 0 if none
-        self._newest: dict[int, int] = {}  # by environment, the number of its episode's last step
+        self._highest = 1.0  # the priority of new steps
+        self._gaps = np.zeros(size, dtype=np.int64)  # offset of the episode's next step, or 0
+        self._newest: dict[int, int] = {}  # index of each environment's latest step
 
     def __len__(self) -> int:
         return min(self._num_added, self._size)
 
     def add(self, *columns_V: NDArray[Any], next_masks_VA: NDArray[Any] | None = None) -> None:
-        """Add steps: observations, actions, rewards, next observations, and whether all is over."""
+        """Add steps, given as observations, actions, rewards, next observations and terminations."""
         *values, is_over_V = columns_V
         given = [*values, 1.0 - is_over_V.astype(np.float32)]
         if not self._columns:
@@ -90,7 +89,7 @@ class Replay:
         self._num_added += len(positions)
 
     def link(self, environments: Sequence[int]) -> None:
-        """The steps that were added last continue the episodes of these environments."""
+        """Append the most recently added steps to the episodes of these environments."""
         for number, environment in enumerate(environments, self._num_added - len(environments)):
             previous = self._newest.get(environment)
             if previous is not None and previous >= self._num_added - self._size:
@@ -98,20 +97,21 @@ class Replay:
             self._newest[environment] = number
 
     def end_episodes(self, environments: Iterable[int]) -> None:
-        """The next steps of these environments follow no earlier ones."""
+        """Mark the episodes of these environments as finished."""
         for environment in environments:
             self._newest.pop(environment, None)
 
     def newest(self, num: int) -> list[NDArray[Any]]:
-        """The columns of the last steps; the fifth one is 0 where nothing can follow, else 1.
+        """Return the columns of the newest `num` steps.
 
-        A sixth one holds the next action masks, if the environment gives any.
+        The fifth column is 0 where the episode terminated and 1 elsewhere. A sixth column holds the
+        next action masks if the environment provides them.
         """
         positions = np.arange(self._num_added - min(num, len(self)), self._num_added) % self._size
         return [column[positions] for column in self._columns]
 
     def draw(self, num: int) -> tuple[NDArray[np.intp], Transitions]:
-        """Some steps, and their positions."""
+        """Sample `num` transitions, and return their positions and the batch."""
         num_known = len(self)
         if self._priority:
             sums = np.cumsum(self._priorities[:num_known])
@@ -127,7 +127,7 @@ class Replay:
         return positions, as_transitions(chosen, torch.from_numpy(weights_N))
 
     def _look_ahead(self, first_N: NDArray[np.intp]) -> tuple[NDArray[Any], ...]:
-        """These steps and the following ones as one, with the discounted sum of their rewards."""
+        """Combine each step with its successors into one n-step transition."""
         observations, actions, rewards, next_observations, goes_on, *masks = self._columns
         last_N, sums_N, factors_N = first_N, rewards[first_N], np.ones(len(first_N), np.float32)
         for _ in range(self._n_step - 1):
@@ -145,14 +145,14 @@ class Replay:
         )
 
     def set_errors(self, positions: NDArray[np.intp], errors_N: Tensor) -> None:
-        """Draw these steps the more often, the more wrong the estimates were."""
+        """Update the priorities of these transitions from their TD errors."""
         if self._priority:
             found = (errors_N.double().abs().cpu().numpy() + MIN_ERROR) ** self._priority
             self._priorities[positions] = found
             self._highest = max(self._highest, float(found.max()))
 
     def state(self) -> dict[str, Any]:
-        """All steps."""
+        """Return the contents of the buffer for a checkpoint."""
         num = len(self)
         return {
             "columns": [torch.from_numpy(column[:num].copy()) for column in self._columns],
@@ -164,12 +164,12 @@ class Replay:
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned; of more steps than this one keeps, from the newest."""
+        """Load a saved state. If it does not fit into this buffer, keep the newest steps."""
         columns = [column.numpy() for column in state["columns"]]
         priorities = state["priorities"].numpy()
         order = np.arange(len(priorities))
         self._columns, self._num_added = [], state["num_added"]
-        if len(order) != self._size:  # from the oldest step on
+        if len(order) != self._size:  # reorder, oldest step first
             order = np.roll(order, -self._num_added)[-self._size :]
             self._num_added = len(order)
         for column in columns:

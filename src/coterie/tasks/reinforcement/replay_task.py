@@ -1,4 +1,7 @@
-"""What algorithms have in common that learn from a replay of past steps."""
+"""The base class and the collector of off-policy algorithms that train from a replay buffer.
+
+Legend: V environments, N samples, A discrete actions.
+"""
 
 from __future__ import annotations
 
@@ -20,36 +23,36 @@ from coterie.tasks.reinforcement.replay import Replay
 from coterie.tasks.samples import device_of
 from coterie.types import Batch
 
-NUM_EXAMPLES = 16  # steps, to try a model
+NUM_EXAMPLES = 16  # steps in the example batch
 
 
 class Explorer(Protocol):
-    """A model that tries other actions than those that it prefers."""
+    """A model with an exploration policy and a target network."""
 
     def explore(
         self, observations_V: Tensor, randomness: float, masks_VA: Tensor | None = None
     ) -> Tensor:
-        """Actions, of which this part is random."""
+        """Choose actions, each of which is random with probability `randomness`."""
 
     def follow(self, rate: float) -> None:
-        """Move the slow copy of the estimates towards them, by this part of the way."""
+        """Update the target network by Polyak averaging."""
 
 
 @dataclass(frozen=True)
 class Exploration:
-    """The part of random actions: all of them at first, then fewer.
+    """A linear schedule for the probability of a random action, which starts at 1.
 
     >>> exploration = Exploration(learning_starts=10, falls_for=20, last=0.1)
     >>> [round(exploration.at(step), 2) for step in (9, 20, 40)]
     [1.0, 0.55, 0.1]
     """
 
-    learning_starts: int  # steps before anything is learned
-    falls_for: int  # steps after these, until only the last part is random
+    learning_starts: int
+    falls_for: int  # steps over which the probability falls to `last`
     last: float
 
     def at(self, num_steps: int) -> float:
-        """The part after some steps."""
+        """Return the probability of a random action after `num_steps` steps."""
         if num_steps < self.learning_starts:
             return 1.0
         done = min(1.0, (num_steps - self.learning_starts) / max(1, self.falls_for))
@@ -58,15 +61,15 @@ class Exploration:
 
 @dataclass(frozen=True)
 class Updates:
-    """How much is learned after each step of the environment."""
+    """The frequency, batch size and Polyak coefficient of gradient updates."""
 
     per_step: float
-    num_samples: int  # of each update
-    tau: float  # by which the slow copy of the estimates follows
+    num_samples: int
+    tau: float
 
 
 class ReplayCollector:
-    """Steps of the policy as it is go to the replay; what is learned is drawn from there."""
+    """Adds the current policy's steps to a replay buffer, and samples batches from it."""
 
     def __init__(
         self,
@@ -81,12 +84,12 @@ class ReplayCollector:
         self._episodes, self.replay = episodes, replay
         self._exploration, self._updates = exploration, updates
         self._num_steps = 0
-        self._num_due = 0.0  # updates, of which a part may be left over
+        self._num_due = 0.0  # carries fractions of an update over
         self.remarks = episodes.remarks
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
-        """Take as many steps; after each, yield what to learn from."""
-        with suitable_threads(self._model):  # also while the optimizer steps on it
+        """Take `num_samples` steps, and yield a batch whenever an update is due."""
+        with suitable_threads(self._model):  # also covers the optimizer's steps
             while num_samples > 0:
                 num_acting = min(num_samples, self._episodes.num)
                 self._step(num_acting)
@@ -128,13 +131,11 @@ class ReplayCollector:
         self._explorer.follow(self._updates.tau)
 
     def example(self) -> Batch:
-        """A few steps, to try the loss on."""
         for _ in range(-(-NUM_EXAMPLES // self._episodes.num)):
             self._step(self._episodes.num)
         return next(self._draw())
 
     def state(self) -> dict[str, Any]:
-        """The replay, and the episodes under way."""
         return {
             **self._episodes.state(),
             "replay": self.replay.state(),
@@ -143,28 +144,26 @@ class ReplayCollector:
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned."""
         self._episodes.restore(state)
         self.replay.restore(state["replay"])
         self._num_steps, self._num_due = state["num_steps"], state["num_due"]
 
     def restart(self) -> None:
-        """Keep the replay, but go on with new episodes."""
         self._episodes.restore({})
 
 
 @with_former_attributes
 @dataclass(frozen=True, eq=False)
 class ReplayTask(ReinforcementTask, abc.ABC):
-    """Learning from all steps so far, several times from each."""
+    """The base class of `DQN` and `SAC`, which document its arguments."""
 
-    buffer_size: int = 50_000  # steps that each agent keeps, in memory and in checkpoints
-    learning_starts: int = 1_000  # random steps of each agent before it learns
+    buffer_size: int = 50_000
+    learning_starts: int = 1_000
     updates_per_step: float = 0.5
-    replay_batch: int = 64  # steps of each update
-    n_step: int = 1  # steps whose rewards count before the estimate does (n-step returns)
-    tau: float = 0.01  # by which the target's parameters follow in each update
-    priority: float = 0.0  # how much more often surprising steps are drawn; 0 for all alike
+    replay_batch: int = 64
+    n_step: int = 1
+    tau: float = 0.01
+    priority: float = 0.0
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -174,10 +173,9 @@ class ReplayTask(ReinforcementTask, abc.ABC):
 
     @abc.abstractmethod
     def schedule(self) -> Exploration:
-        """How many actions are random."""
+        """Return the schedule of random actions."""
 
     def collector(self, model: nn.Module) -> ReplayCollector:
-        """A new one, with an empty replay."""
         return ReplayCollector(
             model,
             cast("Explorer", model),

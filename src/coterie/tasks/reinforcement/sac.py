@@ -1,6 +1,6 @@
-"""Soft actor-critic (Haarnoja et al. 2018), for continuous actions.
+"""Soft Actor-Critic (Haarnoja et al. 2018).
 
-Legend: B observations, N samples, A numbers of an action.
+Legend: B observations, V environments, N samples, A action dimensions.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def _layers(num_inputs: int, width: int, num_outputs: int) -> nn.Sequential:
 
 @contextmanager
 def _frozen(network: nn.Module) -> Iterator[None]:
-    """What is computed within the block brings these parameters no gradient."""
+    """Keep the network's parameters out of the graphs that are built within the block."""
     trained = [p.requires_grad_(False) for p in network.parameters() if p.requires_grad]
     try:
         yield
@@ -51,7 +51,7 @@ def _frozen(network: nn.Module) -> Iterator[None]:
 
 
 class Policy(nn.Module):
-    """Normal distributions of numbers, which tanh brings to −1..1."""
+    """A Gaussian policy whose actions are squashed to [-1, 1] by tanh."""
 
     def __init__(self, spaces: Spaces, source: ModelSource | None, width: int) -> None:
         super().__init__()
@@ -61,24 +61,24 @@ class Policy(nn.Module):
         self.layers = _layers(size, width, 2 * spaces.action_size)
 
     def forward(self, observations_B: Tensor) -> tuple[Tensor, Tensor]:
-        """Means and logarithms of deviations."""
+        """Return the means and log standard deviations."""
         outputs = self.layers(self.features(self.scaled(observations_B)))
         means_BA, logs_BA = outputs.chunk(2, dim=1)
         return means_BA, logs_BA.clamp(MIN_LOG_DEVIATION, MAX_LOG_DEVIATION)
 
     def draw(self, observations_B: Tensor) -> tuple[Tensor, Tensor]:
-        """Actions, and the logarithms of their probability densities."""
+        """Sample actions, and return them with their log-densities."""
         means_BA, logs_BA = self(observations_B)
         noise_BA = torch.randn_like(means_BA)
         raw_BA = means_BA + logs_BA.exp() * noise_BA
         normal_BA = -0.5 * noise_BA.square() - logs_BA - 0.5 * math.log(2 * math.pi)
-        # log(1 − tanh²x), which stays exact where tanh is nearly 1.
+        # This is log(1 − tanh²x) in a form that is stable where tanh is close to 1.
         slope_BA = 2 * (math.log(2) - raw_BA - F.softplus(-2 * raw_BA))
         return raw_BA.tanh(), (normal_BA - slope_BA).sum(1)
 
 
 class Critic(nn.Module):
-    """The return that an action promises."""
+    """Estimates the Q-value of an observation and an action."""
 
     def __init__(self, spaces: Spaces, source: ModelSource | None, width: int) -> None:
         super().__init__()
@@ -88,61 +88,78 @@ class Critic(nn.Module):
         self.layers = _layers(size, width, 1)
 
     def forward(self, observations_B: Tensor, actions_BA: Tensor) -> Tensor:
-        """One value for each observation with its action."""
         features_B = self.features(self.scaled(observations_B))
         values_B1: Tensor = self.layers(torch.cat([features_B, actions_BA], dim=1))
         return values_B1[:, 0]
 
 
 class TwoCritics(nn.Module):
-    """Two estimates, of which the lower one counts: the higher one is often too high."""
+    """Twin critics. Using the lower of their estimates counters overestimation."""
 
     def __init__(self, spaces: Spaces, source: ModelSource | None, width: int) -> None:
         super().__init__()
         self.first, self.second = (Critic(spaces, source, width) for _ in range(2))
 
     def forward(self, observations_B: Tensor, actions_BA: Tensor) -> tuple[Tensor, Tensor]:
-        """Both estimates."""
         return self.first(observations_B, actions_BA), self.second(observations_B, actions_BA)
 
 
 class SoftActorCritic(nn.Module):
-    """The policy, its critics with their slow copy, and the worth of randomness."""
+    """The policy, the twin critics with their target network, and the entropy coefficient."""
 
     def __init__(self, spaces: Spaces, source: ModelSource | None, width: int) -> None:
         super().__init__()
         self.policy = Policy(spaces, source, width)
         self.critics = TwoCritics(spaces, source, width)
         self.target = SlowCopy(self.critics)
-        self.log_temperature = nn.Parameter(torch.zeros(()))  # α, by which entropy is a reward
+        self.log_temperature = nn.Parameter(torch.zeros(()))  # log α, the entropy coefficient
 
     def forward(self, observations_B: Tensor) -> Tensor:
-        """The actions without noise."""
+        """Return the deterministic actions."""
         means_BA: Tensor = self.policy(observations_B)[0]
         return means_BA.tanh()
 
     def greedy(self, observations_B: Tensor) -> Tensor:
-        """The actions without noise in −1..1, also if `coterie.load` has scaled the outputs."""
+        """Return the deterministic actions in [-1, 1], even if `coterie.load` rescales `forward`."""
         return type(self).forward(self, observations_B)
 
     def explore(
         self, observations_V: Tensor, randomness: float, masks_VA: Tensor | None = None
     ) -> Tensor:
-        """Actions of the policy with its noise, and some that know nothing of it."""
+        """Sample actions from the policy, or uniformly with probability `randomness`."""
         actions_VA, _ = self.policy.draw(observations_V)
         is_random_V1 = torch.rand(len(actions_VA), 1, device=actions_VA.device) < randomness
         return torch.where(is_random_V1, torch.rand_like(actions_VA) * 2 - 1, actions_VA)
 
     def follow(self, rate: float) -> None:
-        """Move the target towards the critics."""
+        """Update the target critics by Polyak averaging."""
         self.target.follow(self.critics, rate)
 
 
 @dataclass(frozen=True, eq=False)
 class SAC(ReplayTask):
-    """Learns continuous actions from all steps so far, and stays as random as pays.
+    """Soft Actor-Critic, which maximises reward plus entropy and tunes the entropy coefficient
+    automatically.
 
-    Where actions are numbers and steps are slow or dear.
+    SAC needs bounded continuous actions. It reuses past steps, so it suits environments whose steps
+    are slow or expensive. The keyword arguments of `ReinforcementTask`, such as `gamma`, also
+    apply.
+
+    Args:
+        environment: A Gymnasium ID, or a function that returns an environment.
+        model: A feature extractor, or a function that returns one.
+        width: The width of the hidden layers.
+        buffer_size: The number of transitions in each agent's replay buffer. The buffer is saved in
+            checkpoints.
+        learning_starts: The number of random steps that each agent takes before training starts.
+        updates_per_step: The number of gradient updates per environment step.
+        replay_batch: The number of transitions in each update.
+        n_step: The number of steps in an n-step return.
+        tau: The Polyak coefficient. The target network is updated after every gradient update.
+        priority: The exponent α of prioritised replay. 0 samples uniformly.
+
+    Raises:
+        JobError: If an argument is invalid.
 
     >>> SAC("Pendulum-v1").build()(torch.zeros(1, 3)).shape
     torch.Size([1, 1])
@@ -154,11 +171,11 @@ class SAC(ReplayTask):
     tau: float = 0.005
 
     def build(self) -> SoftActorCritic:
-        """New networks."""
+        """Create the networks, or raise JobError if the actions are discrete or unbounded."""
         if self.spaces.is_discrete:
             raise JobError(
-                "expected numbers as actions for sac, found choices in "
-                f"{describe(self.environment)}; use dqn or ppo"
+                f"SAC needs continuous actions, but {describe(self.environment)} has discrete "
+                "ones. Use `dqn` or `ppo`."
             )
         if not self.spaces.is_bounded:
             raise JobError(
@@ -169,11 +186,11 @@ class SAC(ReplayTask):
         return SoftActorCritic(self.spaces, self.model, self.width)
 
     def schedule(self) -> Exploration:
-        """Random actions at first; then the policy's own noise explores."""
+        """Return a schedule with uniformly random actions until training starts, and none after."""
         return Exploration(self.learning_starts, falls_for=0, last=0.0)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The losses of critics, policy and temperature; none moves the others' parameters."""
+        """Sum the critic, policy and temperature losses. Each affects only its own parameters."""
         agent, data = cast("SoftActorCritic", model), Transitions(*batch.data)
         temperature = agent.log_temperature.exp().detach()
         with torch.no_grad():
@@ -189,6 +206,6 @@ class SAC(ReplayTask):
         with _frozen(agent.critics):
             promised = agent.critics(data.observations_N, actions_NA)
         policy_loss = (temperature * logs_N - torch.minimum(*promised)).mean()
-        surplus = actions_NA.shape[1] - logs_N.detach().mean()  # of entropy over −A
+        surplus = actions_NA.shape[1] - logs_N.detach().mean()  # entropy minus its target, −A
         temperature_loss = agent.log_temperature * surplus
         return critic_loss + policy_loss + temperature_loss

@@ -1,6 +1,8 @@
-"""Segments of episodes that a policy has just played, with the advantage of each action.
+"""Collects on-policy rollouts (segments), computes their advantages and splits them into
+minibatches.
 
-Legend: T steps, V environments, N samples, A choices.
+Legend: T steps, V environments, N = T·V samples, A discrete actions, K truncated episodes, B
+sequences, L steps of a sequence, S state size.
 """
 
 from __future__ import annotations
@@ -22,26 +24,26 @@ from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.samples import device_of
 from coterie.types import Batch
 
-NUM_EXAMPLES = 16  # steps, to try a model
-MIN_MINIBATCH = 8  # steps: agents with small shares would otherwise learn from single ones
+NUM_EXAMPLES = 16  # steps in the example batch
+MIN_MINIBATCH = 8  # steps, so that an agent with a small share does not train on single ones
 
 
 class Experience(NamedTuple):
-    """Steps of a policy."""
+    """The training data of a rollout, one row per step."""
 
     observations_N: Tensor  # scaled
     actions_N: Tensor
-    log_probabilities_N: Tensor  # of these actions, when they were taken
+    log_probabilities_N: Tensor  # under the policy that acted
     advantages_N: Tensor
-    returns_N: Tensor  # that the estimates should have been
-    masks_NA: Tensor | None = None  # the actions that were allowed
+    returns_N: Tensor  # targets of the value function
+    masks_NA: Tensor | None = None
 
     def map(self, function: Callable[[Tensor], Tensor]) -> Experience:
-        """The result of a function for each of its tensors."""
+        """Apply a function to each tensor."""
         return Experience._make(None if each is None else function(each) for each in self)
 
     def with_normal_advantages(self) -> Experience:
-        """The same with advantages of mean 0 and deviation 1, whatever the scale of rewards.
+        """Return a copy whose advantages have mean 0 and standard deviation 1.
 
         >>> zeros = torch.zeros(2)
         >>> given = Experience(zeros, zeros, zeros, torch.tensor([1.0, 5.0]), zeros)
@@ -53,7 +55,7 @@ class Experience(NamedTuple):
 
 
 class CutEpisode(NamedTuple):
-    """An episode that ended by a limit: what would have followed has to be estimated."""
+    """A truncated episode, whose remaining return must be bootstrapped."""
 
     step: int
     environment: int
@@ -61,9 +63,9 @@ class CutEpisode(NamedTuple):
 
 
 class Segment:
-    """Some steps of all environments.
+    """A rollout of all environments.
 
-    Not every environment steps the same number of times: `is_valid_TV` says which steps count.
+    Environments may take different numbers of steps, so `is_valid_TV` marks the steps that count.
     """
 
     def __init__(self, num_steps: int, num_environments: int) -> None:
@@ -71,19 +73,19 @@ class Segment:
         self.rewards_TV = np.zeros(shape, dtype=np.float32)
         self.has_ended_TV = np.zeros(shape, dtype=bool)
         self.is_valid_TV = np.zeros(shape, dtype=bool)
-        self.raw_observations: list[NDArray[Any]] = []  # one (V, ...) a step
-        self.observations: list[Tensor] = []  # the same as the networks read them
+        self.raw_observations: list[NDArray[Any]] = []  # one (V, ...) array per step
+        self.observations: list[Tensor] = []  # the networks' inputs
         self.actions: list[Tensor] = []
         self.masks: list[NDArray[np.bool_] | None] = []
         self.cut_episodes: list[CutEpisode] = []
 
     def add(self, step: int, outcome: Outcome) -> None:
-        """Add what a step of the first environments brought."""
+        """Record one step of the first `len(outcome.rewards)` environments."""
         acting = slice(len(outcome.rewards))
         self.rewards_TV[step, acting] = outcome.rewards
         self.has_ended_TV[step, acting] = outcome.terminated | outcome.truncated
         self.is_valid_TV[step, acting] = True
-        if not outcome.truncated.any():  # as lost steps are, too
+        if not outcome.truncated.any():  # failed steps are also marked as truncated
             return
         self.is_valid_TV[step, list(outcome.lost)] = False
         for index in np.flatnonzero(outcome.truncated & ~outcome.terminated).tolist():
@@ -92,9 +94,9 @@ class Segment:
 
 @dataclass(frozen=True)
 class Horizon:
-    """How far ahead rewards count."""
+    """The discount factor and the λ of generalized advantage estimation (GAE)."""
 
-    gamma: float  # of a reward for each step that it lies ahead
+    gamma: float
     gae_lambda: float
 
 
@@ -105,10 +107,10 @@ def play(
     num_samples: int,
     inputs_of: Callable[[Tensor, int], Tensor],
 ) -> Segment:
-    """Take this many steps over all environments.
+    """Collect a rollout of `num_samples` steps over all environments.
 
-    In the last step, only as many environments act as are needed. `inputs_of` makes what the
-    networks read of scaled observations, and is told that number.
+    In the last step, only as many environments act as are needed. `inputs_of` receives the scaled
+    observations and the number of acting environments, and returns the networks' inputs.
     """
     episodes.begin()
     num = episodes.num
@@ -132,10 +134,10 @@ def play(
 def advantages(
     segment: Segment, values_TV: NDArray[np.float32], next_values_V: Any, horizon: Horizon
 ) -> NDArray[np.float32]:
-    """How much better each action was than the policy's mean, as a sum over later steps.
+    """Compute advantages with GAE (Schulman et al. 2016).
 
-    `next_values_V` are of the observations after the last step. Nothing of an episode counts for
-    the one before it. A step that does not count passes on the value of its observation.
+    `next_values_V` are the values of the observations after the last step. An invalid step has no
+    advantage, and its value bootstraps the step before it.
 
     >>> segment = Segment(num_steps=2, num_environments=1)
     >>> segment.rewards_TV[:], segment.is_valid_TV[:] = 1.0, True
@@ -156,7 +158,7 @@ def advantages(
 def discounted_sums(
     segment: Segment, sums_V: NDArray[np.float32], gamma: float
 ) -> NDArray[np.float32]:
-    """The discounted sum of rewards so far, after each step; `sums_V` goes on from the last one.
+    """Compute the running discounted sum of rewards after each step, and update `sums_V`.
 
     >>> segment = Segment(num_steps=2, num_environments=1)
     >>> segment.rewards_TV[:] = 1.0
@@ -173,7 +175,7 @@ def discounted_sums(
 
 
 def minibatches(experience: Experience, num_passes: int, num_minibatches: int) -> Iterator[Batch]:
-    """Each step once in each pass, in a new order, with advantages normalised by minibatch."""
+    """Yield shuffled minibatches for several epochs, with advantages normalised per minibatch."""
     num, device = len(experience.advantages_N), experience.advantages_N.device
     num_parts = min(num_minibatches, max(1, num // MIN_MINIBATCH))
     for _ in range(num_passes if num > 1 else 0):
@@ -189,7 +191,7 @@ def minibatches(experience: Experience, num_passes: int, num_minibatches: int) -
 
 
 class SegmentCollector:
-    """Steps of the policy as it is, in minibatches."""
+    """Collects a rollout with the current policy, and yields it in minibatches."""
 
     def __init__(
         self,
@@ -201,24 +203,22 @@ class SegmentCollector:
     ) -> None:
         self._model, self._episodes, self._horizon = model, episodes, horizon
         self._num_passes, self._num_minibatches = num_passes, num_minibatches
-        self._sums_V = np.zeros(episodes.num, dtype=np.float32)  # of discounted rewards
+        self._sums_V = np.zeros(episodes.num, dtype=np.float32)  # running discounted rewards
         self.remarks = episodes.remarks
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
-        """Take as many steps, then yield minibatches of them."""
-        with suitable_threads(self._model):  # also while the optimizer steps on them
+        with suitable_threads(self._model):  # also covers the optimizer's steps
             yield from self._minibatches(num_samples)
 
     def _minibatches(self, num_samples: int) -> Iterator[Batch]:
         return minibatches(self._play(num_samples), self._num_passes, self._num_minibatches)
 
     def example(self) -> Batch:
-        """A few steps, to try the loss on."""
         experience = self._play(NUM_EXAMPLES)
         return Batch(experience, len(experience.advantages_N))
 
     def _play(self, num_samples: int) -> Experience:
-        """The steps that count."""
+        """Collect a rollout, and return its valid steps."""
         experience, segment = self._play_segment(num_samples)
         if segment.is_valid_TV.all():
             return experience
@@ -238,7 +238,7 @@ class SegmentCollector:
         logs_N, _ = model.log_probabilities(scaled_N[:-num], actions_N, masks_NA)
         self._scale_rewards(segment)
         self._add_what_was_cut(segment)
-        if model.scaled.is_normalised:  # last, since the policy has acted by the old scale
+        if model.scaled.is_normalised:  # last, because the rollout used the old statistics
             model.scaled.update(_tensor(np.concatenate(segment.raw_observations), scaled_N))
         advantages_TV = advantages(segment, values_TV[:-1], values_TV[-1], self._horizon)
         experience = Experience(
@@ -252,11 +252,11 @@ class SegmentCollector:
         return experience, segment
 
     def _inputs(self, scaled_V: Tensor, num_acting: int) -> Tensor:
-        """What the networks read before the first `num_acting` environments step."""
+        """Return the networks' inputs before the first `num_acting` environments step."""
         return scaled_V
 
     def _last_inputs(self, scaled_K: Tensor, before: Iterator[Tensor]) -> Tensor:
-        """What they read at the end of episodes, after these inputs."""
+        """Return the inputs for the final observations of episodes, given the inputs before them."""
         return scaled_K
 
     def _scaled(self, observations_V: np.ndarray[Any, Any]) -> Tensor:
@@ -265,7 +265,7 @@ class SegmentCollector:
         return scaled_V
 
     def _scale_rewards(self, segment: Segment) -> None:
-        """Divide rewards by the deviation of their discounted sums, so that losses are alike."""
+        """Divide rewards by the running standard deviation of their discounted sums."""
         returns = self._model.returns
         if returns.is_normalised:
             sums_TV = discounted_sums(segment, self._sums_V, self._horizon.gamma)
@@ -273,7 +273,7 @@ class SegmentCollector:
             segment.rewards_TV /= float(returns.variance.sqrt()) + 1e-8
 
     def _add_what_was_cut(self, segment: Segment) -> None:
-        """Add an estimate of what would have followed, where only a limit has ended an episode."""
+        """Bootstrap truncated episodes with the value of their final observation."""
         if not (cut := segment.cut_episodes):
             return
         last_K = self._scaled(np.stack([each.last_observation for each in cut]))
@@ -283,17 +283,14 @@ class SegmentCollector:
             segment.rewards_TV[each.step, each.environment] += self._horizon.gamma * value
 
     def state(self) -> dict[str, Any]:
-        """The episodes under way."""
         return {**self._episodes.state(), "sums": torch.from_numpy(self._sums_V.copy())}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned."""
         self._episodes.restore(state)
         if "sums" in state and len(state["sums"]) == len(self._sums_V):
             self._sums_V = state["sums"].numpy().copy()
 
     def restart(self) -> None:
-        """Go on with new episodes."""
         self._episodes.restore({})
         self._sums_V[:] = 0.0
 
@@ -303,7 +300,10 @@ def _tensor(values: np.ndarray[Any, Any], like: Tensor) -> Tensor:
 
 
 class SequenceCollector(SegmentCollector):
-    """States last for whole episodes; gradients go back `length` steps at most."""
+    """Collects rollouts with a recurrent policy, and yields minibatches of sequences.
+
+    Hidden states last for whole episodes, but gradients flow back at most `length` steps.
+    """
 
     _model: RecurrentActorCritic
 
@@ -334,7 +334,7 @@ class SequenceCollector(SegmentCollector):
     def _minibatches(self, num_samples: int) -> Iterator[Batch]:
         experience, segment = self._play_segment(num_samples)
         is_first_TV = torch.from_numpy(segment.has_ended_TV).roll(1, dims=0)
-        is_first_TV[0] = False  # the states of these inputs are right as they are
+        is_first_TV[0] = False  # these inputs already hold the right states
         is_first_BL = self._sequences(is_first_TV.flatten())
         is_valid_BL = self._sequences(torch.from_numpy(segment.is_valid_TV).flatten())
         inputs_BL, *columns = (self._sequences(each) for each in experience if each is not None)
@@ -348,7 +348,7 @@ class SequenceCollector(SegmentCollector):
                     yield Batch(chosen.with_normal_advantages(), num)
 
     def _sequences(self, values_N: Tensor) -> Tensor:
-        """The steps of each environment in pieces; the last ones are filled with zeros."""
+        """Split each environment's steps into sequences, and pad the last one with zeros."""
         values_TV = torch.unflatten(
             values_N.to(self._states_VS.device), 0, (-1, self._episodes.num)
         )
@@ -358,11 +358,9 @@ class SequenceCollector(SegmentCollector):
         return values_VT.reshape(-1, length, *values_N.shape[1:])
 
     def state(self) -> dict[str, Any]:
-        """The episodes under way, and what the networks remember of them."""
         return {**super().state(), "states": self._states_VS.clone()}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned."""
         super().restore(state)
         if state["states"].shape == self._states_VS.shape:
             self._states_VS.copy_(state["states"])

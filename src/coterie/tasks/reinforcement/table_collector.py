@@ -1,6 +1,6 @@
-"""Acts by a table of values, and corrects it after each step.
+"""Tabular TD learning, and the environment wrappers ("walks") that it steps through.
 
-Legend: S states, A choices, E entries (S × A), B observations.
+Legend: S states, A actions, E entries (S × A), B observations.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from coterie.tasks.reinforcement.masks import best_allowed
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.types import Batch
 
-Step = tuple[int, int, float, int, bool]  # state, choice, reward, next state, whether all is over
+Step = tuple[int, int, float, int, bool]  # state, action, reward, next state, terminated
 
-Allowed = dict[int, list[int]]  # by state, the choices that its last action mask has allowed
+Allowed = dict[int, list[int]]  # the actions that each state's latest mask allowed
 
-NUM_EXAMPLES = 16  # steps, to try a model
+NUM_EXAMPLES = 16  # steps in the example batch
 
 
 def state_columns(spaces: Spaces) -> slice:
-    """Where the one-hot state is in an observation, which may also hold an action mask."""
+    """Return the columns of the one-hot state in an observation that may also hold a mask."""
     size, mask = spaces.observation_shape[0], spaces.mask_columns
     if mask is None:
         return slice(0, size)
@@ -43,7 +43,7 @@ def state_columns(spaces: Spaces) -> slice:
 
 
 class Walk:
-    """In any environment with `Discrete` observations."""
+    """Steps through any environment with `Discrete` observations, and resets it automatically."""
 
     def __init__(self, source: EnvironmentSource) -> None:
         self._episodes = episodes = OngoingEpisodes(source, 1)
@@ -51,17 +51,19 @@ class Walk:
         self.allowed: Allowed = {}
 
     def position(self) -> int:
-        """The present state; JobError if observations name none."""
+        """Return the current state, or raise JobError if the observation is not one-hot."""
         self._episodes.begin()
         seen_S = self._episodes.observations_V[0, state_columns(self._episodes.spaces)]
         state = int(seen_S.argmax())
         if seen_S[state] != 1 or np.count_nonzero(seen_S) != 1:
-            raise JobError("expected Discrete observations for a table, found others; use dqn")
+            raise JobError(
+                "Tabular algorithms need `Discrete` observations. Use `dqn` for this environment."
+            )
         self._note_mask(state, self._episodes.masks(1))
         return state
 
     def move(self, state: int, choice: int, _draw: float) -> Step | None:
-        """Take a step from the present state; None if the environment has failed."""
+        """Take a step and return the transition, or None if the environment failed."""
         outcome = self._episodes.step(np.array([choice]))
         if outcome.lost:
             return None
@@ -75,7 +77,9 @@ class Walk:
 
 
 class GridWalk:
-    """In a grid world, without arrays: for single steps they cost ten times as much."""
+    """Steps through a grid world in plain Python, which is ten times faster than NumPy for single
+    steps.
+    """
 
     def __init__(self, grids: Grids) -> None:
         self._moves = moves = grids.moves
@@ -84,14 +88,13 @@ class GridWalk:
         self.allowed: Allowed = {}
 
     def position(self) -> int:
-        """The present state."""
         if self._position < 0:
             self._position = bisect_right(self._moves.start_chances_S, torch.rand(()).item())
             self._num_steps = 0
         return self._position
 
     def move(self, state: int, choice: int, draw: float) -> Step:
-        """Take a step from the present state; a uniform draw decides among its outcomes."""
+        """Take a step. The uniform random number `draw` selects the outcome."""
         moves, at = self._moves, (state, choice, bisect_right(self._chances[state][choice], draw))
         reached, is_over = moves.next_SAO.item(at), moves.ends_SAO.item(at)
         self._num_steps += 1
@@ -99,20 +102,17 @@ class GridWalk:
         return state, choice, moves.rewards_SAO.item(at), reached, is_over
 
     def remarks(self) -> Sequence[str]:
-        """None: it cannot fail."""
         return ()
 
     def state(self) -> dict[str, Any]:
-        """The episode under way."""
         return {"position": self._position, "num_steps": self._num_steps}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned; with a new episode, if it is empty."""
         self._position, self._num_steps = state.get("position", -1), state.get("num_steps", 0)
 
 
 class GivenWalk:
-    """In the caller's own instance of a Gymnasium environment, whose errors reach the caller."""
+    """Steps through the caller's own Gymnasium environment, whose errors are not caught."""
 
     def __init__(self, environment: Any, seed: int) -> None:
         self._environment = environment
@@ -129,11 +129,9 @@ class GivenWalk:
         return state
 
     def position(self) -> int:
-        """The present state."""
         return self._position
 
     def move(self, state: int, choice: int, _draw: float) -> Step:
-        """Take a step from the present state."""
         action = self._choices.actions_A.item(choice)
         observation, reward, terminated, truncated, info = self._environment.step(action)
         self._position = reached = self._observe(observation, info)
@@ -143,13 +141,13 @@ class GivenWalk:
 
 
 def as_grids(source: EnvironmentSource, num: int, seed: int) -> Grids | None:
-    """The environments, if they are array-native grids."""
+    """Create the environments if they are array-native grid worlds, and return None otherwise."""
     made = make_environments(source, num, seed) if is_array_native(source) else None
     return made if isinstance(made, Grids) else None
 
 
 class Table(nn.Module):
-    """The return that each choice promises in each state."""
+    """A Q-table with one value for each state and action."""
 
     def __init__(self, num_states: int, num_choices: int, first_column: int = 0) -> None:
         super().__init__()
@@ -157,35 +155,35 @@ class Table(nn.Module):
         self.values = nn.Parameter(torch.zeros(num_states, num_choices))
 
     def forward(self, observations_BS: Tensor) -> Tensor:
-        """The values of all choices, for observations with a 1 at the state."""
+        """Return the Q-values for one-hot observations."""
         states_BS = observations_BS.narrow(1, self._first_column, self.values.shape[0])
         return self.values[states_BS.argmax(1)]
 
     def greedy(self, observations_BS: Tensor, action_mask: Tensor | None = None) -> Tensor:
-        """The choices of the highest value."""
+        """Return the allowed actions with the highest Q-values."""
         return best_allowed(type(self).forward(self, observations_BS), action_mask)
 
 
 @dataclass(frozen=True)
 class TableRule:
-    """How a table is corrected."""
+    """The hyperparameters of the TD update."""
 
     rate: float
     gamma: float
     exploration: float
-    is_on_policy: bool  # whether later choices are expected to explore
+    is_on_policy: bool  # True for expected SARSA, False for Q-learning
 
 
 class TableLearner:
-    """Corrects a table by its own steps, and by those of others."""
+    """Updates a Q-table from its own transitions and from those of other learners."""
 
     def __init__(self, table: Table, walk: Walk | GridWalk | GivenWalk, rule: TableRule) -> None:
         self._table, self._walk, self._rule = table, walk, rule
-        self.visits_SA = np.zeros(table.values.shape, dtype=np.int64)  # steps behind each value
-        self.recent: deque[Step] = deque(maxlen=0)  # its own newest steps, for whoever shares them
+        self.visits_SA = np.zeros(table.values.shape, dtype=np.int64)  # number of updates
+        self.recent: deque[Step] = deque(maxlen=0)  # latest transitions, for knowledge sharing
 
     def act(self, num_steps: int) -> list[float]:
-        """Take as many steps, and learn from each; the errors."""
+        """Take ε-greedy steps, update the table after each, and return the TD errors."""
         with self._values() as values_E:
             return self._correct(values_E, self._steps(values_E, num_steps), self.visits_SA)
 
@@ -199,26 +197,26 @@ class TableLearner:
                 values_A = values_E[state * num : (state + 1) * num].tolist()
                 values_A = [values_A[each] for each in allowed] if allowed else values_A
                 choice = values_A.index(best := max(values_A))
-                for _ in range(int(picks * values_A.count(best))):  # any of equal ones
+                for _ in range(int(picks * values_A.count(best))):  # break ties at random
                     choice = values_A.index(best, choice + 1)
             if step := walk.move(state, allowed[choice] if allowed else choice, draw):
                 self.recent.append(step)
                 yield step
 
     def learn(self, steps: Iterable[Step]) -> None:
-        """Correct the table by steps of others, once by each."""
+        """Update the table once for each of another learner's transitions."""
         with self._values() as values_E:
             self._correct(values_E, steps, self.visits_SA)
 
     def errors(self, steps: Iterable[Step]) -> list[float]:
-        """The errors that learning these steps again would meet: a repeated one teaches less."""
+        """Return the TD errors of replaying these transitions in order on a copy of the table."""
         values_E = self._table.values.detach().cpu().numpy().flatten().data
         return self._correct(values_E, steps, self.visits_SA.copy())
 
     def _correct(
         self, values_E: Any, steps: Iterable[Step], visits_SA: NDArray[Any]
     ) -> list[float]:
-        """Move each value towards what its step brought and promises; the errors."""
+        """Apply the TD update for each transition, and return the TD errors."""
         rule, num, visits_E, errors = self._rule, visits_SA.shape[1], visits_SA.ravel().data, []
         for state, choice, reward, reached, is_over in steps:
             next_A, at = values_E[reached * num : (reached + 1) * num], state * num + choice
@@ -235,41 +233,35 @@ class TableLearner:
 
     @contextmanager
     def _values(self) -> Iterator[memoryview]:
-        """The flat table to write in, wherever it lies; single numbers are slow in arrays."""
+        """Yield the table as a flat, writable memoryview, which is fast for single entries."""
         values_SA = self._table.values.detach().cpu()
         yield values_SA.numpy().ravel().data
         self._table.values.detach().copy_(values_SA)
 
 
 class TableCollector(TableLearner):
-    """Learns while it collects: a batch holds only the errors, to be reported as the loss."""
+    """Updates the table while it collects. A batch holds only the TD errors, for reporting."""
 
     _walk: Walk | GridWalk
 
     def remarks(self) -> Sequence[str]:
-        """Why the environment was started again."""
         return self._walk.remarks()
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
-        """Take as many steps, and learn from each."""
         if errors := self.act(num_samples):
             yield Batch(np.array(errors), len(errors))
 
     def example(self) -> Batch:
-        """A few steps, to try the loss on."""
         return next(self.collect(NUM_EXAMPLES))
 
     def state(self) -> dict[str, Any]:
-        """The visits, and the episodes under way."""
         visits_SA = torch.from_numpy(self.visits_SA.copy())
         return {**self._walk.state(), "visits": visits_SA, "allowed": dict(self._walk.allowed)}
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned."""
         self._walk.restore(state)
         self.visits_SA = state["visits"].numpy().copy()
         self._walk.allowed = dict(state.get("allowed", {}))
 
     def restart(self) -> None:
-        """Go on with new episodes."""
         self._walk.restore({})

@@ -1,6 +1,6 @@
-"""Q-learning and SARSA as tasks of a run: a table of values in place of a network.
+"""Tabular Q-learning and SARSA as trainable tasks.
 
-Legend: S states, A choices.
+Legend: S states, A actions.
 """
 
 from __future__ import annotations
@@ -29,54 +29,60 @@ from coterie.types import Batch
 
 @dataclass(frozen=True, eq=False)
 class QLearning(ReinforcementTask):
-    """Learns the return of each choice in each state, if the best ones follow (Watkins 1989).
+    """Tabular Q-learning (Watkins 1989) for `Discrete` observations and actions.
 
-    For `Discrete` observations and actions. The table moves by `rate`, not by the optimizer.
+    The table is updated with the step size `rate`, so the job's optimizer has no effect. The
+    keyword arguments of `ReinforcementTask`, such as `gamma`, also apply.
+
+    Args:
+        environment: A Gymnasium ID, or a function that returns an environment.
+        model: Must be None, because the model is the table.
+        rate: The step size of the TD update.
+        exploration: The probability ε of a random action.
+        max_test_steps: The maximum length of an evaluation episode. It stops policies that loop.
+
+    Raises:
+        JobError: If an argument is invalid.
 
     >>> QLearning("FrozenLake-v1").build().values.shape
     torch.Size([16, 4])
     """
 
     is_on_policy: ClassVar[bool] = False
-    rate: float = 0.2  # the part of each error that is corrected
-    exploration: float = 0.2  # the part of random choices
-    max_test_steps: int = 200  # of a test episode: an unfinished table may go in circles
+    rate: float = 0.2
+    exploration: float = 0.2
+    max_test_steps: int = 200
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        for name in ("rate", "exploration"):
-            if not 0 <= getattr(self, name) <= 1:
-                raise JobError(f"expected {name} from 0 to 1, found {getattr(self, name)}")
-        if self.max_test_steps < 1:
-            raise JobError(f"expected max_test_steps of 1 or more, found {self.max_test_steps}")
+        self._check_fractions("rate", "exploration")
+        self._check_counts("max_test_steps")
         if self.model is not None:
-            raise JobError("expected no model for a table, found one; remove it, or use dqn")
+            raise JobError("Tabular algorithms do not take a `model`. Remove it, or use `dqn`.")
 
     def build(self) -> Table:
-        """A table of zeros."""
+        """Create a table of zeros, or raise JobError if the spaces are not discrete."""
         spaces = self.spaces
         if not spaces.is_discrete or len(spaces.observation_shape) != 1:
             raise JobError(
-                "expected Discrete observations and actions for a table, found others in "
-                f"{describe(self.environment)}; use ppo"
+                "Tabular algorithms need `Discrete` observations and actions, which "
+                f"{describe(self.environment)} does not have. Use `ppo`."
             )
         columns = state_columns(spaces)
         return Table(columns.stop - columns.start, spaces.num_actions, columns.start)
 
     def collector(self, model: nn.Module) -> TableCollector:
-        """A new one, with one environment of its own."""
         grids = as_grids(self.environment, 1, seed=0)
         walk = GridWalk(grids) if grids else Walk(self.environment_source)
         rule = TableRule(self.rate, self.gamma, self.exploration, self.is_on_policy)
         return TableCollector(cast("Table", model), walk, rule)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The mean square of the errors that the collector has corrected; its gradient is 0."""
+        """Return the mean squared TD error for reporting. Its gradient is zero."""
         values_SA = cast("Table", model).values
         return torch.as_tensor(batch.data).to(values_SA).square().mean() + 0.0 * values_SA[0, 0]
 
     def play(self, model: nn.Module, num_episodes: int, seed: int) -> Episodes:
-        """Whole episodes of the best choices."""
         source, max_steps = self.environment_source, self.max_test_steps
         if grids := as_grids(source, num_episodes, seed):
             choices_S = cast("Table", model).values.argmax(1).cpu().numpy()
@@ -88,9 +94,20 @@ class QLearning(ReinforcementTask):
 
 @dataclass(frozen=True, eq=False)
 class SARSA(QLearning):
-    """The same if exploration goes on, so it keeps away from dear mistakes.
+    """Tabular expected SARSA (van Seijen et al. 2009), the on-policy counterpart of `QLearning`.
 
-    This is expected SARSA (van Seijen et al. 2009), which can learn from the steps of others too.
+    Its values account for ε-greedy exploration, so it avoids states in which a random action is
+    costly. Unlike plain SARSA, it can also train on the transitions of other learners.
+
+    Args:
+        environment: A Gymnasium ID, or a function that returns an environment.
+        model: Must be None, because the model is the table.
+        rate: The step size of the TD update.
+        exploration: The probability ε of a random action.
+        max_test_steps: The maximum length of an evaluation episode.
+
+    Raises:
+        JobError: If an argument is invalid.
     """
 
     is_on_policy: ClassVar[bool] = True

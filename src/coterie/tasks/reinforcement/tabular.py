@@ -1,6 +1,6 @@
-"""Classical algorithms for few states: planning where the model is known, and learning by trying.
+"""Dynamic programming and TD learning for small, discrete environments, without a run.
 
-Legend: S states, A choices.
+Legend: S states, A actions.
 """
 
 from __future__ import annotations
@@ -18,18 +18,22 @@ from coterie.former_names import with_former_arguments
 from coterie.machine.torch_device import fork_random_state
 from coterie.tasks.reinforcement.table_collector import GivenWalk, Table, TableLearner, TableRule
 
-STEPS_AT_ONCE = 10_000  # their random numbers and errors are held in memory
+STEPS_AT_ONCE = 10_000  # limits the memory for random numbers and TD errors
 
 Floats = NDArray[np.floating[Any]]
 
-# For each state and choice: (probability, next state, reward, whether all is over) of each outcome,
-# as Gymnasium's toy texts have it in `environment.unwrapped.P`.
+# Maps a state and an action to outcomes of (probability, next state, reward, terminated).
 Model = Mapping[int, Mapping[int, Sequence[tuple[float, int, float, bool]]]]
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The best choice in each state, and the return that it brings."""
+    """An optimal policy and its values.
+
+    Attributes:
+        choices_S: The best action in each state.
+        values_S: The expected return of each state.
+    """
 
     choices_S: NDArray[np.intp]
     values_S: Floats
@@ -37,7 +41,18 @@ class Plan:
 
 @with_former_arguments
 def value_iteration(model: Model, gamma: float = 0.99, tolerance: float = 1e-9) -> Plan:
-    """Improve the values until none changes by more than the tolerance (Bellman 1957).
+    """Solve a known Markov decision process by value iteration (Bellman 1957).
+
+    Args:
+        model: The transition table, in the format of Gymnasium's `environment.unwrapped.P`.
+        gamma: The discount factor, which must be below 1.
+        tolerance: The iteration stops when no value changes by more than this.
+
+    Returns:
+        The optimal policy and its values.
+
+    Raises:
+        JobError: If `gamma` is out of range.
 
     >>> model = {0: {0: [(1.0, 0, 0.0, False)], 1: [(1.0, 0, 5.0, True)]}}
     >>> value_iteration(model)
@@ -56,7 +71,18 @@ def value_iteration(model: Model, gamma: float = 0.99, tolerance: float = 1e-9) 
 
 @with_former_arguments
 def policy_iteration(model: Model, gamma: float = 0.99) -> Plan:
-    """Value the choices exactly, then improve them, until none changes (Howard 1960)."""
+    """Solve a known Markov decision process by policy iteration (Howard 1960).
+
+    Args:
+        model: The transition table, in the format of Gymnasium's `environment.unwrapped.P`.
+        gamma: The discount factor, which must be below 1.
+
+    Returns:
+        The optimal policy and its values.
+
+    Raises:
+        JobError: If `gamma` is out of range.
+    """
     _check_discount(gamma)
     rewards_SA, moves_SAS = _arrays(model)
     states = np.arange(len(rewards_SA))
@@ -67,7 +93,7 @@ def policy_iteration(model: Model, gamma: float = 0.99) -> Plan:
             np.eye(len(states)) - gamma * moves_SS, rewards_SA[states, choices_S]
         )
         returns_SA = rewards_SA + gamma * moves_SAS @ values_S
-        # A choice that is as good as the best one stays: otherwise two could take turns for ever.
+        # Keep the current action on ties, or two equal actions could alternate forever.
         is_improvable_S = returns_SA.max(1) > returns_SA[states, choices_S] + 1e-9
         if not is_improvable_S.any():
             return Plan(choices_S, values_S)
@@ -85,14 +111,27 @@ def learn_table(
     exploration: float = 0.1,
     seed: int = 0,
 ) -> Floats:
-    """The return that each choice in each state promises, learned by trying.
+    """Train a Q-table as `coterie.QLearning` and `coterie.SARSA` do, but without a run.
 
-    The learner of `coterie.QLearning` and `coterie.SARSA`, without a run. `environment` has
-    Gymnasium's interface, with `Discrete` spaces. Rows and columns count from the `start` of these
-    spaces. A choice that an `action_mask` in `info` forbids has the value −inf.
+    Args:
+        environment: A Gymnasium environment with `Discrete` observations and actions.
+        num_steps: The number of environment steps.
+        rule: "q-learning", or "sarsa" for expected SARSA.
+        rate: The step size of the TD update.
+        gamma: The discount factor.
+        exploration: The probability ε of a random action.
+        seed: The seed of the environment and of the exploration.
+
+    Returns:
+        The Q-values, with a row for each state and a column for each action. Both count from the
+            `start` of their space. An action that an `action_mask` in `info` forbids has the value
+            -inf.
+
+    Raises:
+        JobError: If the rule is unknown or the spaces are not discrete.
     """
     if rule not in ("q-learning", "sarsa"):
-        raise JobError(f"expected the rule q-learning or sarsa, found {rule!r}")
+        raise JobError(f"Unknown rule {rule!r}. Use 'q-learning' or 'sarsa'.")
     table, how = _empty_table(environment), TableRule(rate, gamma, exploration, rule == "sarsa")
     walk = GivenWalk(environment, seed)
     learner = TableLearner(table, walk, how)
@@ -110,14 +149,14 @@ def _empty_table(environment: Any) -> Table:
     observations, actions = environment.observation_space, environment.action_space
     if not (hasattr(observations, "n") and hasattr(actions, "n")):
         raise JobError(
-            f"expected an environment with Discrete observations and actions, found {observations} "
-            f"and {actions}; use coterie.DQN"
+            "A Q-table needs `Discrete` observations and actions, but the environment has "
+            f"{observations} and {actions}. Use `coterie.DQN`."
         )
     return Table(int(observations.n), int(actions.n)).double()
 
 
 def _arrays(model: Model) -> tuple[Floats, Floats]:
-    """Mean rewards, and the probabilities of moves after which the episode goes on."""
+    """Return the expected rewards and the probabilities of non-terminal transitions."""
     num_states, num_choices = len(model), max(map(len, model.values()))
     rewards_SA = np.zeros((num_states, num_choices))
     moves_SAS = np.zeros((num_states, num_choices, num_states))
@@ -131,4 +170,4 @@ def _arrays(model: Model) -> tuple[Floats, Floats]:
 
 def _check_discount(gamma: float) -> None:
     if not 0 <= gamma < 1:
-        raise JobError(f"expected a gamma from 0 to below 1, found {gamma}")
+        raise JobError(f"`gamma` must be at least 0 and below 1, but is {gamma}.")

@@ -1,4 +1,4 @@
-"""Environments and games that are written with arrays, so that all copies step at once."""
+"""Array-native environments and games, which step all of their copies at once."""
 
 from __future__ import annotations
 

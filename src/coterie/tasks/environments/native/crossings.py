@@ -1,7 +1,7 @@
-"""A grid of signal-controlled crossings, as queues of cars that drive straight on.
+"""Traffic signal control on a grid of crossings, in which queues of cars drive straight ahead.
 
-Legend: V games, K those that are addressed, P crossings, L lanes (four into each crossing),
-D steps until driving cars reach the next one.
+Legend: V games, K selected games, P crossings, L lanes (four into each crossing), D steps until a
+moving car reaches the next crossing.
 """
 
 from __future__ import annotations
@@ -20,17 +20,29 @@ from coterie.tasks.environments.native.base import ArrayNative, check_counts
 STEP_S = 5.0
 HEADINGS = ((1, 0), (-1, 0), (0, 1), (0, -1))  # south, north, east, west, as (row, column)
 FLOW = 3  # cars that pass a green light in a step
-CAPACITY = 20  # cars on a lane between two crossings, of 150 m
+CAPACITY = 20  # cars on a 150 m lane between two crossings
 DRIVING_STEPS = 3  # along a lane, at 36 km/h
 
 
 class Crossings(ArrayNative):
-    """Each signal gives green to north and south (0), or to east and west (1).
+    """A multi-agent game in which each player controls the signal of one crossing.
 
-    No car passes in the step in which a signal changes. A signal sees, for each heading, the cars
-    that wait, those that arrive in each of the next steps and those on the lane ahead, then its own
-    phase. Its reward is minus the minutes that cars wait there. Each episode draws the demand of
-    each road into the grid, from 0 to twice the mean.
+    Action 0 gives green to north and south, and action 1 to east and west. No car passes in the
+    step in which a signal changes. For each heading, a player observes the waiting cars, the cars
+    that arrive in each of the next steps, and the cars on the lane ahead. It also observes its own
+    phase. Its reward is the negative waiting time at its crossing, in minutes.
+
+    Args:
+        num: The number of parallel games.
+        seed: The random seed.
+        rows: The number of rows of crossings.
+        columns: The number of columns of crossings.
+        cars_per_hour: The mean demand of each road into the grid. Each episode draws the demand of
+            each road between 0 and twice this value.
+        max_steps: The length of an episode, in steps of five seconds.
+
+    Raises:
+        JobError: If an argument is invalid.
 
     >>> list(Crossings(1, seed=0, rows=1, columns=2).players)
     ['signal_0_0', 'signal_0_1']
@@ -50,7 +62,7 @@ class Crossings(ArrayNative):
         super().__init__(num, seed)
         check_counts(rows=rows, columns=columns, max_steps=max_steps)
         if not cars_per_hour >= 0:
-            raise JobError(f"expected cars_per_hour of 0 or more, found {cars_per_hour}")
+            raise JobError(f"`cars_per_hour` must be at least 0, but is {cars_per_hour}.")
         places = list(itertools.product(range(rows), range(columns)))
         spaces = Spaces(((2 + DRIVING_STEPS) * len(HEADINGS) + 1,), num_actions=2)
         self.players = {f"signal_{row}_{column}": spaces for row, column in places}
@@ -69,7 +81,7 @@ class Crossings(ArrayNative):
         self.num_steps_V = np.zeros(num, dtype=np.intp)
 
     def reset(self, which: Indices) -> NDArray[np.float32]:
-        """Begin with empty roads and a new demand."""
+        """Start with empty roads and a new demand."""
         self.waiting_VL[which] = self.driving_VDL[which] = 0
         self.phases_VP[which] = self.num_steps_V[which] = 0
         drawn_KL = self.random.uniform(0, 2 * self._mean_demand, self.demand_VL[which].shape)

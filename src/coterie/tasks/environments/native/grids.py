@@ -1,6 +1,6 @@
-"""Gymnasium's grid worlds with arrays, from the tables of moves that they publish.
+"""Array-native versions of Gymnasium's grid worlds, built from their transition tables.
 
-Legend: V environments, K those that are addressed, S states, A choices, O outcomes of a choice.
+Legend: V environments, K selected environments, S states, A actions, O outcomes of an action.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ GRIDS = (
 
 
 class Moves(NamedTuple):
-    """All that can happen; chances are cumulative."""
+    """The transition table of a grid world, with cumulative probabilities."""
 
     start_chances_S: NDArray[np.float64]
     chances_SAO: NDArray[np.float64]
@@ -36,7 +36,16 @@ class Moves(NamedTuple):
 
 
 class Grids(ArrayNative):
-    """A grid world by its name and Gymnasium's options; observations have a 1 at the state.
+    """One of Gymnasium's Taxi, FrozenLake or CliffWalking worlds, with one-hot observations.
+
+    Args:
+        num: The number of parallel copies.
+        seed: The random seed.
+        name: The Gymnasium ID.
+        **options: Arguments for `gymnasium.make`.
+
+    Raises:
+        JobError: If the environment has no complete transition table.
 
     >>> lakes, which = Grids(2, seed=0, name="FrozenLake-v1", is_slippery=False), np.arange(2)
     >>> _ = lakes.reset(which)
@@ -48,10 +57,11 @@ class Grids(ArrayNative):
 
     def __init__(self, num: int, seed: int, name: str, **options: Any) -> None:
         super().__init__(num, seed)
-        if name not in GRIDS or options.get("fickle_passenger"):  # which no table has
+        if name not in GRIDS or options.get("fickle_passenger"):  # not in the table
             raise JobError(
-                f"expected one of {', '.join(GRIDS)} with all its moves in a table, found {name} "
-                f"with {options}; use gymnasium:make"
+                f"`Grids` needs a complete transition table, which {name} with {options} does not "
+                f"have. Use one of {', '.join(GRIDS)}, or create the environment with "
+                "`gymnasium:make`."
             )
         self.moves = _read_moves(name, json.dumps(options))
         num_states, num_choices, _ = self.moves.next_SAO.shape
@@ -59,12 +69,12 @@ class Grids(ArrayNative):
         self.states_V, self.num_steps_V = np.zeros((2, num), dtype=np.intp)
 
     def reset(self, which: Indices) -> NDArray[Any]:
-        """Begin new episodes."""
+        """Start new episodes, and return their first observations."""
         self.states_V[which], self.num_steps_V[which] = self._draw_starts(len(which)), 0
         return self._observe(which)
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
-        """Make one move in each."""
+        """Make one move in each selected environment."""
         moves, states_K = self.moves, self.states_V[which]
         is_reached_KO = moves.chances_SAO[states_K, actions] > self.random.random((len(which), 1))
         at = (states_K, actions, is_reached_KO.argmax(1))
@@ -74,9 +84,10 @@ class Grids(ArrayNative):
         return Outcome(self._observe(which), moves.rewards_SAO[at], moves.ends_SAO[at], is_cut_K)
 
     def follow(self, choices_S: Indices, max_steps: int) -> tuple[NDArray[Any], NDArray[Any]]:
-        """Returns and lengths of one new episode in each copy, with a fixed choice in each state.
+        """Play one episode per copy with a fixed action in each state, and return the returns and
+        lengths.
 
-        Several times as fast as by `step`, for tests of tables.
+        This evaluates a Q-table several times faster than `step`.
         """
         moves, chosen = self.moves, (np.arange(len(choices_S)), choices_S)
         chances_SO, next_SO = moves.chances_SAO[chosen], moves.next_SAO[chosen]

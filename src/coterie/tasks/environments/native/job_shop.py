@@ -1,6 +1,6 @@
-"""Job-shop scheduling: each job passes machines in its own order, and all should end early.
+"""Job-shop scheduling, in which each job visits the machines in its own order.
 
-Legend: V environments, K those that are addressed, J jobs, O operations of a job, M machines.
+Legend: V environments, K selected environments, J jobs, O operations of a job, M machines.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from coterie.tasks.environments.native.base import ArrayNative
 
 Jobs = Sequence[Sequence[Sequence[float]]]  # for each job its operations, as (machine, duration)
 
-FT06: Jobs = (  # in Muth and Thompson 1963, Industrial Scheduling; the best schedule takes 55
+FT06: Jobs = (  # Muth and Thompson 1963, Industrial Scheduling; the optimal makespan is 55
     ((2, 1), (0, 3), (1, 6), (3, 7), (5, 3), (4, 6)),
     ((1, 8), (2, 5), (4, 10), (5, 10), (0, 10), (3, 4)),
     ((2, 5), (3, 4), (5, 8), (0, 9), (1, 1), (4, 7)),
@@ -25,13 +25,22 @@ FT06: Jobs = (  # in Muth and Thompson 1963, Industrial Scheduling; the best sch
     ((2, 9), (1, 3), (4, 5), (5, 4), (0, 3), (3, 1)),
     ((1, 3), (3, 3), (5, 9), (0, 10), (4, 4), (2, 1)),
 )
-NUM_FEATURES = 4  # of each job
+NUM_FEATURES = 4  # per job
 
 
 class JobShop(ArrayNative):
-    """An action names the job whose next operation is put at the end of its machine's queue.
+    """A scheduling environment whose return is the negative makespan.
 
-    A job that is done stands for the next one that is not. The return is minus the makespan.
+    An action selects the job whose next operation is appended to its machine's queue. If that job
+    is finished, the next unfinished job is used instead.
+
+    Args:
+        num: The number of parallel copies.
+        seed: The random seed. The environment itself is deterministic.
+        jobs: For each job, its operations as (machine, duration). The default is the instance FT06.
+
+    Raises:
+        JobError: If `jobs` is malformed.
 
     >>> shop, which = JobShop(1, seed=0, jobs=[[(0, 2), (1, 3)], [(1, 4)]]), np.arange(1)
     >>> [shop.step(which, np.array([job])).rewards.item() for job in (1, 0, 0)]
@@ -51,12 +60,12 @@ class JobShop(ArrayNative):
         self.machine_ends_VM = np.zeros((num, self._machines_JO.max() + 1))
 
     def reset(self, which: Indices) -> NDArray[Any]:
-        """Begin with empty schedules."""
+        """Start with empty schedules."""
         self.num_done_VJ[which] = self.job_ends_VJ[which] = self.machine_ends_VM[which] = 0
         return self._observe(which)
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
-        """Schedule one operation in each; the reward is minus the growth of the makespan."""
+        """Schedule one operation in each copy. The reward is the negative growth of the makespan."""
         num_jobs = len(self._lengths_J)
         distances_KJ = (np.arange(num_jobs) - actions[:, None]) % num_jobs
         is_open_KJ = self.num_done_VJ[which] < self._lengths_J
@@ -73,7 +82,7 @@ class JobShop(ArrayNative):
         return Outcome(self._observe(which), rewards_K, is_done_K, np.zeros_like(is_done_K))
 
     def _observe(self, which: Indices) -> NDArray[np.float32]:
-        """Of each job: whether it is open, its next duration and start, and the work left."""
+        """Return whether each job is open, its next duration and start, and its remaining work."""
         operations = (np.arange(len(self._lengths_J)), self.num_done_VJ[which])
         is_open_KJ, ends_KJ = self.num_done_VJ[which] < self._lengths_J, self.job_ends_VJ[which]
         free_KJ = self.machine_ends_VM[which[:, None], self._machines_JO[operations]]
@@ -89,15 +98,15 @@ class JobShop(ArrayNative):
 
 
 def _read_jobs(jobs: Jobs) -> tuple[Indices, NDArray[np.float64]]:
-    """Machines, numbered as they appear, and durations; each job ends with an empty operation."""
-    expected = "expected jobs as lists of [machine, duration], such as [[[0, 3], [1, 2]], [[1, 4]]]"
+    """Return the machine indices and durations. Each job is padded with an empty operation."""
+    expected = "`jobs` must hold lists of [machine, duration], such as [[[0, 3], [1, 2]], [[1, 4]]]"
     numbers: dict[object, int] = {}
     try:
         table_JO2 = np.zeros((len(jobs), max(map(len, jobs)) + 1, 2))
         for row_O2, job in zip(table_JO2, jobs, strict=True):
             row_O2[: len(job)] = [(numbers.setdefault(m, len(numbers)), time) for m, time in job]
     except (TypeError, ValueError) as error:
-        raise JobError(f"{expected}, found {jobs!r:.60}") from error
+        raise JobError(f"{expected}, but is {jobs!r:.60}.") from error
     if not (np.isfinite(table_JO2) & (table_JO2 >= 0)).all():
-        raise JobError(f"{expected}, found a duration that is missing or negative")
+        raise JobError(f"{expected}, but a duration is missing or negative.")
     return table_JO2[..., 0].astype(np.intp), table_JO2[..., 1]

@@ -1,6 +1,6 @@
-"""Cooperative navigation (Lowe et al. 2017) with arrays, by the rules of MPE2's simple_spread_v3.
+"""An array-native version of cooperative navigation (Lowe et al. 2017).
 
-Legend: V games, K those that are addressed, P players, L landmarks, O the other players.
+Legend: V games, K selected games, P players, L landmarks, O other players.
 """
 
 from __future__ import annotations
@@ -23,7 +23,18 @@ CONTACT_MARGIN = 1e-3
 
 
 class Spread(ArrayNative):
-    """Players should cover as many landmarks, one each, without touching one another.
+    """A game in which the players must cover one landmark each without colliding.
+
+    It follows the rules of MPE2's `simple_spread_v3`.
+
+    Args:
+        num: The number of parallel games.
+        seed: The random seed.
+        num_players: The number of players, and of landmarks.
+        max_steps: The length of an episode.
+
+    Raises:
+        JobError: If an argument is invalid.
 
     >>> Spread(2, seed=0).players["agent_2"].observation_shape
     (18,)
@@ -43,14 +54,14 @@ class Spread(ArrayNative):
         self.num_steps_V = np.zeros(num, dtype=np.intp)
 
     def reset(self, which: Indices) -> NDArray[np.float32]:
-        """Put players and landmarks anywhere."""
+        """Place the players and landmarks at random."""
         drawn = self.random.uniform(-1, 1, (2, len(which), len(self.players), 2))
         self.positions_VP2[which], self.landmarks_VL2[which] = drawn
         self.speeds_VP2[which] = self.num_steps_V[which] = 0
         return self._table(which, *self._offsets(which))
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
-        """Each player rests, or pushes to the left, to the right, down or up."""
+        """Apply each player's action: rest, left, right, down or up."""
         _, others_KPO2 = self._offsets(which)
         distances_KPO1 = np.linalg.norm(others_KPO2, axis=3, keepdims=True)
         depths_KPO1 = CONTACT_MARGIN * np.logaddexp(0, (DIAMETER - distances_KPO1) / CONTACT_MARGIN)
@@ -67,7 +78,7 @@ class Spread(ArrayNative):
         return timed_outcome(table, -(uncovered_K1 + touches_KP) / 2, is_over_K)
 
     def _offsets(self, which: Indices) -> tuple[NDArray[Any], NDArray[Any]]:
-        """From each player to the landmarks, and to the other players."""
+        """Return the vectors from each player to the landmarks and to the other players."""
         positions_KP2 = self.positions_VP2[which]
         own_KP12 = positions_KP2[:, :, None]
         landmarks_KPL2 = self.landmarks_VL2[which][:, None] - own_KP12
