@@ -1,4 +1,4 @@
-"""scikit-learn estimators that train a torch module; each `fit` is a run on one or more agents.
+"""Estimators for scikit-learn that train a torch module. Each `fit` is a run on one or more agents.
 
 Legend of shape suffixes: S samples, F features, C classes, O outputs.
 """
@@ -32,14 +32,14 @@ try:
     from sklearn.utils.validation import check_is_fitted, check_random_state, validate_data
 except ImportError as error:
     raise CoterieError(
-        "expected scikit-learn for coterie.sklearn, found it missing; install coterie[demo]"
+        "coterie.sklearn needs scikit-learn. Install it with: pip install 'coterie[demo]'"
     ) from error
 
 PREDICT_BATCH_SIZE = 4096
 
 
 class _ModuleEstimator(BaseEstimator):  # type: ignore[misc]
-    """The common part. scikit-learn requires that parameters are stored as they are given."""
+    """The base class of both estimators. It stores parameters unchanged, as scikit-learn requires."""
 
     _loss: Criterion
 
@@ -87,7 +87,7 @@ class _ModuleEstimator(BaseEstimator):  # type: ignore[misc]
             )
             if result.exit_code:
                 reason = result.summary.get("error") or "it was interrupted"
-                raise TrainingError(f"expected a finished fit, found: {reason}; fit again")
+                raise TrainingError(f"Training did not finish: {reason}")
             self.module_ = built("module", module_or_factory)
             self.module_.load_state_dict(result.weights())
         self.module_.eval()
@@ -104,10 +104,24 @@ class _ModuleEstimator(BaseEstimator):  # type: ignore[misc]
 
 
 class Classifier(ClassifierMixin, _ModuleEstimator):  # type: ignore[misc]
-    """A scikit-learn classifier whose torch module returns a score for each class.
+    """A scikit-learn classifier whose torch module returns a logit for each class.
 
-    `module` is a module, or a function of `num_inputs` and `num_outputs` that returns one. With
-    several `agents`, it and `optimizer` must be functions or classes at the top of a module.
+    Args:
+        module: A module, or a function of `num_inputs` and `num_outputs` that returns one. The
+            default is an MLP with one hidden layer, whose inputs should be standardised.
+        optimizer: An optimizer class or function that takes the parameters and `lr`.
+        lr: The learning rate.
+        epochs: The number of epochs.
+        batch: The global batch size.
+        agents: The number of local agents, or the `agents` section of a job. With several agents,
+            `module` and `optimizer` must be defined at the top level of a module.
+        random_state: The seed of the initial weights and of the sample order.
+
+    Attributes:
+        module_: The trained module.
+        classes_: The class labels.
+        loss_: The final loss on the training samples.
+        n_iter_: The number of optimizer steps.
 
     >>> points = [[0.0, 1.0], [1.0, 0.0]] * 8
     >>> Classifier(epochs=40, random_state=0).fit(points, ["a", "b"] * 8).predict(points[:2])
@@ -117,28 +131,68 @@ class Classifier(ClassifierMixin, _ModuleEstimator):  # type: ignore[misc]
     _loss = staticmethod(F.cross_entropy)
 
     def fit(self, X: ArrayLike, y: ArrayLike) -> Self:
-        """Train on samples X and their classes y."""
+        """Train the classifier.
+
+        Args:
+            X: The samples, with shape (S, F).
+            y: The class label of each sample.
+
+        Returns:
+            The fitted estimator.
+
+        Raises:
+            JobError: If the module does not fit the data.
+            TrainingError: If the run fails or is interrupted.
+        """
         inputs_SF, y = validate_data(self, X, y, dtype=np.float32)
         check_classification_targets(y)
         self.classes_, codes_S = np.unique(y, return_inverse=True)
         return self._fit_module(inputs_SF, codes_S.astype(np.int64), len(self.classes_))
 
     def predict_proba(self, X: ArrayLike) -> NDArray[np.float32]:
-        """Probabilities (S, C), in the order of `classes_`."""
+        """Predict class probabilities.
+
+        Args:
+            X: The samples, with shape (S, F).
+
+        Returns:
+            The probabilities, with shape (S, C), in the order of `classes_`.
+        """
         probabilities_SC: NDArray[np.float32] = self._outputs(X).softmax(dim=1).numpy()
         return probabilities_SC
 
     def predict(self, X: ArrayLike) -> NDArray[Any]:
-        """The most probable class of each sample."""
+        """Predict class labels.
+
+        Args:
+            X: The samples, with shape (S, F).
+
+        Returns:
+            The most probable class of each sample.
+        """
         scores_SC = self._outputs(X)
         classes_S: NDArray[Any] = self.classes_[scores_SC.argmax(dim=1).numpy()]
         return classes_S
 
 
 class Regressor(RegressorMixin, _ModuleEstimator):  # type: ignore[misc]
-    """A scikit-learn regressor whose torch module returns one or more values.
+    """A scikit-learn regressor that trains a torch module on the mean squared error.
 
-    It has the parameters of `Classifier`.
+    Args:
+        module: A module, or a function of `num_inputs` and `num_outputs` that returns one. The
+            default is an MLP with one hidden layer, whose inputs should be standardised.
+        optimizer: An optimizer class or function that takes the parameters and `lr`.
+        lr: The learning rate.
+        epochs: The number of epochs.
+        batch: The global batch size.
+        agents: The number of local agents, or the `agents` section of a job. With several agents,
+            `module` and `optimizer` must be defined at the top level of a module.
+        random_state: The seed of the initial weights and of the sample order.
+
+    Attributes:
+        module_: The trained module.
+        loss_: The final loss on the training samples.
+        n_iter_: The number of optimizer steps.
 
     >>> inputs = np.linspace(-1, 1, 32, dtype=np.float32).reshape(-1, 1)
     >>> model = Regressor(epochs=100, random_state=0).fit(inputs, 3 * inputs[:, 0])
@@ -154,7 +208,19 @@ class Regressor(RegressorMixin, _ModuleEstimator):  # type: ignore[misc]
         return tags
 
     def fit(self, X: ArrayLike, y: ArrayLike) -> Self:
-        """Train on samples X and their values y."""
+        """Train the regressor.
+
+        Args:
+            X: The samples, with shape (S, F).
+            y: The targets, with shape (S,) or (S, O).
+
+        Returns:
+            The fitted estimator.
+
+        Raises:
+            JobError: If the module does not fit the data.
+            TrainingError: If the run fails or is interrupted.
+        """
         check_options = {"dtype": np.float32, "multi_output": True, "y_numeric": True}
         inputs_SF, y = validate_data(self, X, y, **check_options)
         targets_SO = np.asarray(y, dtype=np.float32)
@@ -163,7 +229,14 @@ class Regressor(RegressorMixin, _ModuleEstimator):  # type: ignore[misc]
         return self._fit_module(inputs_SF, targets_SO, targets_SO.shape[1])
 
     def predict(self, X: ArrayLike) -> NDArray[np.float64]:
-        """Values (S,) or (S, O), in the shape of those in `fit`."""
+        """Predict target values.
+
+        Args:
+            X: The samples, with shape (S, F).
+
+        Returns:
+            The predictions, with shape (S,) or (S, O) like the targets in `fit`.
+        """
         outputs_SO = self._outputs(X)
         values = arrays.flat(outputs_SO) if self._is_flat else outputs_SO
         return values.double().numpy()
@@ -172,13 +245,13 @@ class Regressor(RegressorMixin, _ModuleEstimator):  # type: ignore[misc]
 def _module_or_factory(
     module: nn.Module | Callable[..., nn.Module], num_inputs: int, num_outputs: int
 ) -> nn.Module | Callable[[], nn.Module]:
-    """The module, or a function without arguments that returns one for this data."""
+    """Return the module, or a function without arguments that creates one for this data."""
     if isinstance(module, nn.Module):
         return module
     parameters = inspect.signature(module).parameters
     if not {"num_inputs", "num_outputs"} <= parameters.keys():
         raise JobError(
-            f"expected a module, or a function of num_inputs and num_outputs that makes one, "
-            f"found one of ({', '.join(parameters)}); rename its arguments"
+            "`module` must be a module or a function of `num_inputs` and `num_outputs`, but it "
+            f"takes ({', '.join(parameters)}). Rename its arguments."
         )
     return functools.partial(module, num_inputs=num_inputs, num_outputs=num_outputs)

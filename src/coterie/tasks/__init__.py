@@ -1,4 +1,4 @@
-"""Tasks: what models learn, and the interface for tasks of one's own."""
+"""The built-in tasks, and the interfaces for custom ones. A task defines what is trained."""
 
 from __future__ import annotations
 

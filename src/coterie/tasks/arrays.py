@@ -1,4 +1,6 @@
-"""Array datasets in files that agents can read, and a small network for them.
+"""Passes the arrays of `coterie.sklearn` to agents through files, and defines its default network.
+
+Agents import this module, so it does not import scikit-learn.
 
 Legend of shape suffixes: S samples, F features.
 """
@@ -17,13 +19,13 @@ INPUTS, ANSWERS = "inputs.npy", "answers.npy"
 
 
 def write(folder: Path, inputs_SF: NDArray[np.float32], answers_S: NDArray[np.generic]) -> None:
-    """Write arrays to a folder for `samples`."""
+    """Write the inputs and targets to a folder that `samples` can read."""
     np.save(folder / INPUTS, inputs_SF, allow_pickle=False)
     np.save(folder / ANSWERS, answers_S, allow_pickle=False)
 
 
 def samples(folder: str) -> TensorDataset:
-    """The samples that `write` stored in a folder.
+    """Load the dataset that `write` stored in a folder.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -39,7 +41,7 @@ def samples(folder: str) -> TensorDataset:
 
 
 class Perceptron(nn.Sequential):
-    """A network with one hidden layer (Rumelhart et al. 1986); scale the inputs first.
+    """A multilayer perceptron with one hidden layer. Its inputs should be standardised.
 
     >>> Perceptron(num_inputs=4, num_outputs=3)(torch.zeros(2, 4)).shape
     torch.Size([2, 3])
@@ -50,7 +52,7 @@ class Perceptron(nn.Sequential):
 
 
 def flat(outputs: Tensor) -> Tensor:
-    """Outputs of shape (B, 1) as (B,).
+    """Squeeze outputs of shape (B, 1) to (B,).
 
     >>> flat(torch.ones(2, 1)).shape
     torch.Size([2])

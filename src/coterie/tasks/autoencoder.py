@@ -1,6 +1,6 @@
-"""Learning to reconstruct samples, and to detect anomalies by their reconstruction error.
+"""Trains autoencoders, which detect anomalies by their reconstruction error.
 
-Legend of shape suffixes: B samples of a batch, S held-out samples.
+Legend of shape suffixes: B samples of a batch, S test samples.
 """
 
 from __future__ import annotations
@@ -32,27 +32,37 @@ ErrorFunction = Callable[[Any, Tensor], Tensor]
 
 
 def squared_error(outputs: Tensor, inputs: Tensor) -> Tensor:
-    """The mean squared error of each sample, (B, ...) and (B, ...) to (B,).
+    """Compute the mean squared error of each sample, with shape (B,).
 
     >>> squared_error(torch.zeros(2, 2), torch.tensor([[1.0, 1.0], [0.0, 2.0]]))
     tensor([1., 2.])
     """
     if outputs.shape != inputs.shape:
         raise JobError(
-            f"expected outputs shaped as the inputs, {tuple(inputs.shape)}, found "
-            f"{tuple(outputs.shape)}; correct the model, or pass your own error function"
+            f"The autoencoder's outputs have the shape {tuple(outputs.shape)}, but its inputs have "
+            f"{tuple(inputs.shape)}. Make them equal, or pass your own `error` function."
         )
     return (outputs - inputs).square().flatten(1).mean(1)
 
 
 @dataclass(frozen=True, eq=False)
 class Autoencoder(DatasetTask):
-    """Trains a model to return its inputs.
+    """A task that trains a model to reconstruct its inputs.
 
-    `train` and `test` hold tensors, or tuples that begin with one. `error` maps (outputs, inputs)
-    to one error per sample, (B,); its mean is the loss, and large errors mark anomalies. A
-    variational model fits too with an `error` of its own, which receives whatever the model
-    returns. `anomalies` are unusual samples, used by the score alone.
+    Args:
+        name: The name of the task and of its run.
+        model: A module, which is copied, or a function that returns one.
+        train: The training set, or a function that returns it. A sample is a tensor, or a tuple
+            that starts with one.
+        test: The test set, in the same form.
+        anomalies: Anomalous samples, which are used only to compute the metric `auroc`.
+        error: A function from (outputs, inputs) to one error per sample. Its mean is the loss. It
+            receives whatever the model returns, so it can also implement a variational loss.
+        collate: A function that combines a list of samples into a batch.
+        use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+
+    Raises:
+        JobError: If a dataset is empty or not map-style.
 
     >>> samples = torch.eye(4)
     >>> task = Autoencoder("eye", lambda: nn.Linear(4, 4), samples, samples)
@@ -83,42 +93,48 @@ class Autoencoder(DatasetTask):
 
     @property
     def is_pipeline_safe(self) -> bool:
-        """Whether a pipeline computes the same loss: not for a subclass with its own `loss`."""
+        """Whether a pipeline computes the same loss, which is false if a subclass overrides `loss`."""
         return type(self).loss is Autoencoder.loss
 
     def build(self) -> nn.Module:
-        """A new model, or a copy of the given one."""
         return in_training_mode(built("model", self.model))
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """The training samples at `indices`, as inputs and targets."""
+        """Return the training samples at `indices` as both inputs and targets."""
         inputs = self.train_samples.inputs(indices)
         return Batch((inputs, inputs), len(indices))
 
     def criterion(self, outputs: Any, inputs: Tensor) -> Tensor:
-        """The mean error of a batch."""
+        """Compute the mean reconstruction error of a batch."""
         errors_B = self.error(outputs, inputs)
         if not isinstance(errors_B, Tensor) or errors_B.shape != inputs.shape[:1]:
             found = tuple(errors_B.shape) if isinstance(errors_B, Tensor) else type(errors_B)
             raise JobError(
-                f"expected an error for each of {len(inputs)} samples, found {found}; "
-                "return one value a sample, not their mean"
+                f"`error` returned {found} for {len(inputs)} samples. Return one value per sample, "
+                "not their mean."
             )
         return errors_B.mean()
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The mean error of the batch, on the model's device."""
         inputs = batch.data[0].to(device_of(model))
         return self.criterion(model(inputs), inputs)
 
     def anomaly(self, model: nn.Module, inputs: Tensor) -> Tensor:
-        """The error of each sample, (B, ...) to (B,), on the CPU; high for anomalies."""
+        """Compute anomaly scores.
+
+        Args:
+            model: The trained model.
+            inputs: A batch of samples.
+
+        Returns:
+            The reconstruction error of each sample, on the CPU. Anomalies have high values.
+        """
         with eval_mode(model):
             device_inputs = inputs.to(device_of(model))
             return self.error(model(device_inputs), device_inputs).cpu()
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """The held-out error and its negative; with anomalies also `auroc`, their separation."""
+        """Return `test_loss` and `negative_loss`, and `auroc` if the task has anomalies."""
         errors_S = self._errors(model, self.held_out)
         loss = errors_S.mean().item()
         scores = {NEGATIVE_LOSS: -loss, TEST_LOSS: loss}

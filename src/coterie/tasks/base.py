@@ -1,4 +1,4 @@
-"""The interfaces of tasks."""
+"""The interfaces of tasks, and the base class of the built-in tasks that train on datasets."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from coterie.types import Batch
 
 @runtime_checkable
 class Task(Protocol):
-    """A model, its loss and its scores.
+    """A model together with its loss and its evaluation.
 
     >>> from coterie.tasks.supervised import Supervised
     >>> pairs = [(torch.ones(2), torch.tensor(0)), (torch.zeros(2), torch.tensor(1))]
@@ -25,21 +25,21 @@ class Task(Protocol):
 
     @property
     def name(self) -> str:
-        """The task's name in events and scores."""
+        """The name of the task in events and metrics."""
 
     def build(self) -> nn.Module:
-        """A new model, on the CPU, in the mode in which it learns."""
+        """Create a new model on the CPU, in training mode."""
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The scalar to minimise: a mean over the batch, so agents can be weighted by samples."""
+        """Compute the scalar loss. It must be a batch mean, because agents are weighted by samples."""
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """Held-out scores by name; higher is better, except for `test_loss`."""
+        """Evaluate the model and return its metrics. Higher is better, except for `test_loss`."""
 
 
 @runtime_checkable
 class IndexedTask(Task, Protocol):
-    """A task whose samples are numbered, so that each is used once per epoch.
+    """A task with indexed samples, so that each one is used exactly once per epoch.
 
     >>> from coterie.tasks.supervised import Supervised
     >>> pairs = [(torch.ones(2), torch.tensor(0)), (torch.zeros(2), torch.tensor(1))]
@@ -49,26 +49,26 @@ class IndexedTask(Task, Protocol):
 
     @property
     def num_train(self) -> int:
-        """Number of training samples."""
+        """The number of training samples."""
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """The training samples at `indices`, collated in that order."""
+        """Collate the training samples at `indices` into a batch, in that order."""
 
 
 @runtime_checkable
 class WeightedTask(IndexedTask, Protocol):
-    """A task whose loss may be a mean of something else than samples, such as tokens."""
+    """A task whose loss may be averaged over units other than samples, such as tokens."""
 
     @property
     def is_weighted(self) -> bool:
-        """Whether it is; if not, `weight` is not called."""
+        """Whether the loss is averaged over other units. If not, `weight` is never called."""
 
     def weight(self, model: nn.Module, batch: Batch) -> float:
-        """What the loss on a batch is a mean of; 0 where that is nothing."""
+        """Return the number of units that the batch's loss is averaged over, which may be 0."""
 
 
 def as_weighted(task: IndexedTask) -> WeightedTask | None:
-    """The task, if it says what its loss is a mean of."""
+    """Return the task if it implements `WeightedTask`, and None otherwise."""
     return task if isinstance(task, WeightedTask) else None
 
 
@@ -80,20 +80,20 @@ class NamedTask(IndexedTask, Protocol):
 
     @property
     def args(self) -> Mapping[str, Any]:
-        """The arguments as given; None for those that were not."""
+        """The arguments that recreate this task from a job. Omitted arguments are None."""
 
 
 @runtime_checkable
 class StagedTask(IndexedTask, Protocol):
-    """A task that a pipeline can run.
+    """A task that can run in a pipeline.
 
-    Its batches are (inputs, targets): the first stage gets the inputs, the last one the targets.
-    The loss depends on outputs and targets alone.
+    Its batches are (inputs, targets). The first stage receives the inputs and the last stage the
+    targets, and the loss depends only on the outputs and targets.
     """
 
     @property
     def criterion(self) -> Callable[[Any, Any], Tensor]:
-        """The mean loss of outputs and targets."""
+        """The function that computes the mean loss from outputs and targets."""
 
     @property
     def is_pipeline_safe(self) -> bool:
@@ -102,9 +102,9 @@ class StagedTask(IndexedTask, Protocol):
 
 @runtime_checkable
 class MultiSourceTask(IndexedTask, Protocol):
-    """Several tasks whose samples are numbered source after source.
+    """Several tasks whose samples are indexed consecutively, one data source after another.
 
-    With owners, agents may learn from the samples of some sources only.
+    If the tasks have owners, an agent may train on only some of the sources.
     """
 
     @property
@@ -113,10 +113,10 @@ class MultiSourceTask(IndexedTask, Protocol):
 
     @property
     def source_sizes(self) -> tuple[tuple[tuple[str, ...], int], ...]:
-        """For each source the tasks that use it, and its number of samples."""
+        """The task names and the number of samples of each source."""
 
     def source_of(self, parameter: str) -> int | None:
-        """The only source that trains a parameter or updates a buffer; None if all do."""
+        """Return the only source that updates a parameter or buffer, or None if it is shared."""
 
 
 @runtime_checkable
@@ -124,14 +124,14 @@ class RemarkingTask(IndexedTask, Protocol):
     """A task that reports problems with its data during training."""
 
     def remarks(self, model: nn.Module) -> Sequence[str]:
-        """The problems found so far, worded the same each time."""
+        """Return the warnings so far. Their wording must be stable, so that each is shown once."""
 
 
 @runtime_checkable
 class HeadTask(NamedTask, Protocol):
-    """A task that can share a trunk: its model is a head that reads features.
+    """A task that can share a trunk, because its model is a head that reads features.
 
-    Its batches are (inputs, targets); the trunk reads only the inputs.
+    Its batches are (inputs, targets), and the trunk reads only the inputs.
     """
 
     @property
@@ -139,18 +139,18 @@ class HeadTask(NamedTask, Protocol):
         """The training data."""
 
     def under(self, model: Any) -> NamedTask:
-        """The same samples and loss with another model or model factory."""
+        """Return a task with the same data and loss, but another model or model factory."""
 
     def judge(self, predictions: Any, targets: Any, device: torch.device) -> Tensor:
-        """The mean loss of the head's predictions for a batch, on a device."""
+        """Compute the mean loss of the head's predictions on a device."""
 
 
 @dataclasses.dataclass(frozen=True, eq=False, kw_only=True)
 class DatasetTask(abc.ABC):
-    """Base of our tasks: frozen dataclasses whose samples have numbers.
+    """The base class of the built-in tasks with indexed samples, which are frozen dataclasses.
 
-    `use` says how the trained model reads raw input, with the keys of `use` in a job file. Fields
-    with `init=False` are set once, by `_set_fields`.
+    `use` describes how the trained model reads raw input, with the keys of `task.use` in a job
+    file. Fields with `init=False` are set once, by `_set_fields`.
     """
 
     __dataclass_fields__: ClassVar[dict[str, dataclasses.Field[Any]]]
@@ -159,19 +159,19 @@ class DatasetTask(abc.ABC):
 
     @property
     def num_train(self) -> int:
-        """Number of training samples."""
+        """The number of training samples."""
         return len(self.train_samples)
 
     @abc.abstractmethod
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """The training samples at `indices`."""
+        """Collate the training samples at `indices` into a batch, in that order."""
 
     def sample(self, model: nn.Module, rng: torch.Generator, size: int) -> Batch:
-        """`size` training samples drawn with replacement; `model` is not used."""
+        """Draw a batch of `size` training samples with replacement. `model` is not used."""
         return self.fetch(torch.randint(self.num_train, (size,), generator=rng).tolist())
 
     def _arguments(self) -> dict[str, Any]:
-        """The arguments that the task was built with, except its name."""
+        """Return the constructor's arguments, except for `name`."""
         fields = dataclasses.fields(self)
         return {f.name: getattr(self, f.name) for f in fields if f.init and f.name != "name"}
 

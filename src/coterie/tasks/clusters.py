@@ -1,6 +1,7 @@
-"""Clustering by gradient descent, so that clusters train on many agents like any other parameters.
+"""Clustering by gradient descent, so that clusters can be trained on many agents like any model.
 
-Legend of shape suffixes: B samples of a batch, S initial samples, T tries, D features, K clusters.
+Legend of shape suffixes: B samples of a batch, S initial samples, T candidates, D features, K
+clusters.
 """
 
 from __future__ import annotations
@@ -28,26 +29,27 @@ from coterie.tasks.samples import (
 from coterie.types import Batch
 
 MAX_SEED_SAMPLES = 4096  # used to initialise a model
-DEAD_CENTRE_SHARE = 0.02  # of the average count: a centre below it is moved
-LOG_VARIANCE_STEP = 1 / 16  # initial log variances are rounded to it, to be equal on all agents
+DEAD_CENTRE_SHARE = 0.02  # a centre with less than this share of the average count is moved
+# Initial log variances are rounded to this step, so that all agents get the same ones.
+LOG_VARIANCE_STEP = 1 / 16
 
 
 @runtime_checkable
 class ClusterModel(Protocol):
-    """What `Clusters` requires of a module."""
+    """The interface that `Clusters` requires of a module."""
 
     def energy(self, inputs: Tensor) -> Tensor:
-        """The cost of each sample, (B, ...) to (B,); its mean is the loss."""
+        """Return the cost of each sample, with shape (B,). Its mean is the loss."""
 
     def assign(self, inputs: Tensor) -> Tensor:
-        """The cluster of each sample, (B, ...) to (B,)."""
+        """Return the cluster of each sample, with shape (B,)."""
 
 
 def seed_centres(samples_SD: Tensor, num: int) -> Tensor:
-    """`num` samples far from each other: k-means++ (Arthur and Vassilvitskii 2007).
+    """Choose `num` initial centres by greedy k-means++ (Arthur and Vassilvitskii 2007).
 
-    Each is the best of a few draws, as the paper proposes. Draws use torch's global generator and
-    distances float64, so agents with equal seeds get equal centres.
+    It uses torch's global generator and float64 distances, so agents with the same seed choose the
+    same centres.
 
     >>> seed_centres(torch.tensor([[0.0], [0.0], [9.0]]), 2).sort(0).values
     tensor([[0.],
@@ -55,8 +57,8 @@ def seed_centres(samples_SD: Tensor, num: int) -> Tensor:
     """
     if len(samples_SD) < num or num < 1:
         raise JobError(
-            f"expected at least one cluster and a sample for each, found {num} for "
-            f"{len(samples_SD)} samples; choose fewer clusters, or add samples"
+            f"Cannot create {num} clusters from {len(samples_SD)} samples. Use at least one "
+            "cluster, and no more clusters than samples."
         )
     double_SD = samples_SD.double()
     chosen = [int(torch.randint(len(double_SD), ()))]
@@ -74,11 +76,18 @@ def seed_centres(samples_SD: Tensor, num: int) -> Tensor:
 
 
 class KMeans(nn.Module):
-    """Cluster centres that minimise half the squared distance of samples to the nearest centre.
+    """A k-means model whose loss is half the squared distance to the nearest centre.
 
-    `counts` holds the number of samples behind each centre, in batches. Its gradient is minus the
-    fraction of the batch that is nearest to the centre, so that any exchange of gradients also sums
-    the counts. Use `PerCentre` or any other optimizer.
+    The parameter `counts` holds the number of samples of each centre, measured in batches. Its
+    gradient is minus the fraction of the batch that is nearest to the centre, so exchanging
+    gradients also sums the counts. Train it with `PerCentre` or any other optimizer.
+
+    Args:
+        samples: The samples from which k-means++ chooses the initial centres.
+        num: The number of clusters.
+
+    Raises:
+        JobError: If `num` is below 1 or exceeds the number of samples.
 
     >>> kmeans = KMeans(torch.tensor([[0.0], [0.2], [9.0]]), num=2)
     >>> bool(kmeans.assign(torch.tensor([[0.1]])) != kmeans.assign(torch.tensor([[8.0]])))
@@ -91,32 +100,39 @@ class KMeans(nn.Module):
         self.counts = nn.Parameter(self.centres.detach().new_full((num,), 1 / num))
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """Minus half the squared distance to each centre, (B, ...) to (B, K)."""
+        """Return minus half the squared distance to each centre, with shape (B, K)."""
         x_BD, c_KD = inputs.flatten(1), self.centres
         squares = x_BD.square().sum(1, keepdim=True) + c_KD.square().sum(1)
         return x_BD @ c_KD.T - squares / 2
 
     def energy(self, inputs: Tensor) -> Tensor:
-        """Half the squared distance to the nearest centre, (B, ...) to (B,)."""
+        """Return half the squared distance to the nearest centre, with shape (B,)."""
         nearest_BK = F.one_hot(self.assign(inputs), len(self.counts)).to(self.centres)
         offset_BD = inputs.flatten(1) - nearest_BK @ self.centres
         num_counted_B = nearest_BK @ (self.counts - self.counts.detach())  # 0, with a gradient
         return offset_BD.square().sum(1) / 2 - num_counted_B
 
     def assign(self, inputs: Tensor) -> Tensor:
-        """The nearest centre of each sample, (B, ...) to (B,)."""
+        """Return the index of the nearest centre, with shape (B,)."""
         with torch.no_grad():
             nearest_B: Tensor = self(inputs).argmax(1)
             return nearest_B
 
 
 class PerCentre(Optimizer):
-    """Moves each centre of a `KMeans` to the mean of all samples that were nearest to it.
+    """The mini-batch k-means optimizer (Sculley 2010), with a learning rate for each centre.
 
-    Learning rates per centre after Sculley 2010, Web-Scale K-Means: a centre with the samples of n
-    batches moves by 1/n. An initial centre counts as its share of one batch. A centre with less
-    than 2 % of the average count moves next to the one with the highest count and takes over half
-    of it. The rule is deterministic, so agents that apply the same gradient stay equal.
+    A centre that has seen n batches' worth of samples moves by 1/n, which keeps it at the mean of
+    its samples. An initial centre counts as its share of one batch. A centre with less than 2% of
+    the average count is moved next to the largest centre and takes over half of its count. The rule
+    is deterministic, so agents that apply the same gradient stay identical.
+
+    Args:
+        params: The parameters of a `KMeans`.
+        lr: A factor on all learning rates.
+
+    Raises:
+        JobError: If the parameters are not those of a `KMeans`.
 
     >>> kmeans = KMeans(torch.zeros(1, 1), num=1)
     >>> optimizer = PerCentre(kmeans.parameters())
@@ -132,15 +148,17 @@ class PerCentre(Optimizer):
             shapes = [tuple(p.shape) for p in group["params"]]
             if len(shapes) != 2 or len(shapes[0]) != 2 or shapes[0][:1] != shapes[1]:
                 raise JobError(
-                    f"expected the centres and counts of a KMeans, found parameters of shapes "
-                    f"{', '.join(map(str, shapes))}; choose an optimizer of torch.optim"
+                    "`PerCentre` needs the centres and counts of a `KMeans`, but got parameters "
+                    f"of shapes {', '.join(map(str, shapes))}. For other models, use an optimizer "
+                    "from torch.optim."
                 )
 
-    rates_fall = True  # so an outer momentum that overshoots early is never corrected
+    # The rates decay, so an early overshoot by outer momentum would never be corrected.
+    rates_fall = True
 
     @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
-        """Add the gradient's counts, and move each centre at its own rate."""
+        """Update the counts, and move each centre at its own learning rate."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -155,10 +173,10 @@ class PerCentre(Optimizer):
 
 
 def relocate_dead_centre(centres_KD: Tensor, counts_K: Tensor, gradient_KD: Tensor) -> None:
-    """Move the centre with the lowest count, if it is almost zero, next to that with the highest.
+    """Move the smallest centre next to the largest one if it has almost no samples.
 
-    The distance is the gradient of the largest cluster, which has the scale of the data, however
-    far away the dead centre was.
+    The offset is the largest centre's gradient, which has the scale of the data however far away
+    the dead centre was.
 
     >>> centres, counts = torch.tensor([[0.0], [900.0]]), torch.tensor([299.0, 1.0])
     >>> relocate_dead_centre(centres, counts, torch.tensor([[-0.5], [0.0]]))
@@ -172,10 +190,18 @@ def relocate_dead_centre(centres_KD: Tensor, counts_K: Tensor, gradient_KD: Tens
 
 
 class GaussianMixture(nn.Module):
-    """Gaussians with diagonal covariance and weights; the loss is minus the log density.
+    """A mixture of Gaussians with diagonal covariances, trained on the negative log-likelihood.
 
-    Variances are `least_variance` + exp(parameter), so none collapses on one sample or on a
-    constant feature. Components without samples end with a small weight.
+    Components without samples end up with a small weight.
+
+    Args:
+        samples: The samples from which k-means++ chooses the initial means.
+        num: The number of components.
+        least_variance: The lower bound of all variances. It keeps a component from collapsing onto
+            a single sample or a constant feature.
+
+    Raises:
+        JobError: If `num` is below 1 or exceeds the number of samples.
 
     >>> mixture = GaussianMixture(torch.tensor([[0.0], [0.2], [9.0]]), num=2)
     >>> mixture.energy(torch.tensor([[0.1], [8.0]])).shape
@@ -200,25 +226,25 @@ class GaussianMixture(nn.Module):
 
     @property
     def variances(self) -> Tensor:
-        """Variance of each component and feature, (K, D)."""
+        """The variance of each component and feature, with shape (K, D)."""
         return self.least_variance + self.log_variances.exp()
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """Log of weight times density of each component, (B, ...) to (B, K)."""
+        """Return the log of each component's weight times its density, with shape (B, K)."""
         x_BD, v_KD = inputs.flatten(1), self.variances
-        centre_D = self.means.detach().mean(0)  # smaller squares lose fewer digits
+        centre_D = self.means.detach().mean(0)  # centring reduces rounding errors
         x_BD, m_KD = x_BD - centre_D, self.means - centre_D
         distance_BK = x_BD.square() @ (1 / v_KD).T - 2 * x_BD @ (m_KD / v_KD).T
         distance_BK = distance_BK + (m_KD.square() / v_KD).sum(1)
         return self.logits.log_softmax(0) - (distance_BK + (2 * torch.pi * v_KD).log().sum(1)) / 2
 
     def energy(self, inputs: Tensor) -> Tensor:
-        """Minus the log density of each sample, in nats, (B, ...) to (B,)."""
+        """Return the negative log-density of each sample in nats, with shape (B,)."""
         costs_B: Tensor = -self(inputs).logsumexp(1)
         return costs_B
 
     def assign(self, inputs: Tensor) -> Tensor:
-        """The most likely component of each sample, (B, ...) to (B,)."""
+        """Return the most likely component of each sample, with shape (B,)."""
         with torch.no_grad():
             likeliest_B: Tensor = self(inputs).argmax(1)
             return likeliest_B
@@ -226,12 +252,22 @@ class GaussianMixture(nn.Module):
 
 @dataclass(frozen=True, eq=False)
 class Clusters(DatasetTask):
-    """Trains a model that assigns samples to clusters.
+    """A task that trains a clustering model.
 
-    `model` is called with a tensor of initial training samples: `KMeans` or `GaussianMixture` with
-    the number of clusters bound, or your own `ClusterModel`. `train` and `test` hold tensors, or
-    tuples that begin with one. With `labelled`, samples of (input, label), the score includes
-    `ami`, the agreement of clusters with labels.
+    Args:
+        name: The name of the task and of its run.
+        model: A function from a tensor of initial training samples to a module with the methods
+            `energy` and `assign`, such as `functools.partial(KMeans, num=10)`.
+        train: The training set, or a function that returns it. A sample is a tensor, or a tuple
+            that starts with one.
+        test: The test set, in the same form.
+        labelled: Samples of (input, label), which are used only for the metric `ami`, the adjusted
+            mutual information of clusters and labels.
+        collate: A function that combines a list of samples into a batch.
+        use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+
+    Raises:
+        JobError: If a dataset is empty or not map-style.
 
     >>> import functools
     >>> samples = torch.randn(20, 3)
@@ -261,26 +297,25 @@ class Clusters(DatasetTask):
         )
 
     def build(self) -> nn.Module:
-        """A model initialised from random training samples, drawn by torch's global generator."""
+        """Create a model from training samples that are drawn with torch's global generator."""
         indices = torch.randperm(self.num_train)[:MAX_SEED_SAMPLES].tolist()
         model: object = self.model(self.train_samples.inputs(indices))
         if isinstance(model, nn.Module) and isinstance(model, ClusterModel):
             return model
         raise JobError(
-            f"expected the model of {self.name} to be a torch.nn.Module with energy and assign, "
-            f"found {type(model).__name__}; KMeans and GaussianMixture are"
+            f"The model of {self.name} must be a torch.nn.Module with the methods `energy` and "
+            f"`assign`, such as `KMeans` or `GaussianMixture`, but it is a {type(model).__name__}."
         )
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """The training samples at `indices`."""
         return Batch(self.train_samples.inputs(indices), len(indices))
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The mean cost of the batch, on the model's device."""
+        """Compute the mean cost of the batch on the model's device."""
         return cast(ClusterModel, model).energy(batch.data.to(device_of(model))).mean()
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """The held-out cost and its negative; with labels also `ami`."""
+        """Return `test_loss` and `negative_loss`, and `ami` if the task has labelled samples."""
         cluster_model, device = cast(ClusterModel, model), device_of(model)
         with eval_mode(model):
             costs = [

@@ -1,7 +1,7 @@
-"""The interface of tasks whose samples are collected by the model that learns from them.
+"""The interface of tasks whose model collects its own training data, as in reinforcement learning.
 
-What agents lease is then a number of steps, such as those in an environment: its positions name no
-stored samples, but count each step once.
+Agents then lease a number of steps. The indices of a lease refer to no stored samples, and serve
+only to count each step once.
 """
 
 from __future__ import annotations
@@ -18,55 +18,55 @@ from coterie.types import Batch
 
 
 class Collector(Protocol):
-    """Collects the samples of one learner, with its model as it is at the time.
+    """Collects one learner's samples with its current model.
 
-    It draws from torch's global generators only: each learner has numbers of its own there, which
-    its seed repeats.
+    It must draw only from torch's global generators, which each learner seeds and keeps separate.
     """
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
-        """Collect samples, then yield what to learn from, which may be older samples as well.
+        """Collect `num_samples` samples and yield training batches, which may include older
+        samples.
 
-        The optimizer steps on each batch before the next one is asked for.
+        The optimizer steps on each batch before the next one is requested.
         """
 
     def example(self) -> Batch:
-        """A small batch, to try the loss on before a run."""
+        """Return a small batch on which the loss can be checked before a run."""
 
     def remarks(self) -> Sequence[str]:
-        """The problems found so far, worded the same each time."""
+        """Return the warnings so far. Their wording must be stable, so that each is shown once."""
 
     def state(self) -> dict[str, Any]:
-        """Tensors and plain values from which collecting can go on."""
+        """Return the tensors and plain values that are needed to resume collecting."""
 
     def restore(self, state: Mapping[str, Any]) -> None:
-        """Go on from what `state` returned."""
+        """Resume from a saved state."""
 
     def restart(self) -> None:
-        """Keep what was collected, but go on with new episodes: this state is another learner's."""
+        """Start new episodes but keep the collected data, after loading another learner's state."""
 
 
 @runtime_checkable
 class CollectingTask(IndexedTask, Protocol):
-    """A task with a collector in place of stored samples."""
+    """A task that has a collector instead of a dataset."""
 
     def collector(self, model: nn.Module) -> Collector:
-        """A new one for a model."""
+        """Create a collector for a model."""
 
     def confirm(self, model: nn.Module) -> dict[str, float]:
-        """Scores of the same model on other episodes than those of `score`, and more of them."""
+        """Evaluate the model again, on more episodes than `score` and on different ones."""
 
 
 def collector_of(task: object, model: nn.Module) -> Collector | None:
-    """The collector of a task, if it has one."""
+    """Create the task's collector, or return None if it has none."""
     return task.collector(model) if isinstance(task, CollectingTask) else None
 
 
 def score_model(task: Task, model: nn.Module, until: Mapping[str, float]) -> dict[str, float]:
-    """The scores of a model; if they would end a run, those of fresh episodes in their place.
+    """Evaluate a model. If the result would end the run, return that of fresh episodes instead.
 
-    The best of many tests on few episodes is often a lucky one. TrainingError if the run waits for
-    a score that there is none of.
+    The best of many short evaluations is often just lucky. Raises TrainingError if `until` names a
+    metric that the evaluation does not produce.
     """
     scores = task.score(model)
     if not isinstance(task, CollectingTask):
@@ -74,8 +74,8 @@ def score_model(task: Task, model: nn.Module, until: Mapping[str, float]) -> dic
     goals = {name: limit for name, limit in until.items() if name not in BUDGETS}
     if missing := goals.keys() - scores.keys():
         raise TrainingError(
-            f"expected scores with {', '.join(missing)}, as until says, found {', '.join(scores)}; "
-            "the environment does not report it"
+            f"`until` names {', '.join(missing)}, which the environment does not report. Use one "
+            f"of {', '.join(scores)}."
         )
     has_reached = any(scores[name] >= limit for name, limit in goals.items())
     return task.confirm(model) if has_reached else scores

@@ -1,8 +1,8 @@
-"""Datasets in batches of columns, such as those of `ray.data`, read by row number.
+"""Gives indexed access to columnar datasets, such as those of `ray.data`.
 
-Each agent reads the whole dataset once: numeric columns into memory-mapped files, which may be
-larger than its memory, others, such as texts, into lists. Afterwards it no longer needs the source.
-Ray is not imported here: a caller with a Ray dataset has loaded it.
+Each agent reads the whole dataset once and no longer needs the source afterwards. Numeric columns
+go into memory-mapped files, which may be larger than memory, and other columns into lists. This
+module does not import Ray, because a caller with a Ray dataset has already done so.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ class Columnar(Protocol):
     """
 
     def iter_batches(self, *, batch_size: int, batch_format: str) -> Iterable[Mapping[str, Any]]:
-        """Batches of rows, as columns by name."""
+        """Yield batches of rows as mappings from column names to values."""
 
 
 class ColumnDataset:
-    """Samples by row number: a value, a pair, or a mapping, for one, two or more columns.
+    """A map-style dataset. A sample is a value, a pair or a mapping for one, two or more columns.
 
     >>> rows = ColumnDataset.of([{"x": np.eye(2), "y": np.array([7, 1])}])
     >>> len(rows), rows[1]
@@ -51,14 +51,14 @@ class ColumnDataset:
 
     @classmethod
     def of(cls, batches: Iterable[Mapping[str, Any]]) -> ColumnDataset:
-        """From batches of columns; raises JobError if their columns differ."""
+        """Build a dataset from batches of columns, or raise JobError if their columns differ."""
         writers: dict[str, _ColumnWriter] = {}
         digest = hashlib.sha256()
         for number, batch in enumerate(batches):
             if number and batch.keys() != writers.keys():
                 raise JobError(
-                    f"expected the columns {', '.join(writers)} in every batch, found "
-                    f"{', '.join(batch) or 'none'} in one; give all rows the same columns"
+                    f"One batch has the columns {', '.join(batch) or 'none'}, but earlier ones "
+                    f"have {', '.join(writers)}. Give all rows the same columns."
                 )
             for name, values in batch.items():
                 column_B = _stack_lists(np.asarray(values))
@@ -68,7 +68,7 @@ class ColumnDataset:
 
     @classmethod
     def read(cls, dataset: Columnar) -> ColumnDataset:
-        """All rows of a dataset, in the order of its source."""
+        """Read all rows of a dataset in the order of its source."""
         options = getattr(getattr(dataset, "context", None), "execution_options", None)
         if options is not None:
             options.preserve_order = True  # by default blocks arrive as they are ready
@@ -81,7 +81,7 @@ class ColumnDataset:
         return self._as_sample({name: _value(c, index) for name, c in self.columns.items()})
 
     def take(self, indices: Sequence[int]) -> Any:
-        """The rows at `indices` as one batch, as torch would collate them.
+        """Return the rows at `indices` as one batch, as torch would collate them.
 
         >>> ColumnDataset.of([{"x": np.eye(2), "name": ["a", "b"]}]).take([1])
         [tensor([[0., 1.]], dtype=torch.float64), ['b']]
@@ -95,12 +95,12 @@ class ColumnDataset:
 
 
 class _ColumnWriter:
-    """One column as its batches come."""
+    """Accumulates the batches of one column."""
 
     def __init__(self, name: str) -> None:
         self._name = name
         self._spec: tuple[np.dtype[Any], tuple[int, ...]] | None = None
-        self._file = tempfile.TemporaryFile()  # noqa: SIM115  # the map outlives every block
+        self._file = tempfile.TemporaryFile()  # noqa: SIM115  # stays open for the memory map
         self._objects: list[Any] = []
         self._num_rows = 0
 
@@ -110,13 +110,14 @@ class _ColumnWriter:
             self._spec = spec
         if spec[0].kind not in "biuf":
             self._objects += column_B.tolist()
-            spec = self._spec  # of texts, each batch has another width
+            spec = self._spec  # the width of a text dtype varies between batches
         elif spec == self._spec:
             self._file.write(np.ascontiguousarray(column_B).data)
         if spec != self._spec:
             raise JobError(
-                f"expected column {self._name} to hold {self._spec[0]} of shape {self._spec[1]} "
-                f"throughout, found {spec[0]} of shape {spec[1]}; convert it, or fill the gaps"
+                f"The column {self._name} changes from {self._spec[0]} of shape {self._spec[1]} to "
+                f"{spec[0]} of shape {spec[1]}. Convert it to one type, or fill in its missing "
+                "values."
             )
         self._num_rows += len(column_B)
 
@@ -131,9 +132,9 @@ class _ColumnWriter:
 
 
 def row_order_checksum(task: Any) -> int:
-    """A checksum of the order of a task's training rows; 0 for a task without column data.
+    """Return a checksum of the order of a task's training rows, or 0 without columnar data.
 
-    Agents compare it, since they address samples by number.
+    Agents compare it, because they refer to samples by index.
 
     >>> row_order_checksum(None)
     0
@@ -145,16 +146,16 @@ def row_order_checksum(task: Any) -> int:
 
 
 def _training_data(task: Any) -> object:
-    """The training data as loaded: `train` may be the function that loads them."""
+    """Return the loaded training set. `task.train` may be the function that loads it."""
     samples = getattr(task, "train_samples", getattr(task, "train", None))
     return getattr(samples, "dataset", samples)
 
 
 @contextmanager
 def temporary_ray_client() -> Iterator[None]:
-    """Disconnect from Ray after datasets were read, unless it was connected before.
+    """Disconnect from Ray after the block, unless the process was already connected.
 
-    Ray ends a client process whose node loses its cluster.
+    Otherwise, Ray would kill this process if its node lost the cluster.
     """
     was_client = _is_client()
     try:
@@ -170,7 +171,7 @@ def _is_client() -> bool:
 
 
 def _stack_lists(column_B: np.ndarray[Any, Any]) -> np.ndarray[Any, Any]:
-    """A column of lists of numbers, all of one length, as what it is: a table of numbers."""
+    """Convert a column of equally long numeric arrays to a single array."""
     values = list(column_B) if column_B.dtype == object and column_B.ndim == 1 else []
     shapes = {(v.dtype, v.shape) if isinstance(v, np.ndarray) else None for v in values}
     return np.stack(values) if len(shapes) == 1 and None not in shapes else column_B

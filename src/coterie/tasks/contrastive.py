@@ -1,4 +1,4 @@
-"""Contrastive learning (SimCLR): two views of a sample get similar features, other samples do not.
+"""Contrastive learning (SimCLR), which gives two augmented views of a sample similar features.
 
 Legend of shape suffixes: B samples of a batch, V = 2B views, E features.
 """
@@ -36,11 +36,12 @@ ViewFunction = Callable[[Tensor], Tensor]
 
 
 def nt_xent(features_VE: Tensor, temperature: float, group: int | None = None) -> Tensor:
-    """The normalised, temperature-scaled cross-entropy; a sample's two views are adjacent rows.
+    """Compute the NT-Xent loss (Sohn 2016; Chen et al. 2020). A sample's two views are adjacent
+    rows.
 
-    Each view has to identify its partner among all others (Sohn 2016; Chen et al. 2020). With
-    `group`, only among those of `group` consecutive samples: then the mean over a batch equals the
-    mean over its parts, if all parts hold whole groups.
+    Each view must identify its partner among all other views, or only among the views of `group`
+    consecutive samples. With `group`, the mean over a batch equals the mean over its parts,
+    provided that they hold whole groups.
 
     >>> alike = torch.tensor([[1.0, 0.0], [1.0, 0.0], [0.0, 1.0], [0.0, 1.0]])
     >>> round(nt_xent(alike, temperature=0.1).item(), 6)
@@ -55,7 +56,7 @@ def nt_xent(features_VE: Tensor, temperature: float, group: int | None = None) -
 
 
 def _group_loss(unit_VE: Tensor, temperature: float) -> Tensor:
-    """The sum over the views of one group."""
+    """Sum the losses of the views in one group."""
     num_views = len(unit_VE)
     similarity_VV = unit_VE @ unit_VE.T / temperature
     is_self_VV = torch.eye(num_views, dtype=torch.bool, device=unit_VE.device)
@@ -66,26 +67,40 @@ def _group_loss(unit_VE: Tensor, temperature: float) -> Tensor:
 
 
 class FlattenViews(nn.Module):
-    """The views of a batch, (B, 2, ...), as rows, (2B, ...).
+    """Reshapes views from (B, 2, ...) to (2B, ...). Until this first layer, a sample is one row.
 
     >>> FlattenViews()(torch.zeros(3, 2, 5)).shape
     torch.Size([6, 5])
     """
 
     def forward(self, views: Tensor) -> Tensor:
-        """The model begins with this module, so that until then one sample is one row."""
         return views.flatten(0, 1)
 
 
 @dataclass(frozen=True, eq=False)
 class Contrastive(DatasetTask):
-    """Trains an encoder to recognise two views of the same sample.
+    """A task that trains an encoder without labels, by matching two augmented views (SimCLR).
 
-    `model` makes the encoder, whose features are the result; `head` makes a projection that only
-    the loss uses. `views` changes a batch at random and keeps its shape; the default depends on the
-    samples' shape. `train` and `test` hold tensors, or tuples that begin with one. With `labelled`,
-    samples of (input, label), the score is the accuracy on `test` of a linear probe trained on
-    them; `test` then needs labels too.
+    Args:
+        name: The name of the task and of its run.
+        model: The encoder, which is copied, or a function that returns one.
+        train: The training set, or a function that returns it. A sample is a tensor, or a tuple
+            that starts with one.
+        test: The test set, in the same form. It needs labels if `labelled` is given.
+        views: A function that augments a batch at random and keeps its shape. The default depends
+            on whether the samples are vectors, time series or images.
+        head: A projection head that only the loss uses, or a function that returns one.
+        temperature: The temperature of the NT-Xent loss.
+        group: The number of consecutive samples among which negatives are taken. By default, it is
+            an agent's whole batch.
+        labelled: Samples of (input, label) for a linear probe, whose accuracy on `test` becomes the
+            metric. Without them, the metrics are alignment and uniformity.
+        collate: A function that combines a list of samples into a batch.
+        use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+
+    Raises:
+        JobError: If `temperature` or `group` is out of range, or a dataset is empty or not
+            map-style.
 
     >>> samples = torch.randn(8, 4)
     >>> task = Contrastive("tiny", lambda: nn.Linear(4, 2), samples, samples)
@@ -112,8 +127,8 @@ class Contrastive(DatasetTask):
     def __post_init__(self) -> None:
         if self.temperature <= 0 or (self.group is not None and self.group < 2):
             raise JobError(
-                "expected a temperature above 0 and groups of at least two samples, found "
-                f"temperature {self.temperature:g} and group {self.group}"
+                "`temperature` must be greater than 0 and `group` at least 2, but they are "
+                f"{self.temperature:g} and {self.group}."
             )
         self._set_fields(
             args=self._arguments(),
@@ -124,37 +139,44 @@ class Contrastive(DatasetTask):
 
     @property
     def is_pipeline_safe(self) -> bool:
-        """False: a sample would be compared only with those of its micro-batch."""
+        """Always False, because negatives would come only from the same micro-batch."""
         return False
 
     def build(self) -> nn.Module:
-        """A new model with the modules `encoder` and `head`."""
+        """Create a model with the submodules `encoder` and `head`."""
         head = nn.Identity() if self.head is None else built("head", self.head)
         encoder = in_training_mode(built("model", self.model))
         return nn.Sequential(OrderedDict(views=FlattenViews(), encoder=encoder, head=head))
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """Two random views of each training sample at `indices`, (B, 2, ...)."""
+        """Return two random views of each training sample at `indices`, with shape (B, 2, ...)."""
         return self._draw_views(self.train_samples.inputs(indices))
 
     def criterion(self, features_VE: Tensor, _: Tensor) -> Tensor:
-        """The mean loss over all views of a batch."""
+        """Compute the mean loss over all views of a batch."""
         return nt_xent(features_VE.flatten(1), self.temperature, self.group)
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The mean loss over all views of the batch, on the model's device."""
         views, unused = batch.data
         return self.criterion(model(views.to(device_of(model))), unused)
 
     def embed(self, model: nn.Module, inputs: Tensor) -> Tensor:
-        """The encoder's features, (B, ...) to (B, E), on the CPU."""
+        """Compute the encoder's features.
+
+        Args:
+            model: The trained model, including its head.
+            inputs: A batch of samples.
+
+        Returns:
+            One row of features for each sample, on the CPU.
+        """
         encoder = model.get_submodule("encoder")
         with eval_mode(model):
             features: Tensor = encoder(inputs.to(device_of(model)))
             return features.flatten(1).cpu()
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """The accuracy of a linear probe if there are labels; else alignment and uniformity."""
+        """Return the accuracy of a linear probe, or alignment and uniformity without labels."""
         with fork_random_state():
             torch.manual_seed(0)  # the same views each time, to compare models
             features = list(self._project_views(model))
@@ -178,7 +200,7 @@ class Contrastive(DatasetTask):
         }
 
     def _project_views(self, model: nn.Module) -> Iterator[tuple[Tensor, Tensor, float]]:
-        """The projections of both views of held-out samples, and their loss."""
+        """Yield the projections of both views, and the loss, for each test batch."""
         with eval_mode(model):
             for inputs in self.held_out.input_batches():
                 views, _ = self._draw_views(inputs).data
@@ -200,7 +222,7 @@ class Contrastive(DatasetTask):
         for view in both:
             if view.shape != inputs.shape:
                 raise JobError(
-                    f"expected views shaped as the samples, {tuple(inputs.shape)}, found "
-                    f"{tuple(view.shape)}; keep the shape in views"
+                    f"`views` changed the shape of a batch from {tuple(inputs.shape)} to "
+                    f"{tuple(view.shape)}. It must keep the shape."
                 )
         return Batch((torch.stack(both, 1), inputs.new_zeros(len(inputs))), len(inputs))

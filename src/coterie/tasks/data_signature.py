@@ -1,4 +1,4 @@
-"""Finds out from a task's data what its model reads, and how raw input becomes that."""
+"""Infers a model's signature, meaning its inputs and their preprocessing, from a task's data."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from coterie.tasks.multitask import MultiTask
 from coterie.tasks.outputs import ANSWER_SPAN
 from coterie.tasks.reinforcement.base import ReinforcementTask
 
-NUM_SAMPLES = 3  # read one by one, to see which sizes differ
-NUM_IMAGES = 16  # read to see whether all have one mode
+NUM_SAMPLES = 3  # samples that are compared to find variable sizes
+NUM_IMAGES = 16  # images whose modes are compared
 INPUT = "input"
 DATATYPES = {
     torch.bool: "BOOL",
@@ -38,7 +38,7 @@ DATATYPES = {
 
 
 def describe_data(task: IndexedTask) -> Signature:
-    """The signature of a task's model; parts that the data do not tell stay empty.
+    """Infer the signature of a task's model. Anything that the data does not reveal stays empty.
 
     >>> from coterie.tasks.supervised import Supervised
     >>> pairs = torch.utils.data.TensorDataset(torch.eye(2), torch.tensor([0, 1]))
@@ -48,7 +48,7 @@ def describe_data(task: IndexedTask) -> Signature:
     datasets = [*datasets_of(task, "train"), *datasets_of(task, "test")]
     inputs: tuple[InputTensor, ...] = ()
     raw: Any = None
-    with suppress(Exception):  # of the user's code: what fails here fails in training, and says so
+    with suppress(Exception):  # training will report the same error properly
         inputs = _describe_inputs(task)
         raw = _raw_sample(task, 0)
     content = content_of(raw)
@@ -62,13 +62,13 @@ def describe_data(task: IndexedTask) -> Signature:
 
 
 def find_transform(task: object) -> Callable[[Any], Any] | None:
-    """The `transform` of the test data, which is not random as that of the training data may be."""
+    """Return the test set's `transform`. That of the training set may be random."""
     dataset = _transforming_dataset(task)
     return None if dataset is None else dataset.transform
 
 
 def find_image_modes(task: object) -> tuple[str, ...]:
-    """The PIL modes of the images that the `transform` of the test data receives."""
+    """Return the PIL modes of the images that the test set's `transform` receives."""
     dataset = _transforming_dataset(task)
     last = len(dataset) - 1 if hasattr(dataset, "__len__") else 0
     indices = {last * number // (NUM_IMAGES - 1) for number in range(NUM_IMAGES)}
@@ -77,7 +77,7 @@ def find_image_modes(task: object) -> tuple[str, ...]:
 
 
 def content_of(sample: object) -> Literal["", "numbers", "text", "image"]:
-    """What a raw sample is; empty if it is nothing that people could send.
+    """Classify a raw sample, or return "" if a client could not send it.
 
     >>> content_of("a text"), content_of(np.zeros(3)), content_of(None)
     ('text', 'numbers', '')
@@ -86,7 +86,7 @@ def content_of(sample: object) -> Literal["", "numbers", "text", "image"]:
         return "text"
     if isinstance(sample, Tensor | np.ndarray | float | int):
         return "numbers"
-    return "image" if hasattr(sample, "getbands") else ""  # of PIL, which may not be installed
+    return "image" if hasattr(sample, "getbands") else ""  # PIL may not be installed
 
 
 def _transforming_dataset(task: object) -> Any:
@@ -95,7 +95,7 @@ def _transforming_dataset(task: object) -> Any:
 
 
 def _raw_sample(task: object, index: int) -> Any:
-    """What the `transform` of the test data is given for a sample; None without one."""
+    """Return what the test set's `transform` receives for a sample, or None without one."""
     dataset = copy.copy(_transforming_dataset(task))
     if dataset is None:
         return None
@@ -113,7 +113,7 @@ def _raw_sample(task: object, index: int) -> Any:
 
 
 def datasets_of(task: object, role: str) -> Iterator[object]:
-    """The data of a task in a role, and those inside them: of subsets, tables and the like."""
+    """Yield a task's training or test set, and then each dataset that it wraps."""
     if isinstance(task, MultiTask):
         task = next(iter(task.tasks.values()))
     wrapper_names = ("dataset", "table", "inputs", "stream")
@@ -147,14 +147,14 @@ def _describe_inputs(task: IndexedTask) -> tuple[InputTensor, ...]:
 
 
 def _named_inputs(task: IndexedTask, data: Any) -> dict[str, Tensor]:
-    """The tensors that the model reads, from a batch of one sample."""
+    """Return the model's input tensors from a batch of one sample."""
     if isinstance(task, Contrastive):
-        data = data[0][:, 0]  # of two views
+        data = data[0][:, 0]  # the first of two views
     return name_inputs([data[0].inputs] if isinstance(task, MultiTask) else data)
 
 
 def name_inputs(data: Any) -> dict[str, Tensor]:
-    """The inputs in a batch of a dataset, without its labels.
+    """Return the input tensors of a batch by name, without its labels.
 
     >>> [*name_inputs([torch.ones(1), torch.ones(1)])], [*name_inputs({"ids": torch.ones(1)})]
     (['input'], ['ids'])
@@ -171,7 +171,7 @@ def name_inputs(data: Any) -> dict[str, Tensor]:
 
 
 def _common_shape(tensors: list[Tensor]) -> tuple[int, ...]:
-    """The shape of one sample; −1 where samples differ."""
+    """Return the shape of one sample, with -1 where the samples differ."""
     sizes = zip(*(tensor.shape[1:] for tensor in tensors), strict=True)
     return tuple(size[0] if len(set(size)) == 1 else -1 for size in sizes)
 
@@ -188,7 +188,7 @@ def _first_names(datasets: list[object], names_in: Callable[[Any], object]) -> t
 
 
 def _class_names(dataset: Any) -> object:
-    """As torchvision's data sets have them, or Hugging Face's."""
+    """Return the class names of a torchvision or Hugging Face dataset."""
     features = getattr(dataset, "features", None)
     if isinstance(features, Mapping):
         labels = (features.get(name) for name in (LABELS, "label"))

@@ -1,6 +1,9 @@
-"""The handwritten digits of scikit-learn: a real task that trains in seconds.
+"""The handwritten digits of scikit-learn, a real task that trains in seconds.
 
-Legend of shape suffixes: N samples, C classes; images are 1x8x8 with values 0..1.
+Images have the shape (1, 8, 8) and values from 0 to 1. Every function that returns data raises
+JobError if scikit-learn is not installed.
+
+Legend of shape suffixes: N samples, C classes.
 """
 
 from __future__ import annotations
@@ -20,7 +23,13 @@ NUM_CLASSES = 10
 
 
 def model(width: int = 16) -> nn.Module:
-    """A small convolutional network with `width` channels.
+    """Create a small convolutional classifier.
+
+    Args:
+        width: The number of channels of each convolution.
+
+    Returns:
+        A module from images to 10 logits.
 
     >>> model(width=4)(torch.zeros(2, 1, 8, 8)).shape
     torch.Size([2, 10])
@@ -40,7 +49,13 @@ def model(width: int = 16) -> nn.Module:
 
 
 def trunk(width: int = 16) -> nn.Module:
-    """The same network without its last layer: 4·width features per image, for several tasks.
+    """Create the network of `model` without its last layer, for multi-task training.
+
+    Args:
+        width: The number of channels of each convolution.
+
+    Returns:
+        A module from images to `4 * width` features.
 
     >>> trunk(width=4)(torch.zeros(2, 1, 8, 8)).shape
     torch.Size([2, 16])
@@ -51,7 +66,11 @@ def trunk(width: int = 16) -> nn.Module:
 
 
 def train_table() -> Table:
-    """The training images with three answers: the digit, whether it is odd, and its ink, 0..1.
+    """Load the training images with targets for three tasks.
+
+    Returns:
+        A table with the targets `digit`, `odd` (whether the digit is odd) and `ink` (the mean pixel
+            value).
 
     >>> sorted(train_table().answers), len(train_table())
     (['digit', 'ink', 'odd'], 1437)
@@ -60,7 +79,10 @@ def train_table() -> Table:
 
 
 def test_table() -> Table:
-    """The test images with the same three answers.
+    """Load the test images with targets for three tasks.
+
+    Returns:
+        A table with the targets `digit`, `odd` and `ink`, as in `train_table`.
 
     >>> len(test_table())
     360
@@ -75,7 +97,10 @@ def _table(images_and_digits: TensorDataset) -> Table:
 
 
 def train_set() -> TensorDataset:
-    """The 1437 training images with their digits, equal on every machine.
+    """Load the training set, which is the same on every machine.
+
+    Returns:
+        1,437 pairs of an image and its digit.
 
     >>> len(train_set())
     1437
@@ -84,7 +109,10 @@ def train_set() -> TensorDataset:
 
 
 def test_set() -> TensorDataset:
-    """The 360 test images with their digits.
+    """Load the test set.
+
+    Returns:
+        360 pairs of an image and its digit.
 
     >>> image, digit = test_set()[0]
     >>> image.shape, int(digit) in range(10)
@@ -94,7 +122,14 @@ def test_set() -> TensorDataset:
 
 
 def few_labels(agent: int, per_class: int = 5) -> TensorDataset:
-    """`per_class` training images of each digit, a different choice for each agent.
+    """Select a small, class-balanced subset of the training set.
+
+    Args:
+        agent: The seed of the selection, so that each agent can get a different one.
+        per_class: The number of images of each digit.
+
+    Returns:
+        Pairs of an image and its digit.
 
     >>> len(few_labels(agent=0)), len(few_labels(agent=1, per_class=2))
     (50, 20)
@@ -106,7 +141,14 @@ def few_labels(agent: int, per_class: int = 5) -> TensorDataset:
 
 
 def accuracy(predictions_NC: Tensor, targets_N: Tensor) -> float:
-    """The fraction of correct predictions, 0..1.
+    """Compute the classification accuracy.
+
+    Args:
+        predictions_NC: A score for each sample and class.
+        targets_N: The true class of each sample.
+
+    Returns:
+        The fraction of correct predictions.
 
     >>> accuracy(torch.tensor([[0.1, 0.9], [0.8, 0.2]]), torch.tensor([1, 1]))
     0.5
@@ -120,7 +162,7 @@ def _split() -> tuple[TensorDataset, TensorDataset]:
         from sklearn.datasets import load_digits
     except ImportError:
         raise JobError(
-            "expected scikit-learn for the digits, found none; pip install 'coterie[demo]'"
+            "The digits dataset needs scikit-learn. Install it with: pip install 'coterie[demo]'"
         ) from None
     digits = load_digits()
     # RandomState never changes its stream, so the split is equal in all versions of numpy.

@@ -1,4 +1,4 @@
-"""Batches of several tasks: groups of inputs from one source, with the answers of each task."""
+"""Multi-task batches, which consist of one group of inputs and targets for each data source."""
 
 from __future__ import annotations
 
@@ -13,30 +13,30 @@ from coterie.tasks.keras import keep_mask
 
 
 class SourceBatch(NamedTuple):
-    """Inputs from one source, with the answers of each task.
+    """The inputs from one source, with the targets of each task.
 
-    `answers` holds for each task the rows that have an answer (None: all), and the answers.
+    `answers` maps each task to its labelled rows (None for all rows) and their targets.
     """
 
     inputs: Any
     answers: Mapping[str, tuple[Tensor | None, Any]]
-    size: int  # training samples; prototypes tasks add further inputs
+    size: int  # training samples, without the support samples of `Prototypes`
 
 
 class TaskLoss(NamedTuple):
-    """A task's mean loss on a batch, and the scale that corrects for unequal numbers of samples."""
+    """A task's mean loss on a batch, and the factor that corrects for unequal dataset sizes."""
 
     loss: Tensor
     scale: float
 
 
 def encode_separately(trunk: nn.Module, groups: Sequence[SourceBatch]) -> Sequence[Any]:
-    """The features of each group, from one pass of the trunk per group."""
+    """Compute the features of each group with its own forward pass of the trunk."""
     return [trunk(group.inputs) for group in groups]
 
 
 def encode_jointly(trunk: nn.Module, groups: Sequence[SourceBatch]) -> Sequence[Any]:
-    """The features of each group, from a single pass if all inputs have one shape."""
+    """Compute the features of all groups in one forward pass if their inputs are compatible."""
     inputs = [group.inputs for group in groups]
     input_kinds = {
         (tensor.dtype, tensor.shape[1:]) if isinstance(tensor, Tensor) else None
@@ -53,14 +53,14 @@ def encode_jointly(trunk: nn.Module, groups: Sequence[SourceBatch]) -> Sequence[
 
 
 def select_rows(encoded: Any, selection: Tensor | slice) -> Any:
-    """Some samples of features, which may be a tuple of tensors."""
+    """Select samples from features, which may be a tensor or a tuple of tensors."""
     if isinstance(encoded, Tensor):
         return keep_mask(encoded, encoded[selection], lambda mask: mask[selection])
     return type(encoded)(select_rows(part, selection) for part in encoded)
 
 
 def is_finite(group: SourceBatch) -> bool:
-    """Whether the inputs are finite; True for inputs that are no floating-point tensor.
+    """Return whether a group's inputs are finite. Only floating-point tensors are checked.
 
     >>> [is_finite(SourceBatch(torch.tensor([x]), {}, 1)) for x in (1.0, torch.nan)]
     [True, False]
@@ -72,7 +72,7 @@ def is_finite(group: SourceBatch) -> bool:
 
 
 def has_single_sample(groups: Sequence[SourceBatch]) -> bool:
-    """Whether the trunk or a head may get one sample alone.
+    """Return whether the trunk or a head may receive a batch of one sample.
 
     >>> answers = {"a": (None, torch.ones(3)), "b": (torch.tensor([2]), torch.ones(1))}
     >>> has_single_sample([SourceBatch(torch.ones(3), answers, 3)])
@@ -86,7 +86,7 @@ def has_single_sample(groups: Sequence[SourceBatch]) -> bool:
 
 
 def find_non_finite(losses: Mapping[str, TaskLoss]) -> list[str]:
-    """The tasks whose loss is not finite.
+    """Return the names of the tasks whose loss is not finite.
 
     >>> values = {"a": torch.tensor(1.0), "b": torch.tensor(torch.inf)}
     >>> find_non_finite({name: TaskLoss(value, 1) for name, value in values.items()})
@@ -105,7 +105,7 @@ def find_non_finite(losses: Mapping[str, TaskLoss]) -> list[str]:
 
 
 def drop_answers(groups: Sequence[SourceBatch], names: Collection[str]) -> list[SourceBatch]:
-    """The groups without the answers of some tasks; groups without any answer are dropped.
+    """Remove the targets of some tasks, and then the groups that have no targets left.
 
     >>> group = SourceBatch(torch.ones(1), {"a": (None, 1), "b": (None, 2)}, 1)
     >>> [list(each.answers) for each in drop_answers([group], ["b"])]

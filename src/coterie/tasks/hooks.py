@@ -1,4 +1,4 @@
-"""What a task does around the steps of a learner, as the trainers of other libraries do."""
+"""Hooks that let a task act before and after the steps and epochs of training."""
 
 from __future__ import annotations
 
@@ -13,42 +13,42 @@ from coterie.errors import CoterieError
 
 
 class NoLoss(CoterieError):
-    """A task has no loss for this batch: nothing is learned from it."""
+    """A task has no loss for this batch, so the batch is skipped."""
 
 
 @dataclass
 class Progress:
-    """How far a learner has come, and how far it is meant to go."""
+    """A learner's position in the run, and the limits of the run."""
 
     num_steps: int = 0
     data_epoch: int = 0
-    num_epoch_steps: int = 0  # of the epoch under way
-    batch: int | None = None  # samples of a step over all agents, if known
+    num_epoch_steps: int = 0  # steps in the current epoch
+    batch: int | None = None  # the global batch size, if known
     until: Mapping[str, float] = field(default_factory=dict)  # as in the job
 
 
 class TrainingHooks:
-    """A learner calls these for its model; here, nothing happens."""
+    """The hooks that a learner calls for its model. By default, they do nothing."""
 
-    may_unfreeze = False  # whether parameters may begin to be trained in the middle of a run
+    may_unfreeze = False  # whether frozen parameters may become trainable during a run
 
     def start(self, optimizer: Optimizer) -> None:
-        """The model is on its device, and has its optimizer."""
+        """Run once the model is on its device and has its optimizer."""
 
     def before_epoch(self) -> None:
-        """An epoch begins; may be called again in the middle of it."""
+        """Run at the start of an epoch, and possibly again in the middle of it."""
 
     def before_step(self) -> None:
-        """The gradient of all agents is in the parameters: clip it, for example."""
+        """Run when the parameters hold the synchronised gradient, for example to clip it."""
 
     def after_step(self) -> None:
-        """The optimizer has stepped, and `Progress` counts the step."""
+        """Run after the optimizer step, which `Progress` already counts."""
 
     def after_epoch(self, scores: Mapping[str, float]) -> None:
-        """An epoch is over, and `Progress` is still in it; `scores` may be empty."""
+        """Run after an epoch, before `Progress` advances. `scores` may be empty."""
 
     def finish(self) -> None:
-        """The run is over, and its last state is saved."""
+        """Run after training has ended and the final state is saved."""
 
 
 @runtime_checkable
@@ -56,9 +56,9 @@ class HookedTask(Protocol):
     """A task whose models have hooks."""
 
     def hooks(self, model: nn.Module, progress: Progress) -> TrainingHooks:
-        """Those of one model, before it has an optimizer; `progress` follows its learner."""
+        """Create the hooks for a model that has no optimizer yet. Its learner updates `progress`."""
 
 
 def hooks_of(task: object, model: nn.Module, progress: Progress) -> TrainingHooks:
-    """The hooks of a task's model, if it has any."""
+    """Return the task's hooks for a model, or hooks that do nothing."""
     return task.hooks(model, progress) if isinstance(task, HookedTask) else TrainingHooks()

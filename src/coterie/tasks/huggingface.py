@@ -1,6 +1,7 @@
-"""What Hugging Face's Trainer does around a model, for models that are trained here.
+"""Reproduces what Hugging Face's Trainer does to models and batches.
 
-Its libraries are not imported here: a caller with such a model has loaded them.
+This module does not import transformers or peft, because a caller with such a model has already
+done so.
 """
 
 from __future__ import annotations
@@ -19,10 +20,10 @@ LABELS = "labels"  # the targets in batches that are mappings
 
 
 def in_training_mode(model: nn.Module) -> nn.Module:
-    """The model, whose pretrained parts learn with dropout.
+    """Switch the pretrained parts of a model to training mode, and return the model.
 
-    `from_pretrained` returns them in evaluation mode. Other parts, and those without anything to
-    learn, keep their mode: their user may have frozen them.
+    `from_pretrained` returns models in evaluation mode, without dropout. Other submodules, and
+    those without trainable parameters, keep their mode, because the user may have frozen them.
 
     >>> in_training_mode(nn.Linear(1, 1).eval()).training
     False
@@ -34,7 +35,7 @@ def in_training_mode(model: nn.Module) -> nn.Module:
 
 
 def _loaded_parts(model: nn.Module) -> Iterator[nn.Module]:
-    """The outermost modules that are still as `from_pretrained` returned them."""
+    """Yield the outermost pretrained modules that are still in evaluation mode."""
     if hasattr(type(model), "from_pretrained"):
         if not base_model(model).training:
             yield model
@@ -44,7 +45,7 @@ def _loaded_parts(model: nn.Module) -> Iterator[nn.Module]:
 
 
 def base_model(model: nn.Module) -> nn.Module:
-    """The model to which PEFT added adapters, or that torch has compiled; others as they are.
+    """Unwrap a model from PEFT and `torch.compile`.
 
     >>> base_model(nn.Identity())
     Identity()
@@ -55,7 +56,7 @@ def base_model(model: nn.Module) -> nn.Module:
 
 
 def collate_rows(rows: list[Any]) -> Any:
-    """Rows as a batch: by Trainer's default collator if they are mappings, else by torch's.
+    """Collate mappings with Trainer's default collator, and other samples with torch's.
 
     >>> collate_rows([1, 2])
     tensor([1, 2])
@@ -67,6 +68,6 @@ def collate_rows(rows: list[Any]) -> Any:
         return transformers.default_data_collator(rows)
     except (ValueError, RuntimeError) as error:
         raise JobError(
-            f"expected rows of equal length, found others ({error}); pass collate, such as "
-            "transformers.DataCollatorWithPadding(tokenizer)"
+            f"The samples cannot be batched, probably because their lengths differ ({error}). Pass "
+            "a `collate` function such as transformers.DataCollatorWithPadding(tokenizer)."
         ) from error

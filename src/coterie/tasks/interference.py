@@ -1,6 +1,6 @@
 """Measures how tasks on a shared trunk help or hurt each other.
 
-Legend of shape suffixes: N values of the trunk.
+Legend of shape suffixes: N parameters of the trunk.
 """
 
 from __future__ import annotations
@@ -18,16 +18,19 @@ from coterie.tasks.samples import device_of, eval_mode, to_device
 from coterie.types import Batch
 
 TaskMatrix = tuple[tuple[float, ...], ...]
-SHORTER, MAX_SHORTENINGS = 1 / 4, 6  # of a step that overshoots
+SHORTER, MAX_SHORTENINGS = 1 / 4, 6  # shrinks a step that overshoots
 
 
 @dataclass(frozen=True)
 class Interference:
-    """The effect of each task on each other one; NaN where no batch held samples of both.
+    """The effect of each task on every other. A value is NaN if no batch contained both tasks.
 
-    `cosine[i][j]` compares their gradients on the trunk. `gain[i][j]` is the fraction by which a
-    step for task i lowers the loss of task j, negative if it raises it; `error` is its standard
-    error over batches.
+    Attributes:
+        names: The names of the tasks.
+        cosine: `cosine[i][j]` is the cosine similarity of two tasks' gradients on the trunk.
+        gain: `gain[i][j]` is the fraction by which a step on task i lowers the loss of task j. It
+            is negative if the loss rises.
+        error: The standard error of `gain` over the batches.
 
     >>> cosine, gain = ((1.0, -0.5), (-0.5, 1.0)), ((0.1, -0.02), (0.03, 0.2))
     >>> found = Interference(("a", "b"), cosine, gain, error=((0.001, 0.001), (0.002, 0.001)))
@@ -46,7 +49,7 @@ class Interference:
     error: TaskMatrix
 
     def table(self) -> Iterator[str]:
-        """The change of each task's loss after a step for each task."""
+        """Yield the lines of a table of how a step on each task changes each task's loss."""
         corner = "in %"
         label_width = max(map(len, (corner, *self.names)))
         widths = [max(7, len(name)) for name in self.names]
@@ -57,7 +60,7 @@ class Interference:
             yield _format_row(name.ljust(label_width), cells, widths)
 
     def lines(self) -> Iterator[str]:
-        """One line for each pair of tasks, the most harmful first."""
+        """Yield one sentence for each pair of tasks, the most harmful first."""
         indices = range(len(self.names))
         pairs = [(i, j) for i in indices for j in indices if i != j]
         known = [(i, j) for i, j in pairs if not math.isnan(self.gain[i][j])]
@@ -79,12 +82,22 @@ def interference(
     num_batches: int = 8,
     reach: float = 0.01,
 ) -> Interference:
-    """Measure the effects of tasks on each other, over batches drawn by `rng`.
+    """Measure how a step on each task affects the others, without changing the model.
 
-    Gradients are compared as by Yu et al. 2020, and steps are tried as by Fifty et al. 2021,
-    Efficiently Identifying Task Groupings (TAG). All steps have the same length, `reach` times the
-    norm of the trunk, or the task with the largest loss would seem the most harmful. They are made
-    shorter where one overshoots the minimum of its own task. The model is not changed.
+    Gradients are compared as in Yu et al. 2020, and trial steps are taken as in Fifty et al. 2021
+    (TAG). All steps have the same length, because otherwise the task with the largest loss would
+    seem the most harmful. The length is reduced if a step overshoots the minimum of its own task.
+
+    Args:
+        task: The multi-task problem.
+        model: A model that `task` has built.
+        rng: The generator that draws the batches.
+        size: The batch size.
+        num_batches: The number of batches to average over.
+        reach: The length of a trial step, relative to the norm of the trunk's parameters.
+
+    Returns:
+        The measured effects.
     """
     assert isinstance(model, MultiTaskNet)
     with eval_mode(model), torch.enable_grad():
@@ -101,7 +114,7 @@ def interference(
 def _effects(
     task: MultiTask, model: MultiTaskNet, batch: Batch, reach: float
 ) -> tuple[Tensor, Tensor]:
-    """The cosines of the tasks' gradients, and the gains of a step for each task, on one batch."""
+    """Compute the cosine and gain matrices on one batch."""
     trunk = [p for p in model.trunk.parameters() if p.requires_grad]
     groups = to_device(batch.data, device_of(model))
     task_losses = task.parts(model, groups, batch.size)
@@ -172,7 +185,7 @@ def _mean(matrices: Sequence[Tensor]) -> TaskMatrix:
 
 
 def _standard_error(matrices: Sequence[Tensor]) -> TaskMatrix:
-    """The standard error of the mean; NaN for a single batch."""
+    """Compute the standard error of the mean, which is NaN for a single batch."""
     stacked = torch.stack(list(matrices))
     num_batches = stacked.isfinite().sum(0)
     squared_deviation = (stacked - stacked.nanmean(0)).square().nansum(0)

@@ -1,6 +1,6 @@
-"""Models of Keras 3 on its torch backend, and what Keras's own trainer does for them in a step.
+"""Supports Keras 3 models, losses and metrics on the torch backend.
 
-Keras is not imported here: a caller with Keras objects has loaded it.
+This module does not import Keras, because a caller with Keras objects has already done so.
 """
 
 from __future__ import annotations
@@ -19,17 +19,26 @@ from torch.optim import Optimizer
 
 from coterie.errors import JobError
 
-GLOBAL_GENERATOR = "global_seed_generator"  # by which Keras keeps it
+GLOBAL_GENERATOR = "global_seed_generator"  # its key in Keras's global state
 STEP_METHODS = ("train_step", "test_step", "compute_loss", "compute_metrics")
 
 
 class KerasNet(nn.Module):
-    """A Keras model as a torch module.
+    """Wraps a Keras model as a torch module.
 
-    Keras numbers layers per process (`dense_7`) and takes the training mode as an argument. Here
-    weights are numbered per model, and `train()` sets the mode. Weights that no gradient trains,
-    such as the statistics of batch normalisation, are buffers. `keras` is the Keras model with the
-    same weights: save it by `net.keras.save(...)`.
+    Tasks wrap Keras models automatically, so this class is needed only in your own training loop.
+    Weights get names that are the same in every process, unlike Keras's `dense_7`, and `train()`
+    sets the training mode. Non-trainable weights, such as batch normalisation statistics, become
+    buffers.
+
+    Args:
+        model: A built Keras model.
+
+    Attributes:
+        keras: The Keras model, which shares the weights. Save it with `net.keras.save(...)`.
+
+    Raises:
+        JobError: If the model is not built, or Keras does not use the torch backend.
     """
 
     keras: Any
@@ -40,10 +49,10 @@ class KerasNet(nn.Module):
         layers = model._flatten_layers()
         if unbuilt := next((layer.name for layer in layers if not layer.built), ""):
             raise JobError(
-                f"expected a built Keras model, found {unbuilt} in {model.name} without weights; "
-                "give the model an Input, or call it on a batch"
+                f"The layer {unbuilt} of the Keras model {model.name} is not built. Give the model "
+                "an Input, or call it on a batch first."
             )
-        self.__dict__["keras"] = model  # no submodule, whose parameters would be listed twice
+        self.__dict__["keras"] = model  # a submodule would list the parameters twice
         self._takes_training = "training" in inspect.signature(model.call).parameters
         trained_ids = {id(weight) for layer in layers for weight in layer._trainable_variables}
         for name, weight in zip(weight_names(model.weights), model.weights, strict=True):
@@ -56,10 +65,10 @@ class KerasNet(nn.Module):
         self._register_generators()
 
     def _register_generators(self) -> None:
-        """Have the states of random generators on the model's device, but not among its weights."""
+        """Register the random states as non-persistent buffers, so that they follow the device."""
         weight_ids = {id(weight) for weight in self.keras.weights}
         states = [v.value for v in self.keras.variables if id(v) not in weight_ids]
-        # Keras makes a common generator for layers without one when it is first used.
+        # Layers without their own generator would otherwise share a global one.
         self._common_generator = sys.modules["keras"].random.SeedGenerator()
         states.append(self._common_generator.state.value)
         self._generator_names = [f"generator_{index}" for index in range(len(states))]
@@ -67,18 +76,18 @@ class KerasNet(nn.Module):
             self.register_buffer(name, state, persistent=False)
 
     def forward(self, inputs: Any) -> Any:
-        """The model's output, in the module's present mode."""
+        """Call the Keras model in the module's current mode."""
         options = {"training": self.training} if self._takes_training else {}
         with self._keras_scope():
             return self.keras(inputs, **options)
 
     def added_losses(self) -> list[Tensor]:
-        """Regularizers, and what layers added by `add_loss` in the last call."""
+        """Return the regularizer penalties and the `add_loss` terms of the last call."""
         with self._keras_scope():
             return [loss.sum() for loss in self.keras.losses]
 
     def add_penalty_gradients(self, factors: Mapping[int, float]) -> None:
-        """Add the gradients of regularizers, times a factor for each weight, by its identity."""
+        """Add the regularizers' gradients, scaled by `factors`, which is keyed by `id(weight)`."""
         for weight in self.keras.trainable_weights:
             if weight.regularizer is None or id(weight.value) not in factors:
                 continue
@@ -88,7 +97,7 @@ class KerasNet(nn.Module):
             weight.value.grad.add_(gradient, alpha=factors[id(weight.value)])
 
     def apply_constraints(self, only_trained: bool = False) -> None:
-        """Apply the constraints of weights; with `only_trained`, of those that have a gradient."""
+        """Apply the weight constraints. With `only_trained`, skip weights without a gradient."""
         with torch.no_grad(), self._keras_scope():
             for weight in self.keras.trainable_weights:
                 has_gradient = weight.value.grad is not None
@@ -97,17 +106,17 @@ class KerasNet(nn.Module):
 
     @property
     def has_constraints(self) -> bool:
-        """Whether a weight has a constraint."""
+        """Whether any weight has a constraint."""
         return any(weight.constraint is not None for weight in self.keras.trainable_weights)
 
     @property
     def generator_states(self) -> list[Tensor]:
-        """The states of the generators of its layers, such as those of dropout: (seed, count)."""
+        """The (seed, counter) states of the layers' random generators, as used by dropout."""
         return [self.get_buffer(name) for name in self._generator_names]
 
     @contextlib.contextmanager
     def _keras_scope(self) -> Iterator[None]:
-        """Let Keras use this model's device and generator in place of its global ones."""
+        """Make Keras use this model's device and generator instead of its global ones."""
         keras_state = sys.modules["keras.src.backend.common.global_state"]
         global_generator = keras_state.get_global_attribute(GLOBAL_GENERATOR)
         keras_state.set_global_attribute(GLOBAL_GENERATOR, self._common_generator)
@@ -118,7 +127,7 @@ class KerasNet(nn.Module):
             keras_state.set_global_attribute(GLOBAL_GENERATOR, global_generator)
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> KerasNet:
-        """Move or convert in place, where torch would replace buffers that Keras has as well."""
+        """Move or convert buffers in place, because Keras holds references to them."""
         buffers = dict(self._buffers)
         super()._apply(fn, recurse)  # type: ignore[no-untyped-call]
         for name, buffer in buffers.items():
@@ -135,9 +144,9 @@ class KerasNet(nn.Module):
 
 
 class KerasParts:
-    """The Keras models in a module, with what a step does beside the loss and the optimizer.
+    """The Keras models within a module, and the extra work that they need in a training step.
 
-    Constraints are applied after each step of `optimizer`, as Keras's own do.
+    If `optimizer` is given, constraints are applied after each of its steps, as in Keras.
 
     >>> KerasParts(nn.Identity()).total_loss(torch.ones(()))
     tensor(1.)
@@ -150,17 +159,17 @@ class KerasParts:
 
     @property
     def generator_states(self) -> list[Tensor]:
-        """See `KerasNet`."""
+        """The random states of all Keras layers."""
         return [state for net in self._nets for state in net.generator_states]
 
     def total_loss(self, loss: Tensor) -> Tensor:
-        """A loss, and what the layers add to it."""
+        """Add the regularizers and `add_loss` terms to a loss."""
         return sum((added for net in self._nets for added in net.added_losses()), start=loss)
 
     def restore_penalties(self, scaled: Sequence[tuple[nn.Parameter, float]]) -> None:
-        """Give regularizers their full gradient again, after gradients were scaled by factors.
+        """Undo the scaling of the regularizers' gradients after parameters' gradients were scaled.
 
-        A factor corrects how many samples of a task a batch has, which regularizers do not see.
+        The factors correct for a task's share of the batch, on which regularizers do not depend.
         """
         factors = {id(parameter): factor for parameter, factor in scaled}
         for net in self._nets if scaled else ():
@@ -168,17 +177,17 @@ class KerasParts:
 
     @property
     def has_constraints(self) -> bool:
-        """Whether a weight has a constraint."""
+        """Whether any weight has a constraint."""
         return any(net.has_constraints for net in self._nets)
 
     def apply_constraints(self, only_trained: bool = False) -> None:
-        """Apply constraints; with `only_trained`, to weights that have a gradient."""
+        """Apply the weight constraints. With `only_trained`, skip weights without a gradient."""
         for net in self._nets:
             net.apply_constraints(only_trained)
 
 
 def weight_names(weights: Sequence[Any]) -> Iterator[str]:
-    """A name for each weight that is equal in all processes.
+    """Yield a name for each weight that is the same in every process.
 
     >>> from types import SimpleNamespace
     >>> paths = ["net_3/dense_7/kernel", "net_3/dense_7/bias", "net_3/dense_8/kernel", "variable_4"]
@@ -202,9 +211,9 @@ def weight_names(weights: Sequence[Any]) -> Iterator[str]:
 
 
 def wrap_keras_model(module: nn.Module) -> nn.Module:
-    """A Keras model as a `KerasNet`; other modules are returned unchanged.
+    """Wrap a Keras model in a `KerasNet`, and return any other module unchanged.
 
-    Raises JobError for a model that Keras's own trainer would train in another way.
+    Raises JobError if Keras's own trainer would train the model differently.
 
     >>> wrap_keras_model(nn.Identity())
     Identity()
@@ -218,7 +227,7 @@ def wrap_keras_model(module: nn.Module) -> nn.Module:
 
 
 def keep_mask(source: Any, result: Tensor, change: Callable[[Any], Any]) -> Tensor:
-    """Give a tensor the mask that Keras attached to its source, changed in the same way.
+    """Copy the Keras mask of `source` to `result`, applying the same `change` to it.
 
     >>> keep_mask(torch.ones(2), torch.ones(1), lambda mask: mask[:1])
     tensor([1.])
@@ -230,45 +239,47 @@ def keep_mask(source: Any, result: Tensor, change: Callable[[Any], Any]) -> Tens
 
 
 def keras_device(tensor: Tensor) -> contextlib.AbstractContextManager[Any]:
-    """Have Keras compute where a tensor is, and not on the first GPU."""
+    """Make Keras compute on a tensor's device instead of the first GPU."""
     scope: contextlib.AbstractContextManager[Any] = sys.modules["keras"].device(str(tensor.device))
     return scope
 
 
 def check_keras_backend() -> None:
-    """Raise JobError if Keras runs on another backend than torch."""
+    """Raise JobError unless Keras uses the torch backend."""
     found = sys.modules["keras"].backend.backend()
     if found != "torch":
         raise JobError(
-            f"expected Keras on its torch backend, found {found}; set KERAS_BACKEND=torch before "
-            "keras is imported"
+            f"Keras uses the {found} backend, but Coterie needs torch. Set KERAS_BACKEND=torch "
+            "before importing keras."
         )
 
 
 def _check_is_trained_plainly(model: Any, keras: Any) -> None:
-    """Raise JobError for what only Keras's own trainer does."""
-    own_loop = "use a loop of your own, with coterie.join()"
+    """Raise JobError if the model needs features of Keras's own trainer."""
+    own_loop = "write your own training loop with coterie.join()."
     for method in STEP_METHODS:
         if getattr(type(model), method) is not getattr(keras.Model, method):
             raise JobError(
-                f"expected a Keras model with the usual training step, found {method}() in "
-                f"{type(model).__name__}, which would not be called; add losses by add_loss(), or "
+                (
+                    f"{type(model).__name__} overrides {method}(), which Coterie would not call. Add "
+                    "extra losses with add_loss(), or "
+                )
                 + own_loop
             )
     if model.dtype_policy.name == "mixed_float16":
         raise JobError(
-            f"expected {model.name} to compute in float32 or mixed_bfloat16, found mixed_float16, "
-            f"for which Keras scales the loss; choose mixed_bfloat16, or {own_loop}"
+            f"{model.name} uses mixed_float16, which needs Keras's loss scaling. Use float32 or "
+            f"mixed_bfloat16, or {own_loop}"
         )
     if any(getattr(weight, "overwrite_with_gradient", False) for weight in model.weights):
         raise JobError(
-            f"expected weights that an optimizer trains, found float8 scales in {model.name}; "
-            "choose another policy than float8"
+            f"{model.name} has float8 scales, which only Keras's own optimizers can update. Use "
+            "another dtype policy."
         )
 
 
 def _wrapped_buffers(layers: Sequence[Any]) -> Iterator[tuple[str, Tensor]]:
-    """Buffers of torch modules in a Keras model: Keras lists only their parameters."""
+    """Yield the buffers of torch modules within a Keras model, which Keras does not list."""
     wrapper = sys.modules["keras"].layers.TorchModuleWrapper
     modules = [layer.module for layer in layers if isinstance(layer, wrapper)]
     for index, module in enumerate(modules):
@@ -277,7 +288,7 @@ def _wrapped_buffers(layers: Sequence[Any]) -> Iterator[tuple[str, Tensor]]:
 
 
 def wrap_keras_loss(loss: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
-    """A Keras loss as a mean of (predictions, targets); others are returned unchanged.
+    """Adapt a Keras loss to (predictions, targets), and return any other loss unchanged.
 
     >>> wrap_keras_loss(max) is max
     True
@@ -286,7 +297,7 @@ def wrap_keras_loss(loss: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any
 
 
 def wrap_keras_metric(metric: Any) -> Any:
-    """A Keras metric as a `Meter`; others are returned unchanged.
+    """Adapt a Keras metric to `Meter`, and return any other metric unchanged.
 
     >>> wrap_keras_metric(max) is max
     True
@@ -295,7 +306,7 @@ def wrap_keras_metric(metric: Any) -> Any:
 
 
 def find_lower_is_better(metrics: Mapping[str, Any]) -> set[str]:
-    """The metrics that Keras knows as better where they are lower, such as errors.
+    """Return the names of the Keras metrics for which lower is better.
 
     >>> find_lower_is_better({"accuracy": max})
     set()
@@ -309,7 +320,7 @@ def find_lower_is_better(metrics: Mapping[str, Any]) -> set[str]:
 
 
 def mean_weight(loss: Tensor, default: float | None) -> float | None:
-    """What a loss is a mean of, where Keras's masks leave out values; else the default.
+    """Return the number of unmasked values that a Keras loss averages, or else `default`.
 
     >>> import torch
     >>> mean_weight(torch.ones(()), 3.0)
@@ -320,14 +331,14 @@ def mean_weight(loss: Tensor, default: float | None) -> float | None:
 
 
 class WeightedTargets(NamedTuple):
-    """Targets with the weights of samples, the third part of a batch for `model.fit`."""
+    """Targets with sample weights, which are the third item of a batch in `model.fit`."""
 
     targets: Any
     weight: Any
 
 
 class KerasLoss:
-    """A Keras loss as a mean with the argument order of torch."""
+    """A Keras loss with torch's argument order."""
 
     def __init__(self, inner: Any) -> None:
         check_keras_backend()
@@ -354,7 +365,6 @@ class KerasLoss:
 
 
 def _first_tensor(outputs: Any) -> Tensor:
-    """Of several outputs."""
     found: Tensor = sys.modules["keras"].tree.flatten(outputs)[0]
     return found
 
@@ -378,7 +388,7 @@ class _KerasMetric:
 
 
 def _is_keras(thing: object) -> bool:
-    """Whether an object, class or function is Keras's, possibly in a functools.partial."""
+    """Return whether an object, class, function or partial comes from Keras."""
     thing = getattr(thing, "func", thing)
     kinds = thing.__mro__ if isinstance(thing, type) else (thing, *type(thing).__mro__)
     return any(str(getattr(kind, "__module__", "")).split(".")[0] == "keras" for kind in kinds)

@@ -1,4 +1,4 @@
-"""Builds tasks from the task section of a job file, and validates them on two samples."""
+"""Builds a task from the `task` section of a job, and validates it on two samples."""
 
 from __future__ import annotations
 
@@ -49,12 +49,19 @@ T = TypeVar("T", bound=NamedTask)
 def from_spec(
     name: str, spec: AnySpec, root: str, adapt: Callable[[NamedTask], NamedTask] = lambda task: task
 ) -> NamedTask:
-    """Build and validate the task of a job file; `root` is the folder of the user's modules.
+    """Build and validate the task that a job describes.
 
-    `adapt` changes the task before it is validated.
+    Args:
+        name: The name of the task.
+        spec: The `task` section of the job.
+        root: The folder of the user's modules.
+        adapt: A function that modifies the task before it is validated.
 
-    Raises JobError for anything that would fail later: a reference, a dataset, the shapes of the
-    loss.
+    Returns:
+        The validated task.
+
+    Raises:
+        JobError: If a reference, a dataset or the loss would fail during training.
 
     >>> spec = TaskSpec(
     ...     model=CallableRef(call="coterie.tasks.digits:model", kwargs={"width": 2}),
@@ -66,13 +73,13 @@ def from_spec(
     """
     use = getattr(spec, "use", None)
     if use is not None and use.transform:
-        resolve(use.transform, root)  # a mistake should not show after the training
+        resolve(use.transform, root)  # fail now instead of after training
     with temporary_ray_client():
         return validate_task(adapt(_build_task(name, spec, root)))
 
 
 def from_spec_on(name: str, spec: AnySpec, root: str, train: Any, test: Any) -> NamedTask:
-    """A supervised task or an autoencoder on other samples than those that its job names."""
+    """Build a supervised or autoencoder task on the given datasets instead of the job's."""
     if isinstance(spec, AutoencoderSpec):
         return _build_autoencoder(
             name, spec, root, lambda ref: train if ref is spec.train else test
@@ -100,7 +107,10 @@ def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
         case ReinforcementSpec():
             return reinforcement_task(name, spec, root)
         case SeparateSpec():
-            raise JobError(f"{name}: expected one task, found several with models of their own")
+            raise JobError(
+                f"{name}: This needs a single task, but the job has separate tasks with their own "
+                "models."
+            )
 
 
 def _build_supervised(
@@ -186,7 +196,7 @@ def _build_prototypes(
 
 
 def reinforcement_task(name: str, spec: ReinforcementSpec, root: str) -> ReinforcementTask:
-    """The task of a job that learns by acting, without the trial steps that `from_spec` takes."""
+    """Build a reinforcement learning task without the trial steps that `from_spec` takes."""
     environment, model = spec.environment, spec.model
     task: object = instantiate(
         spec.algorithm,
@@ -198,13 +208,14 @@ def reinforcement_task(name: str, spec: ReinforcementSpec, root: str) -> Reinfor
         version = min(task.space_version, spec.space_version or task.space_version)
         return dataclasses.replace(task, name=name, space_version=version)
     raise JobError(
-        f"expected algorithm to be ppo, dqn, sac or a subclass of Algorithm, found "
-        f"{type(task).__name__}; name a class of coterie.tasks.reinforcement, or one of yours"
+        f"`task.algorithm` created a {type(task).__name__}, which is not an algorithm. Use a "
+        "built-in one such as ppo, dqn or sac, or a subclass of "
+        "`coterie.tasks.reinforcement.Algorithm`."
     )
 
 
 def _call(ref: CallableRef, root: str) -> Callable[[], Any]:
-    """What a reference names, to be called later with the arguments that stand beside it."""
+    """Resolve a reference and bind its arguments, without calling it."""
     return functools.partial(resolve(ref, root), **ref.kwargs)
 
 
@@ -235,27 +246,35 @@ def _build_balance(spec: MultiSpec, root: str) -> str | dict[str, float] | Balan
     if isinstance(balance, LossWeighting | GradientConflictRule):
         return balance
     raise JobError(
-        f"expected balance to be a LossWeighting or GradientConflictRule, found "
-        f"{type(balance).__name__}; name a class of coterie.tasks.weighing, or a subclass of yours"
+        "`task.balance` must create a `LossWeighting` or `GradientConflictRule`, but created a "
+        f"{type(balance).__name__}. Use a class from `coterie.tasks.weighing`, or a subclass of "
+        "one."
     )
 
 
 def model_source(ref: CallableRef, root: str) -> Any:
-    """The module that a reference names, or a function that makes a new one."""
+    """Return the module that a reference names, or a function that creates a new one."""
     model = resolve(ref, root)
     return model if isinstance(model, nn.Module) else functools.partial(instantiate, ref, root)
 
 
 def validate_task(task: T) -> T:
-    """Return the task after computing its loss on two samples with a temporary model.
+    """Check a task by computing its loss on two samples with a temporary model.
 
-    Several tasks on one trunk are validated separately; those that fail are left out.
+    Args:
+        task: The task. The tasks of a `MultiTask` are checked separately.
+
+    Returns:
+        The task, or for a `MultiTask` a copy without the tasks that failed.
+
+    Raises:
+        JobError: If the loss fails or has no gradient, or the model has nothing to train.
 
     >>> import torch
     >>> pairs = torch.utils.data.TensorDataset(torch.eye(2), torch.tensor([0, 1]))
     >>> validate_task(Supervised("eye", nn.Linear(3, 2), pairs, pairs))
     Traceback (most recent call last):
-    coterie.errors.UserCodeError: eye: the loss could not be computed on the first 2 samples: ...
+    coterie.errors.UserCodeError: eye: The loss could not be computed on the first 2 samples: ...
     """
     if isinstance(task, MultiTask):
         reasons = {name: reason for name in task.tasks if (reason := _find_problem(task, name))}
@@ -273,28 +292,28 @@ def validate_task(task: T) -> T:
         except JobError:
             raise
         except Exception as error:
-            remedy = remedy_for(error) or "correct the model, the data or the loss"
+            remedy = remedy_for(error) or "Check the model, the data and the loss."
             raise UserCodeError(
-                f"{task.name}: the loss could not be computed on the first 2 samples: "
-                f"{quoted(error).rstrip('.')}; {remedy}"
+                f"{task.name}: The loss could not be computed on the first 2 samples: "
+                f"{quoted(error).rstrip('.')}. {remedy}"
             ) from error
     if not any(parameter.requires_grad for parameter in model.parameters()):
         raise JobError(
-            f"{task.name}: expected a trainable model, found no parameter that requires_grad in "
-            f"{type(model).__name__}; unfreeze some, or add layers with weights"
+            f"{task.name}: {type(model).__name__} has no trainable parameters. Unfreeze some, or "
+            "add layers with weights."
         )
     if not isinstance(loss, Tensor) or loss.dim() or not loss.requires_grad:
         found = tuple(loss.shape) if isinstance(loss, Tensor) else type(loss).__name__
         raise JobError(
-            f"{task.name}: expected the loss to be a scalar tensor with a gradient, found {found}"
-            f"{' without one' if isinstance(loss, Tensor) and not loss.requires_grad else ''}; "
-            "return the mean over the batch"
+            f"{task.name}: The loss must be a scalar tensor with a gradient, but is "
+            f"{found}{' without one' if isinstance(loss, Tensor) and not loss.requires_grad else ''}. "
+            "Return the mean over the batch."
         )
     return task
 
 
 def check_stop_conditions(until: Collection[str], spec: AnySpec | None, task: IndexedTask) -> None:
-    """Raise JobError if `until` waits only for scores of tasks that are left out."""
+    """Raise JobError if `until` names only metrics of tasks that were left out."""
     if not isinstance(spec, MultiSpec) or not isinstance(task, MultiTask) or not task.left_out:
         return
     remaining_spec = spec.model_copy(
@@ -302,16 +321,16 @@ def check_stop_conditions(until: Collection[str], spec: AnySpec | None, task: In
     )
     if not {*BUDGETS, *remaining_spec.scores} & set(until):
         reasons = " ".join(
-            f"{name} is left out: {reason}." for name, reason in task.left_out.items()
+            f"{name} is left out: {reason}" for name, reason in task.left_out.items()
         )
         raise JobError(
-            f"expected until to name a score of a remaining task, found {', '.join(until)}. "
-            f"{reasons}"
+            f"`until` names only metrics of tasks that are left out ({', '.join(until)}). Add a "
+            f"metric of a remaining task, or another limit. {reasons}"
         )
 
 
 def _find_problem(task: MultiTask, name: str) -> str:
-    """Why one of several tasks cannot be trained on their trunk; empty if it can."""
+    """Return why a task cannot be trained on the shared trunk, or "" if it can."""
     try:
         validate_task(task.alone(name))
     except JobError as error:

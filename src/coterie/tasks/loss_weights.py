@@ -1,4 +1,4 @@
-"""What the mean loss of a batch is a mean of, if not of its samples: labels that count."""
+"""Counts the labels that a mean loss is averaged over, where that differs from the batch size."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from torch import Tensor, nn
 
 from coterie.tasks.huggingface import LABELS, base_model
 
-IGNORED = -100  # a label that losses leave out
+IGNORED = -100  # the label that losses ignore
 
 
 def cross_entropy_weight(loss: Callable[..., Any], targets: Any) -> float | None:
-    """The sum of the weights of the labels that torch's cross-entropy counts; None for others.
+    """Return the total weight of the labels in torch's cross-entropy, or None for other losses.
 
     >>> import torch
     >>> cross_entropy_weight(F.cross_entropy, torch.tensor([1, -100, 0]))
@@ -29,7 +29,7 @@ def cross_entropy_weight(loss: Callable[..., Any], targets: Any) -> float | None
 
 
 def has_class_weights(loss: Callable[..., Any]) -> bool:
-    """Whether a loss is torch's cross-entropy with a weight for each class."""
+    """Return whether a loss is torch's cross-entropy with class weights."""
     return (_cross_entropy_options(loss) or {}).get("weight") is not None
 
 
@@ -41,7 +41,7 @@ def _cross_entropy_options(loss: Callable[..., Any]) -> Mapping[str, Any] | None
 
 
 def own_loss_weight(model: nn.Module, data: Any) -> float | None:
-    """How many labels the own loss of a Hugging Face model is a mean of; None for all samples.
+    """Count the labels in a Hugging Face model's own loss. None means one for each sample.
 
     >>> import torch
     >>> own_loss_weight(nn.Identity(), {"labels": torch.tensor([[5, 6, 7], [8, 9, -100]])})
@@ -60,7 +60,7 @@ def own_loss_weight(model: nn.Module, data: Any) -> float | None:
 
 
 def script_weight(model: nn.Module, data: Any) -> float | None:
-    """The same where a script calls the model, which may be of any kind."""
+    """Apply `own_loss_weight` to a script's model if it is a Hugging Face model."""
     return own_loss_weight(model, data) if hasattr(base_model(model), "loss_type") else None
 
 
@@ -69,7 +69,7 @@ def _kind(base: nn.Module) -> object:
 
 
 def _predicts_next(base: nn.Module) -> bool:
-    """Whether each token is predicted from those before it, so that first labels do not count."""
+    """Return whether the model predicts the next token, so that the first label is unused."""
     if getattr(getattr(base, "config", None), "is_encoder_decoder", False):
         return False
     if _kind(base) is None:

@@ -1,4 +1,4 @@
-"""Measures of unsupervised learning on held-out samples.
+"""Evaluation metrics for unsupervised learning.
 
 Legend of shape suffixes: S samples, A anomalies, D features, K clusters, C classes, V pairs of
 views.
@@ -18,9 +18,10 @@ RIDGE = 1e-2  # relative to the features' variance
 
 
 def auroc(normal_S: Tensor, anomalous_A: Tensor) -> float:
-    """The probability that an anomaly has a larger value than a normal sample; ties count half.
+    """Compute the area under the ROC curve from finite anomaly scores (Mann and Whitney 1947).
 
-    The area under the ROC curve, as Mann and Whitney's U (1947). Values must be finite.
+    This is the probability that an anomaly scores higher than a normal sample, with ties counting
+    half.
 
     >>> auroc(torch.tensor([0.1, 0.2]), torch.tensor([0.2, 0.3]))
     0.875
@@ -32,10 +33,10 @@ def auroc(normal_S: Tensor, anomalous_A: Tensor) -> float:
 
 
 def adjusted_mutual_information(found_S: Tensor, true_S: Tensor) -> float:
-    """The agreement of two groupings of the same samples: 1 if equal, about 0 by chance.
+    """Compute the agreement of two clusterings, which is 1 if they are equal and about 0 by chance.
 
-    (I − E[I]) / (mean entropy − E[I]): Vinh, Epps and Bailey 2010, with the arithmetic mean. Labels
-    are integers in any order.
+    The formula is (I − E[I]) / (mean entropy − E[I]) with the arithmetic mean (Vinh, Epps and
+    Bailey 2010). Labels may be any integers.
 
     >>> adjusted_mutual_information(torch.tensor([5, 5, 2, 2]), torch.tensor([0, 0, 1, 1]))
     1.0
@@ -64,7 +65,7 @@ def _entropy(parts: Tensor) -> float:
 
 
 def _expected_mutual_info(sizes_K: Tensor, sizes_C: Tensor, num: float) -> float:
-    """The mean mutual information over all groupings with these sizes."""
+    """Compute the mean mutual information of all clusterings with these cluster sizes."""
 
     def ln_factorial(of: Tensor | float) -> Tensor:
         return torch.lgamma(torch.as_tensor(of, dtype=torch.float64) + 1)
@@ -84,10 +85,10 @@ def _expected_mutual_info(sizes_K: Tensor, sizes_C: Tensor, num: float) -> float
 def linear_probe(
     train: tuple[Tensor, Tensor], test: tuple[Tensor, Tensor], ridge: float = RIDGE
 ) -> float:
-    """The accuracy, 0..1, of a linear classifier on features.
+    """Fit a linear classifier to features, and return its test accuracy.
 
-    `train` and `test` are features (S, D) and labels (S,). Ridge regression in closed form, so
-    equal features always give the same accuracy.
+    `train` and `test` are pairs of features (S, D) and labels (S,). The fit is closed-form ridge
+    regression, so it is deterministic.
 
     >>> features = torch.tensor([[0.0, 1.0], [0.0, 2.0], [1.0, 0.0], [2.0, 0.0]])
     >>> linear_probe((features, torch.tensor([3, 3, 7, 7])), (features, torch.tensor([3, 3, 7, 3])))
@@ -95,7 +96,9 @@ def linear_probe(
     """
     (x_SD, y_S), (test_SD, true_S) = train, test
     if len(x_SD) == 0 or len(test_SD) == 0:
-        raise JobError("expected labelled samples for a linear probe, found none; add some")
+        raise JobError(
+            "The linear probe has no labelled samples. Add some to `labelled` and `test`."
+        )
     classes_C, y_S = torch.unique(y_S, return_inverse=True)
     mean_D = x_SD.double().mean(0)
     x_SD, test_SD = x_SD.double() - mean_D, test_SD.double() - mean_D
@@ -109,9 +112,9 @@ def linear_probe(
 
 
 def alignment(a_VD: Tensor, b_VD: Tensor) -> float:
-    """Minus the mean squared distance between two views of a sample on the unit sphere.
+    """Compute minus the mean squared distance between two views on the unit sphere.
 
-    Wang and Isola 2020, negated: higher is better, 0 is best.
+    This is the metric of Wang and Isola 2020, negated so that higher is better. The maximum is 0.
 
     >>> alignment(torch.eye(2), torch.eye(2))
     -0.0
@@ -120,9 +123,10 @@ def alignment(a_VD: Tensor, b_VD: Tensor) -> float:
 
 
 def uniformity(features_SD: Tensor) -> float:
-    """How evenly samples cover the unit sphere: minus the log of their mean potential exp(−2d²).
+    """Measure how evenly features cover the unit sphere, as −log of the mean of exp(−2d²).
 
-    Wang and Isola 2020, negated: higher is better, 0 if all samples are equal.
+    This is the metric of Wang and Isola 2020, negated so that higher is better. It is 0 if all
+    features are equal.
 
     >>> uniformity(torch.ones(3, 2))
     -0.0

@@ -1,6 +1,6 @@
-"""Several tasks in one model: a shared trunk, and a head for each task.
+"""Multi-task learning with a shared trunk and one head per task.
 
-Legend of shape suffixes: K samples that have an answer of a task.
+Legend of shape suffixes: M tasks.
 """
 
 from __future__ import annotations
@@ -70,22 +70,30 @@ Losses = Mapping[str, TaskLoss]  # by task; tasks without samples in the batch a
 
 @dataclass(frozen=True, init=False, eq=False)
 class MultiTask(DatasetTask):
-    """Trains tasks on a shared trunk: minimises Σ λᵢLᵢ, or reconciles their gradients.
+    """A task that trains several heads on a shared trunk.
 
-    `trunk` makes a module, or is one to copy; each task's model is its head, from the trunk's
-    features to predictions. Tasks have datasets of their own, or take their columns of one
-    `Table`, whose answers may be missing. Every sample is used once per epoch, however many answers
-    it has.
+    It minimises the weighted sum Σ λᵢLᵢ of the losses, or combines the tasks' gradients with a
+    conflict rule. Tasks either have their own datasets or share a `Table`, in which targets may be
+    missing. Every sample is used once per epoch, however many targets it has. Each loss is scaled
+    by N/Nᵢ, so that Lᵢ is the mean over the task's own samples even if the datasets differ in size
+    and the agents' shares are unequal.
 
-    `balance` is a name such as "uncertainty" or "pcgrad", a weight for each task, a `LossWeighting`
-    or a `GradientConflictRule`. `place` assigns tasks to agents: "everywhere", {task: [agents]}, or
-    "auto", by which the coordinator places tasks of higher `priority` first.
+    A task without data is left out, and the attribute `left_out` holds the reason.
 
-    A task without data, or given as `UnfitTask`, is left out; `left_out` has the reasons. Raises
-    JobError if none remains.
+    Args:
+        name: The name of the task and of its run.
+        trunk: The shared module, which is copied, or a function that returns one.
+        tasks: `Supervised` or `Prototypes` tasks. The model of each is its head, which maps the
+            trunk's features to predictions.
+        balance: A name such as "uncertainty" or "pcgrad", a weight for each task, a `LossWeighting`
+            or a `GradientConflictRule`.
+        place: Which agents train which task: "everywhere", "auto", or a list of agents for each
+            task.
+        priority: A number for each task. With `place="auto"`, higher priorities are placed first.
+        use: How the trained model reads raw input, with the keys of `task.use` in a job file.
 
-    A task's loss is scaled by N/Nᵢ, so Lᵢ is the mean over its own samples even if tasks have
-    different numbers of samples and agents unequal shares.
+    Raises:
+        JobError: If the arguments are invalid, or no task can be trained.
 
     >>> import torch
     >>> from torch.utils.data import TensorDataset
@@ -106,7 +114,7 @@ class MultiTask(DatasetTask):
     sources: tuple[SampleSource, ...]
     place: TaskOwners
     left_out: Mapping[str, str]  # reasons by task
-    args: Mapping[str, Any] = field(repr=False)  # as given, for other processes
+    args: Mapping[str, Any] = field(repr=False)  # recreates the task in other processes
 
     def __init__(
         self,
@@ -151,7 +159,7 @@ class MultiTask(DatasetTask):
 
     @property
     def num_train(self) -> int:
-        """Number of training samples; those of a shared table count once."""
+        """The number of training samples. The rows of a shared table count once."""
         return sum(source.size for source in self.sources)
 
     @property
@@ -161,11 +169,11 @@ class MultiTask(DatasetTask):
 
     @property
     def source_sizes(self) -> tuple[tuple[tuple[str, ...], int], ...]:
-        """For each source the tasks that use it, and its number of samples."""
+        """The task names and the number of samples of each source."""
         return tuple((source.tasks, source.size) for source in self.sources)
 
     def source_of(self, parameter: str) -> int | None:
-        """The only source that trains a parameter or updates a buffer; None for shared ones.
+        """Return the only source that updates a parameter or buffer, or None if it is shared.
 
         >>> import torch
         >>> from coterie.tasks.supervised import Supervised
@@ -180,7 +188,7 @@ class MultiTask(DatasetTask):
         return next(found, None) if kind == "heads" else None
 
     def build(self) -> nn.Module:
-        """A new model: the trunk, then the heads in the order of tasks."""
+        """Create the trunk, and then the heads in the order of the tasks."""
         trunk = in_training_mode(built(f"trunk of {self.name}", self.trunk))
         heads = {name: task.build() for name, task in self.tasks.items()}
         if isinstance(self.balance, GradientConflictRule):
@@ -188,7 +196,7 @@ class MultiTask(DatasetTask):
         return MultiTaskNet(trunk, heads, self.balance.memory(tuple(self.tasks)))
 
     def without(self, reasons: Mapping[str, str]) -> MultiTask:
-        """The same without some tasks; raises JobError if none remains."""
+        """Return a copy without the given tasks, or raise JobError if none would remain."""
         if not reasons:
             return self
         excluded = {**self.left_out, **reasons}
@@ -197,12 +205,12 @@ class MultiTask(DatasetTask):
             for name, task in self.args["tasks"].items()
         ]
         options = {key: self.args[key] for key in ("balance", "place", "priority", "use")}
-        other = copy.copy(self)  # which may be of a class of the user's
+        other = copy.copy(self)  # keeps the user's subclass
         MultiTask.__init__(other, self.name, self.trunk, tasks, **options)
         return other
 
     def alone(self, name: str) -> NamedTask:
-        """One of the tasks by itself, with the trunk under its head."""
+        """Return one task on its own, with the trunk and its head as the model."""
         task = self.tasks[name]
 
         def model() -> nn.Module:
@@ -212,7 +220,7 @@ class MultiTask(DatasetTask):
         return task.under(model)
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """The training samples at `indices`, grouped by source."""
+        """Return the training samples at `indices`, grouped by source."""
         ends = list(accumulate(source.size for source in self.sources))
         wanted: dict[int, list[int]] = {}
         for index in indices:
@@ -223,10 +231,10 @@ class MultiTask(DatasetTask):
         )
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """Σ λᵢLᵢ over the batch, or the sum of losses with a reconciled gradient.
+        """Compute Σ λᵢLᵢ, or the sum of the losses with the gradient of a conflict rule.
 
-        In training mode the balance updates its state. A task with a non-finite loss counts as one
-        without samples; raises NonFiniteError once that has happened to all of them.
+        In training mode, this also updates the state of the balance. A task with a non-finite loss
+        is skipped, and NonFiniteError is raised once that has happened to every task.
         """
         assert isinstance(model, MultiTaskNet)
         encode = (
@@ -240,18 +248,20 @@ class MultiTask(DatasetTask):
         )
 
     def remarks(self, model: nn.Module) -> tuple[str, ...]:
-        """The tasks left out of the run or of steps, and why."""
+        """Return warnings about tasks that were left out of the run or skipped in a step."""
         assert isinstance(model, MultiTaskNet)
         absent = [f"{name} is left out: {reason}" for name, reason in self.left_out.items()]
         skipped = [
-            f"{name}: its loss was not finite in a step; such steps are made without this task; "
-            "look for broken samples, or lower the learning rate"
+            (
+                f"The loss of {name} was not finite in a step, so that step skipped this task. Check "
+                "its samples, or lower the learning rate."
+            )
             for name in model.non_finite_tasks
         ]
         return (*absent, *skipped)
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """Each task's scores as TASK/METRIC, and their means over tasks as METRIC."""
+        """Return each task's metrics as TASK/METRIC, and their means over the tasks as METRIC."""
         assert isinstance(model, MultiTaskNet)
         scores: dict[str, float] = {}
         by_metric: dict[str, list[float]] = {}
@@ -265,7 +275,7 @@ class MultiTask(DatasetTask):
     def parts(
         self, model: MultiTaskNet, groups: Sequence[SourceBatch], size: int
     ) -> dict[str, TaskLoss]:
-        """The loss of each task that has samples here, with one pass of the trunk per group."""
+        """Compute the loss of each task in the batch, with one forward pass per group."""
         return self._compute_losses(model, groups, encode_separately, size)
 
     def _finite_losses(
@@ -274,10 +284,10 @@ class MultiTask(DatasetTask):
         batch: Batch,
         encode: Encode,
     ) -> tuple[Sequence[SourceBatch], dict[str, TaskLoss]]:
-        """The groups and losses of the tasks whose loss is finite.
+        """Return the groups and losses of the tasks whose loss is finite.
 
-        Suspect groups do not pass the trunk together with others: a non-finite value would spread
-        to all gradients, and into the trunk's running statistics.
+        Groups with non-finite inputs are tried separately first, because such a value would spread
+        to all gradients and to the trunk's running statistics.
         """
         groups = to_device(batch.data, device_of(model))
         suspects = [g for g, raw in zip(groups, batch.data, strict=True) if not is_finite(raw)]
@@ -321,8 +331,8 @@ class MultiTask(DatasetTask):
         data = self.tasks[name].fetch(indices).data
         if not isinstance(data, tuple | list) or len(data) != 2:
             raise JobError(
-                f"expected {name} to have samples of (inputs, targets), found "
-                f"{type(data).__name__}; the trunk reads only inputs, so let collate make pairs"
+                f"The batches of {name} must be (inputs, targets) pairs to share a trunk, but are "
+                f"{type(data).__name__}. Make `collate` return pairs."
             )
         return SourceBatch(data[0], {name: (None, data[1])}, len(indices))
 
@@ -334,9 +344,9 @@ def weigh_losses(
     losses: Losses,
     recompute: Callable[[Sequence[SourceBatch]], Losses],
 ) -> Tensor:
-    """Σ λᵢLᵢ; in training mode the weighting's state in the model is updated.
+    """Compute Σ λᵢLᵢ, and update the weighting's state in training mode.
 
-    `recompute` returns the losses of an earlier batch with the present parameters.
+    `recompute` returns the losses of an earlier batch under the current parameters.
     """
     state = model.balance.read()
     statistics = _loss_statistics(model, groups, losses, recompute)
@@ -354,7 +364,7 @@ def weigh_losses(
 
 
 def reconcile_gradients(model: MultiTaskNet, rule: GradientConflictRule, losses: Losses) -> Tensor:
-    """The sum of the losses, with a gradient on the trunk that `rule` makes of the tasks' own."""
+    """Return the sum of the losses, whose gradient on the trunk is combined by `rule`."""
     scaled = {name: each.scale * each.loss for name, each in losses.items()}
     zero_loss = _zero_loss(model, losses)
     if not scaled or not torch.is_grad_enabled():
@@ -397,7 +407,7 @@ def _loss_statistics(
 
     def log_loss_change_M() -> Tensor:
         last = model.balance.last_batch
-        if _is_training(model):  # kept only for weightings that call this: a batch takes memory
+        if _is_training(model):  # only weightings that call this pay for the memory
             model.balance.last_batch = (groups, loss_M)
         if last is None:
             return stacked({})
@@ -426,15 +436,15 @@ class _PresetGradient(torch.autograd.Function):
 
 
 def _is_training(model: nn.Module) -> bool:
-    """Whether an optimizer step may follow, so that state should be updated."""
+    """Return whether an optimizer step may follow, so that state should be updated."""
     return model.training and torch.is_grad_enabled()
 
 
 def _zero_loss(model: MultiTaskNet, losses: Losses) -> Tensor:
-    """Zero, with a zero gradient for parameters that this batch does not use.
+    """Return a zero that gives a zero gradient to the parameters that this batch does not use.
 
-    Without a gradient an optimizer skips a parameter, but where gradients are summed among agents
-    it moves on by its momentum: results would depend on the transport.
+    An optimizer skips a parameter without a gradient, but applies momentum to it once gradients are
+    summed across agents. Without this term, results would depend on the transport.
     """
     heads = [head for name, head in model.heads.items() if name not in losses]
     unused = [*heads, *([] if losses else [model.trunk])]

@@ -1,7 +1,7 @@
-"""The network of several tasks: a shared trunk, private heads, and the state of their balance.
+"""Networks for multi-task learning: a shared trunk, a head per task, and the state of the balance.
 
-A trunk is any module whose outputs have the samples as first dimension. Cross-stitch units and
-mixtures of experts are trunks with several paths, between which the heads choose.
+A trunk is any module whose outputs have the batch as their first dimension. Cross-stitch networks
+and mixtures of experts are trunks with several paths, which the heads select or mix.
 
 Legend of shape suffixes: B samples, E experts, M tasks, D features.
 """
@@ -20,7 +20,7 @@ from coterie.tasks.weighing import BalanceState
 
 
 class BalanceMemory(nn.Module):
-    """The state of a balance: trained parameters, and buffers."""
+    """Holds the state of a loss weighting as parameters and buffers."""
 
     def __init__(self, memory: BalanceState) -> None:
         super().__init__()
@@ -30,14 +30,14 @@ class BalanceMemory(nn.Module):
             else:
                 self.register_buffer(name, value)
         self.names = tuple(memory)
-        self.last_batch: Any = None  # with its losses; not saved
+        self.last_batch: Any = None  # the previous batch and its losses; not saved
 
     def read(self) -> BalanceState:
-        """The state by name."""
+        """Return the state by name."""
         return {name: getattr(self, name) for name in self.names}
 
     def write(self, memory: BalanceState) -> None:
-        """Replace the buffers; parameters are left to the optimizer."""
+        """Overwrite the buffers. Parameters are updated by the optimizer instead."""
         for name in self.names:
             current = getattr(self, name)
             if not isinstance(current, nn.Parameter) and memory[name] is not current:
@@ -45,7 +45,7 @@ class BalanceMemory(nn.Module):
 
 
 class MultiTaskNet(nn.Module):
-    """A trunk with a head per task; parameters are named trunk.*, heads.TASK.* and balance.*.
+    """A trunk with a head per task. Parameters are named `trunk.*`, `heads.TASK.*` and `balance.*`.
 
     >>> network = MultiTaskNet(nn.Linear(4, 3), {"digit": nn.Linear(3, 10)}, {})
     >>> network(torch.zeros(2, 4))["digit"].shape
@@ -59,17 +59,18 @@ class MultiTaskNet(nn.Module):
         self.trunk = trunk
         self.heads = nn.ModuleDict(dict(heads))
         self.balance = BalanceMemory(memory)
-        self.non_finite_tasks: dict[str, bool] = {}  # once left out of a step: whether still so
+        # Maps each task that has ever been skipped to whether it still is.
+        self.non_finite_tasks: dict[str, bool] = {}
 
     def forward(self, inputs: Any) -> dict[str, Any]:
-        """The predictions of every task for the same inputs."""
+        """Return every task's predictions for the same inputs."""
         features = self.trunk(inputs)
         return {name: head(features) for name, head in self.heads.items()}
 
     def record_step(self, finite: Collection[str], non_finite: Collection[str]) -> None:
         """Record which tasks had finite losses in a step.
 
-        Raises NonFiniteError if none is left: all tasks are broken, or the trunk's parameters are.
+        Raises NonFiniteError if all tasks have failed, or if the trunk's parameters are not finite.
         """
         for name in self.non_finite_tasks.keys() & finite:
             self.non_finite_tasks[name] = False
@@ -79,20 +80,22 @@ class MultiTaskNet(nn.Module):
         are_all_non_finite = all(self.non_finite_tasks.get(name) for name in self.heads)
         if are_all_non_finite or not all(bool(p.isfinite().all()) for p in self.trunk.parameters()):
             raise NonFiniteError(
-                f"expected finite losses, found others of {', '.join(sorted(non_finite))}; "
-                "lower the learning rate, or look for broken samples there"
+                f"The losses of {', '.join(sorted(non_finite))} are not finite. Lower the learning "
+                "rate, or check the samples of these tasks."
             )
 
     def single_task_model(self, name: str) -> nn.Module:
-        """The trunk and one head, sharing their parameters with this network."""
+        """Return the trunk followed by one head, sharing this network's parameters."""
         return nn.Sequential(self.trunk, self.heads[name])
 
 
 class Experts(nn.Module):
-    """A trunk of E experts: returns the outputs of all, (B, E, D), and the inputs for the gates.
+    """The trunk of a multi-gate mixture of experts (MMoE, Ma et al. 2018).
 
-    Ma et al. 2018, Modeling Task Relationships in Multi-task Learning with Multi-gate
-    Mixture-of-Experts (MMoE). Use `GatedHead` for each task.
+    Use a `GatedHead` for each task.
+
+    Args:
+        experts: Modules that each map the inputs to the same number of features.
 
     >>> experts = Experts([nn.Linear(4, 3), nn.Linear(4, 3)])
     >>> experts(torch.zeros(5, 4))[0].shape
@@ -104,12 +107,17 @@ class Experts(nn.Module):
         self.experts = nn.ModuleList(experts)
 
     def forward(self, inputs: Tensor) -> tuple[Tensor, Tensor]:
-        """The outputs of all experts, and the inputs."""
+        """Return the outputs of all experts, with shape (B, E, D), and the inputs for the gates."""
         return torch.stack([expert(inputs) for expert in self.experts], 1), inputs
 
 
 class GatedHead(nn.Module):
-    """A head on `Experts`: the task's gate weights the experts, and `tower` reads their mean.
+    """A head for `Experts`, which mixes the experts with a learned gate.
+
+    Args:
+        num_inputs: The number of values in one flattened input, which the gate reads.
+        num_experts: The number of experts.
+        tower: The module that maps the mixed features to predictions.
 
     >>> head = GatedHead(4, 2, nn.Linear(3, 10))
     >>> head(Experts([nn.Linear(4, 3), nn.Linear(4, 3)])(torch.zeros(5, 4))).shape
@@ -122,18 +130,22 @@ class GatedHead(nn.Module):
         self.tower = tower
 
     def forward(self, told: tuple[Tensor, Tensor]) -> Any:
-        """The tower's predictions from what `Experts` returned."""
+        """Compute predictions from the output of `Experts`."""
         outputs_BED, inputs = told
         expert_weight_BE = self.gate(inputs.flatten(1)).softmax(1)
         return self.tower((expert_weight_BE[:, :, None] * outputs_BED).sum(1))
 
 
 class CrossStitch(nn.Module):
-    """A trunk with one column of layers for each of M tasks, mixed after every layer.
+    """The trunk of a cross-stitch network (Misra et al. 2016), with a column of layers per task.
 
-    Misra et al. 2016, Cross-Stitch Networks for Multi-task Learning: a trained (M, M) matrix mixes
-    the columns' activations; its diagonal starts at `own`. Each function in `layers` makes a new
-    layer. Use `CrossStitchHead` for each task.
+    After every layer, a trained (M, M) matrix mixes the activations of the columns. Use a
+    `CrossStitchHead` for each task.
+
+    Args:
+        num_tasks: The number of columns, M.
+        layers: For each depth, a function that creates a new layer.
+        own: The initial value of the diagonal of the mixing matrices.
 
     >>> trunk = CrossStitch(2, [lambda: nn.Linear(4, 3), lambda: nn.Linear(3, 3)])
     >>> trunk(torch.zeros(5, 4)).shape
@@ -152,7 +164,7 @@ class CrossStitch(nn.Module):
         self.stitches = nn.ParameterList(mix_MM.clone() for _ in layers)
 
     def forward(self, inputs: Tensor) -> Tensor:
-        """The activations of all columns, (B, M, ...)."""
+        """Return the activations of all columns, with shape (B, M, ...)."""
         columns = [inputs] * len(self.stitches[0])
         for layers, mix_MM in zip(self.columns, self.stitches, strict=True):
             assert isinstance(layers, nn.ModuleList)
@@ -162,7 +174,11 @@ class CrossStitch(nn.Module):
 
 
 class CrossStitchHead(nn.Module):
-    """A head on one column of `CrossStitch`.
+    """A head that reads one column of a `CrossStitch` trunk.
+
+    Args:
+        column: The index of the column.
+        tower: The module that maps its activations to predictions.
 
     >>> CrossStitchHead(1, nn.Linear(3, 10))(torch.zeros(5, 2, 3)).shape
     torch.Size([5, 10])
@@ -174,7 +190,6 @@ class CrossStitchHead(nn.Module):
         self.tower = tower
 
     def forward(self, columns_BM: Tensor) -> Any:
-        """The tower's predictions."""
         return self.tower(columns_BM[:, self.column])
 
 

@@ -1,4 +1,4 @@
-"""Model outputs that are more than a tensor, such as Hugging Face's with loss and logits."""
+"""Handles structured model outputs, such as those of Hugging Face models with a loss and logits."""
 
 from __future__ import annotations
 
@@ -10,11 +10,23 @@ from torch import Tensor, nn
 from coterie.errors import JobError
 from coterie.tasks.huggingface import LABELS
 
-ANSWER_SPAN = "start_positions", "end_positions"  # the targets of models that answer questions
+ANSWER_SPAN = "start_positions", "end_positions"  # the targets of question answering
 
 
 def own_loss(outputs: Any, targets: Any) -> Tensor:
-    """The loss that a model computes itself, as Hugging Face's do for batches with labels.
+    """Use the loss that the model computes itself, as Hugging Face models do when given labels.
+
+    Pass this function as the `loss` of a `Supervised` task.
+
+    Args:
+        outputs: The model's output, which has an attribute `loss`.
+        targets: Not used.
+
+    Returns:
+        The model's loss.
+
+    Raises:
+        JobError: If the output has no loss.
 
     >>> import torch
     >>> from types import SimpleNamespace
@@ -25,18 +37,18 @@ def own_loss(outputs: Any, targets: Any) -> Tensor:
     if isinstance(loss, Tensor):
         return loss
     raise JobError(
-        f"expected a model that returns its loss, found {type(outputs).__name__} without one; "
-        f"add {LABELS!r} to each batch, or choose a loss of (predictions, targets)"
+        f"The model returned a {type(outputs).__name__} without a loss. Add {LABELS!r} to each "
+        "batch, or use a loss function of (predictions, targets)."
     )
 
 
 def predict_by_name(model: nn.Module, data: Mapping[str, Any]) -> tuple[Any, Any]:
-    """A model's output for a batch of named tensors, and the batch's labels.
+    """Call a model with a batch of named tensors, and return its output and the labels.
 
     >>> import torch
     >>> predict_by_name(nn.Identity(), {"input": torch.ones(1)})
     Traceback (most recent call last):
-    coterie.errors.JobError: expected batches with 'labels', found 'input'; ...
+    coterie.errors.JobError: The batch has no 'labels', only 'input'. ...
     """
     if LABELS in data:
         return model(**data), data[LABELS]
@@ -44,13 +56,13 @@ def predict_by_name(model: nn.Module, data: Mapping[str, Any]) -> tuple[Any, Any
         return model(**data), tuple(data[name] for name in ANSWER_SPAN)
     found = ", ".join(map(repr, data))
     raise JobError(
-        f"expected batches with {LABELS!r}, found {found}; rename the column, or pass predict, a "
-        "function of (model, batch) that returns (predictions, targets)"
+        f"The batch has no {LABELS!r}, only {found}. Rename the column, or pass `predict`, a "
+        "function of (model, batch) that returns (predictions, targets)."
     )
 
 
 def extract_predictions(outputs: Any) -> Any:
-    """The logits of an output that has them, or those of a start and an end; else the output.
+    """Return an output's logits or its start and end logits, or else the output itself.
 
     >>> extract_predictions({"logits": 1})
     {'logits': 1}

@@ -1,7 +1,7 @@
-"""Datasets that differ between epochs, and streams, which can only be read in order.
+"""Dataset wrappers for random augmentation and for streams.
 
-Both number samples through all epochs: sample i of epoch e is e·n + i, with n samples per epoch. So
-every reader knows the epoch from the number.
+Both wrappers accept indices across epochs: with n samples per epoch, sample i of epoch e has the
+index e·n + i. Every reader can therefore tell the epoch from the index.
 """
 
 from __future__ import annotations
@@ -24,11 +24,15 @@ SampleTransform = Callable[[Any], Any]
 
 
 class Transformed:
-    """A dataset whose samples pass a random transform, seeded for each sample and epoch.
+    """A dataset with a random augmentation that is seeded by the sample and the epoch.
 
-    A sample is transformed equally on every agent, and differently in the next epoch. `transform`
-    receives the first item of a tuple or list, or else the whole sample. It may draw from torch,
-    numpy or `random`.
+    A sample is augmented identically on every agent, and differently in each epoch.
+
+    Args:
+        dataset: A map-style dataset.
+        transform: The augmentation. It receives the first item of a tuple or list, or else the
+            whole sample, and may draw from the global generators of torch, NumPy and `random`.
+        seed: The seed of the augmentation.
 
     >>> noisy = Transformed([(torch.zeros(1), 7)], lambda image: image + torch.rand(1))
     >>> first, again, next_pass = noisy[0], noisy[0], noisy[1]
@@ -52,12 +56,12 @@ class Transformed:
             return self.transform(sample)
 
     def set_epoch(self, data_epoch: int) -> None:
-        """The epoch of sample 0, for loaders that number the samples of each epoch from 0."""
+        """Set the epoch of index 0, for loaders that index every epoch from 0."""
         self._data_epoch.fill_(data_epoch)
 
 
 def _shared_number() -> Tensor:
-    """0, in memory that a loader's workers read too: they may outlive an epoch."""
+    """Create a zero in shared memory, so that persistent DataLoader workers see its changes."""
     number = torch.zeros((), dtype=torch.int64)
     number.share_memory_()  # type: ignore[no-untyped-call]
     return number
@@ -87,11 +91,18 @@ def seeded_rng(*seed_parts: int) -> Iterator[None]:
 
 
 class Streamed:
-    """A stream as numbered samples: every agent reads it all and keeps the samples that it needs.
+    """A map-style view of a stream. Every agent reads the whole stream and keeps its own samples.
 
-    Going back restarts the stream. A stream without a length is read once to count it; with
-    `num_samples` an epoch has that many, and the rest is skipped. `set_epoch` is called on streams
-    that have it, such as Hugging Face's.
+    Reading an earlier index restarts the stream. If the stream has a method `set_epoch`, as those
+    of Hugging Face do, it is called at each restart.
+
+    Args:
+        stream: An iterable that can be restarted, such as an `IterableDataset`.
+        num_samples: The number of samples per epoch, after which the rest is skipped. By default,
+            it is the length of the stream, which is read once to count it if it has no `__len__`.
+
+    Raises:
+        JobError: If the stream is a one-time iterator, or `num_samples` is below 1.
 
     >>> stream = Streamed(range(5))
     >>> len(stream), stream.__getitems__([1, 3]), stream[0], stream[5 + 4]
@@ -101,11 +112,11 @@ class Streamed:
     def __init__(self, stream: Iterable[Any], num_samples: int | None = None) -> None:
         if iter(stream) is stream:
             raise JobError(
-                f"expected a stream that can be restarted, found {type(stream).__name__}, which "
-                "cannot; pass an IterableDataset whose __iter__ opens it"
+                f"A {type(stream).__name__} can be read only once, but the stream is restarted in "
+                "each epoch. Pass an IterableDataset whose `__iter__` opens it."
             )
         if num_samples is not None and num_samples < 1:
-            raise JobError(f"expected num_samples of at least 1, found {num_samples}")
+            raise JobError(f"`num_samples` must be at least 1, but is {num_samples}.")
         self.stream = stream
         self._num_samples = num_samples
         self._data_epoch = _shared_number()
@@ -129,8 +140,8 @@ class Streamed:
                 return sample
         self._iterator = None
         raise JobError(
-            f"expected {len(self)} samples in each epoch of the stream, found {self._num_read} in "
-            "one; set num_samples to the fewest that every epoch has"
+            f"The stream ended after {self._num_read} of {len(self)} samples. Set `num_samples` to "
+            "a number that every epoch reaches."
         )
 
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
@@ -138,15 +149,15 @@ class Streamed:
         return [found[index] for index in indices]
 
     def set_epoch(self, data_epoch: int) -> None:
-        """The epoch of sample 0, for loaders that number the samples of each epoch from 0."""
+        """Set the epoch of index 0, for loaders that index every epoch from 0."""
         self._data_epoch.fill_(data_epoch)
 
     def _restart(self, data_epoch: int) -> None:
         worker = get_worker_info()
-        if worker is not None and worker.num_workers > 1:  # libraries give each a part of a stream
+        if worker is not None and worker.num_workers > 1:  # libraries would shard the stream
             raise JobError(
-                "expected at most one worker in a loader of a Streamed dataset, found "
-                f"{worker.num_workers}; set num_workers=1"
+                "A `Streamed` dataset supports at most one DataLoader worker, but the loader has "
+                f"{worker.num_workers}. Set num_workers=1."
             )
         set_epoch = getattr(self.stream, "set_epoch", None)
         if set_epoch is not None:
@@ -159,12 +170,12 @@ class Streamed:
         except TypeError:
             num_samples = sum(1 for _ in self.stream)
         if num_samples < 1:
-            raise JobError("expected a stream of samples, found an empty one; check its path")
+            raise JobError("The stream is empty. Check its path.")
         return num_samples
 
 
 def as_map_style(role: str, given: Any) -> MapStyle:
-    """The given dataset, or what the given function returns; streams become `Streamed`.
+    """Resolve a dataset or a dataset factory, and wrap a stream in `Streamed`.
 
     >>> as_map_style("train", lambda: {1, 2}).__getitems__([1, 0])
     [2, 1]
@@ -177,7 +188,7 @@ def as_map_style(role: str, given: Any) -> MapStyle:
 
 
 def is_stream(given: object) -> bool:
-    """Whether samples have no numbers and only come one after another.
+    """Return whether a dataset can be read only sequentially.
 
     >>> is_stream([1, 2]), is_stream({1, 2})
     (False, True)

@@ -1,7 +1,7 @@
-"""Classification by the nearest class mean, for few samples of many classes.
+"""Few-shot classification with prototypical networks.
 
-Legend of shape suffixes: B query samples, E support samples, S samples of a whole set, D features,
-C classes.
+Legend of shape suffixes: B query samples, E support samples, S samples of a dataset, D features, C
+classes.
 """
 
 from __future__ import annotations
@@ -40,13 +40,27 @@ from coterie.types import Batch
 
 @dataclass(frozen=True, eq=False)
 class Prototypes(DatasetTask):
-    """Trains features in which samples are near the mean of their class.
+    """A task that trains a prototypical network (Snell et al. 2017) for few-shot classification.
 
-    Snell et al. 2017, Prototypical Networks for Few-shot Learning. Each training sample is a query
-    once per epoch. A batch adds `shots` random support samples for each class of its queries, and
-    for further classes until there are `ways`; queries are classified by the nearest class mean.
-    Held-out samples are classified among all classes, by the means of all training samples. The
-    head has no parameters; `temperature` scales the mean squared distances.
+    Each training sample is a query once per epoch, and is classified by the nearest mean of random
+    support samples. Test samples are classified among all classes, by the means of all training
+    samples.
+
+    Args:
+        name: The name of the task and of its run.
+        model: The feature extractor, which is copied, or a function that returns one.
+        train: The training set of (input, label) pairs, or a function that returns it.
+        test: The test set, in the same form.
+        ways: The minimum number of classes in a batch. Random classes are added to those of the
+            queries.
+        shots: The number of support samples of each class.
+        temperature: The factor on the mean squared distances that gives the logits.
+        collate: A function that combines a list of samples into a batch.
+        use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+
+    Raises:
+        JobError: If an argument is out of range, there are fewer than two classes, a class has
+            fewer than two training samples, or a test class has none.
 
     >>> pairs = torch.utils.data.TensorDataset(torch.eye(4), torch.tensor([3, 3, 7, 7]))
     >>> task = Prototypes("two", lambda: nn.Linear(4, 2), pairs, pairs, shots=1)
@@ -72,8 +86,8 @@ class Prototypes(DatasetTask):
     def __post_init__(self) -> None:
         if self.ways < 2 or self.shots < 1 or not 0 < self.temperature < math.inf:
             raise JobError(
-                f"{self.name}: expected at least 2 ways, at least 1 shot and a temperature above "
-                f"0, found {self.ways}, {self.shots} and {self.temperature}"
+                f"{self.name}: `ways` must be at least 2, `shots` at least 1 and `temperature` "
+                f"greater than 0, but they are {self.ways}, {self.shots} and {self.temperature}."
             )
         train_samples = resolve_dataset("train", self.train)
         held_out = resolve_dataset("test", self.test)
@@ -83,14 +97,15 @@ class Prototypes(DatasetTask):
         )
         if len(labels) < 2 or int(counts_C.min()) < 2:
             raise JobError(
-                f"{self.name}: expected at least two classes with at least two training samples "
-                f"each, found {len(labels)} classes and {int(counts_C.min())} samples of one"
+                f"{self.name}: The training set needs at least two classes with two samples each, "
+                f"but it has {len(labels)} classes, and the smallest has {int(counts_C.min())} "
+                "samples."
             )
         known = set(labels.tolist())
         if unknown := sorted(set(self._labels(held_out).tolist()) - known):
             raise JobError(
-                f"{self.name}: expected held-out samples of classes in the training set, found "
-                f"class {unknown[0]}; add training samples of it, or remove it"
+                f"{self.name}: Class {unknown[0]} is in the test set but not in the training set. "
+                "Add training samples for it, or remove it."
             )
         self._set_fields(
             args=self._arguments(),
@@ -101,41 +116,40 @@ class Prototypes(DatasetTask):
         )
 
     def build(self) -> nn.Module:
-        """A new model, or a copy of the given one."""
         return in_training_mode(built("model", self.model))
 
     def under(self, model: ModelSource) -> Prototypes:
-        """The same samples with another model."""
+        """Return a copy of the task with another model."""
         return replace(self, model=model)
 
     def only(self, indices: Sequence[int]) -> Prototypes:
-        """The same task with some of its training samples, in that order."""
+        """Return a copy of the task with only the training samples at `indices`."""
         return replace(self, train=Subset(self.train_samples, indices))  # type: ignore[arg-type]
 
     def examples(self, indices: Sequence[int]) -> tuple[Tensor, Tensor]:
-        """Training samples as inputs and class indices."""
+        """Return the inputs and class indices of the training samples at `indices`."""
         return self._inputs(indices), self.class_index_S[torch.as_tensor(list(indices))]
 
     def means(self, model: nn.Module, inputs_E: Tensor, places_E: Tensor) -> Tensor:
-        """The class means of a model's features for examples, (C, D), without a gradient."""
+        """Compute the mean features of each class, with shape (C, D), without gradients."""
         with eval_mode(model):
             return class_means(model(inputs_E).flatten(1), places_E, len(self.labels))[0]
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """The queries at `indices` followed by support samples, with the class indices of both."""
+        """Return the queries at `indices` followed by support samples, with their class indices."""
         query_B = self.class_index_S[torch.as_tensor(list(indices), dtype=torch.long)]
         support_E = self._draw_support(indices, query_B)
         inputs = self._inputs([*indices, *support_E.tolist()])
         return Batch((inputs, (query_B, self.class_index_S[support_E])), len(indices))
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The mean cross-entropy of the queries."""
+        """Compute the mean cross-entropy of the queries."""
         device = device_of(model)
         inputs, targets = to_device(batch.data, device)
         return self.judge(model(inputs), targets, device)
 
     def judge(self, predictions: Any, targets: Any, device: torch.device) -> Tensor:
-        """The loss, from features computed before."""
+        """Compute the loss from the features of the queries and support samples."""
         query_B, support_E = targets
         features_BD = predictions.flatten(1)
         present_classes = sorted({*query_B.tolist(), *support_E.tolist()})
@@ -150,7 +164,7 @@ class Prototypes(DatasetTask):
         return F.cross_entropy(logits_BC, index_C[query_B])
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """`accuracy` and `test_loss` over all classes, by the means of all training samples."""
+        """Return `accuracy` and `test_loss` over all classes."""
         with eval_mode(model):
             means_CD = self._train_means(model)
             num_correct, losses = 0, []
@@ -178,7 +192,7 @@ class Prototypes(DatasetTask):
         return predictions
 
     def _draw_support(self, indices: Sequence[int], query_B: Tensor) -> Tensor:
-        """Random support samples; queries are used only where a class has no others."""
+        """Draw support samples. Queries are used only if their class has too few others."""
         order_S = torch.randperm(self.num_train)
         is_query_S = torch.zeros(self.num_train, dtype=torch.bool)
         is_query_S[torch.as_tensor(list(indices), dtype=torch.long)] = True

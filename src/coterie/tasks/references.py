@@ -1,4 +1,4 @@
-"""Resolves names in job files to the user's code."""
+"""Resolves the `module:name` references of a job to the user's code, and explains its errors."""
 
 from __future__ import annotations
 
@@ -24,35 +24,38 @@ from coterie.errors import CoterieError, JobError, UserCodeError, quoted
 _REMEDIES = (
     (
         r"Target (\d+) is out of bounds",
-        "a label is {0}, so the model needs an output for each class from 0 to {0}",
+        "A label is {0}, so the model needs an output for each class from 0 to {0}.",
     ),
     (
         r"expected target dtype to be Long|expected scalar type Long but found",
-        "this loss expects classes as whole numbers: give the labels as labels.long(), or choose a "
-        "loss for other values, such as torch.nn.functional:mse_loss",
+        (
+            "This loss needs integer class labels. Convert them with labels.long(), or use a "
+            "regression loss such as torch.nn.functional:mse_loss."
+        ),
     ),
     (
         r"mat1 and mat2 shapes cannot be multiplied \(\d+x(\d+) and (\d+)x\d+\)",
-        "a layer expects {1} values of each sample and gets {0}",
+        "A layer takes {1} features per sample but receives {0}.",
     ),
     (
         r"not compiled with CUDA|Found no NVIDIA driver|No CUDA GPUs are available",
-        "leave out .cuda() and .to('cuda'): the model and its batches are moved to a GPU where "
-        "there is one",
+        (
+            "Remove .cuda() and .to('cuda'). Coterie moves the model and its batches to a GPU if "
+            "there is one."
+        ),
     ),
     (
         r"stack expects each tensor to be equal size",
-        "make all samples of the dataset equally large, or name a function in task.collate that "
-        "pads them",
+        "Give all samples the same size, or set task.collate to a function that pads them.",
     ),
 )
 
 
 def resolve(ref: CallableRef, root: str | Path) -> Callable[..., Any]:
-    """The callable that `module:name` refers to; modules in the folder `root` come first.
+    """Import the callable that `module:name` refers to, looking in the folder `root` first.
 
     `root` stays on `sys.path`, because the code may import its neighbours later. Raises JobError if
-    the module is missing, fails on import, or lacks the name.
+    the module is missing, fails to import, or lacks the name.
 
     >>> resolve(CallableRef(call="math:hypot"), ".")(3, 4)
     5.0
@@ -60,8 +63,8 @@ def resolve(ref: CallableRef, root: str | Path) -> Callable[..., Any]:
     module_name, _, dotted = ref.call.partition(":")
     if module_name == THIS_PROCESS:
         raise JobError(
-            f"expected the name of a function or class, found a {dotted} that existed only in the "
-            "process that started the run; define it at the top of a module"
+            f"This {dotted} existed only in the process that started the run, so it cannot be "
+            "loaded here. Define it at the top level of a module."
         )
     found: Any = import_module(module_name, root)
     for name in dotted.split("."):
@@ -71,14 +74,14 @@ def resolve(ref: CallableRef, root: str | Path) -> Callable[..., Any]:
             raise JobError(missing_name_text(ref.call, name, dir(found))) from None
     if not callable(found):
         raise JobError(
-            f"expected {ref.call} to be callable, found {found!r:.60}; "
-            "name a function or class that returns it"
+            f"{ref.call} is not callable, but is {found!r:.60}. Name a function or class that "
+            "returns it."
         )
     return cast(Callable[..., Any], found)
 
 
 def instantiate(ref: CallableRef, root: str | Path, *args: object) -> Any:
-    """Call what a reference names, with `args` and the reference's own arguments.
+    """Call the referenced callable with `args` and the reference's own keyword arguments.
 
     Raises JobError if the arguments do not fit the signature, or if the call fails.
 
@@ -93,15 +96,15 @@ def instantiate(ref: CallableRef, root: str | Path, *args: object) -> Any:
         raise
     except Exception as error:
         texts = [name for name, value in ref.kwargs.items() if is_quoted_number(value)]
-        remedy = remedy_for(error) or "correct it"
-        remedy = f"write {', '.join(texts)} without quotes" if texts else remedy
+        remedy = remedy_for(error)
+        remedy = f"Write {', '.join(texts)} without quotes." if texts else remedy
         raise UserCodeError(
-            f"expected {ref.call} to return, found {quoted(error)}; {remedy}"
+            f"{ref.call} failed with {quoted(error).rstrip('.')}. {remedy}".rstrip()
         ) from error
 
 
 def import_module(name: str, root: str | Path) -> ModuleType:
-    """A module of the folder `root`, or else an installed one; JobError if it cannot be imported.
+    """Import a module from `root` or from the installed packages, or raise JobError.
 
     >>> import_module("math", ".").pi
     3.141592653589793
@@ -123,25 +126,25 @@ def import_module(name: str, root: str | Path) -> ModuleType:
 
 
 def _check_numbers(ref: CallableRef, signature: inspect.Signature) -> None:
-    """Raise JobError for a number in quotes, which is text, where the default is a number."""
+    """Raise JobError if an argument with a numeric default is given a number in quotes."""
     for name, value in ref.kwargs.items():
         default = signature.parameters[name].default if name in signature.parameters else None
         is_number = isinstance(default, int | float) and not isinstance(default, bool)
         if is_number and is_quoted_number(value):
             raise JobError(
-                f"{ref.call}: expected a number for {name}, found the text {value!r}; write it "
+                f"{ref.call}: `{name}` must be a number, but is the text {value!r}. Write it "
                 f"without quotes: {{{name}: {value}}}"
             )
 
 
 def _import_failure(name: str, error: BaseException) -> str:
     if isinstance(error, SyntaxError) and "null bytes" in str(error):
-        return f"expected {name} in UTF-8, found UTF-16; save the file as UTF-8"
+        return f"The module {name} is encoded in UTF-16. Save the file as UTF-8."
     return import_failure_text(name, error)
 
 
 def _check_not_shadowed(module: ModuleType, root: str) -> None:
-    # A module imported earlier hides the file in root: the wrong code would train unnoticed.
+    # A module that is already imported would hide the file, and the wrong code would train.
     top = module.__name__.partition(".")[0]
     expected = [p for p in (Path(root, f"{top}.py"), Path(root, top, "__init__.py")) if p.exists()]
     loaded = getattr(sys.modules[top], "__file__", None)
@@ -149,8 +152,8 @@ def _check_not_shadowed(module: ModuleType, root: str) -> None:
         loaded is None or Path(loaded).resolve() not in [p.resolve() for p in expected]
     ):
         raise JobError(
-            f"expected module {top} to be {expected[0]}, found {loaded or 'a built-in'} imported "
-            "under that name already; rename yours"
+            f"{expected[0]} cannot be imported, because another module named {top} is already "
+            f"loaded ({loaded or 'a built-in'}). Rename your module."
         )
 
 
@@ -168,16 +171,15 @@ def _check_arguments(
     except TypeError as error:
         names = ", ".join(n for n, each in signature.parameters.items() if each.default is not ...)
         raise JobError(
-            f"expected arguments that fit {ref.call}({names}), found: {error}; "
-            "correct the arguments under 'with'"
+            f"The arguments do not fit {ref.call}({names}): {error}. Correct them under `with`."
         ) from None
 
 
 def remedy_for(error: BaseException) -> str:
-    """What to do about an error; empty if that is not known.
+    """Return advice for a common torch error, or "" if there is none.
 
     >>> remedy_for(IndexError("Target 9 is out of bounds."))
-    'a label is 9, so the model needs an output for each class from 0 to 9'
+    'A label is 9, so the model needs an output for each class from 0 to 9.'
     """
     for pattern, remedy in _REMEDIES:
         if match := re.search(pattern, str(error)):

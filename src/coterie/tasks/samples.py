@@ -1,4 +1,4 @@
-"""Datasets, batches and models, as all tasks use them."""
+"""Helpers for datasets, batches and models that all tasks share."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from coterie.tasks.keras import keep_mask, wrap_keras_model
 
 SCORE_BATCH_SIZE = 512
 FIRST_SCORE_BATCH_SIZE = 8
-MAX_OUTPUT_BYTES = 1 << 26  # of a batch that is scored; losses of tokens need a few times that
+MAX_OUTPUT_BYTES = 1 << 26  # of an evaluation batch; token losses need a few times as much
 
 Collate = Callable[[list[Any]], Any]
 
 
 @runtime_checkable
 class MapStyle(Protocol):
-    """A dataset with numbered samples: a list, a `torch.utils.data.Dataset`, an array.
+    """A map-style dataset, such as a list, an array or a `torch.utils.data.Dataset`.
 
     >>> isinstance([(0.5, 1)], MapStyle)
     True
@@ -43,9 +43,9 @@ ModelSource = nn.Module | Callable[[], nn.Module]
 
 
 def resolve_dataset(role: str, given: DatasetSource) -> MapStyle:
-    """The given dataset, or what the given function returns.
+    """Resolve a dataset or a dataset factory.
 
-    Raises JobError for a dataset that is empty or whose samples have no numbers.
+    Raises JobError if the dataset is empty or not map-style.
 
     >>> resolve_dataset("train", lambda: [1, 2])
     [1, 2]
@@ -57,16 +57,16 @@ def resolve_dataset(role: str, given: DatasetSource) -> MapStyle:
     found = ColumnDataset.read(found) if isinstance(found, Columnar) else found
     if isinstance(found, IterableDataset) or not isinstance(found, MapStyle):
         raise JobError(
-            f"expected {role} to be a dataset with __len__ and __getitem__, "
-            f"found {type(found).__name__}; number its samples, so that each is used once per epoch"
+            f"`{role}` must be a dataset with `__len__` and `__getitem__`, but is a "
+            f"{type(found).__name__}. Samples need indices so that each is used once per epoch."
         )
     if len(found) == 0:
-        raise JobError(f"expected {role} to hold samples, found an empty dataset; check its path")
+        raise JobError(f"The `{role}` dataset is empty. Check its path.")
     return found
 
 
 def gather(dataset: MapStyle, indices: Sequence[int], collate: Collate = default_collate) -> Any:
-    """The samples at `indices` as one batch, in that order.
+    """Collate the samples at `indices` into one batch, in that order.
 
     >>> gather([1.0, 2.0, 3.0], [2, 0])
     tensor([3., 1.], dtype=torch.float64)
@@ -83,7 +83,7 @@ def gather(dataset: MapStyle, indices: Sequence[int], collate: Collate = default
 
 
 def batches(dataset: MapStyle, collate: Collate = default_collate) -> Iterator[tuple[int, Any]]:
-    """All samples in order, in batches, each with its size.
+    """Yield the whole dataset in order, as pairs of a batch size and a batch.
 
     >>> list(batches([1, 2]))
     [(2, tensor([1, 2]))]
@@ -95,9 +95,10 @@ def batches(dataset: MapStyle, collate: Collate = default_collate) -> Iterator[t
 
 @dataclass
 class ScoreBatches:
-    """All samples in order, in batches, each with its size.
+    """Iterates over evaluation batches whose size adapts to the size of the model's outputs.
 
-    The first is small: a language model has a value for each token and each word that it knows.
+    The first batch is small, because a language model returns a whole vocabulary of logits per
+    token.
 
     >>> scored, sizes = ScoreBatches(torch.zeros(30)), []
     >>> for size, _ in scored:
@@ -119,7 +120,7 @@ class ScoreBatches:
             start = indices.stop
 
     def adapt(self, outputs: Any, num_samples: int) -> None:
-        """Choose the size of the next batch by what the model returned for this one."""
+        """Choose the size of the next batch from the outputs for this one."""
         num_bytes = sum(part.nbytes for part in tree_leaves(outputs) if isinstance(part, Tensor))
         affordable = MAX_OUTPUT_BYTES * num_samples // max(1, num_bytes)
         self._size = max(1, min(SCORE_BATCH_SIZE, affordable))
@@ -127,7 +128,7 @@ class ScoreBatches:
 
 @dataclass(frozen=True, eq=False)
 class UnlabelledSamples:
-    """Samples used without labels: tensors, or tuples that begin with one.
+    """A dataset whose labels are optional. A sample is a tensor, or a tuple that starts with one.
 
     >>> source = UnlabelledSamples.of("train", [(torch.ones(3), "a name")] * 5)
     >>> len(source), source.inputs([4, 1]).shape
@@ -141,34 +142,34 @@ class UnlabelledSamples:
     def of(
         cls, role: str, given: DatasetSource, collate: Collate | None = None
     ) -> UnlabelledSamples:
-        """From the dataset given to a task; raises JobError if its samples have no numbers."""
+        """Wrap a task's dataset, or raise JobError if it is not map-style."""
         return cls(resolve_dataset(role, given), collate or default_collate)
 
     @classmethod
     def optional(
         cls, role: str, given: DatasetSource | None, collate: Collate | None
     ) -> UnlabelledSamples | None:
-        """From an optional dataset; None without one."""
+        """Wrap a dataset, or return None if none is given."""
         return None if given is None else cls.of(role, given, collate)
 
     def __len__(self) -> int:
         return len(self.dataset)
 
     def inputs(self, indices: Sequence[int]) -> Tensor:
-        """The samples at `indices`, (B, ...)."""
+        """Return the inputs at `indices` as one batch."""
         return extract_inputs(gather(self.dataset, indices, self.collate))
 
     def input_batches(self) -> Iterator[Tensor]:
-        """All samples in order, in batches."""
+        """Yield all inputs in order, in batches."""
         return (extract_inputs(data) for _, data in batches(self.dataset, self.collate))
 
     def labelled_batches(self) -> Iterator[tuple[Tensor, Tensor]]:
-        """The same with their labels; raises JobError if there are none."""
+        """Yield all inputs with their labels, or raise JobError if there are no labels."""
         return (split_labelled(data) for _, data in batches(self.dataset, self.collate))
 
 
 def extract_inputs(data: Any) -> Tensor:
-    """The inputs of a batch: the batch itself, or its first item.
+    """Return the inputs of a batch, which are the batch itself or its first item.
 
     >>> extract_inputs([torch.ones(2), torch.tensor([0, 1])])
     tensor([1., 1.])
@@ -178,13 +179,13 @@ def extract_inputs(data: Any) -> Tensor:
         return found
     kind = found.dtype if isinstance(found, Tensor) else type(found).__name__
     raise JobError(
-        f"expected samples to be tensors of floating point, or to begin with one, found {kind}; "
-        "convert them in the dataset or in collate"
+        f"A sample must be a floating-point tensor or start with one, but it is {kind}. Convert "
+        "the samples in the dataset or in `collate`."
     )
 
 
 def split_labelled(data: Any) -> tuple[Tensor, Tensor]:
-    """The inputs and labels of a batch; raises JobError if there are no labels.
+    """Split a batch into inputs and labels, or raise JobError if it has no labels.
 
     >>> split_labelled([torch.ones(2), torch.tensor([0, 1])])
     (tensor([1., 1.]), tensor([0, 1]))
@@ -192,13 +193,13 @@ def split_labelled(data: Any) -> tuple[Tensor, Tensor]:
     if isinstance(data, tuple | list) and len(data) == 2 and isinstance(data[1], Tensor):
         return extract_inputs(data), data[1].long().cpu()
     raise JobError(
-        f"expected labelled samples of (input, label), found a batch of {type(data).__name__}; "
-        "return pairs"
+        f"This task needs labelled samples, but a batch is a {type(data).__name__}. Return (input, "
+        "label) pairs from the dataset."
     )
 
 
 def built(role: str, model: ModelSource) -> nn.Module:
-    """A new module from a factory, or a copy of the given module.
+    """Create a module from a factory, or copy the given module.
 
     >>> built("model", lambda: nn.Linear(1, 1))
     Linear(in_features=1, out_features=1, bias=True)
@@ -209,14 +210,14 @@ def built(role: str, model: ModelSource) -> nn.Module:
     if isinstance(module, nn.Module):
         return wrap_keras_model(module)
     raise JobError(
-        f"expected the {role} to be a torch.nn.Module, found {type(module).__name__}; "
-        "return one from its factory"
+        f"The {role} must be a torch.nn.Module, but its function returned a "
+        f"{type(module).__name__}."
     )
 
 
 @contextlib.contextmanager
 def eval_mode(model: nn.Module) -> Iterator[None]:
-    """Evaluation mode without gradients; afterwards each submodule returns to its earlier mode.
+    """Use evaluation mode without gradients, and then restore the mode of each submodule.
 
     >>> model = nn.Dropout()
     >>> with eval_mode(model):
@@ -230,14 +231,14 @@ def eval_mode(model: nn.Module) -> Iterator[None]:
             yield
     finally:
         for module, training in modes.items():
-            module.training = training  # one by one: a user may have frozen some in eval mode
+            module.training = training  # the user may keep some submodules in eval mode
 
 
 @contextlib.contextmanager
 def accept_single_sample(module: nn.Module) -> Iterator[None]:
-    """Let batch normalisation use its moving averages where a channel has a single value.
+    """Make batch normalisation use its running statistics for a single value per channel.
 
-    Torch refuses such a batch. Where the samples of several tasks are mixed, it happens by chance.
+    Torch refuses such a batch in training mode, and it occurs by chance when tasks share a batch.
 
     >>> norm = nn.BatchNorm1d(2)
     >>> with accept_single_sample(norm):
@@ -261,7 +262,7 @@ def accept_single_sample(module: nn.Module) -> Iterator[None]:
 
 
 def device_of(model: nn.Module) -> torch.device:
-    """The device of a model.
+    """Return the device of a model's first parameter or buffer, or else the CPU.
 
     >>> device_of(nn.Identity())
     device(type='cpu')

@@ -1,4 +1,4 @@
-"""Where the tasks of a `MultiTask` get their samples: datasets of their own, or shared tables."""
+"""Finds and checks the data sources of a `MultiTask`, which are private datasets or shared tables."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ T = TypeVar("T")
 
 
 class UnfitTask(NamedTuple):
-    """A task that cannot be one of several, and the reason."""
+    """A task that must be left out of a `MultiTask`, and the reason."""
 
     name: str
     reason: str
 
 
 class SampleSource(NamedTuple):
-    """Samples that are numbered together: those of one task, or of a table for several."""
+    """A range of consecutively indexed samples: one task's dataset, or a shared table."""
 
     size: int
     tasks: tuple[str, ...]
@@ -35,34 +35,35 @@ class SampleSource(NamedTuple):
 
 
 def check_names(parent: str, names: Sequence[str]) -> None:
-    """Refuse task names that cannot be used in parameter names and scores."""
+    """Raise JobError for task names that cannot be used in parameter and metric names."""
     if not names:
-        raise JobError(f"{parent}: expected at least one task, found none")
+        raise JobError(f"{parent}: There are no tasks. Add at least one.")
     for i, name in enumerate(names):
         if hasattr(nn.ModuleDict, name):
-            raise JobError(f"{parent}: expected another name than {name!r}, which torch reserves")
+            raise JobError(
+                f"{parent}: The task name {name!r} is reserved by torch. Rename the task."
+            )
         if not name or set(name) & set("./") or name in names[:i]:
             raise JobError(
-                f"{parent}: expected unique task names without '.' and '/', found "
-                f"{name!r}{' twice' if name in names[:i] else ''}; rename it"
+                f"{parent}: Task names must be unique and must not be empty or contain '.' or '/'. "
+                f"Rename {name!r}{', which occurs twice' if name in names[:i] else ''}."
             )
 
 
 def check_owners(place: TaskOwners, sources: Sequence[SampleSource], balance: Balance) -> None:
-    """Refuse different owners for tasks of one table, and balances that compare separated tasks."""
+    """Raise JobError if the placement splits a table or separates tasks that the balance compares."""
     if not isinstance(place, str):
         for source in sources:
             if len({frozenset(place[name]) for name in source.tasks}) > 1:
                 raise JobError(
-                    f"expected {' and '.join(source.tasks)}, which share a table, on the same "
-                    "agents, found different ones; place them together"
+                    f"{' and '.join(source.tasks)} share a table, so they must be placed on the "
+                    "same agents."
                 )
     may_differ = len(sources) > 1 and splits_tasks(place)
     if may_differ and (isinstance(balance, GradientConflictRule) or balance.needs_all):
         raise JobError(
-            "expected a balance that weights each task by itself where tasks have owners, found "
-            f"{balance}, which compares tasks; choose equal, uncertainty or weights, or place the "
-            "tasks everywhere"
+            f"The balance {balance} compares tasks, but they are placed on different agents. Use "
+            "`equal`, `uncertainty` or fixed weights, or place the tasks everywhere."
         )
 
 
@@ -71,12 +72,12 @@ def check_any_remaining(
 ) -> None:
     """Raise JobError if no task is left, with the reason for each."""
     if not remaining:
-        reasons = "; ".join(f"{name}: {reason}" for name, reason in left_out.items())
-        raise JobError(f"{parent}: expected a task that can be learned, found none. {reasons}")
+        reasons = " ".join(f"{name}: {reason}" for name, reason in left_out.items())
+        raise JobError(f"{parent}: None of the tasks can be trained. {reasons}")
 
 
 def drop_left_out(setting: T, left_out: Collection[str]) -> T:
-    """A setting by task without the tasks that are left out; other settings unchanged.
+    """Remove the given tasks from a per-task setting, and return other settings unchanged.
 
     >>> drop_left_out({"a": 1, "b": 2}, ["b"]), drop_left_out("equal", ["b"])
     ({'a': 1}, 'equal')
@@ -89,20 +90,20 @@ def drop_left_out(setting: T, left_out: Collection[str]) -> T:
 
 
 def bind_to_columns(task: HeadTask | UnfitTask, tables: dict[Any, Table]) -> HeadTask | UnfitTask:
-    """The task on its own column of a table, if it was given one; tasks share equal tables."""
+    """Replace a task's tables with its own columns of them. Tasks share equal tables."""
     if isinstance(task, UnfitTask):
         return task
     if isinstance(train := getattr(task, "train", None), Streamed | Transformed):
         raise JobError(
-            f"{task.name}: expected a dataset with fixed, numbered samples in a task that shares "
-            f"a trunk, found {type(train).__name__}; train it by itself"
+            f"{task.name}: A {type(train).__name__} dataset cannot be used with a shared trunk. "
+            "Use a plain map-style dataset, or train this task on its own."
         )
     if not isinstance(task, Supervised):
         return task
     if task.predict is not predict_pairs:
         raise JobError(
-            f"expected {task.name} to have samples of (inputs, targets), found predict; "
-            "the trunk reads only inputs, so let collate make pairs"
+            f"{task.name} cannot use `predict` with a shared trunk. Make `collate` return (inputs, "
+            "targets) pairs instead."
         )
     columns: dict[str, Any] = {"train": task.train, "test": task.test}
     for role, dataset in columns.items():
@@ -110,7 +111,7 @@ def bind_to_columns(task: HeadTask | UnfitTask, tables: dict[Any, Table]) -> Hea
             table = tables.setdefault(task.args[role], dataset)
             columns[role] = column = table.column(task.name)
             if not len(column):
-                return UnfitTask(task.name, f"expected an answer in {role} to an input, found none")
+                return UnfitTask(task.name, f"The `{role}` table has no targets for this task.")
     return Supervised(
         task.name,
         task.model,
@@ -122,7 +123,7 @@ def bind_to_columns(task: HeadTask | UnfitTask, tables: dict[Any, Table]) -> Hea
 
 
 def collect_sources(tasks: Mapping[str, HeadTask]) -> Iterator[SampleSource]:
-    """The tasks' own datasets and shared tables, in the order of tasks."""
+    """Yield the private datasets and shared tables in the order of the tasks."""
     seen_tables: list[Table] = []
     for name, task in tasks.items():
         if not isinstance(task.train, TableColumn):

@@ -1,4 +1,4 @@
-"""Supervised learning: any module, dataset and loss that is a mean over the batch.
+"""Supervised learning with any module, dataset and batch-mean loss.
 
 Legend of shape suffixes: B samples of a batch, S samples of the whole test set.
 """
@@ -54,7 +54,7 @@ Predict = Callable[[nn.Module, Any], tuple[Any, Any]]
 
 @runtime_checkable
 class Meter(Protocol):
-    """A metric updated batch by batch, such as those of torchmetrics.
+    """A metric that is updated batch by batch, like those of torchmetrics.
 
     >>> isinstance(len, Meter)
     False
@@ -64,10 +64,10 @@ class Meter(Protocol):
         """Discard all batches."""
 
     def update(self, predictions: Any, targets: Any, /) -> None:
-        """Add one batch, on the CPU."""
+        """Add one batch of CPU tensors."""
 
     def compute(self) -> Any:
-        """One number for all batches."""
+        """Return a single number for all batches."""
 
 
 Metric = Meter | Callable[[Any, Any], float]
@@ -88,9 +88,9 @@ class SupervisedOptions(TypedDict, total=False):
 
 
 def predict_pairs(model: nn.Module, data: Any) -> tuple[Any, Any]:
-    """The predictions for a batch of (inputs, targets), and its targets.
+    """Return the predictions and targets for a batch of (inputs, targets).
 
-    A batch that is a mapping is passed to the model by name; its targets are its `labels`.
+    A mapping is passed to the model as keyword arguments, and its `labels` are the targets.
 
     >>> predict_pairs(nn.Identity(), [torch.ones(1), torch.zeros(1)])
     (tensor([1.]), tensor([0.]))
@@ -102,13 +102,13 @@ def predict_pairs(model: nn.Module, data: Any) -> tuple[Any, Any]:
         return predict_by_name(model, data)
     size = f" of {len(data)}" if isinstance(data, tuple | list) else ""
     raise JobError(
-        f"expected batches of (inputs, targets), found a {type(data).__name__}{size}; "
-        "pass predict, a function of (model, batch) that returns (predictions, targets)"
+        f"A batch must be (inputs, targets), but is a {type(data).__name__}{size}. Pass `predict`, "
+        "a function of (model, batch) that returns (predictions, targets)."
     )
 
 
 def predict_weighted(model: nn.Module, data: Any) -> tuple[Any, Any]:
-    """The same for a loss of Keras: a third part of the batch has the weights of its samples."""
+    """Return predictions and targets for a Keras loss, whose batches may add sample weights."""
     if isinstance(data, tuple | list) and len(data) == 3:
         inputs, targets, weight = data
         return model(inputs), WeightedTargets(targets, weight)
@@ -117,14 +117,30 @@ def predict_weighted(model: nn.Module, data: Any) -> tuple[Any, Any]:
 
 @dataclass(frozen=True, init=False, eq=False)
 class Supervised(DatasetTask):
-    """A model, labelled samples, and a loss that is a mean over the batch.
+    """A task that trains a model on labelled samples.
 
-    `model` makes a module, or is one that `build` copies; `train` and `test` are map-style data
-    sets or streams, or functions that return them. Options: `metrics` by name, each a function of
-    (predictions, targets) of the whole test set or a `Meter`; `collate`, from a list of samples to
-    a batch; `predict`, from (model, batch) to (predictions, targets); `weight`, from a batch to
-    what its loss is a mean of, if not of samples; `use`, as in a job file. The field `criterion`
-    holds `loss`.
+    A batch is either (inputs, targets), or a mapping that is passed to the model as keyword
+    arguments and has its targets under `labels`.
+
+    Args:
+        name: The name of the task and of its run.
+        model: A module, which is copied, or a function that returns one.
+        train: The training set, which is map-style or a stream, or a function that returns it.
+        test: The test set, in the same form.
+        loss: A function of (predictions, targets) that returns the mean over the batch. It is
+            stored as the attribute `criterion`.
+
+    Keyword Args:
+        metrics: Metrics by name, for which higher is better. Each is a function of the predictions
+            and targets of the whole test set, or an object with `reset`, `update` and `compute`.
+        collate: A function that combines a list of samples into a batch.
+        predict: A function of (model, batch) that returns (predictions, targets).
+        weight: A function that returns the number of units, such as tokens, that a batch's loss is
+            averaged over. It is needed only if these are not samples.
+        use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+
+    Raises:
+        JobError: If an option is unknown, a dataset is empty, or the loss is not a mean.
 
     >>> pairs = torch.utils.data.TensorDataset(torch.eye(2), torch.tensor([0, 1]))
     >>> task = Supervised("eye", lambda: nn.Linear(2, 2), pairs, pairs)
@@ -142,7 +158,7 @@ class Supervised(DatasetTask):
     collate: Collate
     predict: Predict
     get_weight: Callable[[Any], float] | None
-    args: Mapping[str, Any] = field(repr=False)  # as given, for other processes
+    args: Mapping[str, Any] = field(repr=False)  # recreates the task in other processes
 
     # Written out, because the argument `loss` cannot be a field beside the method `loss`.
     def __init__(
@@ -156,7 +172,8 @@ class Supervised(DatasetTask):
     ) -> None:
         if unknown := options.keys() - SupervisedOptions.__optional_keys__:
             raise JobError(
-                f"expected metrics, collate, predict, weight or use, found {', '.join(unknown)}"
+                f"`Supervised` has no option {', '.join(unknown)}. Its options are metrics, "
+                "collate, predict, weight and use."
             )
         metrics = dict(options.get("metrics") or {})
         collate, predict = options.get("collate"), options.get("predict")
@@ -183,21 +200,20 @@ class Supervised(DatasetTask):
 
     @property
     def num_train(self) -> int:
-        """Number of training samples."""
         return len(self.train)
 
     @property
     def is_pipeline_safe(self) -> bool:
-        """Whether a pipeline computes the same loss: not with a loss or prediction of its own."""
+        """Whether a pipeline computes the same loss, which needs the standard `loss` and `predict`."""
         has_own_loss = type(self).loss is not Supervised.loss or self.criterion is own_loss
         return not has_own_loss and self.predict is predict_pairs
 
     def build(self) -> nn.Module:
-        """A new model, or a copy of the given one."""
+        """Create a new model, or copy the given one."""
         return in_training_mode(built("model", self.model))
 
     def under(self, model: nn.Module | Callable[[], nn.Module]) -> Supervised:
-        """The same samples and loss with another model, and without `predict`."""
+        """Return a task with the same data and loss, another model, and no `predict`."""
         return Supervised(
             self.name,
             model,
@@ -210,12 +226,11 @@ class Supervised(DatasetTask):
         )
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """The training samples at `indices`, collated in that order."""
         return Batch(gather(self.train, indices, self.collate), len(indices))
 
     @cached_property
     def is_weighted(self) -> bool:
-        """Whether the loss is a mean of something else than samples, such as tokens."""
+        """Whether the loss is averaged over units other than samples, such as tokens."""
         if self.get_weight is not None or has_class_weights(self.criterion):
             return True
         return self.criterion is own_loss and (
@@ -223,7 +238,7 @@ class Supervised(DatasetTask):
         )
 
     def weight(self, model: nn.Module, batch: Batch) -> float:
-        """What the loss on a batch is a mean of: samples, or what was stated, or labels."""
+        """Return the number of samples, labels or other units that a batch's loss is averaged over."""
         if self.get_weight is not None:
             return float(self.get_weight(batch.data))
         if self.criterion is own_loss:
@@ -233,26 +248,26 @@ class Supervised(DatasetTask):
         return batch.size if found is None else found
 
     def _given_targets(self, data: Any) -> Any:
-        """The targets of a batch; None where only `predict` knows them."""
+        """Return the targets of a batch, or None if only `predict` can find them."""
         if self.predict is not predict_pairs:
             return None
         return data.get(LABELS) if isinstance(data, Mapping) else data[-1]
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """The mean loss over the batch, on the model's device."""
+        """Compute the mean loss of the batch on the model's device."""
         return self._evaluate_batch(model, batch.data)[0]
 
     def judge(self, predictions: Any, targets: Any, device: torch.device) -> Tensor:
-        """The mean loss of predictions on a device."""
+        """Compute the mean loss of predictions that are on `device`."""
         if isinstance(self.criterion, nn.Module):
             self.criterion.to(device)  # class weights have to be on the device of the predictions
         judged = predictions if self.criterion is own_loss else extract_predictions(predictions)
         return self.criterion(judged, targets)
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """Each metric over the whole test set, and `test_loss`, where lower is better.
+        """Evaluate each metric on the whole test set, and return them with `test_loss`.
 
-        Metrics receive tensors on the CPU.
+        Metrics receive CPU tensors.
         """
         meters = {name: _as_meter(metric) for name, metric in self.metrics.items()}
         for name, meter in meters.items():
@@ -265,7 +280,7 @@ class Supervised(DatasetTask):
             for num, data in test:
                 loss, *outputs = self._evaluate_batch(model, data)
                 test.adapt(outputs, num)
-                if weight := self.weight(model, Batch(data, num)):  # else it is a mean of nothing
+                if weight := self.weight(model, Batch(data, num)):  # skip batches without labels
                     losses.append(keras_parts.total_loss(loss).item() * weight)
                     weights.append(weight)
                 predictions, targets = to_device(outputs, torch.device("cpu"))
@@ -276,15 +291,15 @@ class Supervised(DatasetTask):
         return scores | {TEST_LOSS: math.fsum(losses) / math.fsum(weights) if weights else math.nan}
 
     def _call_metric(self, metric: str, method: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a metric's method; raises UserCodeError if it fails."""
+        """Call a metric's method, and raise UserCodeError if it fails."""
         try:
             return method(*arguments)
         except CoterieError:
             raise
         except Exception as error:
             raise UserCodeError(
-                f"{self.name}: expected metric {metric} to score the test set, found "
-                f"{quoted(error)}; correct it, or remove it"
+                f"{self.name}: The metric {metric} failed on the test set: "
+                f"{quoted(error).rstrip('.')}. Fix it, or remove it."
             ) from error
 
     def _evaluate_batch(self, model: nn.Module, data: Any) -> tuple[Tensor, Any, Any]:
@@ -300,7 +315,7 @@ class Supervised(DatasetTask):
 
 @dataclass
 class _WholeSetMetric:
-    """A function of the whole test set as a meter, which keeps all batches until the end."""
+    """Adapts a function of the whole test set to `Meter` by keeping all batches."""
 
     function: Callable[[Any, Any], float]
     seen: list[tuple[Any, Any]] = field(default_factory=list)
@@ -327,13 +342,13 @@ def _concatenate(parts: Sequence[Any]) -> Any:
         case list():
             return [item for part in parts for item in part]
     raise JobError(
-        f"expected predictions and targets of tensors, found {type(parts[0]).__name__}; "
-        "return tensors from predict, or use a metric with reset, update and compute"
+        f"Predictions and targets must be tensors, but one is a {type(parts[0]).__name__}. Return "
+        "tensors from `predict`, or use a metric with `reset`, `update` and `compute`."
     )
 
 
 def _join(parts: Sequence[Tensor]) -> Tensor:
-    """Batches in one tensor; narrower ones are filled with −100, as by Hugging Face's Trainer."""
+    """Concatenate batches, and pad narrower ones with -100 as Hugging Face's Trainer does."""
     widths = [max(sizes) for sizes in zip(*(part.shape[1:] for part in parts), strict=True)]
     if all(list(part.shape[1:]) == widths for part in parts):
         return torch.cat(list(parts))
@@ -356,8 +371,8 @@ def _to_float(name: str, value: Any) -> float:
         return float(value)
     except (TypeError, ValueError, RuntimeError):
         raise UserCodeError(
-            f"expected metric {name} to be one number, found {type(value).__name__}; "
-            "return a float or a tensor of one value"
+            f"The metric {name} must return one number, but returned a {type(value).__name__}. "
+            "Return a float or a one-element tensor."
         ) from None
 
 
@@ -367,7 +382,7 @@ def _require_mean_loss(loss: Criterion) -> Criterion:
     reduction = bound_arguments.get("reduction", getattr(loss, "reduction", "mean"))
     if reduction in ("sum", "none"):
         raise JobError(
-            f"expected a loss that is a mean over the batch, found reduction={reduction!r}; "
-            "agents are weighted by their samples, so use reduction='mean'"
+            f"The loss has reduction={reduction!r}, but it must be a mean over the batch, because "
+            "agents are weighted by their samples. Use reduction='mean'."
         )
     return loss

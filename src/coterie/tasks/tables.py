@@ -1,6 +1,6 @@
-"""Samples with several answers each, some of which may be missing.
+"""A dataset whose samples have targets for several tasks, some of which may be missing.
 
-Legend of shape suffixes: N samples of a table, K samples of a batch that have an answer.
+Legend of shape suffixes: N samples of a table, K labelled samples of a batch.
 """
 
 from __future__ import annotations
@@ -20,10 +20,15 @@ MISSING = -100  # the `ignore_index` of torch's losses
 
 @dataclass(frozen=True, eq=False)
 class Table:
-    """N inputs, and N answers for each task; missing ones are NaN or `MISSING`.
+    """A dataset with one column of targets per task, for use with `MultiTask`.
 
-    `inputs` is a tensor or any map-style dataset, read on demand. Raises JobError if a task has
-    another number of answers.
+    Args:
+        inputs: A tensor or any map-style dataset, which is read on demand.
+        answers: The targets by task name, with one row per input. A missing target is NaN, or -100
+            for integers.
+
+    Raises:
+        JobError: If a task has a different number of targets than there are inputs.
 
     >>> table = Table(torch.eye(3), {"digit": torch.tensor([7, MISSING, 1])})
     >>> len(table), len(table.column("digit")), table[1][1]
@@ -39,8 +44,8 @@ class Table:
         for name, answers_N in self.answers.items():
             if len(answers_N) != len(self.inputs):
                 raise JobError(
-                    f"expected an answer of {name} for each of {len(self.inputs)} inputs, found "
-                    f"{len(answers_N)}; use NaN or {MISSING} for missing ones"
+                    f"The table has {len(self.inputs)} inputs but {len(answers_N)} targets for "
+                    f"{name}. Use NaN or {MISSING} for missing targets."
                 )
             answered_rows[name] = torch.nonzero(_is_answered(answers_N))[:, 0]
         object.__setattr__(self, "answered_rows", answered_rows)
@@ -57,20 +62,20 @@ class Table:
         return self.inputs[index], answers
 
     def column(self, name: str) -> TableColumn:
-        """The samples that have an answer of a task; raises JobError for an unknown task."""
+        """Return the dataset of one task's labelled samples, or raise JobError if it is unknown."""
         if name not in self.answers:
             raise JobError(
-                f"expected a table with answers of {name}, found {', '.join(self.answers)}; "
-                "use the same names for tasks and answers"
+                f"The table has no targets for {name}, only for {', '.join(self.answers)}. Use the "
+                "same names for the tasks and their targets."
             )
         return TableColumn(self, name)
 
     def gather(self, indices: Sequence[int]) -> Any:
-        """The inputs at `indices` as one batch."""
+        """Return the inputs at `indices` as one batch."""
         return gather(self.inputs, indices)
 
     def answered(self, name: str, indices: Sequence[int]) -> tuple[Tensor, Tensor]:
-        """Which samples at `indices` have an answer of a task, (K,), and the answers.
+        """Return the positions in `indices` that have a target for a task, and these targets.
 
         >>> Table(torch.eye(3), {"x": torch.tensor([0.5, torch.nan, 1.0])}).answered("x", [1, 2])
         (tensor([1]), tensor([1.]))
@@ -82,7 +87,7 @@ class Table:
 
 @dataclass(frozen=True, eq=False)
 class TableColumn:
-    """The samples of a table that have an answer of one task, as a dataset.
+    """A dataset of the samples in a table that have a target for one task.
 
     >>> Table(torch.eye(2), {"digit": torch.tensor([MISSING, 4])}).column("digit")[0]
     (tensor([0., 1.]), tensor(4))
@@ -100,6 +105,6 @@ class TableColumn:
 
 
 def _is_answered(answers_N: Tensor) -> Tensor:
-    """Which answers are present; one of several values is missing only if all its values are."""
+    """Return which targets are present. A vector is missing only if all its values are."""
     is_present = ~answers_N.isnan() if answers_N.is_floating_point() else answers_N != MISSING
     return is_present.flatten(1).any(1) if is_present.dim() > 1 else is_present

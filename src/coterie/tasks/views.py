@@ -1,10 +1,10 @@
-"""Random views of samples for contrastive learning: changes that keep the meaning.
+"""Random augmentations ("views") for contrastive learning.
 
-Each function takes a batch and returns one of the same shape, changing samples independently. Draws
-use torch's global CPU generator. Whether a change keeps the meaning depends on the data; nothing
-here mirrors images, because a mirrored 3 is no 3.
+Each function augments the samples of a batch independently, keeps their shape, and draws from
+torch's global CPU generator. Whether an augmentation preserves the meaning depends on the data.
+None of them flips images, because a mirrored 3 is not a 3.
 
-Legend of shape suffixes: B samples, D features, C channels, H×W pixels, T times.
+Legend of shape suffixes: B samples, D features, C channels, H×W pixels, T time steps.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from coterie.errors import JobError
 
 
 def by_shape(samples: Tensor) -> Tensor:
-    """The default view for samples of this shape: (D,), (C, T) or (C, H, W).
+    """Apply the default augmentation for samples of shape (D,), (C, T) or (C, H, W).
 
     >>> by_shape(torch.ones(2, 3, 8, 8)).shape
     torch.Size([2, 3, 8, 8])
@@ -27,16 +27,22 @@ def by_shape(samples: Tensor) -> Tensor:
     if (num_axes := samples.dim() - 1) in views_by_num_axes:
         return views_by_num_axes[num_axes](samples)
     raise JobError(
-        f"expected samples that are vectors, series (C, T) or images (C, H, W), found ones of "
-        f"shape {tuple(samples.shape[1:])}; give views, a function of a batch"
+        f"There is no default augmentation for samples of shape {tuple(samples.shape[1:])}, only "
+        "for vectors, series (C, T) and images (C, H, W). Pass `views`, a function that augments "
+        "a batch."
     )
 
 
 def vectors(samples_BD: Tensor, noise: float = 0.1, mask: float = 0.2) -> Tensor:
-    """Vectors with noise and with some features taken from another sample.
+    """Add noise to vectors, and replace some features with those of another sample (SCARF).
 
-    `mask` is the fraction of features that are replaced (Bahri et al. 2022, SCARF); `noise` is
-    relative to each feature's standard deviation in the batch.
+    Args:
+        samples_BD: A batch of vectors.
+        noise: The noise level, relative to each feature's standard deviation in the batch.
+        mask: The fraction of features that are replaced (Bahri et al. 2022).
+
+    Returns:
+        The augmented batch.
 
     >>> vectors(torch.ones(4, 3))
     tensor([[1., 1., 1.],
@@ -54,10 +60,16 @@ def vectors(samples_BD: Tensor, noise: float = 0.1, mask: float = 0.2) -> Tensor
 def series(
     samples_BCT: Tensor, noise: float = 0.1, scale: float = 0.2, cover: float = 0.2
 ) -> Tensor:
-    """Time series with a random scale and noise, and an interval set to the mean.
+    """Add noise to time series, rescale them, and set an interval to the mean (Um et al. 2017).
 
-    `noise` is relative to each channel's standard deviation, `scale` is the standard deviation of
-    the factor, `cover` the fraction of time that is covered. Um et al. 2017.
+    Args:
+        samples_BCT: A batch of time series.
+        noise: The noise level, relative to each channel's standard deviation.
+        scale: The standard deviation of the random scale factor.
+        cover: The length of the interval, as a fraction of the series.
+
+    Returns:
+        The augmented batch.
 
     >>> series(torch.ones(2, 1, 10), scale=0.0).unique()
     tensor([1.])
@@ -74,11 +86,19 @@ def series(
 def images(
     samples_BCHW: Tensor, shift: float = 0.125, contrast: float = 0.4, cover: float = 0.25
 ) -> Tensor:
-    """Images with a random shift and contrast, and a rectangle set to the mean.
+    """Shift images, change their brightness, and set a rectangle to the mean.
 
-    `shift` is the largest shift as a fraction of each side, `contrast` the largest change of the
-    brightness factor, `cover` the rectangle's sides as a fraction of the image's. Shift and
-    contrast as in SimCLR (Chen et al. 2020), the rectangle as in Cutout (DeVries and Taylor 2017).
+    The shift and brightness follow SimCLR (Chen et al. 2020), and the rectangle follows Cutout
+    (DeVries and Taylor 2017).
+
+    Args:
+        samples_BCHW: A batch of images.
+        shift: The largest shift, as a fraction of each side.
+        contrast: The largest deviation of the brightness factor from 1.
+        cover: The sides of the rectangle, as a fraction of those of the image.
+
+    Returns:
+        The augmented batch.
 
     >>> images(torch.ones(2, 1, 8, 8), contrast=0.0, shift=0.0).unique()
     tensor([1.])
@@ -100,14 +120,14 @@ def images(
 
 
 def _shifted_indices(size: int, length: int, shift: float) -> Tensor:
-    """For each sample the shifted indices along an axis; edges repeat."""
+    """Draw shifted indices along an axis for each sample, repeating the edges."""
     max_shift = round(shift * length)
     shift_B1 = torch.randint(-max_shift, max_shift + 1, (size, 1))
     return (torch.arange(length) + shift_B1).clamp(0, length - 1)
 
 
 def _draw_covered(size: int, length: int, cover: float) -> Tensor:
-    """For each sample which indices along an axis are covered."""
+    """Draw a mask of one covered interval along an axis for each sample."""
     num_covered = round(cover * length)
     first_B1 = torch.randint(0, length - num_covered + 1, (size, 1))
     offset = torch.arange(length) - first_B1

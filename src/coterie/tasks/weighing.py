@@ -1,9 +1,9 @@
-"""Weights λ of the tasks' losses in Σ λᵢLᵢ: fixed, trained, or derived from their progress.
+"""Loss weightings and gradient conflict rules for multi-task learning.
 
-All but `FixedWeights` and `Uncertainty` keep Σ λᵢ = M, so a learning rate tuned for the plain sum
-still fits. The state of a weighting lies in the model and is saved with it: parameters of
-`Uncertainty`, synchronised like all others, or buffers, which each agent keeps for itself like
-those of batch normalisation.
+A weighting chooses the weights λ in Σ λᵢLᵢ. All except `FixedWeights` and `Uncertainty` keep Σ λᵢ =
+M, so a learning rate that was tuned for the plain sum still fits. The state of a weighting is part
+of the model and is saved with it. `Uncertainty` has parameters, which are synchronised like all
+others. The other weightings have buffers, which are treated like those of batch normalisation.
 
 Legend of shape suffixes: M tasks.
 """
@@ -42,89 +42,96 @@ BalanceState = dict[str, Tensor]
 
 @dataclass(frozen=True)
 class LossStatistics:
-    """What a weighting may use in a step; NaN for tasks without samples in the batch."""
+    """The inputs of a weighting in one step. Values are NaN for tasks that the batch lacks."""
 
     names: tuple[str, ...]
     loss_M: Tensor  # of this batch, detached
-    gradient_norm_M: Callable[[], Tensor]  # on the last weights of the trunk
-    log_loss_change_M: Callable[[], Tensor]  # of the last batch, by the last step
+    gradient_norm_M: Callable[[], Tensor]  # with respect to the trunk's last weight matrix
+    log_loss_change_M: Callable[[], Tensor]  # the previous step's effect on its batch
 
 
 @dataclass(frozen=True)
 class LossWeighting(abc.ABC):
-    """A way to weight losses: an immutable value, whose state the model holds."""
+    """The base class of loss weightings, which are immutable and keep their state in the model."""
 
     needs_all: ClassVar[bool] = False  # whether it compares all tasks
 
     def memory(self, names: tuple[str, ...]) -> BalanceState:
-        """The initial state; an nn.Parameter in it is trained by the optimizer."""
+        """Return the initial state. The optimizer trains any `nn.Parameter` in it."""
         return {}
 
     @abc.abstractmethod
     def weigh(
         self, memory: BalanceState, moment: LossStatistics
     ) -> tuple[Tensor | Sequence[float], BalanceState]:
-        """λ of each task, (M,), and the new state."""
+        """Return the weight of each task, with shape (M,), and the new state."""
 
     def toll(self, memory: BalanceState) -> Tensor | float:
-        """A penalty added to the weighted losses."""
+        """Return a penalty that is added to the weighted losses."""
         return 0.0
 
 
 @dataclass(frozen=True)
 class FixedWeights(LossWeighting):
-    """Given weights; 1 for tasks without one.
+    """Constant loss weights.
+
+    Args:
+        weights: The weight of each task. Tasks that are not listed have the weight 1.
 
     >>> FixedWeights({"digit": 0.5}).memory(("parity",))
     Traceback (most recent call last):
-    coterie.errors.JobError: expected weights of parity, found one of digit; ...
+    coterie.errors.JobError: The balance has weights for unknown tasks: digit. ...
     """
 
     weights: Mapping[str, float] = field(default_factory=dict)
 
     def memory(self, names: tuple[str, ...]) -> BalanceState:
-        """No state; raises JobError for the weight of an unknown task."""
+        """Return an empty state, or raise JobError if a weight names an unknown task."""
         if unknown := [name for name in self.weights if name not in names]:
             raise JobError(
-                f"expected weights of {', '.join(names)}, found one of {', '.join(unknown)}; "
-                "use the names of the tasks"
+                f"The balance has weights for unknown tasks: {', '.join(unknown)}. The tasks are "
+                f"{', '.join(names)}."
             )
         return {}
 
     def weigh(
         self, memory: BalanceState, moment: LossStatistics
     ) -> tuple[Sequence[float], BalanceState]:
-        """The weights as floats, which unlike tensors are not rounded."""
+        """Return the weights as Python floats, which avoids rounding them to float32."""
         return [self.weights.get(name, 1.0) for name in moment.names], memory
 
 
 @dataclass(frozen=True)
 class Uncertainty(LossWeighting):
-    """Σ exp(−sᵢ)·Lᵢ + sᵢ/2, with a trained log variance sᵢ for each task.
+    """Uncertainty weighting (Kendall et al. 2018), which minimises Σ exp(−sᵢ)·Lᵢ + sᵢ/2.
 
-    Kendall et al. 2018, Multi-Task Learning Using Uncertainty to Weigh Losses. The parameter is
-    balance.log_variance_M.
+    The log variances s are trained as the parameter `balance.log_variance_M`.
     """
 
     def memory(self, names: tuple[str, ...]) -> BalanceState:
-        """s = 0, so every λ starts at 1."""
+        """Start with s = 0, so that every weight is 1."""
         return {"log_variance_M": nn.Parameter(torch.zeros(len(names)))}
 
     def weigh(self, memory: BalanceState, moment: LossStatistics) -> tuple[Tensor, BalanceState]:
-        """The inverse variance of each task."""
+        """Weight each task by its inverse variance."""
         return (-memory["log_variance_M"]).exp(), memory
 
     def toll(self, memory: BalanceState) -> Tensor:
-        """Half the sum of s; without it all variances would grow without limit."""
+        """Return half the sum of s, which keeps the variances from growing without limit."""
         return memory["log_variance_M"].sum() / 2
 
 
 @dataclass(frozen=True)
 class DWA(LossWeighting):
-    """Higher weights for losses that fell less recently: λ = M·softmax(r/T), r a ratio of means.
+    """Dynamic Weight Average (Liu et al. 2019), which favours the losses that recently fell least.
 
-    Liu et al. 2019, End-to-End Multi-Task Learning with Attention. The paper compares epochs; here
-    windows of `every` steps of this agent are compared, because agents share an epoch.
+    The weights are M·softmax(r/T), where r is the ratio of a task's mean loss in the last two
+    windows. The paper compares epochs, but agents share an epoch, so each agent uses windows of its
+    own steps.
+
+    Args:
+        temperature: The temperature T. Higher values make the weights more equal.
+        every: The length of a window in steps.
     """
 
     needs_all: ClassVar[bool] = True
@@ -132,7 +139,6 @@ class DWA(LossWeighting):
     every: int = 100  # steps
 
     def memory(self, names: tuple[str, ...]) -> BalanceState:
-        """An empty window."""
         zero_M = torch.zeros(len(names))
         return {
             "sum_M": zero_M,
@@ -142,7 +148,7 @@ class DWA(LossWeighting):
         }
 
     def weigh(self, memory: BalanceState, moment: LossStatistics) -> tuple[Tensor, BalanceState]:
-        """Weights by the ratio of the last window to the one before; 1 until there are two."""
+        """Return the weights, which are all 1 until two windows are complete."""
         weight_M = len(memory["ratio_M"]) * (memory["ratio_M"] / self.temperature).softmax(0)
         sum_M = memory["sum_M"] + moment.loss_M.nan_to_num()
         num_M = memory["num_M"] + ~moment.loss_M.isnan()
@@ -156,10 +162,14 @@ class DWA(LossWeighting):
 
 @dataclass(frozen=True)
 class GradNorm(LossWeighting):
-    """Weights that equalise the tasks' gradient norms, corrected by their training progress.
+    """GradNorm (Chen et al. 2018), which balances gradient norms and favours tasks that lag behind.
 
-    Chen et al. 2018, GradNorm. Each step descends Σ|λᵢ‖∇Lᵢ‖ − Ḡ·rᵢ^α| by `rate`, in units of Ḡ; r
-    is a loss relative to its first value, divided by the mean over tasks.
+    Each step descends Σ|λᵢ‖∇Lᵢ‖ − Ḡ·rᵢ^α|, where Ḡ is the mean weighted gradient norm and r is a
+    loss relative to its first value, divided by the mean over the tasks.
+
+    Args:
+        alpha: The exponent α. Higher values favour lagging tasks more.
+        rate: The step size of the weights, in units of Ḡ.
     """
 
     needs_all: ClassVar[bool] = True
@@ -167,11 +177,10 @@ class GradNorm(LossWeighting):
     rate: float = 0.025
 
     def memory(self, names: tuple[str, ...]) -> BalanceState:
-        """Equal weights, and unknown first losses."""
         return {"weight_M": torch.ones(len(names)), "first_M": torch.full((len(names),), torch.nan)}
 
     def weigh(self, memory: BalanceState, moment: LossStatistics) -> tuple[Tensor, BalanceState]:
-        """The present weights; the state holds those for the next step."""
+        """Return the current weights, and a state with the weights for the next step."""
         weight_M = memory["weight_M"]
         first_M = torch.where(memory["first_M"].isnan(), moment.loss_M, memory["first_M"])
         seen_M = ~moment.loss_M.isnan()
@@ -193,11 +202,14 @@ class GradNorm(LossWeighting):
 
 @dataclass(frozen=True)
 class FAMO(LossWeighting):
-    """Higher weights for losses whose logarithm the last step reduced less.
+    """Fast Adaptive Multitask Optimization (Liu et al. 2023), which equalises relative progress.
 
-    Liu et al. 2023, FAMO: Fast Adaptive Multitask Optimization: ξ ← ξ − β(δ + γξ), λᵢ ∝ zᵢ/Lᵢ with
-    z = softmax(ξ). δ needs the last batch's losses after the step: one more forward pass, as in the
-    paper. Losses have to be positive.
+    The update is ξ ← ξ − β(δ + γξ), with λᵢ ∝ zᵢ/Lᵢ and z = softmax(ξ). Computing δ takes an extra
+    forward pass on the previous batch, as in the paper. The losses must be positive.
+
+    Args:
+        rate: The step size β.
+        decay: The weight decay γ.
     """
 
     needs_all: ClassVar[bool] = True
@@ -205,11 +217,10 @@ class FAMO(LossWeighting):
     decay: float = 1e-3
 
     def memory(self, names: tuple[str, ...]) -> BalanceState:
-        """ξ = 0."""
         return {"logit_M": torch.zeros(len(names))}
 
     def weigh(self, memory: BalanceState, moment: LossStatistics) -> tuple[Tensor, BalanceState]:
-        """Weights after updating ξ by the effect of the last step."""
+        """Update ξ from the effect of the last step, and return the new weights."""
         logit_M = memory["logit_M"]
         share_M, fall_M = logit_M.softmax(0), -moment.log_loss_change_M().nan_to_num()
         delta_M = share_M * (fall_M - share_M @ fall_M)  # the softmax's Jacobian times the fall
@@ -222,27 +233,30 @@ class FAMO(LossWeighting):
 
 @dataclass(frozen=True)
 class Random(LossWeighting):
-    """Random weights in each step: M·softmax of normal numbers.
+    """Random loss weighting (Lin et al. 2022), a baseline for learned weights.
 
-    Lin et al. 2022, Reasonable Effectiveness of Random Weighting: a baseline for trained weights.
-    Uses the agent's own random state.
+    Each step uses M·softmax of normal numbers, drawn from the agent's own random state.
     """
 
     def memory(self, names: tuple[str, ...]) -> BalanceState:
-        """Ones, which hold the number of tasks and the device."""
+        """Return a vector of ones, which records the number of tasks and the device."""
         return {"one_M": torch.ones(len(names))}
 
     def weigh(self, memory: BalanceState, moment: LossStatistics) -> tuple[Tensor, BalanceState]:
-        """M positive numbers whose sum is M."""
         one_M = memory["one_M"]
         return len(one_M) * torch.randn_like(one_M).softmax(0), memory
 
 
 @dataclass(frozen=True)
 class GradientConflictRule:
-    """Combines the tasks' gradients on the trunk by an aggregation rule; heads keep their own.
+    """Combines the tasks' gradients on the trunk with an aggregation rule. Heads are unaffected.
 
-    `law` names a rule of `coterie.combine`; `options` are its arguments besides rows and weights.
+    Args:
+        law: The name of a rule in `coterie.combine`, such as "pcgrad" or "cagrad".
+        options: Further keyword arguments of the rule.
+
+    Raises:
+        JobError: If the rule is unknown.
 
     >>> GradientConflictRule("cagrad", {"c": 0.4}).law
     'cagrad'
@@ -253,10 +267,10 @@ class GradientConflictRule:
 
     def __post_init__(self) -> None:
         if self.law not in RULES:
-            raise JobError(f"expected one of {', '.join(RULES)} as law, found {self.law!r}")
+            raise JobError(f"Unknown conflict rule {self.law!r}. Use one of {', '.join(RULES)}.")
 
     def combine(self, rows: Sequence[Tensor]) -> Tensor:
-        """The combined row, times the number of rows, to replace their sum."""
+        """Combine the gradients, scaled by their number so that the result replaces their sum."""
         return RULES[self.law](rows, [1.0] * len(rows), **self.options).mul_(len(rows))
 
 
@@ -272,7 +286,7 @@ WEIGHINGS: dict[str, type[LossWeighting]] = {
 
 
 def resolve_balance(balance: str | Mapping[str, float] | Balance) -> Balance:
-    """A balance from its name, or fixed weights from a mapping; others unchanged.
+    """Convert a name or a mapping of weights to a balance.
 
     >>> resolve_balance("dwa"), resolve_balance({"digit": 2.0}), resolve_balance("pcgrad").law
     (DWA(temperature=2.0, every=100), FixedWeights(weights={'digit': 2.0}), 'pcgrad')
@@ -286,8 +300,8 @@ def resolve_balance(balance: str | Mapping[str, float] | Balance) -> Balance:
     if balance in RULES:
         return GradientConflictRule(balance)
     raise JobError(
-        f"expected one of {', '.join([*WEIGHINGS, *RULES])} as balance, found {balance!r}; "
-        "choose one, or give each task a weight"
+        f"Unknown balance {balance!r}. Use one of {', '.join([*WEIGHINGS, *RULES])}, or give each "
+        "task a weight."
     )
 
 

@@ -1,4 +1,4 @@
-"""Lightning modules as tasks, with the optimizer and the schedules that they configure."""
+"""Trains Lightning modules, with the optimizer and schedulers that they configure."""
 
 from __future__ import annotations
 
@@ -7,5 +7,5 @@ from coterie.tasks.lightning.task import Lightning
 
 __all__ = ["Lightning", "configured", "scheduled"]
 
-# Job files, stored ones too, name them as parts of this module.
+# Job files, including stored ones, refer to these functions by this module's name.
 configured.__module__ = scheduled.__module__ = __name__

@@ -1,7 +1,7 @@
-"""Calls the hooks of a Lightning module around its training steps, in the order of `Trainer.fit`.
+"""Calls a Lightning module's training hooks in the order of `Trainer.fit`.
 
-A learner computes gradients and steps apart, since a step is taken on the gradient of all agents.
-So hooks that see a gradient run when that is known.
+The optimizer steps on the gradient of all agents, so hooks that see a gradient run only after it
+has been synchronised.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ SKIP_EPOCH = -1  # what `on_train_batch_start` returns to end an epoch early
 
 
 def set_up(model: nn.Module) -> None:
-    """Let a new module prepare its data, and build what it leaves to its trainer."""
+    """Call the `prepare_data`, `setup` and `configure_model` hooks of a new module."""
     if overrides(model, "prepare_data"):
-        from filelock import FileLock  # it comes with torch, and few modules need it
+        from filelock import FileLock  # installed with torch, and rarely needed
 
         lock_name = f"coterie-{getpass.getuser()}-prepare-data.lock"
-        with FileLock(Path(tempfile.gettempdir(), lock_name)):  # one agent of a machine at a time
+        with FileLock(Path(tempfile.gettempdir(), lock_name)):  # one agent per machine at a time
             call_hook(model, "prepare_data")
     call_hook(model, "setup", stage="fit")
     call_hook(model, "configure_model")
 
 
 def move_batch(model: nn.Module, data: Any) -> Any:
-    """A batch on the device of the module, after the module's own hooks."""
+    """Move a batch to the module's device, using its batch transfer hooks."""
     device = device_of(model)
     if overrides(model, "on_before_batch_transfer"):
         data = call_hook(model, "on_before_batch_transfer", data, 0)
@@ -55,14 +55,14 @@ def move_batch(model: nn.Module, data: Any) -> Any:
 
 
 def start_fit(model: nn.Module, optimizer: Optimizer | None) -> None:
-    """The module is on its device, and has its optimizer."""
+    """Record the optimizer, and call `on_fit_start`."""
     state = state_of(model)
     state.optimizer, state.has_started = optimizer, True
     call_hook(model, "on_fit_start")
 
 
 def _own_optimizer(model: nn.Module) -> Optimizer | None:
-    """What the module configures, to try a step without a learner; None if it may need another."""
+    """Create the module's own optimizer for a trial step, or return None if that fails."""
     try:
         return configured(list(model.parameters()))
     except JobError:
@@ -70,7 +70,7 @@ def _own_optimizer(model: nn.Module) -> Optimizer | None:
 
 
 def begin_epoch(model: nn.Module) -> None:
-    """Call the hooks at the start of training and of an epoch, unless they were."""
+    """Call the hooks for the start of training and of the epoch, unless they have already run."""
     state = state_of(model)
     if not state.has_started:
         start_fit(model, _own_optimizer(model))
@@ -84,15 +84,15 @@ def begin_epoch(model: nn.Module) -> None:
 
 
 def training_loss(model: nn.Module, batch: Batch) -> Tensor:
-    """What `training_step` returns for a batch. Raises NoLoss where that is None."""
+    """Run `training_step` with its hooks, and raise NoLoss if it returns None."""
     begin_epoch(model)
     state = state_of(model)
     batch_idx, data = state.progress.num_epoch_steps, move_batch(model, batch.data)
     state.batch_size = batch.size
     if call_hook(model, "on_train_batch_start", data, batch_idx) == SKIP_EPOCH:
         raise JobError(
-            "expected on_train_batch_start to return nothing, found -1, which would end the epoch "
-            "on one agent alone; leave samples out of the data set instead"
+            "`on_train_batch_start` returned -1, which would end the epoch on only one agent. "
+            "Return nothing, and remove the unwanted samples from the dataset instead."
         )
     output = call_step(model, "training_step", data, batch_idx)
     outputs = dict(output) if isinstance(output, Mapping) else {"loss": output}
@@ -106,15 +106,15 @@ def training_loss(model: nn.Module, batch: Batch) -> Tensor:
         raise NoLoss("training_step returned None")
     if not isinstance(loss, Tensor):
         raise JobError(
-            f"expected training_step to return a loss, found {type(loss).__name__}; return it, or "
-            "a dict with it under 'loss'"
+            f"`training_step` returned a {type(loss).__name__} instead of a loss. Return the loss "
+            "tensor, or a dict with it under 'loss'."
         )
     call_hook(model, "on_before_backward", loss)
     return loss
 
 
 class FitHooks(TrainingHooks):
-    """The hooks of one Lightning module."""
+    """Connects a learner's hooks to those of a Lightning module."""
 
     may_unfreeze = True
 
@@ -122,15 +122,13 @@ class FitHooks(TrainingHooks):
         self._model, self._state = model, state_of(model)
 
     def start(self, optimizer: Optimizer) -> None:
-        """Training is about to begin."""
         start_fit(self._model, optimizer)
 
     def before_epoch(self) -> None:
-        """Training, or an epoch, begins."""
         begin_epoch(self._model)
 
     def before_step(self) -> None:
-        """Show the gradient to the module, which may clip it."""
+        """Call the gradient hooks, in which the module may clip the gradient."""
         optimizer = self._state.optimizer
         call_hook(self._model, "on_after_backward")
         call_hook(self._model, "on_before_optimizer_step", optimizer)
@@ -143,7 +141,7 @@ class FitHooks(TrainingHooks):
         )
 
     def after_step(self) -> None:
-        """Move the schedules, and end the batch."""
+        """Step the per-step schedulers, and call `on_train_batch_end`."""
         state = self._state
         if state.schedules is not None:
             state.schedules.move("step", state.progress.num_epoch_steps)
@@ -154,7 +152,7 @@ class FitHooks(TrainingHooks):
         state.batch_size = 1
 
     def after_epoch(self, scores: Mapping[str, float]) -> None:
-        """Move the schedules, and begin counting what is logged anew."""
+        """Step the per-epoch schedulers, call `on_train_epoch_end`, and reset the logged values."""
         state = self._state
         num_epochs = state.progress.data_epoch + 1
         if state.schedules is not None:
@@ -171,7 +169,6 @@ class FitHooks(TrainingHooks):
         state.is_epoch_over = False
 
     def finish(self) -> None:
-        """Training is over."""
         if self._state.begun_epoch >= 0:
             call_hook(self._model, "on_train_end")
             call_hook(self._model, "on_fit_end")

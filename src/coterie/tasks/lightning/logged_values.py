@@ -1,4 +1,4 @@
-"""What a Lightning module logs, reduced as Lightning does it."""
+"""Collects the values that a Lightning module logs, and reduces them as Lightning does."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ REDUCTIONS = ("mean", "sum", "min", "max")
 
 
 class LogOptions(TypedDict, total=False):
-    """Further arguments of `self.log`.
+    """The remaining arguments of `self.log`.
 
-    One agent computes a score on all samples, so nothing has to be gathered for it.
+    The distributed ones have no effect, because a single agent evaluates all samples.
     """
 
     reduce_fx: Reduction
@@ -33,7 +33,7 @@ class LogOptions(TypedDict, total=False):
 
 
 class Levels(NamedTuple):
-    """Whether a value counts for its batch, for the whole pass, or for both."""
+    """Whether a value is logged per step, per epoch, or both."""
 
     on_step: bool
     on_epoch: bool
@@ -41,7 +41,7 @@ class Levels(NamedTuple):
 
 @dataclass
 class _Entry:
-    """A name that one hook logs in a pass."""
+    """The running reduction of one name that one hook logs."""
 
     levels: Levels
     reduction: str
@@ -72,7 +72,7 @@ class _Entry:
 
 @dataclass
 class LoggedValues:
-    """The values of one pass over training or validation samples.
+    """The values that were logged in one training or validation epoch.
 
     >>> values = LoggedValues()
     >>> for loss, batch_size in ((1.0, 30), (4.0, 10)):
@@ -92,13 +92,13 @@ class LoggedValues:
         batch_size: float,
         reduction: Reduction = "mean",
     ) -> None:
-        """Log a number, a tensor of one value, or a metric of torchmetrics."""
+        """Log a number, a one-element tensor or a torchmetrics metric."""
         new = _Entry(levels, _reduction_name(name, reduction))
         entry = self._entries.setdefault((hook, name), new)
         if (entry.levels, entry.reduction) != (new.levels, new.reduction):
             raise JobError(
-                f"expected self.log({name!r}, ...) with the same arguments in all of {hook}, found "
-                "others; log it under another name"
+                f"{hook} calls self.log({name!r}, ...) with different arguments. Use the same ones "
+                "each time, or log under another name."
             )
         if is_metric(value):
             entry.last = value
@@ -106,15 +106,15 @@ class LoggedValues:
             entry.add(_to_tensor(name, value), batch_size)
 
     def of_batch(self) -> dict[str, Tensor]:
-        """The values that count for the last batch."""
+        """Return the per-step values of the last batch."""
         return dict(self._named("step", lambda e: e.of_batch() if e.levels.on_step else None))
 
     def of_pass(self) -> dict[str, Tensor]:
-        """The values that count for the whole pass."""
+        """Return the per-epoch values."""
         return dict(self._named("epoch", lambda e: e.of_pass() if e.levels.on_epoch else None))
 
     def reset(self) -> None:
-        """Begin another pass; metrics that were logged begin at zero."""
+        """Start a new epoch, and reset the logged metrics."""
         for entry in self._entries.values():
             if is_metric(entry.last):
                 entry.last.reset()
@@ -131,13 +131,13 @@ class LoggedValues:
 
 
 def is_metric(value: object) -> bool:
-    """Whether this is one metric of torchmetrics."""
+    """Return whether a value is a single torchmetrics metric."""
     is_collection = isinstance(value, nn.ModuleDict)
     return callable(getattr(value, "compute", None)) and not is_collection
 
 
 def named_values(values: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
-    """The items of what `self.log_dict` got: a mapping, or a collection of metrics."""
+    """Yield the items of a mapping or `MetricCollection` that was passed to `self.log_dict`."""
     if isinstance(values, nn.ModuleDict):  # a MetricCollection: copies would never be reset
         yield from values.items(keep_base=False, copy_state=False)  # type: ignore[call-arg]
     else:
@@ -151,8 +151,8 @@ def _require_tensor(metric: Any) -> Tensor:
     if isinstance(found, Real):
         return torch.tensor(float(found), dtype=torch.float64)
     raise JobError(
-        f"expected the metric {type(metric).__name__} to compute a tensor, found "
-        f"{type(found).__name__}; log its parts by self.log_dict"
+        f"The metric {type(metric).__name__} computed a {type(found).__name__} instead of a "
+        "tensor. Log its parts with self.log_dict."
     )
 
 
@@ -162,19 +162,19 @@ def _reduction_name(name: str, reduction: Reduction) -> str:
     if found in REDUCTIONS:
         return found
     raise JobError(
-        f"expected reduce_fx of self.log({name!r}, ...) to be {', '.join(REDUCTIONS)}, found "
-        f"{reduction}; log a metric of torchmetrics instead"
+        f"self.log({name!r}, ...) has the unsupported reduce_fx {reduction}. Use one of "
+        f"{', '.join(REDUCTIONS)}, or log a torchmetrics metric."
     )
 
 
 def _to_tensor(name: str, value: Any) -> Tensor:
     if isinstance(value, Tensor) and value.numel() == 1:
         found = value.detach().clone().reshape(())
-        return found.float() if found.device.type == "mps" else found.double()  # it has no doubles
+        return found.float() if found.device.type == "mps" else found.double()  # MPS has no float64
     if isinstance(value, Real):
         return torch.tensor(float(value), dtype=torch.float64)
     kind = f"a tensor of {value.numel()}" if isinstance(value, Tensor) else type(value).__name__
     raise JobError(
-        f"expected self.log({name!r}, ...) with one number or a metric, found {kind}; log its "
-        "mean, or each value under a name of its own"
+        f"self.log({name!r}, ...) needs one number or a metric, but got {kind}. Log the mean, or "
+        "each value under its own name."
     )

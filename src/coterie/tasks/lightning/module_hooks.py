@@ -1,4 +1,4 @@
-"""Which hooks of a Lightning module are called, which are refused, and why."""
+"""Lists the Lightning hooks that are called and those that are refused, with the reasons."""
 
 from __future__ import annotations
 
@@ -36,32 +36,35 @@ CALLED_HOOKS = (
     "on_validation_end",
     "on_validation_model_train",
 )
-OTHER_STAGES = ("on_test_", "on_predict_")  # which training never reaches
+OTHER_STAGES = ("on_test_", "on_predict_")  # never called during training
 
-_STEP = "the step is taken on the gradient of all agents"
-_STATE = "a checkpoint holds weights, buffers, optimizer and schedules; keep the state in a buffer"
+_STEP = "Coterie steps the optimizer on the gradient of all agents"
+_STATE = (
+    "checkpoints hold only weights, buffers, optimizer and schedulers, so keep the state in a "
+    "buffer"
+)
 _REPLACED = "Lightning no longer calls it"
 REFUSED_HOOKS = {
     "backward": _STEP,
-    "optimizer_step": f"{_STEP}; use on_before_optimizer_step, or a schedule",
+    "optimizer_step": f"{_STEP}, so use on_before_optimizer_step or a scheduler",
     "optimizer_zero_grad": _STEP,
     "configure_callbacks": "callbacks need Lightning's Trainer",
     "on_save_checkpoint": _STATE,
     "on_load_checkpoint": _STATE,
-    "configure_sharded_model": f"{_REPLACED}: use configure_model",
-    "training_epoch_end": f"{_REPLACED}: use on_train_epoch_end",
-    "validation_epoch_end": f"{_REPLACED}: use on_validation_epoch_end",
+    "configure_sharded_model": f"{_REPLACED}, so use configure_model",
+    "training_epoch_end": f"{_REPLACED}, so use on_train_epoch_end",
+    "validation_epoch_end": f"{_REPLACED}, so use on_validation_epoch_end",
 }
 
 
 def overrides(model: nn.Module, name: str) -> bool:
-    """Whether a module has its own version of a method of LightningModule."""
+    """Return whether a module overrides a method of LightningModule."""
     found = getattr(type(model), name, None)
     return found is not None and found is not getattr(_lightning_base(model), name, None)
 
 
 def call_hook(model: nn.Module, name: str, *arguments: Any, **named: Any) -> Any:
-    """Call a hook if the module has one; what it returns, or None."""
+    """Call a hook and return its result, or return None if the module does not override it."""
     if not overrides(model, name):
         return None
     with state_of(model).running(name):
@@ -69,50 +72,48 @@ def call_hook(model: nn.Module, name: str, *arguments: Any, **named: Any) -> Any
 
 
 def call_step(model: nn.Module, step: str, data: Any, batch_idx: int) -> Any:
-    """Call `training_step` or `validation_step`, with the arguments that it takes."""
+    """Call `training_step` or `validation_step` with the arguments that it accepts."""
     function = getattr(model, step)
     with state_of(model).running(step):
         return function(data, batch_idx) if _takes_batch_idx(function) else function(data)
 
 
 def check_supported(model: nn.Module) -> None:
-    """Raise JobError for a module that needs more of a trainer than there is here."""
+    """Raise JobError if a module needs features that only Lightning's Trainer has."""
     kind = type(model).__name__
     for name in ("training_step", "configure_optimizers"):
         if not overrides(model, name):
             raise JobError(
-                f"expected a Lightning module with {name}, found {kind} without; give it one, or "
-                "use coterie.Supervised"
+                f"The Lightning module {kind} has no `{name}`. Add it, or use coterie.Supervised."
             )
     found = dict(_unsupported_parts(model))
     if found:
         reasons = "; ".join(f"{name}: {reason}" for name, reason in found.items())
         raise JobError(
-            f"expected a Lightning module that trains with the hooks listed in the manual, found "
-            f"{', '.join(found)} in {kind} ({reasons}); remove it, or train in a loop of your own "
-            "with coterie.join()"
+            f"The Lightning module {kind} uses {', '.join(found)}, which Coterie does not support "
+            f"({reasons}). Remove it, or write your own training loop with coterie.join()."
         )
 
 
 def _unsupported_parts(model: nn.Module) -> list[tuple[str, str]]:
-    """What a module has that would not take effect, each with the reason."""
+    """Return the parts of a module that would have no effect, each with the reason."""
     found = [(name, reason) for name, reason in REFUSED_HOOKS.items() if overrides(model, name)]
     known = {*CALLED_HOOKS, *REFUSED_HOOKS}
-    for name in dir(_lightning_base(model)):  # hooks of a later Lightning
+    for name in dir(_lightning_base(model)):  # includes hooks that later versions of Lightning add
         is_hook = name.startswith("on_") and not name.startswith(OTHER_STAGES)
         is_method = inspect.isfunction(getattr(_lightning_base(model), name, None))
         if is_hook and is_method and name not in known and overrides(model, name):
-            found.append((name, "nothing calls it here"))
+            found.append((name, "Coterie does not call this hook"))
     if not getattr(model, "automatic_optimization", True):
         found.append(("automatic_optimization = False", _STEP))
     training_step: Any = model.training_step
     if "dataloader_iter" in inspect.signature(training_step).parameters:
-        found.append(("training_step(dataloader_iter)", "samples are given batch by batch"))
+        found.append(("training_step(dataloader_iter)", "Coterie passes one batch at a time"))
     return found
 
 
 def _lightning_base(model: nn.Module) -> type:
-    """Lightning's own base class of a module."""
+    """Return the module's LightningModule base class."""
     bases = [kind for kind in type(model).__mro__ if kind.__name__ == "LightningModule"]
     return bases[0] if bases else nn.Module
 

@@ -1,4 +1,4 @@
-"""The optimizer and the schedules that a Lightning module configures."""
+"""Reads the optimizer and schedulers from a Lightning module's `configure_optimizers`."""
 
 from __future__ import annotations
 
@@ -17,16 +17,26 @@ from coterie.tasks.lightning.trainer_view import state_of
 
 
 def configured(parameters: list[nn.Parameter]) -> Optimizer:
-    """The optimizer that the Lightning module of these parameters configures.
+    """Create the optimizer that a Lightning module configures.
 
-    Raises JobError for several optimizers, and at the first step if a configured schedule is
-    unused.
+    Pass this function as the `optimizer` of a `Lightning` task. If the module also configures a
+    scheduler, pass `scheduled` as the `scheduler`, or the first step raises JobError.
+
+    Args:
+        parameters: The parameters of a model that a `Lightning` task has built.
+
+    Returns:
+        The optimizer from `configure_optimizers`.
+
+    Raises:
+        JobError: If the parameters belong to another model, or the module does not configure
+            exactly one optimizer.
     """
     owner = getattr(parameters[0], "_lightning", lambda: None)() if parameters else None
     if owner is None:
         raise JobError(
-            "expected parameters of a Lightning task, found others; use coterie.Lightning, or "
-            "choose another optimizer"
+            "The optimizer `configured` works only with a Lightning task. Use coterie.Lightning, "
+            "or choose another optimizer."
         )
     state = state_of(owner)
     with state.running("configure_optimizers"):
@@ -40,15 +50,23 @@ def configured(parameters: list[nn.Parameter]) -> Optimizer:
 
 
 def scheduled(optimizer: Optimizer, every: Literal["epoch", "step"] = "epoch") -> LRScheduler:
-    """The schedules configured with an optimizer, each with the interval that it was given there.
+    """Return the schedulers that a Lightning module configured with its optimizer.
 
-    `every` has no effect any more.
+    Args:
+        optimizer: The optimizer that `configured` returned.
+        every: Has no effect. Each scheduler keeps the interval from `configure_optimizers`.
+
+    Returns:
+        One object that stands for all of the module's schedulers.
+
+    Raises:
+        JobError: If the module configured no scheduler.
     """
     schedules, hook = getattr(optimizer, "_lightning", (None, None))
     if schedules is None or hook is None:
         raise JobError(
-            "expected an optimizer that was configured with a schedule, found one without; omit "
-            "the scheduler, or choose another"
+            "`scheduled` needs a scheduler from `configure_optimizers`, but this optimizer has "
+            "none. Remove the scheduler, or choose another one."
         )
     hook.remove()
     found: LRScheduler = schedules
@@ -56,7 +74,7 @@ def scheduled(optimizer: Optimizer, every: Literal["epoch", "step"] = "epoch") -
 
 
 def split_configuration(configuration: Any) -> tuple[Optimizer, list[ScheduleConfig]]:
-    """The optimizer and the schedules, from any result that configure_optimizers may return.
+    """Split any valid result of `configure_optimizers` into the optimizer and its schedulers.
 
     >>> import torch
     >>> sgd = torch.optim.SGD([torch.ones(1, requires_grad=True)])
@@ -66,14 +84,14 @@ def split_configuration(configuration: Any) -> tuple[Optimizer, list[ScheduleCon
     optimizers, schedules = _split(configuration)
     if len(optimizers) != 1:
         raise JobError(
-            f"expected configure_optimizers to return one optimizer, found {len(optimizers)}; "
-            "return one, or train in a loop of your own"
+            f"`configure_optimizers` returned {len(optimizers)} optimizers, but Coterie supports "
+            "exactly one. Return one, or write your own training loop."
         )
     return optimizers[0], [ScheduleConfig.of(given, monitor) for given, monitor in schedules]
 
 
 def _split(configuration: Any) -> tuple[list[Optimizer], list[tuple[Any, str | None]]]:
-    """All optimizers, and all schedules with what is given for them to watch."""
+    """Return all optimizers, and all schedulers with the names that they monitor."""
     match configuration:
         case Optimizer():
             return [configuration], []
@@ -87,9 +105,9 @@ def _split(configuration: Any) -> tuple[list[Optimizer], list[tuple[Any, str | N
         case [*optimizers] if _are(optimizers, Optimizer):
             return optimizers, []
     raise JobError(
-        "expected configure_optimizers to return an optimizer, a list of it, two lists of "
-        "optimizer and schedules, or a dictionary with the key optimizer, "
-        f"found {configuration!r:.80}; correct it"
+        f"`configure_optimizers` returned {configuration!r:.80}. Return an optimizer, a list with "
+        "one optimizer, two lists of optimizers and schedulers, or a dict with the key "
+        "'optimizer'."
     )
 
 
@@ -109,13 +127,13 @@ def _check_schedulers(
     for scheduler in (config.scheduler for config in configs):
         if getattr(scheduler, "optimizer", optimizer) is not optimizer:
             raise JobError(
-                "expected schedules of the optimizer that configure_optimizers returns, found one "
-                "of another; return both"
+                "A scheduler from `configure_optimizers` belongs to another optimizer. Create it "
+                "for the optimizer that you return."
             )
         if not isinstance(scheduler, LRScheduler) and not overrides(owner, "lr_scheduler_step"):
             raise JobError(
-                f"expected a scheduler of torch, found {type(scheduler).__name__}; define "
-                "lr_scheduler_step in the module"
+                f"{type(scheduler).__name__} is not a torch scheduler. Define `lr_scheduler_step` "
+                "in the module to step it."
             )
 
 
@@ -130,6 +148,6 @@ def _step_scheduler(owner: nn.Module, scheduler: Any, value: Any) -> None:
 
 def _reject_unused_schedule(*_: object) -> None:
     raise JobError(
-        "expected the schedule that configure_optimizers returns to be used, found none; pass "
-        "scheduler=coterie.tasks.lightning.scheduled, or return the optimizer alone"
+        "`configure_optimizers` returns a scheduler that the job does not use. Pass "
+        "scheduler=coterie.tasks.lightning.scheduled, or return only the optimizer."
     )

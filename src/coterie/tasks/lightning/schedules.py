@@ -1,4 +1,4 @@
-"""The schedules of a Lightning module: when each moves, and by which value."""
+"""Steps the learning-rate schedulers of a Lightning module at their configured intervals."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from coterie.errors import JobError
 
 @dataclass(frozen=True)
 class ScheduleConfig:
-    """One schedule: when it moves, and which logged value it watches, if any."""
+    """One scheduler, with its interval and the logged value that it monitors, if any."""
 
     scheduler: Any = None
     name: str | None = None
     interval: str = "epoch"
     frequency: int = 1
-    reduce_on_plateau: bool = False  # whether it moves by the value of `monitor`
+    reduce_on_plateau: bool = False  # whether it is stepped with the value of `monitor`
     monitor: str | None = None
     strict: bool = True  # whether a missing value is an error
 
     @classmethod
     def of(cls, given: Any, monitor: str | None) -> ScheduleConfig:
-        """From a scheduler, or its dictionary; `monitor` belongs to a scheduler that has none."""
+        """Parse a scheduler or its config dict. `monitor` applies to a bare scheduler."""
         known = {field.name for field in fields(cls)}
         settings = dict(given) if isinstance(given, Mapping) else {"scheduler": given}
         scheduler = settings.get("scheduler")
@@ -36,47 +36,45 @@ class ScheduleConfig:
         return found._checked(watches)
 
     def _checked(self, watches: bool) -> ScheduleConfig:
-        expected = ""
+        problem = ""
         if self.scheduler is None:
-            expected = "the key scheduler in the dictionary of a schedule"
+            problem = "has no key 'scheduler'. Add it to the dict."
         elif self.interval not in ("epoch", "step"):
-            expected = f"the interval of a schedule to be epoch or step, not {self.interval!r}"
+            problem = f"has the interval {self.interval!r}. Use 'epoch' or 'step'."
         elif watches and self.monitor is None:
-            expected = "the name of a logged value under monitor, beside ReduceLROnPlateau"
+            problem = "uses ReduceLROnPlateau without 'monitor'. Set it to a logged name."
         elif watches and self.interval == "step":
-            expected = "a schedule that watches a value to move by epochs, not by steps"
-        if expected:
-            raise JobError(f"expected from configure_optimizers {expected}; correct it")
+            problem = "monitors a value at every step. Use the interval 'epoch'."
+        if problem:
+            raise JobError(f"A scheduler config from `configure_optimizers` {problem}")
         return replace(self, reduce_on_plateau=watches)
 
 
 class ModuleSchedules:
-    """All schedules of a module; they move at the times that each was configured with.
-
-    A learner saves and loads them as it does with one of torch.
-    """
+    """All schedulers of a module, which a learner saves and loads like a single torch scheduler."""
 
     def __init__(self, configs: Sequence[ScheduleConfig], step: Callable[[Any, Any], None]) -> None:
         self.configs = tuple(configs)
-        self._step = step  # called with a scheduler and the value that it watches, or None
+        self._step = step  # takes a scheduler and its monitored value or None
 
     @property
     def monitors(self) -> tuple[str, ...]:
-        """The logged values that they watch."""
+        """The names of the logged values that the schedulers monitor."""
         return tuple(c.monitor for c in self.configs if c.reduce_on_plateau and c.monitor)
 
     @property
     def required(self) -> tuple[str, ...]:
-        """Those of them that have to be logged."""
+        """The monitored names that the module must log."""
         return tuple(c.monitor for c in self.configs if c.strict and c.monitor in self.monitors)
 
     def step(self) -> None:
-        """Nothing: `move` is called where it is time."""
+        """Do nothing, because the hooks call `move` at the right times."""
 
     def move(self, interval: str, count: int, values: Mapping[str, Any] | None = None) -> None:
-        """Move the schedules of this interval after `count` of them.
+        """Step the schedulers that are due after `count` steps or epochs.
 
-        With `values`, those that watch one; without, the others.
+        With `values`, only schedulers that monitor a value are stepped. Without, only the others
+        are.
         """
         for config in self.configs:
             is_due = config.interval == interval and count % config.frequency == 0
@@ -87,11 +85,10 @@ class ModuleSchedules:
                 self._step(config.scheduler, value)
 
     def state_dict(self) -> dict[str, Any]:
-        """The state of each."""
         return {"schedulers": [config.scheduler.state_dict() for config in self.configs]}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Load the state of each; older checkpoints have that of a single one."""
+        """Load the state of each scheduler. Older checkpoints hold a single state."""
         states = state.get("schedulers", [state])
         for config, own_state in zip(self.configs, states, strict=True):
             config.scheduler.load_state_dict(own_state)

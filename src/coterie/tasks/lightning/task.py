@@ -1,6 +1,7 @@
-"""Lightning modules as tasks: their steps and hooks are called here, without Lightning's Trainer.
+"""Trains and validates Lightning modules by calling their steps and hooks without Lightning's
+Trainer.
 
-Lightning is not imported here: a caller with such a module has loaded it.
+This module does not import Lightning, because a caller with such a module has already done so.
 """
 
 from __future__ import annotations
@@ -31,17 +32,30 @@ from coterie.types import Batch
 VALIDATION_LOSS = "val_loss"
 
 VALIDATION_STEP = "validation_step"
-RETURNED = "what validation_step returns"  # in place of a hook that logs it
+RETURNED = "what validation_step returns"  # stands in for the name of a hook
 OF_PASS = Levels(on_step=False, on_epoch=True)
 
 
 @dataclass(frozen=True, eq=False)
 class Lightning(DatasetTask):
-    """Minimises what `training_step` returns, and scores by `validation_step`.
+    """A task that trains a LightningModule with `training_step` and evaluates it with
+    `validation_step`.
 
-    `metrics` names logged values of `validation_step`; higher is better. For the optimizer and
-    schedules of `configure_optimizers`, pass `configured` and `scheduled` to `coterie.train`, or
-    choose others. Modules that need more of Lightning's Trainer are refused.
+    To use the optimizer and schedulers of `configure_optimizers`, pass `configured` and `scheduled`
+    from `coterie.tasks.lightning` to `coterie.train`. A module that needs other features of
+    Lightning's Trainer is refused when it is built.
+
+    Args:
+        name: The name of the task and of its run.
+        model: A LightningModule, which is copied, or a function that returns one.
+        train: The training set, which is map-style or a stream, or a function that returns it.
+        test: The validation set, in the same form.
+        metrics: The names of values that `validation_step` logs, for which higher is better.
+        collate: A function that combines a list of samples into a batch.
+        use: How the trained model reads raw input, with the keys of `task.use` in a job file.
+
+    Raises:
+        JobError: If a dataset is empty.
 
     >>> import torch
     >>> class Net(nn.Linear):
@@ -72,43 +86,43 @@ class Lightning(DatasetTask):
 
     @property
     def num_train(self) -> int:
-        """Number of training samples."""
         return len(self.train)
 
     def build(self) -> nn.Module:
-        """A new module, set up; raises JobError if it needs more of a Trainer."""
+        """Create and set up the module, or raise JobError if it needs Lightning's Trainer."""
         model = set_up_module(built("model", self.model), lambda: self.num_train)
         for parameter in model.parameters():
             parameter._lightning = weakref.ref(model)  # type: ignore[attr-defined]
         return model
 
     def hooks(self, model: nn.Module, progress: Progress) -> FitHooks:
-        """The module's hooks; its `current_epoch` and `global_step` follow `progress`."""
+        """Return the module's hooks. Its `current_epoch` and `global_step` follow `progress`."""
         state_of(model).progress = progress
         return FitHooks(model)
 
     def fetch(self, indices: Sequence[int]) -> Batch:
-        """The training samples at `indices`, collated in that order."""
         return Batch(gather(self.train, indices, self.collate or default_collate), len(indices))
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """What `training_step` returns. Raises NoLoss where that is None."""
+        """Return the loss of `training_step`, or raise NoLoss if it returns None."""
         with attached(model):
             return training_loss(model, batch)
 
     def score(self, model: nn.Module) -> dict[str, float]:
-        """The metrics and `test_loss`: what `validation_step` returns, or logs as `val_loss`.
+        """Run validation, and return the metrics, `test_loss` and the values that schedulers
+        monitor.
 
-        Also the values that schedules watch, where they were logged.
+        `test_loss` is the loss that `validation_step` returns, or else the value that it logs as
+        `val_loss`.
         """
         with attached(model):
             found = validate(model, batches(self.test, self.collate or default_collate))
             return self._watched_values(model, found) | self._select_scores(found)
 
     def try_validation(self, model: nn.Module) -> None:
-        """Raise JobError if the module needs more of a trainer, or lacks a metric, on 2 samples.
+        """Validate on two samples, and raise JobError for unsupported features or missing metrics.
 
-        Any other error may come from so few samples, and is left for the first score.
+        Any other error causes only a warning, because it may be due to the tiny batch.
         """
         samples = range(min(2, len(self.test)))
         data = gather(self.test, samples, self.collate or default_collate)
@@ -119,22 +133,22 @@ class Lightning(DatasetTask):
             raise
         except Exception as error:
             warnings.warn(
-                f"{self.name}: validation could not be tried on 2 samples: {quoted(error)}",
+                f"{self.name}: The trial validation on 2 samples failed: {quoted(error)}",
                 stacklevel=2,
             )
 
     def _watched_values(self, model: nn.Module, found: Mapping[str, Tensor]) -> dict[str, float]:
-        """The values that schedules watch, logged in validation or in the last training steps."""
+        """Return the monitored values from validation or from the latest training steps."""
         state = state_of(model)
         if state.schedules is None:
             return {}
         trained = {**state.logged.of_batch(), **state.logged.of_pass()}
         logged = {**trained, **found}
         missing = [name for name in state.schedules.required if name not in logged]
-        if missing and trained:  # else this agent has just joined the run
+        if missing and trained:  # an agent that has just joined has logged nothing yet
             raise JobError(
-                f"expected the module to log {', '.join(missing)}, which its schedule watches, "
-                f"found {', '.join(logged)}; log it in validation_step, or change monitor"
+                f"A scheduler monitors {', '.join(missing)}, but the module logs only "
+                f"{', '.join(logged)}. Log it in `validation_step`, or change `monitor`."
             )
         return {n: _to_float(n, logged[n]) for n in state.schedules.monitors if n in logged}
 
@@ -142,21 +156,22 @@ class Lightning(DatasetTask):
         missing = [name for name in self.metrics if name not in scores]
         if missing:
             raise JobError(
-                f"{self.name}: expected validation_step to log {', '.join(missing)}, found "
-                f"{', '.join(scores) or 'nothing logged'}; log it for the epoch, or change metrics"
+                f"{self.name}: `validation_step` does not log {', '.join(missing)}. It logs "
+                f"{', '.join(scores) or 'nothing'}. Log the metric with on_epoch=True, or change "
+                "`metrics`."
             )
         selected = {name: _to_float(name, scores[name]) for name in self.metrics}
         for loss in (TEST_LOSS, VALIDATION_LOSS):
             if loss in scores:
                 return selected | {TEST_LOSS: _to_float(loss, scores[loss])}
         raise JobError(
-            f"{self.name}: expected validation_step to return its loss or to log it as "
-            f"{VALIDATION_LOSS}, found neither"
+            f"{self.name}: `validation_step` reports no loss. Return the loss, or log it as "
+            f"{VALIDATION_LOSS}."
         )
 
 
 def set_up_module(model: nn.Module, count_train: Callable[[], int] = lambda: 1) -> nn.Module:
-    """Let a module build what it leaves to its trainer; JobError if it needs more of one."""
+    """Attach a trainer and run the setup hooks. Raise JobError if the module is unsupported."""
     check_supported(model)
     trial = Progress(batch=1, until={"epochs": 1.0})  # until a learner has the module
     attach_trainer(model, FitState(trial, count_train))
@@ -169,15 +184,15 @@ def _to_float(name: str, value: Tensor) -> float:
     if value.numel() == 1:
         return float(value)
     raise JobError(
-        f"expected {name} to be one number, found a tensor of {value.numel()}; log its mean, or "
-        "each value under a name of its own"
+        f"{name} must be one number, but is a tensor of {value.numel()} values. Log the mean, or "
+        "each value under its own name."
     )
 
 
 def validate(model: nn.Module, batches: Iterable[tuple[int, Any]]) -> dict[str, Tensor]:
-    """Everything that the module logs for the pass, and the mean loss that its step returns.
+    """Run a validation epoch, and return the logged values and the mean of the returned losses.
 
-    Without a `validation_step`, its `training_step` is used.
+    A module without `validation_step` is evaluated with `training_step`.
     """
     state = state_of(model)
     with _validating(state), _evaluation_mode(model):
@@ -207,7 +222,7 @@ def _run_step(model: nn.Module, size: int, batch: Any, batch_idx: int) -> None:
 
 @contextmanager
 def _validating(state: FitState) -> Iterator[None]:
-    """While the module is told that it is validated."""
+    """Tell the module that it is being validated within the block."""
     outer_size, state.is_validating = state.batch_size, True
     try:
         yield
@@ -218,7 +233,7 @@ def _validating(state: FitState) -> Iterator[None]:
 
 @contextmanager
 def _evaluation_mode(model: nn.Module) -> Iterator[None]:
-    """Evaluation mode without gradients, unless the module has hooks that choose its modes."""
+    """Disable gradients and use evaluation mode, unless the module's hooks choose the mode."""
     modes = {module: module.training for module in model.modules()}
     call_hook(model, "on_validation_model_zero_grad")
     if overrides(model, "on_validation_model_eval"):

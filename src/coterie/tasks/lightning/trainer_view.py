@@ -1,4 +1,4 @@
-"""What a Lightning module sees as its trainer, and where its training stands."""
+"""The stand-in for `self.trainer` that a Lightning module sees, and the state behind it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from coterie.tasks.hooks import Progress
 from coterie.tasks.lightning.logged_values import Levels, LoggedValues, LogOptions, named_values
 from coterie.tasks.lightning.schedules import ModuleSchedules
 
-STEP_HOOKS = (  # of one batch in training: what they log counts for that batch, unless they say so
+STEP_HOOKS = (  # these hooks log per step by default
     "training_step",
     "on_train_batch_start",
     "on_train_batch_end",
@@ -41,7 +41,7 @@ SILENT_HOOKS = (  # Lightning refuses self.log here
     "teardown",
 )
 
-REPLACED_METHODS = {  # of a module, by those of its trainer
+REPLACED_METHODS = {  # module method: its replacement in TrainerView
     "log": "log",
     "log_dict": "log_dict",
     "optimizers": "find_optimizers",
@@ -51,21 +51,21 @@ REPLACED_METHODS = {  # of a module, by those of its trainer
 
 @dataclass
 class FitState:
-    """Where the training of one module stands."""
+    """The training state of one module."""
 
     progress: Progress = field(default_factory=Progress)
-    count_train: Callable[[], int] = lambda: 0  # the training samples
+    count_train: Callable[[], int] = lambda: 0  # returns the number of training samples
     optimizer: Optimizer | None = None
     schedules: ModuleSchedules | None = None
-    hook: str = ""  # that runs now
+    hook: str = ""  # the hook that is running
     has_started: bool = False
     begun_epoch: int = -1
     is_epoch_over: bool = False
     is_validating: bool = False
-    batch_size: float = 1  # of the batch under way; 1 between batches
+    batch_size: float = 1  # of the current batch, and 1 between batches
     last_batch: tuple[Any, ...] = ()  # what `on_train_batch_end` gets
-    logged: LoggedValues = field(default_factory=LoggedValues)  # in this pass over training samples
-    validated: LoggedValues = field(default_factory=LoggedValues)  # over validation samples
+    logged: LoggedValues = field(default_factory=LoggedValues)  # in this training epoch
+    validated: LoggedValues = field(default_factory=LoggedValues)  # in this validation epoch
     latest: dict[str, Tensor] = field(default_factory=dict)  # every value by name
 
     def __deepcopy__(self, memo: dict[int, Any]) -> FitState:
@@ -73,7 +73,7 @@ class FitState:
 
     @contextmanager
     def running(self, hook: str) -> Iterator[None]:
-        """While a hook of the module runs."""
+        """Record that a hook of the module is running within the block."""
         outer, self.hook = self.hook, hook
         try:
             yield
@@ -82,7 +82,7 @@ class FitState:
 
 
 class TrainerView:
-    """The part of `lightning.Trainer` that modules use, as `self.trainer`; the rest is refused.
+    """The supported part of `lightning.Trainer`. Any other attribute raises JobError.
 
     >>> trainer = TrainerView(FitState(Progress(batch=4, until={"epochs": 3}), lambda: 10))
     >>> trainer.current_epoch, trainer.num_training_batches, trainer.estimated_stepping_batches
@@ -90,7 +90,7 @@ class TrainerView:
     """
 
     fit_state: FitState
-    # What a Trainer has that was made without arguments.
+    # The defaults of a Trainer.
     accumulate_grad_batches = 1
     datamodule = gradient_clip_algorithm = gradient_clip_val = logger = None
     loggers: tuple[Any, ...] = ()
@@ -100,7 +100,7 @@ class TrainerView:
         self.__dict__["fit_state"] = state
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):  # copies look for such methods
+        if name.startswith("_"):  # `copy` probes for such methods
             raise AttributeError(name)
         raise JobError(_refusal(name))
 
@@ -109,43 +109,41 @@ class TrainerView:
 
     @property
     def current_epoch(self) -> int:
-        """Epochs that are over."""
+        """The number of completed epochs."""
         return self.fit_state.progress.data_epoch
 
     @property
     def global_step(self) -> int:
-        """Steps of the optimizer."""
+        """The number of optimizer steps."""
         return self.fit_state.progress.num_steps
 
     @property
     def training(self) -> bool:
-        """Whether a training step runs, not one of validation."""
         return not self.fit_state.is_validating
 
     @property
     def validating(self) -> bool:
-        """Whether validation runs."""
         return self.fit_state.is_validating
 
     @property
     def max_epochs(self) -> int:
-        """The limit of the job; -1 without one."""
+        """The job's limit on epochs, or -1 if it has none."""
         return math.ceil(self.fit_state.progress.until.get("epochs", -1))
 
     @property
     def max_steps(self) -> int:
-        """The limit of the job; -1 without one."""
+        """The job's limit on steps, or -1 if it has none."""
         return math.ceil(self.fit_state.progress.until.get("steps", -1))
 
     @property
     def num_training_batches(self) -> int:
-        """Steps of an epoch."""
+        """The number of steps in an epoch."""
         num_train = self.fit_state.count_train()
         return math.ceil(num_train / (self.fit_state.progress.batch or num_train))
 
     @property
     def estimated_stepping_batches(self) -> float:
-        """Steps of the whole run by the limits of its job; infinite without any."""
+        """The number of steps that the job's limits allow, which may be infinite."""
         max_steps = math.inf if self.max_steps < 0 else self.max_steps
         if self.max_epochs < 0:
             return max_steps
@@ -153,18 +151,16 @@ class TrainerView:
 
     @property
     def optimizers(self) -> list[Optimizer]:
-        """The optimizer, once there is one."""
         return [] if self.fit_state.optimizer is None else [self.fit_state.optimizer]
 
     @property
     def lr_scheduler_configs(self) -> list[Any]:
-        """The schedules that `configure_optimizers` returned."""
         schedules = self.fit_state.schedules
         return [] if schedules is None else list(schedules.configs)
 
     @property
     def callback_metrics(self) -> dict[str, Tensor]:
-        """Everything that was logged, by name."""
+        """The latest value of everything that was logged."""
         state = self.fit_state
         if state.is_validating:
             return {**state.latest, **state.validated.of_pass()}
@@ -173,10 +169,8 @@ class TrainerView:
 
     @property
     def precision_plugin(self) -> GradientClipper:
-        """What `self.clip_gradients` uses."""
+        """The object that `self.clip_gradients` calls."""
         return GradientClipper()
-
-    # -- methods of the module ---------------------------------------------------------------------
 
     def log(
         self,
@@ -188,13 +182,13 @@ class TrainerView:
         on_epoch: bool | None = None,
         **options: Unpack[LogOptions],
     ) -> None:
-        """As `LightningModule.log`."""
+        """Implement `LightningModule.log`."""
         state = self.fit_state
         if state.hook in SILENT_HOOKS or not state.hook:
-            where = state.hook or "code that no hook calls"
+            where = state.hook or "code outside a hook"
             raise JobError(
-                f"expected self.log({name!r}, ...) in a step or around a pass, found it in "
-                f"{where}; move it"
+                f"self.log({name!r}, ...) cannot be called in {where}. Move it to a step, or to a "
+                "batch or epoch hook."
             )
         is_step = state.hook in STEP_HOOKS and not state.is_validating
         levels = Levels(
@@ -202,8 +196,8 @@ class TrainerView:
         )
         if not any(levels):
             raise JobError(
-                f"expected self.log({name!r}, ...) for the step, the epoch or both, found neither; "
-                "set on_step or on_epoch"
+                f"self.log({name!r}, ...) has both on_step and on_epoch set to False. Set one of "
+                "them to True."
             )
         logged = state.validated if state.is_validating else state.logged
         batch_size = options.get("batch_size") or state.batch_size
@@ -211,16 +205,16 @@ class TrainerView:
         logged.add(state.hook, name, value, levels, batch_size, reduction)
 
     def log_dict(self, dictionary: Mapping[str, Any], *arguments: Any, **options: Any) -> None:
-        """As `LightningModule.log_dict`."""
+        """Implement `LightningModule.log_dict`."""
         for name, value in named_values(dictionary):
             self.log(name, value, *arguments, **options)
 
     def find_optimizers(self, use_pl_optimizer: bool = True) -> Any:
-        """As `LightningModule.optimizers`."""
+        """Implement `LightningModule.optimizers`."""
         return self.fit_state.optimizer or []
 
     def print_text(self, *texts: object, **options: Any) -> None:
-        """As `LightningModule.print`, on every agent."""
+        """Implement `LightningModule.print`. Every agent prints."""
         print(*texts, **options)
 
 
@@ -228,7 +222,7 @@ class GradientClipper:
     """Clips gradients by norm or by value."""
 
     def clip_gradients(self, optimizer: Optimizer, clip_val: float, algorithm: str) -> None:
-        """Clip those of an optimizer's parameters; with 0, nothing happens."""
+        """Clip the gradients of an optimizer's parameters, unless `clip_val` is 0."""
         parameters = [p for group in optimizer.param_groups for p in group["params"]]
         if clip_val > 0 and algorithm == "value":
             nn.utils.clip_grad_value_(parameters, clip_val)
@@ -237,7 +231,7 @@ class GradientClipper:
 
 
 def attach_trainer(model: nn.Module, state: FitState) -> None:
-    """Give a module its trainer, and the methods that need a real one."""
+    """Attach a trainer view to a module, and replace the methods that need a real Trainer."""
     model.trainer = view = TrainerView(state)  # type: ignore[assignment]
     for name, replacement in REPLACED_METHODS.items():
         model.__dict__[name] = getattr(view, replacement)
@@ -245,7 +239,7 @@ def attach_trainer(model: nn.Module, state: FitState) -> None:
 
 @contextmanager
 def attached(model: nn.Module) -> Iterator[None]:
-    """With a trainer, which a module that no task has built gets only for this long."""
+    """Attach a temporary trainer view within the block, unless the module already has one."""
     trainer: Any = model.__dict__.get("_trainer", model.__dict__.get("trainer"))
     if isinstance(trainer, TrainerView):
         yield
@@ -260,7 +254,7 @@ def attached(model: nn.Module) -> Iterator[None]:
 
 
 def state_of(model: nn.Module) -> FitState:
-    """Where the training of a module stands that has its trainer."""
+    """Return the training state of a module that has a trainer view."""
     view: Any = model.trainer
     state: FitState = view.fit_state
     return state
@@ -268,7 +262,6 @@ def state_of(model: nn.Module) -> FitState:
 
 def _refusal(name: str) -> str:
     return (
-        f"expected a Lightning module without self.trainer.{name}, found one with it; agents come "
-        "and go, and there is no Lightning Trainer: remove it, or train in a loop of your own with "
-        "coterie.join()"
+        f"self.trainer.{name} is not available, because Coterie does not use Lightning's Trainer. "
+        "Remove it, or write your own training loop with coterie.join()."
     )

@@ -56,7 +56,7 @@ class QLearning(ReinforcementTask):
     def __post_init__(self) -> None:
         super().__post_init__()
         self._check_fractions("rate", "exploration")
-        self._check_counts("max_test_steps")
+        self._check(["max_test_steps"], lambda value: value >= 1, "at least 1")
         if self.model is not None:
             raise JobError("Tabular algorithms do not take a `model`. Remove it, or use `dqn`.")
 
