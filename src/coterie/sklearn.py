@@ -39,7 +39,7 @@ PREDICT_BATCH_SIZE = 4096
 
 
 class _ModuleEstimator(BaseEstimator):  # type: ignore[misc]
-    """The base class of both estimators. It stores parameters unchanged, as scikit-learn requires."""
+    """The base of both estimators. It stores parameters unchanged, as scikit-learn requires."""
 
     _loss: Criterion
 

@@ -1,7 +1,4 @@
-"""The knowledge section of a job file: how learners of separate tasks exchange knowledge updates.
-
-`coterie init` and editors show the text under a field.
-"""
+"""The `knowledge` section of a job, which controls how separate tasks teach each other."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ from coterie.former_names import JOB_KEYS, with_current_keys, with_former_attrib
 
 AUTO_EVERY_STEPS = 10
 CODECS = ("fp16", "bf16", "int8", "int4", "topk")
-ACTING_METHODS = {  # with those of our algorithms that can use them
+ACTING_METHODS = {  # reinforcement learning methods, and the algorithms that support them
     "transitions": ("dqn", "sac", "q-learning", "sarsa"),
     "tables": ("q-learning", "sarsa"),
     "policies": ("ppo", "dqn", "sac"),
@@ -53,59 +50,62 @@ class KnowledgeSettings(JobSection):
     method: TransferMethodName | Annotated[list[TransferMethodName], Field(min_length=1)] = (
         "parameters"
     )
-    """The transfer method: parameters for equal models; prototypes, labels or hints for different
-    ones; samples if tasks share classes and may see each other's data. Tasks that act share
-    parameters, transitions, tables or policies."""
+    """The transfer method, or a list of them. Use parameters if the models have the same
+    architecture, and prototypes, labels or hints if they differ. Use samples if the tasks share
+    classes and may see each other's data. Reinforcement learning tasks can share parameters,
+    transitions, tables or policies."""
     every: Literal["auto"] | Annotated[int, Field(strict=True, ge=1)] = "auto"
-    """Steps of a learner between two updates; auto is 10, or more if updates would otherwise take
-    more than a tenth of its time."""
+    """The number of a learner's steps between two updates. With auto, it is 10, or more if updates
+    would otherwise take over a tenth of the learner's time."""
     after: Annotated[int, Field(strict=True, ge=0)] = 0
-    """Steps before the first update."""
+    """The number of steps before the first update."""
     groups: Literal["auto", "all", "none"] | list[list[str]] = "all"
     """Which tasks exchange updates: all, none, lists of tasks, or auto, which groups tasks whose
     models do well on each other's samples."""
     acceptance: Literal["held-out", "open"] = "held-out"
-    """The acceptance test: held-out accepts only updates that do no harm on held-out samples or
-    to the returns of test episodes, open accepts all."""
+    """The acceptance test. With held-out, an update is accepted only if it does no harm on held-out
+    samples or evaluation episodes. With open, every update is accepted."""
     held_out: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
     """The fraction of each task's training samples that is held out to test updates."""
     test_steps: Literal["auto"] | Annotated[int, Field(strict=True, ge=1)] = "auto"
-    """Of tasks that act: about how many steps one test of an update takes, in 2 to test_episodes
-    whole episodes; auto is half of the steps between two updates."""
+    """In reinforcement learning, the approximate number of steps that test one update, spent on 2
+    to test_episodes complete episodes. With auto, it is half of the steps between two updates."""
     codec: Annotated[str, Field(pattern=rf"^({'|'.join(CODECS)})$")] | None = None
     """How updates are compressed: fp16, bf16, int8, int4 or topk."""
     share: Literal["trunk", "all"] = "trunk"
-    """Which parameters are shared: trunk is all but the last layer, or all."""
+    """Which parameters are shared: trunk (all but the last layer) or all."""
     strength: Positive | Literal["learned"] | StrengthByPattern = 1.0
-    """How strongly updates act: the step towards the mean of parameters (1 is all the way), or the
-    weight of an additional loss. For parameters also a step for each pattern of their names, of
-    which the first match counts, or learned: per layer what is best on held-out samples."""
+    """The weight of the auxiliary loss, or for parameters the step towards their mean, where 1
+    goes all the way. For parameters, it can also be a step for each name pattern, where the first
+    match counts, or learned, which picks each layer's best step on held-out samples."""
     max_bytes: Annotated[int, Field(strict=True, ge=1024)] = 900_000
-    """Of an update of transitions, tables or policies; what surprised most is sent first."""
+    """The maximum size of an update of transitions, tables or policies. Transitions and table
+    entries with the largest TD errors are sent first."""
     max_age_s: Positive = 60.0
-    """Seconds after which an update expires."""
+    """The number of seconds after which an update expires."""
     pool: CallableRef | None = None
-    """() -> unlabelled Dataset that all agents have, for which labels and hints are exchanged."""
+    """A function that returns an unlabelled dataset that all agents have. The methods labels and
+    hints exchange predictions and features for it."""
     store: str = ""
-    """Where updates are stored: by default in the run, or kafka://HOST:PORT/TOPIC."""
+    """A Kafka topic for the updates, as kafka://HOST:PORT/TOPIC. By default, the run keeps them."""
 
     @property
     def every_steps(self) -> int:
-        """The smallest number of steps between two updates."""
+        """The minimum number of steps between two updates."""
         return AUTO_EVERY_STEPS if self.every == "auto" else self.every
 
     @property
     def transfer_methods(self) -> tuple[str, ...]:
-        """The transfer methods of `method`, as a tuple."""
+        """The value of `method` as a tuple."""
         return tuple([self.method] if isinstance(self.method, str) else self.method)
 
     @property
     def loss_weight(self) -> float:
-        """The weight of an additional loss; 1 if `strength` is about parameters."""
+        """The weight of the auxiliary loss, which is 1 if `strength` is not a number."""
         return self.strength if isinstance(self.strength, float | int) else 1.0
 
     def groups_of(self, students: Mapping[str, str]) -> tuple[tuple[str, ...], ...]:
-        """The initial groups of learners, which are given with their tasks; none for auto.
+        """Return the initial groups of learners, given each learner's task. `auto` has none.
 
         >>> settings = KnowledgeSettings(groups=[["greek", "latin"]])
         >>> settings.groups_of({"greek": "greek", "latin-2": "latin"})
@@ -133,7 +133,7 @@ class KnowledgeSettings(JobSection):
         for pattern, part in strength.items() if isinstance(strength, Mapping) else ():
             if not 0 <= part <= 1:
                 raise JobError(
-                    f"expected a step from 0 to 1 for {pattern}, found {part:g}; correct it"
+                    f"The strength for {pattern} must be between 0 and 1, but is {part:g}."
                 )
         return strength
 
@@ -143,16 +143,16 @@ class KnowledgeSettings(JobSection):
         if not store or re.fullmatch(r"kafka://[^/\s]+:\d+(,[^/\s]+:\d+)*/[A-Za-z0-9._-]+", store):
             return store
         raise JobError(
-            f"expected kafka://HOST:PORT/TOPIC, found {store!r}; leave it out to store "
-            "updates in the run"
+            f"{store!r} is not of the form kafka://HOST:PORT/TOPIC. Correct it, or remove the key "
+            "to keep updates in the run."
         )
 
     @model_validator(mode="after")
     def _check_pool(self) -> KnowledgeSettings:
         if self.pool is None and {"labels", "hints"} & set(self.transfer_methods):
             raise JobError(
-                "expected a pool for labels and hints, found none; name a function that returns a "
-                "Dataset that all agents have, with or without labels"
+                "The methods labels and hints need a `pool`. Name a function that returns a "
+                "dataset that all agents have, with or without labels."
             )
         return self
 
@@ -162,8 +162,9 @@ class KnowledgeSettings(JobSection):
             return self
         if "parameters" not in self.transfer_methods:
             raise JobError(
-                f"expected a number as the strength of {' and '.join(self.transfer_methods)}, "
-                "found a strength for parameters; give a number, or add parameters to method"
+                f"The strength of {' and '.join(self.transfer_methods)} must be a number, because "
+                "patterns and `learned` apply only to parameters. Give a number, or add "
+                "parameters to `method`."
             )
         if self.strength == "learned" and self.acceptance == "open":
             raise JobError(
@@ -179,15 +180,15 @@ def check_separate(spec: SeparateSpec, sharing: KnowledgeSettings | None) -> Non
     for name in (name for group in groups for name in group) if isinstance(groups, list) else ():
         if name not in spec.tasks:
             raise JobError(
-                f"expected in knowledge.groups names of tasks ({', '.join(spec.tasks)}), found "
-                f"{name!r}; name one of these"
+                f"`knowledge.groups` names the unknown task {name!r}. The tasks are "
+                f"{', '.join(spec.tasks)}."
             )
     if sharing is not None:
         _check_methods_suit(spec, sharing)
 
 
 def _check_methods_suit(spec: SeparateSpec, sharing: KnowledgeSettings) -> None:
-    """Raise JobError for a transfer method that no task can use, and for settings that harm it."""
+    """Raise JobError if no task can use a transfer method, or a setting would break it."""
     acting = [task for task in spec.tasks.values() if isinstance(task, ReinforcementSpec)]
     if acting and sharing.groups == "auto":
         raise JobError(unsupported("reinforcement/groups"))
@@ -196,8 +197,8 @@ def _check_methods_suit(spec: SeparateSpec, sharing: KnowledgeSettings) -> None:
             _check_acting_method(method, acting, sharing.codec)
         elif method != "parameters" and len(acting) == len(spec.tasks):
             raise JobError(
-                f"expected a transfer method for tasks that act, found {method}; use "
-                f"{', '.join(ACTING_METHODS)} or parameters"
+                f"Reinforcement learning tasks cannot share {method}. Use "
+                f"{', '.join(ACTING_METHODS)} or parameters."
             )
 
 
@@ -206,16 +207,16 @@ def _check_acting_method(
 ) -> None:
     if not tasks:
         raise JobError(
-            f"expected a transfer method for tasks with samples, found {method}, which is for "
-            "reinforcement learning; use samples or parameters"
+            f"The method {method} is only for reinforcement learning. Use samples or parameters."
         )
     unfit = {call: name for name, call in ALGORITHMS.items() if name not in ACTING_METHODS[method]}
     if all(task.algorithm.call in unfit for task in tasks):
         found = unfit[tasks[0].algorithm.call]
         usable = [each for each, names in ACTING_METHODS.items() if found in names]
         raise JobError(
-            f"expected one of {', '.join(ACTING_METHODS[method])} to share {method}, found "
-            f"{found}; share {' or '.join([*usable, 'parameters'])}"
+            f"The algorithm {found} cannot share {method}, which needs one of "
+            f"{', '.join(ACTING_METHODS[method])}. Share {' or '.join([*usable, 'parameters'])} "
+            "instead."
         )
     if codec:  # error feedback would add what one row lost to another
         raise JobError(unsupported("reinforcement/codec", f"{codec} for {method}"))
@@ -227,6 +228,6 @@ def check_zero_priority(spec: SeparateSpec, until: Collection[str]) -> None:
     waiting = [name for name, priority in priorities.items() if not priority]
     if waiting and any(priorities.values()) and not {"steps", "epochs"} & set(until):
         raise JobError(
-            f"expected steps or epochs in until, as {waiting[0]} of priority 0 waits until the "
-            f"others are done, found {', '.join(until)} alone; add steps, or raise its priority"
+            f"{waiting[0]} has priority 0 and waits for the other tasks to finish, but `until` has "
+            f"only {', '.join(until)}. Add steps or epochs to `until`, or raise its priority."
         )

@@ -1,4 +1,4 @@
-"""The task section of a job that learns by acting in an environment. No torch is imported."""
+"""The `task` section of a reinforcement learning job. This module does not import torch."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from coterie.config.validation import quoted_value
 from coterie.errors import JobError
 from coterie.former_names import JOB_KEYS, with_current_keys
 
-ALGORITHMS = {  # the short names, in place of module:class
+ALGORITHMS = {  # short names for module:class
     "ppo": "coterie.tasks.reinforcement:PPO",
     "dqn": "coterie.tasks.reinforcement:DQN",
     "sac": "coterie.tasks.reinforcement:SAC",
@@ -23,9 +23,9 @@ ALGORITHMS = {  # the short names, in place of module:class
     "mappo": "coterie.tasks.multi_agent:MAPPO",
     "self-play": "coterie.tasks.multi_agent:SelfPlay",
 }
-SPACE_VERSION: Final = 2  # of the rules by which observations and actions are scaled
+SPACE_VERSION: Final = 2  # the newest version of the rules that scale observations and actions
 ADAM = "coterie.tasks.reinforcement:Adam"
-_DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # of the job's other keys, by algorithm
+_DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # defaults of other job keys
     ALGORITHMS["ppo"]: {
         "batch": 2048,
         "optimizer": {"call": ADAM, "with": {"lr": 3e-4, "eps": 1e-5}},
@@ -50,7 +50,7 @@ _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # of the job's other keys, by al
 
 
 class AlgorithmRef(CallableRef):
-    """An algorithm by its short name or as module:class, with its settings.
+    """An algorithm, given by its short name or as module:class, with its hyperparameters.
 
     >>> AlgorithmRef.model_validate({"call": "ppo", "with": {"n_epochs": 4}}).call
     'coterie.tasks.reinforcement:PPO'
@@ -77,7 +77,7 @@ class AlgorithmRef(CallableRef):
 
 
 def _full_name(call: str) -> str:
-    """One name for each of our algorithms, however a job or program names it.
+    """Return the canonical reference of a built-in algorithm, however it is spelled.
 
     >>> _full_name("PPO") == _full_name("coterie:PPO") == ALGORITHMS["ppo"]
     True
@@ -85,14 +85,16 @@ def _full_name(call: str) -> str:
     module, _, name = call.rpartition(":")
     if not module and name.lower() not in ALGORITHMS:
         known = ", ".join(ALGORITHMS)
-        raise JobError(f"expected {known} or module:class, found {quoted_value(call)}")
+        raise JobError(
+            f"Unknown algorithm {quoted_value(call)}. Use one of {known}, or module:class."
+        )
     is_ours = module.partition(".")[0] in ("", "coterie")
     by_class = {full.rpartition(":")[2]: full for full in ALGORITHMS.values()}
     return ALGORITHMS.get(name.lower(), by_class.get(name, call)) if is_ours else call
 
 
 class ReinforcementSpec(JobSection):
-    """Learning from what one's own actions in an environment bring.
+    """A reinforcement learning task.
 
     >>> spec = ReinforcementSpec(environment="CartPole-v1")
     >>> spec.algorithm.call, spec.scores
@@ -102,18 +104,18 @@ class ReinforcementSpec(JobSection):
     """
 
     kind: Literal["reinforcement"] = "reinforcement"
-    """What kind of task: reinforcement learns by acting in an environment."""
+    """The kind of task. A reinforcement task trains a policy in an environment."""
     environment: CallableRef | str
-    """A name of Gymnasium's such as CartPole-v1, or () -> gymnasium.Env."""
+    """A Gymnasium ID such as CartPole-v1, or a function that returns an environment."""
     algorithm: AlgorithmRef = AlgorithmRef(call=ALGORITHMS["ppo"])
-    """ppo, dqn, sac, q-learning, sarsa; for games ippo, mappo, self-play; or
-    {call: ppo, with: {gamma: 0.98}} with its settings."""
+    """The algorithm: ppo, dqn, sac, q-learning or sarsa, and for multi-agent games ippo, mappo or
+    self-play. To set hyperparameters, write {call: ppo, with: {gamma: 0.98}}."""
     model: CallableRef | None = None
-    """() -> torch.nn.Module from observations to features, one row each; by default chosen by the
-    shape of observations."""
+    """A function that returns a feature extractor, which maps each observation to a row of
+    features. By default, images get a CNN and other observations an MLP."""
     space_version: Literal[1, 2] | None = None
-    """The rules by which observations and actions are scaled; by default the newest, or those of
-    the run that is resumed."""
+    """The version of the rules that scale observations and actions. A new run uses the newest, and
+    a resumed run keeps its own."""
     use: UseSpec | None = None
     """How `predict`, `export` and `serve` use the trained policy."""
 
@@ -125,22 +127,22 @@ class ReinforcementSpec(JobSection):
 
     @property
     def environment_name(self) -> str:
-        """The environment as the job names it."""
+        """The environment's name or reference, as written in the job."""
         found = self.environment
         return found if isinstance(found, str) else found.call
 
     def as_stored(self) -> ReinforcementSpec:
-        """The spec of an existing run. Runs that name no `space_version` were trained with 1."""
+        """Return the spec of an existing run. A run without `space_version` was trained with 1."""
         return self.model_copy(update={"space_version": self.space_version or 1})
 
     @property
     def scores(self) -> tuple[str, ...]:
-        """The metrics that `until` can use; success only where the environment reports it."""
+        """The metrics that `until` can use. `success` exists only if the environment reports it."""
         return ("return", "success")
 
 
 def with_learning_defaults(job: Mapping[str, Any]) -> Mapping[str, Any]:
-    """The job with a batch and an optimizer that suit its algorithm, if it names none.
+    """Fill in the algorithm's default batch size and optimizer where the job gives none.
 
     >>> task = {"kind": "reinforcement", "environment": "CartPole-v1"}
     >>> with_learning_defaults({"task": task})["batch"]
@@ -148,7 +150,8 @@ def with_learning_defaults(job: Mapping[str, Any]) -> Mapping[str, Any]:
     """
     task = job.get("task")
     if isinstance(task, Mapping) and isinstance(task.get("tasks"), Mapping):
-        task = next(iter(task["tasks"].values()), None)  # of separate tasks, the first one's
+        # Separate tasks use the first task's defaults.
+        task = next(iter(task["tasks"].values()), None)
     if isinstance(task, ReinforcementSpec):
         call = task.algorithm.call
     elif isinstance(task, Mapping) and task.get("kind") == "reinforcement":

@@ -1,6 +1,9 @@
-"""Knowledge transfer between models that learn different things or from few samples.
+"""Knowledge transfer between models that train on different tasks or on few samples.
 
-Names are loaded on first use, so that the coordinator can read affinity graphs without torch.
+A teacher publishes a knowledge update, and a student applies it if it passes an acceptance test. In
+signatures, `pupil` is the student and `lesson` is a knowledge update.
+
+Names are imported on first use, so that the coordinator can read affinity graphs without torch.
 """
 
 from __future__ import annotations

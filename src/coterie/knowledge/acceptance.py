@@ -1,4 +1,4 @@
-"""The acceptance test of knowledge updates: the student's held-out samples, before and after.
+"""Tests knowledge updates by comparing the student's held-out utility before and after them.
 
 Legend of shape suffixes: N parameters, S held-out samples, C classes.
 """
@@ -20,11 +20,11 @@ TEMPERATURES = tuple(2.0 ** (k / 2) for k in range(-4, 5))  # 1/4 to 4
 
 
 def calibrated_log_likelihood(logits_SC: Tensor, targets_S: Tensor) -> Tensor:
-    """The log likelihood of each target, (S,), at the temperature that makes its mean largest.
+    """Return the log-likelihood of each target after temperature scaling (Guo et al. 2017).
 
-    Guo et al. 2017, On Calibration of Modern Neural Networks. Models trained on few samples are
-    overconfident: any change that lowers their confidence improves the plain loss, even an update
-    from an unrelated task. Temperatures end at 4, so that extreme overconfidence still costs.
+    Models that are trained on few samples are overconfident, so any change that lowers their
+    confidence improves the plain loss, even an update from an unrelated task. The temperature is at
+    most 4, so extreme overconfidence is still penalised.
 
     >>> import torch
     >>> logits_SC, targets_S = torch.tensor([[2.0, 0.0]] * 4), torch.tensor([0, 0, 0, 1])
@@ -40,9 +40,9 @@ def calibrated_log_likelihood(logits_SC: Tensor, targets_S: Tensor) -> Tensor:
 
 
 def mean_gain(before_S: Tensor, after_S: Tensor) -> tuple[float, float]:
-    """The mean difference of two scores of the same samples, and its standard error.
+    """Return the mean paired difference of two sets of scores, and its standard error.
 
-    NaN without samples; a single sample has no error.
+    Both are NaN without samples, and the error is 0 for a single sample.
 
     >>> import torch
     >>> mean_gain(torch.tensor([0.0, 1.0]), torch.tensor([1.0, 4.0]))
@@ -56,7 +56,12 @@ def mean_gain(before_S: Tensor, after_S: Tensor) -> tuple[float, float]:
 
 @dataclass(frozen=True)
 class AcceptanceResult:
-    """The change in held-out utility, its standard error, and why the change is rejected, if it is.
+    """The result of an acceptance test.
+
+    Attributes:
+        gain: The mean change in held-out utility.
+        error: The standard error of `gain`.
+        refusal: The reason for rejecting the change, or "" if it is accepted.
 
     >>> AcceptanceResult(0.1, 0.02, "").is_accepted
     True
@@ -66,7 +71,7 @@ class AcceptanceResult:
 
     gain: float
     error: float
-    refusal: str  # empty if the change is accepted
+    refusal: str
 
     @property
     def is_accepted(self) -> bool:
@@ -75,7 +80,7 @@ class AcceptanceResult:
 
     @property
     def is_harmful(self) -> bool:
-        """Whether the loss of utility exceeds its standard error.
+        """Whether the change was rejected and lowered the utility by more than the standard error.
 
         >>> AcceptanceResult(-0.1, 0.02, "harm").is_harmful
         True
@@ -86,7 +91,7 @@ class AcceptanceResult:
 
     @property
     def is_significant(self) -> bool:
-        """Whether the gain exceeds its standard error, as the best of several tries has to.
+        """Whether the change was accepted and raised the utility by more than the standard error.
 
         >>> AcceptanceResult(0.1, 0.02, "").is_significant
         True
@@ -101,10 +106,11 @@ Judge = Callable[[Tensor, Tensor], AcceptanceResult]
 
 @dataclass(frozen=True)
 class AcceptanceTest:
-    """Keeps a change unless held-out utility falls.
+    """Accepts a change unless it lowers the utility of the student's held-out samples.
 
-    The same samples are scored before and after the change. The mean difference may fall by
-    `tolerance` standard errors; with a negative tolerance it has to rise by as many.
+    Args:
+        tolerance: The number of standard errors by which the mean utility may fall. A negative
+            value requires it to rise by that many.
 
     >>> import torch
     >>> before_S = torch.tensor([0.0, 1.0, 2.0])
@@ -117,7 +123,7 @@ class AcceptanceTest:
     tolerance: float = 0.0
 
     def judge(self, before_S: Tensor, after_S: Tensor) -> AcceptanceResult:
-        """Compare two scores of the same samples."""
+        """Compare the utilities of the same samples before and after a change."""
         num = before_S.numel()
         if num == 0:
             return AcceptanceResult(0.0, 0.0, "there are no held-out samples to test it on")
@@ -130,10 +136,17 @@ class AcceptanceTest:
         return AcceptanceResult(gain, error, "")
 
     def keep(self, pupil: Student, change: Change) -> AcceptanceResult:
-        """Apply a change to the student `pupil`, and undo it if it is rejected.
+        """Apply a change to a student, and undo it if it is rejected.
 
-        A change of the loss shows only during training. It is tried for a few steps, against the
-        same steps without it; the student continues from the end of the run that is kept.
+        A change of the loss has an effect only during training, so a few steps with it are compared
+        with the same steps without it. The student continues from the end of whichever is kept.
+
+        Args:
+            pupil: The student.
+            change: The change to test.
+
+        Returns:
+            The result of the test.
         """
         if isinstance(change, ParameterChange):
             return _try_parameters(pupil, change, self.judge)
@@ -152,7 +165,8 @@ class AcceptanceTest:
 
 @dataclass(frozen=True)
 class AcceptAll:
-    """Keeps every change whose scores are finite: for comparisons, and among trusted members.
+    """Accepts every change that keeps the utilities finite. Use it for baselines or trusted
+    teachers.
 
     >>> import torch
     >>> AcceptAll().judge(torch.ones(2), torch.zeros(2))
@@ -160,12 +174,12 @@ class AcceptAll:
     """
 
     def judge(self, before_S: Tensor, after_S: Tensor) -> AcceptanceResult:
-        """The gain; only non-finite scores are rejected."""
+        """Measure the gain, and reject only non-finite utilities."""
         result = AcceptanceTest().judge(before_S, after_S)
         return result if math.isinf(result.gain) else replace(result, refusal="")
 
     def keep(self, pupil: Student, change: Change) -> AcceptanceResult:
-        """Apply a change to the student `pupil`; a change of its loss is not tried first."""
+        """Apply a change to the student. A change of the loss is applied without a trial."""
         if isinstance(change, ParameterChange):
             return _try_parameters(pupil, change, self.judge)
         change.apply(pupil)
@@ -184,7 +198,7 @@ def _try_parameters(student: Student, change: ParameterChange, judge: Judge) -> 
 def _judge_safely(
     judge: Judge, before_S: Tensor, measure: Callable[[], Tensor]
 ) -> AcceptanceResult:
-    """The result for a change that was applied; a change after which scoring fails is rejected."""
+    """Judge a change that has been applied, and reject it if the evaluation fails."""
     try:
         return judge(before_S, measure())
     except NonFiniteError as error:
@@ -194,15 +208,15 @@ def _judge_safely(
 
 
 def utility_after_steps(student: Student, num_steps: int) -> Tensor:
-    """Held-out utility after some steps; a student without anything to learn from takes none.
+    """Train for some steps and return the held-out utility. A student without data takes none.
 
-    Raises NonFiniteError where the loss becomes non-finite on the way.
+    Raises NonFiniteError if the loss becomes non-finite.
     """
     for _ in range(num_steps):
         try:
             student.step()
         except NonFiniteError:
             raise
-        except TrainingError:  # neither samples nor knowledge updates to learn from
+        except TrainingError:  # it has neither samples nor updates to train on
             break
     return student.held_out()

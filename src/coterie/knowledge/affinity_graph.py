@@ -1,4 +1,4 @@
-"""Which students help each other, as a graph, and the groups of related students in it.
+"""A graph of which students help each other, and the groups of related students in it.
 
 Legend of shape suffixes: M students.
 """
@@ -22,10 +22,16 @@ PALETTE = ("#4477aa", "#ee6677", "#228833", "#ccbb44", "#66ccee", "#aa3377", "#b
 
 @dataclass(frozen=True)
 class AffinityGraph:
-    """How much each student helps each other one: positive if it does, NaN where unknown.
+    """How much each student helps every other one. Harm is negative, and unknown values are NaN.
 
-    `help_MM[i][j]` is what teacher i does for student j, `error_MM` its standard error, and
-    `measure` names the unit.
+    Args:
+        names: The names of the students.
+        measure: The name of the measurement.
+        help_MM: `help_MM[i][j]` is how much teacher i helps student j.
+        error_MM: The standard errors of `help_MM`.
+
+    Raises:
+        JobError: If a name occurs twice, or a matrix has the wrong shape.
 
     >>> graph = AffinityGraph(("ann", "bob", "eve"), "cross loss",
     ...     ((1.0, 0.6, -2.0), (0.4, 1.0, -1.0), (-3.0, -2.0, 1.0)), ((0.1,) * 3,) * 3)
@@ -50,17 +56,25 @@ class AffinityGraph:
         num = len(self.names)
         for matrix in (self.help_MM, self.error_MM):
             if len(matrix) != num or any(len(row) != num for row in matrix):
-                raise JobError(f"expected {num} rows of {num} numbers, found another shape")
+                raise JobError(
+                    f"The matrices of an affinity graph must have {num} rows of {num} numbers."
+                )
         if len(set(self.names)) != num:
-            raise JobError("expected unique names, found one twice; rename a student")
+            raise JobError("Two students have the same name. Rename one of them.")
 
     def groups(self, errors: float = 2.0) -> tuple[tuple[str, ...], ...]:
-        """Students that help each other more than chance explains, the largest groups first.
+        """Cluster the students that help each other significantly.
 
-        Average linkage: two groups merge while the mean help between all their pairs, in both
-        directions, exceeds zero by `errors` standard errors, the strongest pair first. All students
-        may form one group, or each its own, because zero means no help; cutting at the largest gap
-        between values would always find two groups.
+        This uses average linkage. Two groups merge, strongest pair first, while the mean help
+        between them in both directions is significantly above zero. Because zero means no help, the
+        result can be a single group or only singletons, whereas cutting at the largest gap would
+        always give two groups.
+
+        Args:
+            errors: The number of standard errors by which the mean help must exceed zero.
+
+        Returns:
+            The names in each group, with the largest group first.
         """
         groups = [[i] for i in range(len(self.names))]
         while len(groups) > 1:
@@ -75,14 +89,16 @@ class AffinityGraph:
         return tuple(tuple(self.names[i] for i in group) for group in ordered)
 
     def kin(self, name: str, errors: float = 2.0) -> frozenset[str]:
-        """The other members of a student's group."""
+        """Return the other students in a student's group, or raise JobError if it is unknown."""
         group = next((g for g in self.groups(errors) if name in g), None)
         if group is None:
-            raise JobError(f"expected one of {', '.join(self.names)}, found {name}")
+            raise JobError(
+                f"The graph has no student {name}. Its students are {', '.join(self.names)}."
+            )
         return frozenset(group) - {name}
 
     def lines(self) -> Iterator[str]:
-        """The groups, then one line for each known pair, the most helpful first."""
+        """Yield a line with the groups, then one for each known pair, the most helpful first."""
         groups = self.groups()
         listed = " | ".join(", ".join(group) for group in groups)
         yield f"{len(groups)} group{'s' if len(groups) > 1 else ''} by {self.measure}: {listed}"
@@ -98,7 +114,7 @@ class AffinityGraph:
             )
 
     def to_json(self) -> str:
-        """The graph as JSON for `from_json`; unknown values are null."""
+        """Return the graph as JSON, with null for unknown values."""
         data: dict[str, Any] = asdict(self)
         for key in ("help_MM", "error_MM"):
             data[key] = [
@@ -108,7 +124,7 @@ class AffinityGraph:
 
     @classmethod
     def from_json(cls, text: str) -> AffinityGraph:
-        """The graph in a text that `to_json` returned; raises JobError for any other text."""
+        """Parse the output of `to_json`, and raise JobError for any other text."""
         try:
             data = json.loads(text)
             matrices = [
@@ -122,11 +138,11 @@ class AffinityGraph:
             return cls(names, str(data["measure"]), *matrices)
         except (ValueError, LookupError, TypeError) as error:
             raise JobError(
-                f"expected a graph written by to_json, found other text ({error})"
+                f"The text is not an affinity graph from `to_json` ({error})."
             ) from error
 
     def to_graphml(self) -> str:
-        """The graph as GraphML, for networkx, Gephi and yEd."""
+        """Return the graph as GraphML, which networkx, Gephi and yEd can read."""
         root = xml.Element("graphml", xmlns=XMLNS)
         for key, owner, kind in (("group", "node", "int"), ("help", "edge", "double")):
             attributes = {"id": key, "for": owner, "attr.name": key, "attr.type": kind}
@@ -145,7 +161,18 @@ class AffinityGraph:
         return xml.tostring(root, encoding="unicode", xml_declaration=True)
 
     def save(self, path: Path | str) -> Path:
-        """Write a .json, .graphml or .png file (the last by matplotlib)."""
+        """Write the graph to a file.
+
+        Args:
+            path: A path that ends in .json, .graphml or .png. A PNG needs matplotlib.
+
+        Returns:
+            The path.
+
+        Raises:
+            JobError: If the suffix is unknown, matplotlib is missing, or the file cannot be
+                written.
+        """
         path = Path(path)
         writers: Mapping[str, Callable[[], object]] = {
             ".json": lambda: path.write_text(self.to_json(), encoding="utf-8"),
@@ -153,15 +180,17 @@ class AffinityGraph:
             ".png": lambda: _draw(self, path),
         }
         if path.suffix not in writers:
-            raise JobError(f"expected a file name ending in .json, .graphml or .png, found {path}")
+            raise JobError(
+                f"Cannot save the graph as {path}. Use a name that ends in .json, .graphml or .png."
+            )
         try:
             writers[path.suffix]()
         except OSError as error:
-            raise JobError(f"expected to write {path}, found: {error.strerror}") from error
+            raise JobError(f"Cannot write {path}: {error.strerror}.") from error
         return path
 
     def _mean_help(self, one: Sequence[int], other: Sequence[int]) -> tuple[float, float]:
-        """The mean help between two groups in both directions, and its standard error."""
+        """Return the mean help between two groups in both directions, and its standard error."""
         pairs = [(i, j) for i in one for j in other] + [(j, i) for i in one for j in other]
         known = [(i, j) for i, j in pairs if _is_known(self.help_MM[i][j])]
         if not known:
@@ -174,7 +203,15 @@ class AffinityGraph:
 def build_affinity_graph(
     measure: str, rows: Mapping[str, Mapping[str, tuple[float, float]]]
 ) -> AffinityGraph:
-    """A graph from each student's measurements: value and standard error by teacher.
+    """Build a graph from each student's measurements.
+
+    Args:
+        measure: The name of the measurement.
+        rows: For each student, the value and standard error by teacher, as `cross_loss_row` returns
+            them.
+
+    Returns:
+        The graph, with the students sorted by name and NaN for missing pairs.
 
     >>> rows = {"ann": {"bob": (0.5, 0.1)}, "bob": {"ann": (0.25, 0.1)}}
     >>> build_affinity_graph("gain", rows).help_MM
@@ -199,8 +236,8 @@ def _draw(graph: AffinityGraph, path: Path) -> None:
         from matplotlib.figure import Figure
     except ImportError:
         raise JobError(
-            "expected matplotlib to draw a graph, found none; pip install 'coterie[plots]', or "
-            "save it as .graphml"
+            "Drawing the graph needs matplotlib. Run pip install 'coterie[plots]', or save the "
+            "graph as .graphml."
         ) from None
     figure = Figure(figsize=(6, 6), dpi=100)
     FigureCanvasAgg(figure)

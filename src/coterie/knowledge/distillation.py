@@ -1,4 +1,4 @@
-"""Distillation on shared unlabelled inputs: a teacher sends its predictions or features for them.
+"""Distillation on shared unlabelled inputs, for which a teacher sends its logits or features.
 
 Legend of shape suffixes: U shared inputs, B a batch of them, C classes, D features of the student,
 E features of a teacher.
@@ -25,7 +25,13 @@ LOGITS, FEATURES = "logits", "features"
 
 @dataclass(frozen=True, eq=False)
 class SharedInputs:
-    """Unlabelled inputs, (U, ...), that all members have; the digest proves that they are equal.
+    """Unlabelled inputs that all students have. A digest verifies that they are identical.
+
+    Args:
+        inputs_U: The inputs, one per row.
+
+    Raises:
+        KnowledgeUpdateError: If there are no inputs.
 
     >>> SharedInputs(torch.zeros(3, 2)).digest == SharedInputs(torch.zeros(3, 2)).digest
     True
@@ -37,7 +43,7 @@ class SharedInputs:
     def __post_init__(self) -> None:
         if not len(self.inputs_U):
             raise KnowledgeUpdateError(
-                "expected shared inputs, found none; give all members the same ones"
+                "The pool of shared inputs is empty. Give all agents the same inputs."
             )
         data = self.inputs_U.detach().cpu().contiguous()
         hasher = hashlib.sha256(repr((data.dtype, tuple(data.shape))).encode())
@@ -45,34 +51,44 @@ class SharedInputs:
         object.__setattr__(self, "digest", hasher.hexdigest()[:16])
 
     def check(self, lesson: KnowledgeUpdate, name: str) -> Tensor:
-        """The array `name` of the update `lesson`, with one row per shared input.
+        """Return the update's array `name`, which must have one row per shared input.
 
-        Raises KnowledgeUpdateError for an update about other inputs or of another shape.
+        Raises KnowledgeUpdateError if the update refers to other inputs or has another shape.
         """
         if lesson.basis != self.digest:
             raise KnowledgeUpdateError(
-                f"expected an update about the shared inputs {self.digest}, found one about "
-                f"{lesson.basis or 'none'} from {lesson.teacher}; give all members the same inputs"
+                f"The update from {lesson.teacher} refers to the shared inputs "
+                f"{lesson.basis or 'none'}, not {self.digest}. Give all agents the same inputs."
             )
         array = lesson.arrays.get(name)
         num_inputs = len(self.inputs_U)
         if array is None or array.dim() != 2 or len(array) != num_inputs or not array.shape[1]:
             shape = "none" if array is None else tuple(array.shape)
             raise KnowledgeUpdateError(
-                f"expected {name} of ({num_inputs}, …), found {shape} from {lesson.teacher}"
+                f"The {name} from {lesson.teacher} must have the shape ({num_inputs}, …), not "
+                f"{shape}."
             )
         if not array.is_floating_point():
-            raise KnowledgeUpdateError(f"expected {name} to be floating point, found {array.dtype}")
+            raise KnowledgeUpdateError(f"The {name} must be floating point, not {array.dtype}.")
         return array
 
 
 @dataclass(frozen=True)
 class LabelDistillation:
-    """A student learns the mean prediction of its teachers for shared inputs.
+    """Trains a student on the mean of its teachers' predictions for shared inputs (FedMD).
 
-    Li and Wang 2019, FedMD; Hinton et al. 2015, Distilling the Knowledge in a Neural Network.
-    Predictions are softmax(scale × logits); their mean, including the student's own, is sharpened
-    to p^power. With scale and power 1, a teacher that agrees with the student changes nothing.
+    See Li and Wang 2019 and Hinton et al. 2015. The mean includes the student's own predictions.
+    With `scale` and `power` at 1, a teacher that agrees with the student changes nothing.
+
+    Args:
+        pool: The shared inputs.
+        weight: The weight of the distillation loss.
+        scale: The factor on the logits before the softmax, which is the inverse temperature.
+        power: The exponent that sharpens the mean probabilities.
+        batch: The number of shared inputs in each step.
+        lasts_steps: The number of the student's steps for which an update stays active.
+        rehearsal_steps: The number of trial steps in the acceptance test.
+        name: The name of the method in updates and events.
 
     >>> LabelDistillation(SharedInputs(torch.zeros(3, 2))).name
     'labels'
@@ -88,7 +104,7 @@ class LabelDistillation:
     name: str = "labels"
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """The teacher's logits for the shared inputs."""
+        """Create an update with the teacher's logits for the shared inputs."""
         with torch.no_grad():
             logits_UC = teacher.predictions(self.pool.inputs_U)
         return KnowledgeUpdate(
@@ -103,23 +119,23 @@ class LabelDistillation:
         )
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
-        """Reject updates about other inputs, or without some of the student's classes."""
+        """Reject an update that refers to other inputs or lacks one of the student's classes."""
         logits_UC = self.pool.check(lesson, LOGITS)
         if logits_UC.shape[1] != len(lesson.classes):
             raise KnowledgeUpdateError(
-                f"expected logits of {len(lesson.classes)} classes, found {logits_UC.shape[1]} "
-                f"from {lesson.teacher}"
+                f"The update from {lesson.teacher} names {len(lesson.classes)} classes but has "
+                f"logits for {logits_UC.shape[1]}."
             )
         if missing := [name for name in pupil.classes if name not in lesson.classes]:
             raise KnowledgeUpdateError(
-                f"expected logits for all classes of {pupil.name}, found none for {missing[0]} "
-                f"from {lesson.teacher}; use prototypes instead"
+                f"The update from {lesson.teacher} has no logits for the class {missing[0]} of "
+                f"{pupil.name}. Share prototypes instead."
             )
 
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> LossChange:
-        """In each step, add the cross-entropy with the mean labels of a few shared inputs."""
+        """Return an auxiliary cross-entropy loss on the soft labels of a few shared inputs."""
         with torch.no_grad():
             own_UC = self._to_probabilities(pupil.predictions(self.pool.inputs_U))
         probabilities = [
@@ -149,10 +165,18 @@ class LabelDistillation:
 
 @dataclass(frozen=True)
 class FeatureDistillation:
-    """A student's features of shared inputs learn to predict its teachers', through a linear map.
+    """Trains a student's features to predict its teachers' features for shared inputs (FitNets).
 
-    Romero et al. 2015, FitNets: Hints for Thin Deep Nets, with the map in closed form and fixed
-    until the next update. Widths, architectures and classes may differ.
+    See Romero et al. 2015. The linear map between the feature spaces is fitted in closed form and
+    stays fixed until the next update. Widths, architectures and classes may differ.
+
+    Args:
+        pool: The shared inputs.
+        weight: The weight of the distillation loss.
+        batch: The number of shared inputs in each step.
+        lasts_steps: The number of the student's steps for which an update stays active.
+        rehearsal_steps: The number of trial steps in the acceptance test.
+        name: The name of the method in updates and events.
 
     >>> FeatureDistillation(SharedInputs(torch.zeros(3, 2))).name
     'hints'
@@ -166,7 +190,7 @@ class FeatureDistillation:
     name: str = "hints"
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """The teacher's features of the shared inputs."""
+        """Create an update with the teacher's features for the shared inputs."""
         with torch.no_grad():
             features_UE = teacher.features(self.pool.inputs_U)
         return KnowledgeUpdate(
@@ -180,13 +204,13 @@ class FeatureDistillation:
         )
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
-        """Reject updates about other inputs."""
+        """Reject an update that refers to other inputs."""
         self.pool.check(lesson, FEATURES)
 
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> LossChange:
-        """The mean squared error of the mapped features, in units of each teacher's variance."""
+        """Return an auxiliary loss, the mapped features' squared error relative to the variance."""
         total = sum(weights) or float(len(weights))
         shares = [(weight if sum(weights) else 1.0) / total for weight in weights]
         with torch.no_grad():
@@ -210,6 +234,6 @@ class FeatureDistillation:
 
 
 def _reorder_logits(knowledge_update: KnowledgeUpdate, student: Student) -> Tensor:
-    """An update's logits in the order of the student's classes."""
+    """Return an update's logits in the order of the student's classes."""
     columns = [knowledge_update.classes.index(name) for name in student.classes]
     return knowledge_update.arrays[LOGITS].float()[:, columns]

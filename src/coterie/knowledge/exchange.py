@@ -1,7 +1,7 @@
 """Exchanges knowledge updates between a student and its teachers.
 
-An incoming update passes validation, the trust in its teacher and the acceptance test; its outcome
-is an event.
+An incoming update must pass validation, the trust threshold of its teacher and the acceptance test.
+Each outcome is reported as an event.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import Change, TransferMethod
 from coterie.knowledge.update_store import UpdateStore
 
-STORE_ERRORS = (CoterieError, OSError, TimeoutError)  # that an update store may raise
+STORE_ERRORS = (CoterieError, OSError, TimeoutError)  # the errors that an update store may raise
 
 UpdatesByTeacher = Mapping[str, KnowledgeUpdate]
 TestUpdates = Callable[[UpdatesByTeacher], AcceptanceResult]  # applies them if they are accepted
@@ -34,7 +34,7 @@ TestUpdates = Callable[[UpdatesByTeacher], AcceptanceResult]  # applies them if 
 
 @dataclass(frozen=True)
 class TeacherRecord:
-    """Counts of a teacher's accepted and rejected updates, in which older ones fade.
+    """Exponentially decaying counts of a teacher's accepted and rejected updates.
 
     >>> TeacherRecord(accepted=2.0, rejected=1.0)
     TeacherRecord(accepted=2.0, rejected=1.0)
@@ -50,11 +50,16 @@ IGNORED = TeacherRecord()
 
 @dataclass(frozen=True)
 class TeacherTrust:
-    """Trust in each teacher, 0 to 1; updates of teachers below `least` are ignored.
+    """A student's trust in each teacher, from 0 to 1.
 
-    (1 + accepted) / (1 + accepted + rejected): 1 at first, 1/2 after one rejection. Each further
-    update, even an ignored one, multiplies the earlier counts by `fading`, so an ignored teacher is
-    tried again after a while.
+    Trust is (1 + accepted) / (1 + accepted + rejected), so it starts at 1 and is 1/2 after one
+    rejection.
+
+    Args:
+        records: The counts of accepted and rejected updates by teacher.
+        least: The trust below which a teacher's updates are ignored.
+        fading: The factor by which each further update, even an ignored one, decays the counts. An
+            ignored teacher is therefore tried again after a while.
 
     >>> trust = TeacherTrust()
     >>> for _ in range(4):
@@ -68,16 +73,16 @@ class TeacherTrust:
     fading: float = 0.9
 
     def of(self, teacher: str) -> float:
-        """The trust in a teacher."""
+        """Return the trust in a teacher."""
         record = self.records.get(teacher, TeacherRecord())
         return (1 + record.accepted) / (1 + record.accepted + record.rejected)
 
     def hears(self, teacher: str) -> bool:
-        """Whether a teacher's updates are considered."""
+        """Return whether a teacher is trusted enough for its updates to be tested."""
         return self.of(teacher) >= self.least
 
     def after(self, teacher: str, lesson: TeacherRecord) -> TeacherTrust:
-        """The trust after one more update; an empty record for one that was ignored."""
+        """Return the trust after one more update. An ignored update has an empty record."""
         previous = self.records.get(teacher, TeacherRecord())
         updated = TeacherRecord(
             self.fading * previous.accepted + lesson.accepted,
@@ -95,11 +100,19 @@ class AcceptancePolicy(Protocol):
 
 @dataclass(frozen=True)
 class ExchangeSettings:
-    """What a student requires of knowledge updates.
+    """A student's rules for sending and accepting knowledge updates.
 
-    `gate` is the acceptance test and `door` the validation of incoming bytes. An update may lie
-    `max_lag_steps` behind the newest that its teacher sent. Where several together do harm, at most
-    `sifts` of them are tested alone.
+    Args:
+        gate: The acceptance test.
+        door: The limits on incoming updates.
+        packings: The codecs that incoming updates may use.
+        packing: The codec for outgoing updates.
+        max_lag_steps: How many steps an update may lag behind its teacher's newest one.
+        max_evidence: The cap on the samples that one update counts for, as a multiple of the
+            student's own.
+        sifts: The maximum number of updates that are tested individually when together they do
+            harm.
+        max_teachers: The maximum number of teachers that are tracked.
 
     >>> ExchangeSettings(max_lag_steps=100).sifts
     8
@@ -107,10 +120,10 @@ class ExchangeSettings:
 
     gate: AcceptancePolicy = field(default_factory=AcceptanceTest)
     door: UpdateValidation = field(default_factory=UpdateValidation)
-    packings: tuple[Packing, ...] = ()  # accepted in incoming updates
-    packing: Packing | None = None  # for outgoing updates
+    packings: tuple[Packing, ...] = ()
+    packing: Packing | None = None
     max_lag_steps: int = 0
-    max_evidence: float = 10.0  # most samples one update counts for, per sample of the student
+    max_evidence: float = 10.0
     sifts: int = 8
     max_teachers: int = 10_000
 
@@ -124,10 +137,16 @@ class _ActiveUpdate:
 
 
 class KnowledgeExchange:
-    """Sends what one student knows, and applies the updates of others that improve it.
+    """Publishes one student's knowledge, and applies the updates of others that improve it.
 
-    `pupil` is the student, `currencies` are its transfer methods, and `kin` are the teachers whose
-    updates it considers (None: all). A bad update never stops training: it ends in an event.
+    A bad update never stops training, and results only in an event.
+
+    Args:
+        pupil: The student.
+        currencies: Its transfer methods.
+        rules: The rules for sending and accepting updates.
+        trust: The initial trust in teachers.
+        kin: The teachers whose updates are considered. By default, all are.
 
     >>> import torch
     >>> from coterie.knowledge import LinearMethod, ParameterFusion, ToyStudent, ToyTask
@@ -158,23 +177,35 @@ class KnowledgeExchange:
         self.cursor = 0
         self._newest_steps: dict[str, dict[str, int]] = {}  # by teacher and transfer method
         self._active: dict[str, dict[str, _ActiveUpdate]] = {}  # by transfer method and teacher
-        self._residuals: dict[str, Tensor] = {}  # what packing lost, by transfer method
+        self._residuals: dict[str, Tensor] = {}  # compression residuals by transfer method
 
     def teach(self) -> tuple[list[bytes], list[KnowledgeEvent]]:
-        """One update per transfer method, and an event for each method that had none to give."""
+        """Create the student's own updates.
+
+        Returns:
+            One serialised update per transfer method, and an event for each method that failed.
+        """
         updates: list[bytes] = []
         events: list[KnowledgeEvent] = []
         for name, method in self.currencies.items():
             try:
                 updates.append(self._serialize(method.teach(self.pupil)))
             except Exception as error:  # the model or its samples do not suit the method
-                reason = f"not taught: {quoted(error)}"
+                reason = f"no update could be created: {quoted(error)}"
                 events.append(self._rejection(self.pupil.name, name, 0, reason))
         self.taught_bytes += sum(map(len, updates))
         return updates, events
 
     def learn(self, lessons: Iterable[bytes]) -> list[KnowledgeEvent]:
-        """Apply the knowledge updates `lessons` where they help; one event for each."""
+        """Test incoming updates, and apply those that help.
+
+        Args:
+            lessons: Serialised updates. The student's own and those of unrelated teachers are
+                skipped.
+
+        Returns:
+            One event for each update that was not skipped.
+        """
         events: list[KnowledgeEvent] = []
         received: dict[str, dict[str, KnowledgeUpdate]] = {name: {} for name in self.currencies}
         for data in lessons:
@@ -191,7 +222,14 @@ class KnowledgeExchange:
         return events
 
     def meet(self, board: UpdateStore) -> list[KnowledgeEvent]:
-        """Publish to the update store `board` and learn from it; if it fails, learn alone."""
+        """Publish the student's updates to a store, and apply the new ones from it.
+
+        Args:
+            board: The update store. If it fails, the student continues alone.
+
+        Returns:
+            The events of teaching and of applying updates, and any failure of the store.
+        """
         updates, events = self.teach()
         try:
             for data in updates:
@@ -199,7 +237,7 @@ class KnowledgeExchange:
             received = board.since(self.cursor)
         except STORE_ERRORS as error:
             failure = UpdateStoreFailed(self.pupil.name, self.pupil.num_steps, str(error))
-            return [*events, failure, *self.learn(())]  # active updates expire all the same
+            return [*events, failure, *self.learn(())]  # active updates must still expire
         self.cursor = received.cursor
         return [*events, *self.learn(received.lessons)]
 
@@ -216,7 +254,7 @@ class KnowledgeExchange:
     def _collect(
         self, update: KnowledgeUpdate, received: Mapping[str, dict[str, KnowledgeUpdate]]
     ) -> list[KnowledgeEvent]:
-        """Add an update to those to be tested, in place of an older one of its teacher."""
+        """Queue an update for testing, keeping only the newest one from each teacher."""
         teacher, method = update.teacher, update.currency
         if refusal := self._refusal(update):
             if teacher in self.trust.records:
@@ -232,9 +270,9 @@ class KnowledgeExchange:
         return [self._rejection(teacher, method, older.num_bytes, "its teacher sent a newer one")]
 
     def _refusal(self, update: KnowledgeUpdate) -> str:
-        """Why an update is rejected without a test; empty if it is to be tested.
+        """Return why an update is rejected without a test, or "" if it should be tested.
 
-        `monitor.knowledge_report` groups reasons by their first words.
+        `monitor.knowledge_report` groups these reasons by their first words.
         """
         teacher, method = update.teacher, update.currency
         newest_steps = self._newest_steps.get(teacher, {}).get(method, 0)
@@ -245,7 +283,10 @@ class KnowledgeExchange:
         if not self.trust.hears(teacher):
             return f"its teacher is trusted {self.trust.of(teacher):.2f} of 1 at present"
         if update.num_steps < newest_steps - self.rules.max_lag_steps:
-            return f"it is of step {update.num_steps}, and one of step {newest_steps} was received"
+            return (
+                f"it is from step {update.num_steps}, but one from step {newest_steps} has already "
+                "arrived"
+            )
         try:
             self.currencies[method].check(update, self.pupil)
         except Exception as error:  # it may suit others, so its teacher keeps its trust
@@ -271,7 +312,7 @@ class KnowledgeExchange:
         return events
 
     def _expire(self, method: TransferMethod, new: UpdatesByTeacher) -> UpdatesByTeacher:
-        """The active updates that remain: no expired ones, and none that `new` replaces."""
+        """Drop the active updates that have expired or that `new` replaces, and return the rest."""
         previous, num_steps = self._active.get(method.name, {}), self.pupil.num_steps
         remaining = {
             teacher: active
@@ -283,7 +324,7 @@ class KnowledgeExchange:
         return updates if len(remaining) == len(previous) else self._reapply(method, updates)
 
     def _reapply(self, method: TransferMethod, updates: UpdatesByTeacher) -> UpdatesByTeacher:
-        """Apply updates that passed their test earlier; none if they no longer fit."""
+        """Apply previously accepted updates again, or drop them all if they no longer fit."""
         try:
             if updates:
                 self._build_change(method, updates).apply(self.pupil)
@@ -304,7 +345,7 @@ class KnowledgeExchange:
         return method.integrate(ordered, [self._weight(each) for each in ordered], self.pupil)
 
     def _weight(self, update: KnowledgeUpdate) -> float:
-        """Trust times evidence; evidence is capped, since a teacher can claim any number."""
+        """Return trust times evidence. Evidence is capped, because a teacher can claim anything."""
         max_samples = self.rules.max_evidence * self.pupil.num_samples
         num_samples = min(update.evidence.num_samples, max_samples) if max_samples else 1.0
         return self.trust.of(update.teacher) * num_samples
@@ -332,19 +373,22 @@ class KnowledgeExchange:
 
 @dataclass(frozen=True)
 class Selection:
-    """The updates that were applied, and the results of the tests that led there."""
+    """The updates that were applied, and the test results that selected them."""
 
     accepted: UpdatesByTeacher
     result: AcceptanceResult  # of the last test
     alone: Mapping[str, AcceptanceResult] = field(default_factory=dict)  # tested one at a time
 
     def is_harmful(self, teacher: str) -> bool:
-        """Whether a teacher's update did harm by itself."""
+        """Return whether a teacher's update did harm when it was tested alone."""
         return teacher in self.alone and self.alone[teacher].is_harmful
 
     def refusal(self, teacher: str) -> str:
-        """Why a teacher's update was rejected."""
-        return self.alone.get(teacher, self.result).refusal or "beside others it would do harm"
+        """Return why a teacher's update was rejected."""
+        return (
+            self.alone.get(teacher, self.result).refusal
+            or "it would do harm together with the other updates"
+        )
 
 
 def select_updates(
@@ -354,12 +398,12 @@ def select_updates(
     test: TestUpdates,
     suspects: Sequence[str],
 ) -> Selection:
-    """Applies the new updates together with the active ones, or those that remain without harm.
+    """Apply the new updates together with the active ones, or a subset that does no harm.
 
-    Testing all together comes first: of a single update chance alone may reject an honest one, and
-    students that accept different ones drift apart. If all together do harm, the `suspects` are
-    tested alone, and the worst are left out one after the other. The best of several tries may
-    look good by chance, so from then on the gain has to exceed its standard error.
+    All updates are tested together first, because a single honest update may be rejected by chance,
+    and students that accept different updates drift apart. If that test fails, the `suspects` are
+    tested alone and the worst are dropped one by one. The best of several trials can look good by
+    chance, so these subsets must gain more than their standard error.
     """
     result = test({**active, **new})
     if result.is_accepted:
@@ -382,7 +426,7 @@ def select_updates(
 def _smaller_selections(
     new: UpdatesByTeacher, active: UpdatesByTeacher, alone: Mapping[str, AcceptanceResult]
 ) -> list[tuple[UpdatesByTeacher, UpdatesByTeacher]]:
-    """New updates without the worst, each time one less; at last the best without active ones."""
+    """List subsets that drop the worst updates one by one, ending with the best update alone."""
     worst_first = sorted(alone, key=lambda teacher: alone[teacher].gain)
     selections = []
     for num_excluded in range(1, len(worst_first) + 1):

@@ -1,4 +1,4 @@
-"""Experience sharing: teachers send samples or transitions, and students learn from them.
+"""Experience sharing, in which teachers send samples or transitions for students to train on.
 
 Legend of shape suffixes: B samples of a batch, K samples of an update, T transitions.
 """
@@ -19,15 +19,24 @@ from coterie.knowledge.student import Student, StudentBatch
 from coterie.knowledge.transfer_method import ExperienceChange, LossChange, measure_evidence
 
 INPUTS, TARGETS, PRIORITY = "inputs", "targets", "priority"
-REPEATS, MAX_REPEATS = "num_repeats", 255  # the steps that a row stands for, in one byte
+# The number of steps that a row stands for, stored in one byte.
+REPEATS, MAX_REPEATS = "num_repeats", 255
 
 
 @dataclass(frozen=True)
 class SampleSharing:
-    """A student replays a few of its teachers' samples in each step.
+    """Replays a few of the teachers' samples in each of the student's steps.
 
-    For members that may show each other their data. Each update holds a new random selection, with
-    equally many samples of each class as far as possible.
+    Use it only if the agents may see each other's data. Each update is a new random selection that
+    is as class-balanced as possible.
+
+    Args:
+        num_samples: The number of samples in an update.
+        weight: The weight of the loss on the shared samples.
+        batch: The number of shared samples in each step.
+        lasts_steps: The number of the student's steps for which an update stays active.
+        rehearsal_steps: The number of trial steps in the acceptance test.
+        name: The name of the method in updates and events.
 
     >>> SampleSharing(num_samples=20).name
     'samples'
@@ -41,12 +50,10 @@ class SampleSharing:
     name: str = "samples"
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """Some of the teacher's samples."""
+        """Create an update with some of the teacher's samples."""
         inputs_B, targets_B = teacher.examples()
         if not len(targets_B):
-            raise KnowledgeUpdateError(
-                f"expected {teacher.name} to have samples to share, found none"
-            )
+            raise KnowledgeUpdateError(f"{teacher.name} has no samples to share.")
         chosen_K = draw_balanced(targets_B, self.num_samples, teacher.num_steps)
         return KnowledgeUpdate(
             teacher.name,
@@ -59,36 +66,36 @@ class SampleSharing:
         )
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
-        """Reject samples of another shape, or of none of the student's classes."""
+        """Reject samples that have another shape or none of the student's classes."""
         inputs, targets = lesson.arrays.get(INPUTS), lesson.arrays.get(TARGETS)
         if inputs is None or targets is None or targets.dim() != 1 or len(inputs) != len(targets):
             raise KnowledgeUpdateError(
-                f"expected {INPUTS} with as many {TARGETS}, found {', '.join(lesson.arrays)} "
-                f"from {lesson.teacher}"
+                f"The update from {lesson.teacher} needs equally many {INPUTS} and {TARGETS}, but "
+                f"has the arrays {', '.join(lesson.arrays)}."
             )
         own_inputs = pupil.examples()[0]
         if inputs.shape[1:] != own_inputs.shape[1:] or inputs.dtype != own_inputs.dtype:
             raise KnowledgeUpdateError(
-                f"expected samples of {tuple(own_inputs.shape[1:])} {own_inputs.dtype}, found "
-                f"{tuple(inputs.shape[1:])} {inputs.dtype} from {lesson.teacher}"
+                f"The samples from {lesson.teacher} are {tuple(inputs.shape[1:])} {inputs.dtype}, "
+                f"but the student's are {tuple(own_inputs.shape[1:])} {own_inputs.dtype}."
             )
         if not len(targets) or not 0 <= int(targets.min()) <= int(targets.max()) < len(
             lesson.classes
         ):
             raise KnowledgeUpdateError(
-                f"expected targets within the {len(lesson.classes)} classes that the update names, "
-                f"found others from {lesson.teacher}"
+                f"The update from {lesson.teacher} has no targets, or targets outside its "
+                f"{len(lesson.classes)} classes."
             )
         if not len(_select_known_classes(lesson, pupil)[1]):
             raise KnowledgeUpdateError(
-                f"expected samples of a class that {pupil.name} has too, found none from "
-                f"{lesson.teacher}; give classes of the same meaning the same name"
+                f"{lesson.teacher} sent no samples of any class that {pupil.name} has. Give "
+                "matching classes the same name."
             )
 
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> LossChange:
-        """Add the student's own loss on samples drawn in proportion to their updates' weights."""
+        """Return an auxiliary loss on samples that are drawn in proportion to `weights`."""
         known_samples = [_select_known_classes(lesson, pupil) for lesson in lessons]
         inputs_K = torch.cat([inputs for inputs, _ in known_samples])
         targets_K = torch.cat([targets for _, targets in known_samples])
@@ -108,43 +115,48 @@ class SampleSharing:
 
 @runtime_checkable
 class ReplayStudent(Protocol):
-    """A student that learns from transitions and keeps them."""
+    """A student that trains on transitions."""
 
     def transitions(self) -> Mapping[str, Tensor]:
-        """Transitions it may share, T rows per array; `priority` is the size of their error."""
+        """Return the transitions that it can share. The array `priority` holds their TD errors."""
 
     def absorb(self, transitions: Mapping[str, Tensor]) -> None:
-        """Learn from transitions, or keep them, as if they were its own."""
+        """Train on transitions or store them, as if they were its own."""
 
 
 @dataclass(frozen=True)
 class TransitionSharing:
-    """A student adds to its own the transitions with the largest errors of its teachers.
+    """Gives a student the transitions on which its teachers had the largest TD errors (SUPER).
 
-    Gerstgrasser et al. 2023, SUPER: a few transitions with the highest temporal-difference error
-    teach more per byte than all of them. Arrays have the names and shapes of the student's own,
-    with T rows; states and actions must mean the same to all members.
+    Such transitions teach more per byte than all of them do (Gerstgrasser et al. 2023). States and
+    actions must have the same meaning for all students. Rows with the column `num_repeats` are sent
+    without their priority, and are repeated more often to make up for the rows that are omitted.
 
-    Rows with `num_repeats` travel without their priority. If some are left out, the others are
-    repeated more often in their place.
+    Args:
+        part: The fraction of the teacher's transitions that is sent.
+        most: The maximum number of transitions in an update.
+        lasts_steps: The number of steps for which an update stays active. 0 applies it once.
+        rehearsal_steps: The number of trial steps in the acceptance test.
+        name: The name of the method in updates and events.
+        max_bytes: The maximum size of an update.
 
     >>> TransitionSharing(part=0.1).name
     'transitions'
     """
 
-    part: float = 0.1  # fraction of the teacher's transitions
+    part: float = 0.1
     most: int = 4096
     lasts_steps: int = 0
     rehearsal_steps: int = 5
     name: str = "transitions"
-    max_bytes: int | None = None  # of an update
+    max_bytes: int | None = None
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """The teacher's transitions of the highest priority."""
+        """Create an update with the teacher's highest-priority transitions."""
         arrays = _as_replay_student(teacher).transitions()
         if PRIORITY not in arrays or not len(arrays[PRIORITY]):
             raise KnowledgeUpdateError(
-                f"expected {teacher.name} to have transitions with a {PRIORITY}, found none"
+                f"{teacher.name} has no transitions with a {PRIORITY} to share."
             )
         num = min(self.most, max(1, round(self.part * len(arrays[PRIORITY]))))
         rows = select_top_priority(arrays, num)
@@ -161,10 +173,10 @@ class TransitionSharing:
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> ExperienceChange:
-        """Add all transitions in the order of the teachers; those with weight 0 are left out."""
+        """Return a change that adds the transitions of all teachers with a positive weight."""
         weighted = [lesson for lesson, weight in zip(lessons, weights, strict=True) if weight > 0]
         if not weighted:
-            raise KnowledgeUpdateError("expected a teacher with a weight above 0, found none")
+            raise KnowledgeUpdateError("No teacher has a weight above 0.")
         arrays = {
             name: torch.cat([lesson.arrays[name] for lesson in weighted])
             for name in weighted[0].arrays
@@ -174,7 +186,7 @@ class TransitionSharing:
 
 
 def select_top_priority(arrays: Mapping[str, Tensor], num: int) -> dict[str, Tensor]:
-    """The `num` rows of the highest priority, highest first; of equal ones the earlier first.
+    """Return the `num` rows with the highest priority, highest first, keeping ties in order.
 
     >>> arrays = {"reward": torch.tensor([1, 2, 3]), "priority": torch.tensor([0.1, 0.9, 0.5])}
     >>> select_top_priority(arrays, 2)
@@ -185,9 +197,9 @@ def select_top_priority(arrays: Mapping[str, Tensor], num: int) -> dict[str, Ten
 
 
 def scaled_repeats(arrays: Mapping[str, Tensor], num: int) -> Tensor:
-    """Repeats with which the `num` rows of the highest priority carry the error of all rows.
+    """Scale the repeats of the top `num` rows so that they carry the total error of all rows.
 
-    Apart from rounding, they stand for no more steps than were taken.
+    Apart from rounding, they never stand for more steps than were taken.
 
     >>> rows = {PRIORITY: torch.tensor([2.0, 1.0, 1.0]), REPEATS: torch.tensor([3, 1, 9])}
     >>> scaled_repeats(rows, 1).tolist(), scaled_repeats(rows, 3).tolist()
@@ -203,7 +215,7 @@ def _sent_columns(arrays: Mapping[str, Tensor]) -> Mapping[str, Tensor]:
 
 
 def draw_balanced(targets_B: Tensor, num: int, seed: int) -> Tensor:
-    """Indices of at most `num` random samples, with equally many of each class as far as possible.
+    """Draw the indices of up to `num` samples, as class-balanced as possible.
 
     >>> chosen = draw_balanced(torch.tensor([0, 0, 0, 0, 1]), 3, seed=0)
     >>> sorted(torch.tensor([0, 0, 0, 0, 1])[chosen].tolist())
@@ -222,7 +234,7 @@ def draw_balanced(targets_B: Tensor, num: int, seed: int) -> Tensor:
 def _select_known_classes(
     knowledge_update: KnowledgeUpdate, student: Student
 ) -> tuple[Tensor, Tensor]:
-    """An update's samples of classes that the student has, with the student's class indices."""
+    """Return an update's samples of the student's classes, with the student's class indices."""
     index_of = {name: index for index, name in enumerate(student.classes)}
     index_C = torch.tensor(
         [index_of.get(name, -1) for name in knowledge_update.classes], dtype=torch.long
@@ -236,6 +248,6 @@ def _as_replay_student(student: Student) -> ReplayStudent:
     if isinstance(student, ReplayStudent):
         return student
     raise KnowledgeUpdateError(
-        f"expected {student.name} to keep transitions, found a {type(student).__name__}; "
-        "give it the methods transitions and absorb, or use another transfer method"
+        f"{student.name} is a {type(student).__name__}, which does not keep transitions. Implement "
+        "`transitions` and `absorb`, or use another transfer method."
     )

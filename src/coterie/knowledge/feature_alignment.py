@@ -1,4 +1,4 @@
-"""Linear maps from one feature space to another, in closed form.
+"""Fits linear maps between feature spaces in closed form.
 
 Legend of shape suffixes: B samples, C classes, D and E features.
 """
@@ -27,14 +27,13 @@ class LinearMap:
     bias_E: Tensor
 
     def __call__(self, features_BD: Tensor) -> Tensor:
-        """The features in the other space, with a gradient if they have one."""
         return features_BD @ self.weight_DE + self.bias_E
 
 
 def fit_linear_map(from_BD: Tensor, to_BE: Tensor, ridge: float = RIDGE) -> LinearMap:
-    """The linear map from one feature space to another that fits given samples best.
+    """Fit a linear map between two feature spaces by ridge regression in float64.
 
-    Ridge regression in float64 on centred features. Raises KnowledgeUpdateError without samples.
+    Raises KnowledgeUpdateError if there are no samples.
 
     >>> linear_map = fit_linear_map(torch.eye(3), torch.eye(3)[:, :2] * 5, ridge=0.0)
     >>> linear_map(torch.eye(3)).round(decimals=3).abs()
@@ -43,7 +42,7 @@ def fit_linear_map(from_BD: Tensor, to_BE: Tensor, ridge: float = RIDGE) -> Line
             [0., 0.]])
     """
     if not len(from_BD):
-        raise KnowledgeUpdateError("expected samples to align features on, found none; give some")
+        raise KnowledgeUpdateError("Features cannot be aligned without samples.")
     x_BD, y_BE = from_BD.detach().double(), to_BE.detach().double()
     mean_D, mean_E = x_BD.mean(0), y_BE.mean(0)
     x_BD, y_BE = x_BD - mean_D, y_BE - mean_E
@@ -60,11 +59,10 @@ def fit_linear_map(from_BD: Tensor, to_BE: Tensor, ridge: float = RIDGE) -> Line
 
 
 def fit_procrustes(from_CE: Tensor, to_CD: Tensor) -> LinearMap:
-    """The rotation, scale and shift that bring points nearest to their partners in another space.
+    """Fit the rotation, scale and shift that best align paired points (Schönemann 1966).
 
-    Schönemann 1966, A Generalized Solution of the Orthogonal Procrustes Problem, with a scale and
-    for spaces of different widths. Distances keep their proportions; directions in which no points
-    differ are dropped. Raises KnowledgeUpdateError for fewer than two points.
+    The spaces may have different widths. Relative distances are preserved, and directions without
+    variance are dropped. Raises KnowledgeUpdateError for fewer than two points.
 
     >>> points = torch.tensor([[0.0, 0.0], [2.0, 0.0], [0.0, 1.0]])
     >>> rotation = fit_procrustes(points, torch.stack([3 + points[:, 1], 5 - points[:, 0]], 1))
@@ -73,7 +71,7 @@ def fit_procrustes(from_CE: Tensor, to_CD: Tensor) -> LinearMap:
     """
     if len(from_CE) < 2:
         raise KnowledgeUpdateError(
-            f"expected two classes or more in common to align features by, found {len(from_CE)}"
+            f"Aligning features needs at least two classes in common, but there are {len(from_CE)}."
         )
     x_CE, y_CD = from_CE.detach().double(), to_CD.detach().double()
     mean_E, mean_D = x_CE.mean(0), y_CD.mean(0)

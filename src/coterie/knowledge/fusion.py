@@ -1,6 +1,6 @@
-"""Parameter fusion: a student moves towards the mean of its own and its teachers' parameters.
+"""Parameter fusion, in which a student moves towards the mean of its and its teachers' parameters.
 
-Legend of shape suffixes: N parameters, K of them shared, M tables of values.
+Legend of shape suffixes: N parameters, K shared parameters, M tables of values.
 """
 
 from __future__ import annotations
@@ -25,15 +25,22 @@ AggregationFunction = Callable[[Sequence[Tensor], Sequence[float]], Tensor]
 
 
 class AlphaPolicy(Protocol):
-    """Decides how far a student moves."""
+    """Decides how far a student moves towards the mean."""
 
     def towards(self, mean_N: Tensor, pupil: Student) -> Tensor:
-        """The new parameters of the student `pupil`, (N,), between its own and `mean_N`."""
+        """Return the student's new parameters, which lie between its own and `mean_N`."""
 
 
 @dataclass(frozen=True)
 class FixedAlpha:
-    """Moves each parameter by the share of the first pattern that matches its name; others stay.
+    """Moves each parameter a fixed fraction of the way to the mean.
+
+    Args:
+        by_pattern: The fraction for each pattern of parameter names. The first match counts, and
+            parameters without a match do not move.
+
+    Raises:
+        KnowledgeUpdateError: If a fraction is not between 0 and 1.
 
     >>> FixedAlpha({"trunk.0.*": 1.0, "*": 0.25}).of("trunk.2.weight")
     0.25
@@ -45,21 +52,22 @@ class FixedAlpha:
         for pattern, alpha in self.by_pattern.items():
             if not 0 <= alpha <= 1:
                 raise KnowledgeUpdateError(
-                    f"expected an alpha from 0 to 1 for {pattern}, found {alpha}; 1 is the mean"
+                    f"The alpha for {pattern} must be between 0 and 1, but is {alpha}. An alpha of "
+                    "1 moves all the way to the mean."
                 )
 
     def of(self, name: str) -> float:
-        """The share for a parameter."""
+        """Return the fraction for a parameter."""
         found = (a for p, a in self.by_pattern.items() if fnmatch.fnmatchcase(name, p))
         return next(found, 0.0)
 
     def towards(self, mean_N: Tensor, pupil: Student) -> Tensor:
-        """Raises KnowledgeUpdateError where no pattern matches any parameter."""
+        """Return the new parameters, or raise KnowledgeUpdateError if no pattern matches any."""
         names, local_params_N = pupil.layout.names, pupil.vector()
         if not any(fnmatch.filter(names, pattern) for pattern in self.by_pattern):
             raise KnowledgeUpdateError(
-                f"expected a pattern of names such as {names[0]}, found "
-                f"{', '.join(self.by_pattern)}; name the parameters to share"
+                f"No parameter matches {', '.join(self.by_pattern)}. Use a pattern for names such "
+                f"as {names[0]}."
             )
         for name, where in pupil.layout.slices():
             local_params_N[where] += self.of(name) * (mean_N[where] - local_params_N[where])
@@ -68,21 +76,24 @@ class FixedAlpha:
 
 @dataclass(frozen=True)
 class LearnedAlpha:
-    """Moves by the shares that score best on the student's held-out samples, layer by layer.
+    """Chooses, layer by layer, the fractions that do best on the student's held-out samples.
 
-    First one share for all layers, then one layer at a time while the others stay. A share changes
-    only where that improves the score. The same samples later judge the result, so with few of
-    them a fixed share is safer.
+    It first chooses one fraction for all layers, and then improves one layer at a time. The same
+    samples later judge the result, so `FixedAlpha` is safer if there are few of them.
+
+    Args:
+        shares: The fractions to try.
+        by_layer: The number of sweeps over the layers. With 0, all layers use the same fraction.
 
     >>> LearnedAlpha().shares
     (0.0, 0.25, 0.5, 0.75, 1.0)
     """
 
     shares: tuple[float, ...] = (0.0, 0.25, 0.5, 0.75, 1.0)
-    by_layer: int = 1  # passes over the layers; 0 for one share for all
+    by_layer: int = 1
 
     def towards(self, mean_N: Tensor, pupil: Student) -> Tensor:
-        """The best of the parameters that were tried; the student itself stays as it is."""
+        """Return the best parameters that were tried, and leave the student unchanged."""
         local_params_N = pupil.vector()
         direction_N = mean_N - local_params_N
         share_N = torch.zeros_like(local_params_N)
@@ -126,12 +137,21 @@ class LearnedAlpha:
 
 @dataclass(frozen=True)
 class ParameterFusion:
-    """θ ← θ + α(m − θ) on the parameters that match `part`, with m combined by `law`.
+    """Moves shared parameters towards their mean m over student and teachers: θ ← θ + α(m − θ).
 
-    `alpha` is a number, a number for each pattern of names, or `LearnedAlpha()`. Members that fuse
-    start from one initialisation; heads stay private with `part="trunk.*"`. `law` is an aggregation
-    rule for the parameters of the student and its teachers, weighted by samples times trust:
-    `combine.mean`, a robust rule such as `combine.median`, or one that resolves conflicts.
+    All students must start from the same initial weights.
+
+    Args:
+        alpha: The fraction α, a fraction for each pattern of names, or `LearnedAlpha()`.
+        part: The pattern of the shared parameters. The default keeps the heads private.
+        law: The aggregation rule that computes m, such as `combine.mean` or the robust
+            `combine.median`. Its weights are samples times trust.
+        name: The name of the method in updates and events.
+        lasts_steps: The number of steps for which an update stays active. 0 applies it once,
+            because the teacher's parameters keep changing.
+
+    Raises:
+        KnowledgeUpdateError: If `alpha` is not between 0 and 1.
 
     >>> ParameterFusion(0.5).name, ParameterFusion({"trunk.0.*": 1.0}).part
     ('parameters', 'trunk.*')
@@ -141,7 +161,7 @@ class ParameterFusion:
     part: str = "trunk.*"
     law: AggregationFunction = combine.mean
     name: str = "parameters"
-    lasts_steps: int = 0  # applied once: its teacher's parameters change
+    lasts_steps: int = 0
 
     def __post_init__(self) -> None:
         if isinstance(self.alpha, int | float):
@@ -150,7 +170,7 @@ class ParameterFusion:
             object.__setattr__(self, "alpha", FixedAlpha(dict(self.alpha)))
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """The teacher's shared parameters by name."""
+        """Create an update with the teacher's shared parameters."""
         shared = self._shared_layout(teacher)
         views = teacher.layout.views(teacher.vector().float())
         arrays = {name: views[name] for name in shared.names}
@@ -160,20 +180,20 @@ class ParameterFusion:
         )
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
-        """Reject parameters of other shapes, naming the first that differs."""
+        """Reject parameters whose names or shapes differ from the student's."""
         shared = self._shared_layout(pupil)
         names = tuple(sorted(lesson.arrays))
         received = Layout(names, tuple(tuple(lesson.arrays[name].shape) for name in names))
         if difference := shared.difference(received):
             raise KnowledgeUpdateError(
-                f"expected parameters of the shapes that {pupil.name} has, found others from "
-                f"{lesson.teacher}{difference}; share prototypes or labels instead"
+                f"The parameters of {pupil.name} differ from those of "
+                f"{lesson.teacher}{difference}. Share prototypes or labels instead."
             )
 
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> ParameterChange:
-        """The student's new parameters."""
+        """Return the student's new parameters as a change."""
         assert not isinstance(self.alpha, float | int | Mapping)
         shared, local_params_N = self._shared_layout(pupil), pupil.vector()
         own_K = _flatten(pupil.layout.views(local_params_N), shared)
@@ -182,9 +202,7 @@ class ParameterFusion:
         try:
             mean_K = self.law(rows, counts if any(counts) else [1.0] * len(rows))
         except CoterieError as error:
-            raise KnowledgeUpdateError(
-                f"expected parameters that can be combined, found: {error}"
-            ) from error
+            raise KnowledgeUpdateError(f"The parameters cannot be combined: {error}") from error
         mean_N = local_params_N.clone()
         for name, part in shared.views(mean_K).items():
             pupil.layout.views(mean_N)[name].copy_(part)
@@ -198,10 +216,10 @@ class ParameterFusion:
 
 
 def visited_mean(values: Sequence[Tensor], visits: Sequence[Tensor]) -> Tensor:
-    """The mean of several tables, with each value weighted by its visits.
+    """Average Q-tables, weighting each value by its number of visits.
 
-    For tables of action values: the Q value of a state that only one agent knows stays that
-    agent's. Where nobody has been, the mean is unweighted.
+    A value that only one agent has visited stays unchanged, and an unvisited one gets the plain
+    mean.
 
     >>> a, b = torch.tensor([4.0, 1.0, 2.0]), torch.tensor([0.0, 3.0, 4.0])
     >>> visited_mean([a, b], [torch.tensor([3.0, 1.0, 0.0]), torch.tensor([0.0, 1.0, 0.0])])
@@ -218,7 +236,7 @@ def _flatten(arrays: Mapping[str, Tensor], layout: Layout) -> Tensor:
 
 
 def _layer_slices(layout: Layout) -> list[list[slice]]:
-    """The slices of each module's own parameters, in the layout's order."""
+    """Return the slices of each module's own parameters, in the order of the layout."""
     slices: dict[str, list[slice]] = {}
     for name, where in layout.slices():
         slices.setdefault(name.rpartition(".")[0], []).append(where)

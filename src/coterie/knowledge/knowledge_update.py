@@ -1,4 +1,4 @@
-"""Knowledge updates: what one member teaches another, as a value and as bytes.
+"""Knowledge updates, and their serialisation, compression and validation.
 
 Legend of shape suffixes: N values of all float arrays of an update, B packed bytes.
 """
@@ -29,24 +29,40 @@ _ALLOWED_DTYPES = (torch.float32, torch.float64, torch.int64, torch.uint8, torch
 
 @dataclass(frozen=True)
 class Evidence:
-    """What supports an update: the teacher's number of samples and its own held-out score.
+    """What supports a knowledge update.
+
+    Args:
+        num_samples: The number of the teacher's training samples.
+        utility: The teacher's mean held-out utility, where higher is better, or None if it has no
+            held-out samples.
 
     >>> Evidence(40, 0.75).utility
     0.75
     """
 
     num_samples: float
-    utility: float | None = None  # higher is better; None without held-out samples
+    utility: float | None = None
 
 
 @dataclass(frozen=True, eq=False)
 class KnowledgeUpdate:
-    """What a member knows about one task, as named arrays.
+    """What a teacher knows about one task, as named arrays.
 
-    `currency` names the transfer method ("parameters", "prototypes", "labels", "hints", "samples",
-    "transitions"), `num_steps` counts the teacher's optimizer steps. `basis` is a digest of what
-    both members need in common, such as the inputs that soft labels refer to. Raises
-    KnowledgeUpdateError for non-finite values and missing names.
+    Args:
+        teacher: The name of the teacher.
+        task: The name of its task.
+        currency: The name of the transfer method, such as "parameters" or "labels".
+        num_steps: The number of optimizer steps that the teacher has taken.
+        arrays: The content of the update.
+        evidence: The teacher's number of samples and held-out utility.
+        basis: A digest of what teacher and student must have in common, such as the inputs that
+            soft labels refer to.
+        classes: The class names of the rows or columns that belong to classes.
+        num_bytes: The received size, which is 0 for the sender.
+
+    Raises:
+        KnowledgeUpdateError: If a name or count is invalid, or an array is not finite or has an
+            unsupported dtype.
 
     >>> arrays = {"trunk.weight": torch.ones(2)}
     >>> update = KnowledgeUpdate("ann", "greek", "parameters", 120, arrays, Evidence(40))
@@ -62,8 +78,8 @@ class KnowledgeUpdate:
     arrays: Mapping[str, Tensor]
     evidence: Evidence
     basis: str = ""
-    classes: tuple[str, ...] = ()  # names of the rows or columns that belong to classes
-    num_bytes: int = field(default=0, compare=False)  # received; 0 for the sender
+    classes: tuple[str, ...] = ()
+    num_bytes: int = field(default=0, compare=False)
 
     def __post_init__(self) -> None:
         arrays = {name: each.detach().cpu().contiguous() for name, each in self.arrays.items()}
@@ -83,13 +99,18 @@ class KnowledgeUpdate:
         return math.sqrt(float(sum(squares)))
 
     def to_bytes(self, packing: Packing | None = None) -> bytes:
-        """The update as a safetensors file; with `packing` a codec packs its float arrays."""
+        """Serialise the update as safetensors, with its float arrays compressed by `packing`."""
         return self.packed(packing)[0] if packing else self._serialize(self.arrays, {})
 
     def packed(self, packing: Packing, lost_N: Tensor | None = None) -> tuple[bytes, Tensor]:
-        """The packed bytes, and the residual: what packing lost, to pass with the next update.
+        """Compress and serialise the update with error feedback (Seide et al. 2014).
 
-        Error feedback (Seide et al. 2014): the residual is added before the next update is packed.
+        Args:
+            packing: The codec for the float arrays.
+            lost_N: The residual of the previous update, which is added before compression.
+
+        Returns:
+            The bytes, and the residual to pass with the next update.
         """
         floats = {name: array for name, array in self.arrays.items() if _is_float(array)}
         if not floats:
@@ -108,7 +129,19 @@ class KnowledgeUpdate:
     def from_bytes(
         cls, data: bytes, door: UpdateValidation | None = None, packings: tuple[Packing, ...] = ()
     ) -> KnowledgeUpdate:
-        """Read and validate an update; `door` is the validation. Raises KnowledgeUpdateError."""
+        """Read and validate an update.
+
+        Args:
+            data: The output of `to_bytes`.
+            door: The limits that the update must meet.
+            packings: The codecs that it may use.
+
+        Returns:
+            The update.
+
+        Raises:
+            KnowledgeUpdateError: If the data is malformed or exceeds a limit.
+        """
         door = door or UpdateValidation()
         door.check_size(len(data))
         try:
@@ -130,8 +163,8 @@ class KnowledgeUpdate:
             )
         except (SafetensorError, LookupError, ValueError, TypeError, AttributeError) as error:
             raise KnowledgeUpdateError(
-                f"expected a knowledge update, found {len(data):,} other bytes ({error}); "
-                "write it with KnowledgeUpdate.to_bytes"
+                f"These {len(data):,} bytes are not a knowledge update ({error}). Write updates "
+                "with KnowledgeUpdate.to_bytes."
             ) from error
         door.check(update)
         return update
@@ -155,12 +188,17 @@ class KnowledgeUpdate:
 
 @dataclass(frozen=True)
 class UpdateValidation:
-    """Limits on the size, the number of arrays and the norm of incoming updates.
+    """Limits on incoming updates.
+
+    Args:
+        max_bytes: The maximum size.
+        max_norm: The maximum L2 norm of all float arrays together.
+        max_arrays: The maximum number of arrays.
 
     >>> update = KnowledgeUpdate("ann", "greek", "labels", 0, {"p": torch.ones(4)}, Evidence(1))
     >>> UpdateValidation(max_norm=1.0).check(update)
     Traceback (most recent call last):
-    coterie.errors.KnowledgeUpdateError: expected an update with a norm of at most 1, found 2 ...
+    coterie.errors.KnowledgeUpdateError: The update from ann has the norm 2, above the limit of 1.
     """
 
     max_bytes: int = 1 << 28
@@ -168,40 +206,45 @@ class UpdateValidation:
     max_arrays: int = 10_000
 
     def check_size(self, num_bytes: int) -> None:
-        """Raise KnowledgeUpdateError for too many bytes, before they are parsed."""
+        """Raise KnowledgeUpdateError if an update is too large to be parsed."""
         if num_bytes > self.max_bytes:
             raise KnowledgeUpdateError(
-                f"expected an update of at most {self.max_bytes:,} bytes, found {num_bytes:,}; "
-                "share fewer parameters or samples, or pack it with a codec"
+                f"The update has {num_bytes:,} bytes, above the limit of {self.max_bytes:,}. Share "
+                "fewer parameters or samples, or compress it with a codec."
             )
 
     def check(self, lesson: KnowledgeUpdate) -> None:
-        """Raise KnowledgeUpdateError for the update `lesson` if it exceeds a limit."""
+        """Raise KnowledgeUpdateError if an update has too many arrays or too large a norm."""
         if len(lesson.arrays) > self.max_arrays:
             raise KnowledgeUpdateError(
-                f"expected an update with at most {self.max_arrays:,} arrays, found "
-                f"{len(lesson.arrays):,} from {lesson.teacher}; share fewer parameters"
+                f"The update from {lesson.teacher} has {len(lesson.arrays):,} arrays, above the "
+                f"limit of {self.max_arrays:,}. Share fewer parameters."
             )
         if lesson.norm > self.max_norm:
             raise KnowledgeUpdateError(
-                f"expected an update with a norm of at most {self.max_norm:g}, found "
-                f"{lesson.norm:g} from {lesson.teacher}"
+                f"The update from {lesson.teacher} has the norm {lesson.norm:g}, above the limit "
+                f"of {self.max_norm:g}."
             )
 
 
 class VectorCodec(Protocol):
-    """A codec of `coterie.sync.codecs`, as strategies use them."""
+    """The interface of the codecs in `coterie.sync.codecs`."""
 
     def encode(self, delta_N: Tensor, ctx: StepContext) -> Tensor:
-        """The vector `delta_N` as bytes."""
+        """Encode a vector as bytes."""
 
     def decode(self, packed: Tensor, like_N: Tensor, ctx: StepContext) -> Tensor:
-        """The vector in `packed`, of the size of `like_N`."""
+        """Decode a vector with the size of `like_N`."""
 
 
 @dataclass(frozen=True)
 class Packing:
-    """Packs a vector into fewer bytes; receivers find it by its name.
+    """A codec that compresses the float arrays of an update.
+
+    Args:
+        name: The name by which receivers find the same codec.
+        pack: A function from a float32 vector to a uint8 tensor.
+        unpack: A function from that tensor and the number of values to the float32 vector.
 
     >>> half = Packing("half", lambda v: v.half().view(torch.uint8),
     ...                lambda p, num: p.view(torch.float16).float())
@@ -211,12 +254,12 @@ class Packing:
     """
 
     name: str
-    pack: Callable[[Tensor], Tensor]  # float32 (N,) -> uint8
-    unpack: Callable[[Tensor, int], Tensor]  # uint8, N -> float32 (N,)
+    pack: Callable[[Tensor], Tensor]
+    unpack: Callable[[Tensor, int], Tensor]
 
     @classmethod
     def of(cls, codec: VectorCodec, ctx: StepContext | None = None) -> Packing:
-        """A codec of a strategy, named by its expression, such as `Int8()`."""
+        """Wrap a strategy's codec, and name it by its expression, such as `Int8()`."""
         ctx = ctx or StepContext()
 
         def unpack(packed: Tensor, num_values: int) -> Tensor:
@@ -234,8 +277,8 @@ def _unpack_arrays(
     codecs = {packing.name: packing for packing in packings}
     if metadata["packing"] not in codecs:
         raise KnowledgeUpdateError(
-            f"expected an update packed by {' or '.join(codecs) or 'no codec'}, found one packed "
-            f"by {metadata['packing']!s:.40}; configure the same codec on both sides"
+            f"The update is compressed with {metadata['packing']!s:.40}, but this student accepts "
+            f"{' or '.join(codecs) or 'no codec'}. Configure the same codec on both sides."
         )
     shapes = {str(name): tuple(map(int, shape)) for name, shape in metadata["shapes"].items()}
     sizes = [math.prod(shape) if min(shape, default=0) >= 0 else -1 for shape in shapes.values()]
@@ -244,15 +287,11 @@ def _unpack_arrays(
         or len(sizes) > validation.max_arrays
         or sum(sizes) > validation.max_bytes
     ):
-        raise KnowledgeUpdateError(
-            "expected packed arrays within the size limits, found larger ones; share less"
-        )
+        raise KnowledgeUpdateError("The compressed arrays exceed the size limits. Share less.")
     try:
         vector_N = codecs[metadata["packing"]].unpack(arrays[PACKED_KEY].reshape(-1), sum(sizes))
     except (CoterieError, RuntimeError) as error:
-        raise KnowledgeUpdateError(
-            f"expected a packed lesson that opens, found: {error}"
-        ) from error
+        raise KnowledgeUpdateError(f"The update cannot be decompressed: {error}") from error
     parts = zip(shapes.items(), vector_N.split_with_sizes(sizes), strict=True)
     unpacked = {name: part_N.reshape(shape) for (name, shape), part_N in parts}
     return {name: array for name, array in arrays.items() if name != PACKED_KEY} | unpacked
@@ -265,8 +304,8 @@ def _is_float(array: Tensor) -> bool:
 def _check_name(role: str, name: object) -> None:
     if not isinstance(name, str) or not name or len(name) > MAX_NAME_LEN or not name.isprintable():
         raise KnowledgeUpdateError(
-            f"expected the {role} of an update to be a name of 1 to {MAX_NAME_LEN} printable "
-            f"characters, found {name!r:.60}; rename it"
+            f"The {role} name {name!r:.60} is invalid. Use 1 to {MAX_NAME_LEN} printable "
+            "characters."
         )
 
 
@@ -274,18 +313,18 @@ def _check_counts(knowledge_update: KnowledgeUpdate) -> None:
     evidence = knowledge_update.evidence
     if type(knowledge_update.num_steps) is not int or knowledge_update.num_steps < 0:
         raise KnowledgeUpdateError(
-            f"expected an update from {knowledge_update.teacher} after a whole number of steps, "
-            f"found {knowledge_update.num_steps!r:.40}"
+            f"The update from {knowledge_update.teacher} has the invalid step count "
+            f"{knowledge_update.num_steps!r:.40}. It must be a whole number of at least 0."
         )
     for number in (evidence.num_samples, evidence.utility or 0.0):
         if isinstance(number, bool) or not math.isfinite(number) or evidence.num_samples < 0:
             raise KnowledgeUpdateError(
-                f"expected finite evidence of at least 0 samples, found {evidence} from "
-                f"{knowledge_update.teacher}"
+                f"The update from {knowledge_update.teacher} has invalid evidence: {evidence}. The "
+                "values must be finite, with at least 0 samples."
             )
     if not isinstance(knowledge_update.basis, str) or len(knowledge_update.basis) > MAX_NAME_LEN:
         raise KnowledgeUpdateError(
-            f"expected a digest as basis, found {knowledge_update.basis!r:.60}"
+            f"The basis of an update must be a digest, but is {knowledge_update.basis!r:.60}."
         )
 
 
@@ -294,10 +333,11 @@ def _check_array(name: str, array: Tensor) -> None:
     if array.dtype not in _ALLOWED_DTYPES:
         dtype_names = ", ".join(str(dtype).removeprefix("torch.") for dtype in _ALLOWED_DTYPES)
         raise KnowledgeUpdateError(
-            f"expected {name} to be of {dtype_names}, found {array.dtype}; convert it"
+            f"The array {name} has the unsupported dtype {array.dtype}. Convert it to one of "
+            f"{dtype_names}."
         )
     if _is_float(array) and not bool(array.isfinite().all()):
         raise KnowledgeUpdateError(
-            f"expected {name} to be finite, found NaN or infinity; "
-            "look for broken samples, or lower the learning rate"
+            f"The array {name} contains NaN or infinity. Check the samples, or lower the learning "
+            "rate."
         )

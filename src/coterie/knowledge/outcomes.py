@@ -1,4 +1,4 @@
-"""Outcomes of knowledge updates, as values for an event log."""
+"""The events that report what happened to knowledge updates."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 @dataclass(frozen=True)
 class UpdateAccepted:
-    """A student applied an update; the gain is that of all updates applied with it.
+    """A student applied an update. The gain belongs to all updates that were applied together.
 
     >>> print(UpdateAccepted("bob", 40, "ann", "labels", 370, 0.02, 0.01, 0.5).line())
     bob accepted an update in labels from ann at step 40: held-out utility +0.02 ± 0.01, 370 bytes
@@ -25,7 +25,7 @@ class UpdateAccepted:
     weight: float  # of this update among them, 0 to 1
 
     def line(self) -> str:
-        """The event as a sentence."""
+        """Describe the event in one line."""
         return (
             f"{self.pupil} accepted an update in {self.currency} from {self.teacher} at step "
             f"{self.num_steps}: held-out utility {self.gain:+.3g} ± {self.gain_error:.2g}, "
@@ -33,7 +33,7 @@ class UpdateAccepted:
         )
 
     def fields(self) -> dict[str, Any]:
-        """The event's fields in a log, without its kind."""
+        """Return the event's fields for the log, without its kind."""
         return asdict(self)
 
 
@@ -54,20 +54,20 @@ class UpdateRejected:
     reason: str
 
     def line(self) -> str:
-        """The event as a sentence."""
+        """Describe the event in one line."""
         return (
             f"{self.pupil} rejected an update in {self.currency} from {self.teacher} at step "
             f"{self.num_steps}: {self.reason}"
         )
 
     def fields(self) -> dict[str, Any]:
-        """The event's fields in a log, without its kind."""
+        """Return the event's fields for the log, without its kind."""
         return asdict(self)
 
 
 @dataclass(frozen=True)
 class UpdateStoreFailed:
-    """The update store could not be written or read; the student trains on alone.
+    """The update store could not be written or read, so the student continues alone.
 
     >>> print(UpdateStoreFailed("bob", 40, "connection refused").line())
     bob could not reach the update store at step 40 and trains on alone: connection refused
@@ -79,14 +79,14 @@ class UpdateStoreFailed:
     reason: str
 
     def line(self) -> str:
-        """The event as a sentence."""
+        """Describe the event in one line."""
         return (
             f"{self.pupil} could not reach the update store at step {self.num_steps} and trains "
             f"on alone: {self.reason}"
         )
 
     def fields(self) -> dict[str, Any]:
-        """The event's fields in a log, without its kind."""
+        """Return the event's fields for the log, without its kind."""
         return asdict(self)
 
 

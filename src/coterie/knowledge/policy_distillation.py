@@ -1,7 +1,4 @@
-"""Policy distillation: a teacher sends what it does in states that it meets, and students copy it.
-
-Legend of shape suffixes: K observations.
-"""
+"""Policy distillation, in which students imitate a teacher in the states that it visits."""
 
 from __future__ import annotations
 
@@ -22,21 +19,25 @@ from coterie.knowledge.transfer_method import ParameterChange
 
 @runtime_checkable
 class PolicyStudent(Protocol):
-    """A student that acts by a network; its held-out utility is the return of test episodes."""
+    """A student with a policy network, whose held-out utility is the return of test episodes."""
 
     def demonstrations(self) -> Mapping[str, Tensor]:
-        """Observations of its test episodes in any order, and what it does there; K rows each."""
+        """Return observations from its test episodes, in any order, with what it does for each."""
 
     def imitate(self, demonstrations: Mapping[str, Tensor]) -> Tensor:
-        """The parameters that it would have after learning these; it stays as it is."""
+        """Return the parameters after training on demonstrations, without changing the student."""
 
 
 @dataclass(frozen=True)
 class PolicyDistillation:
-    """A student imitates those teachers whose returns are higher than its own.
+    """Makes a student imitate the teachers whose returns exceed its own (Rusu et al. 2016).
 
-    Rusu et al. 2016, Policy Distillation. Networks and algorithms may differ; observations and
-    actions must mean the same.
+    Networks and algorithms may differ, but observations and actions must have the same meaning.
+
+    Args:
+        max_bytes: The maximum size of an update.
+        lasts_steps: The number of steps for which an update stays active. 0 applies it once.
+        name: The name of the method in updates and events.
 
     >>> PolicyDistillation().name
     'policies'
@@ -47,12 +48,12 @@ class PolicyDistillation:
     name: str = "policies"
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """What the teacher does, and its return."""
+        """Create an update with the teacher's demonstrations and its return."""
         rows = _with_policy(teacher).demonstrations()
         return update_of_rows(teacher, self.name, rows, self.max_bytes)
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
-        """Reject other observations or actions, and teachers that do no better."""
+        """Reject updates with other spaces, and teachers that do no better than the student."""
         check_rows(lesson, pupil, _with_policy(pupil).demonstrations())
         if not _lead(lesson, pupil) > 0:
             raise KnowledgeUpdateError("its teacher's return is no higher than the student's")
@@ -60,10 +61,10 @@ class PolicyDistillation:
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> ParameterChange:
-        """Imitate all; the further a teacher is ahead, the more of its rows count."""
+        """Imitate all teachers, using more rows from those that are further ahead."""
         shares = [w * _lead(lesson, pupil) for lesson, w in zip(lessons, weights, strict=True)]
         if not max(shares) > 0:
-            raise KnowledgeUpdateError("expected a teacher with a weight above 0, found none")
+            raise KnowledgeUpdateError("No teacher has a weight above 0.")
         parts = [
             {k: v[: math.ceil(len(v) * share / max(shares))] for k, v in lesson.arrays.items()}
             for lesson, share in zip(lessons, shares, strict=True)
@@ -81,6 +82,6 @@ def _with_policy(student: Student) -> PolicyStudent:
     if isinstance(student, PolicyStudent):
         return student
     raise KnowledgeUpdateError(
-        f"expected {student.name} to act by one network without memory, found another kind of "
-        "learner; use another transfer method"
+        f"{student.name} cannot share policies, because that needs a single non-recurrent policy "
+        "network. Use another transfer method."
     )

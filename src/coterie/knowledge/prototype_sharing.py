@@ -1,4 +1,4 @@
-"""Prototype sharing: a teacher sends the mean feature of each class, the smallest update.
+"""Prototype sharing, in which a teacher sends only the mean features of each class.
 
 Legend of shape suffixes: B samples of a batch, C classes, D features of the student, E features of
 a teacher.
@@ -24,12 +24,17 @@ MEANS, COUNTS = "means", "counts"
 
 @dataclass(frozen=True)
 class PrototypeSharing:
-    """A student's features are drawn towards the mean of their class over all members.
+    """Pulls a student's features towards their class mean over all students (FedProto).
 
-    Tan et al. 2022, FedProto. Means of equal width are merged with the student's own, each class
-    weighted by its samples: the class mean of the pooled data. Means of another width are first
-    mapped onto the student's own by a rotation and a scale, so architectures may differ and only
-    the distances between classes are transferred. Classes are matched by name.
+    See Tan et al. 2022. Classes are matched by name, and their means are weighted by their samples.
+    Means of another width are first rotated and scaled onto the student's own, so architectures may
+    differ, and only the distances between classes are then transferred.
+
+    Args:
+        weight: The weight of the prototype loss.
+        lasts_steps: The number of the student's steps for which an update stays active.
+        rehearsal_steps: The number of trial steps in the acceptance test.
+        name: The name of the method in updates and events.
 
     >>> PrototypeSharing(weight=0.5).name
     'prototypes'
@@ -41,13 +46,11 @@ class PrototypeSharing:
     name: str = "prototypes"
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """The class means of the teacher's own samples."""
+        """Create an update with the class means of the teacher's samples."""
         means_CD, count_C = compute_class_means(teacher)
         has_samples_C = count_C > 0
         if not bool(has_samples_C.any()):
-            raise KnowledgeUpdateError(
-                f"expected {teacher.name} to have samples to share, found none"
-            )
+            raise KnowledgeUpdateError(f"{teacher.name} has no samples to share.")
         classes = [
             name
             for name, has_samples in zip(teacher.classes, has_samples_C, strict=True)
@@ -64,33 +67,32 @@ class PrototypeSharing:
         )
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
-        """Reject updates without a class of the student, or without one mean per class."""
+        """Reject an update that is malformed or has no class in common with the student."""
         means, counts = lesson.arrays.get(MEANS), lesson.arrays.get(COUNTS)
         num = len(lesson.classes)
         if means is None or counts is None or means.dim() != 2 or not means.shape[1]:
             raise KnowledgeUpdateError(
-                f"expected {MEANS} of (classes, features) and {COUNTS}, found "
-                f"{', '.join(lesson.arrays)} from {lesson.teacher}"
+                f"The update from {lesson.teacher} needs {MEANS} of shape (classes, features) and "
+                f"{COUNTS}, but has the arrays {', '.join(lesson.arrays)}."
             )
         if len(means) != num or tuple(counts.shape) != (num,) or len(set(lesson.classes)) != num:
             raise KnowledgeUpdateError(
-                f"expected a mean and a count for each of {num} classes, found {len(means)} and "
-                f"{tuple(counts.shape)} from {lesson.teacher}"
+                f"The update from {lesson.teacher} needs a mean and a count for each of {num} "
+                f"distinct classes, but has {len(means)} means and counts of shape "
+                f"{tuple(counts.shape)}."
             )
         if not bool((counts >= 0).all()):
-            raise KnowledgeUpdateError(
-                f"expected counts of at least 0, found negative ones from {lesson.teacher}"
-            )
+            raise KnowledgeUpdateError(f"The update from {lesson.teacher} has negative counts.")
         if not set(lesson.classes) & set(pupil.classes):
             raise KnowledgeUpdateError(
-                f"expected a class that {pupil.name} has too, found none from {lesson.teacher}; "
-                "give classes of the same meaning the same name"
+                f"{lesson.teacher} and {pupil.name} have no class in common. Give matching classes "
+                "the same name."
             )
 
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> LossChange:
-        """The mean squared distance of a batch's features to the merged means of their classes."""
+        """Return an auxiliary loss, the mean squared distance of features to their class means."""
         own_CD, own_C = compute_class_means(pupil)
         counted_means = [(own_CD, own_C)]
         for lesson, weight in zip(lessons, weights, strict=True):
@@ -111,14 +113,14 @@ class PrototypeSharing:
 
 
 def compute_class_means(student: Student) -> tuple[Tensor, Tensor]:
-    """A student's own class means, (C, D), and the number of samples behind each, (C,)."""
+    """Return a student's class means, (C, D), and the number of samples in each class, (C,)."""
     inputs_B, targets_B = student.examples()
     with torch.no_grad():
         return class_means(student.features(inputs_B), targets_B, len(student.classes))
 
 
 def merge_means(rows: Sequence[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
-    """The class means of all samples together, and which classes have any.
+    """Merge pairs of class means and counts, and also return which classes have samples.
 
     >>> one = (torch.tensor([[1.0], [0.0]]), torch.tensor([1.0, 0.0]))
     >>> two = (torch.tensor([[4.0], [9.0]]), torch.tensor([2.0, 1.0]))
@@ -134,7 +136,7 @@ def merge_means(rows: Sequence[tuple[Tensor, Tensor]]) -> tuple[Tensor, Tensor]:
 def reorder_means(
     knowledge_update: KnowledgeUpdate, classes: Sequence[str]
 ) -> tuple[Tensor, Tensor]:
-    """An update's means and counts in the order of the student's classes; zeros for others."""
+    """Return an update's means and counts in the given class order, with zeros for missing ones."""
     means, counts = knowledge_update.arrays[MEANS].float(), knowledge_update.arrays[COUNTS].float()
     mean_CE, count_C = means.new_zeros(len(classes), means.shape[1]), means.new_zeros(len(classes))
     index_of = {name: index for index, name in enumerate(knowledge_update.classes)}
@@ -147,7 +149,7 @@ def reorder_means(
 def _map_to_student_space(
     mean_CE: Tensor, count_C: Tensor, own_CD: Tensor, own_C: Tensor
 ) -> Tensor:
-    """A teacher's means in the student's feature space: unchanged if the widths are equal."""
+    """Map a teacher's means into the student's feature space, unless the widths are equal."""
     if mean_CE.shape[1] == own_CD.shape[1]:
         return mean_CE
     is_common_C = (count_C > 0) & (own_C > 0)

@@ -1,4 +1,4 @@
-"""Knowledge updates whose arrays are columns of one table, with the most useful rows first."""
+"""Knowledge updates whose arrays are the columns of one table, with the most useful rows first."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from coterie.knowledge.transfer_method import measure_evidence
 def update_of_rows(
     teacher: Student, method: str, rows: Mapping[str, Tensor], max_bytes: int | None
 ) -> KnowledgeUpdate:
-    """An update of as many of the first rows as fit into `max_bytes`, its header included."""
+    """Create an update from as many leading rows as fit into `max_bytes`, including the header."""
     source = (teacher.name, teacher.task, method, teacher.num_steps)
     update = KnowledgeUpdate(*source, rows, measure_evidence(teacher), _basis_of(teacher))
     if max_bytes is None or (num_bytes := len(update.to_bytes())) <= max_bytes:
@@ -25,8 +25,8 @@ def update_of_rows(
     row_bytes = sum(array[:1].nbytes for array in rows.values())
     if header_bytes + row_bytes > max_bytes:
         raise KnowledgeUpdateError(
-            f"expected max_bytes of at least {header_bytes + row_bytes:,} for {method}, found "
-            f"{max_bytes:,}; raise it"
+            f"`max_bytes` is {max_bytes:,}, but an update of {method} needs at least "
+            f"{header_bytes + row_bytes:,}. Increase it."
         )
     num = (max_bytes - header_bytes) // row_bytes
     return replace(update, arrays={name: array[:num] for name, array in rows.items()})
@@ -36,8 +36,8 @@ def check_rows(update: KnowledgeUpdate, student: Student, like: Mapping[str, Ten
     """Raise KnowledgeUpdateError unless the rows have the names, shapes and types of `like`."""
     if update.basis != _basis_of(student):
         raise KnowledgeUpdateError(
-            f"expected {update.currency} of {_basis_of(student)}, found those of {update.basis} "
-            f"from {update.teacher}; put unrelated tasks into different groups"
+            f"The {update.currency} from {update.teacher} are for {update.basis}, not "
+            f"{_basis_of(student)}. Put unrelated tasks into different groups."
         )
     for name in sorted({*like, *update.arrays}):
         own, received = (
@@ -46,15 +46,13 @@ def check_rows(update: KnowledgeUpdate, student: Student, like: Mapping[str, Ten
         )
         if own != received:
             raise KnowledgeUpdateError(
-                f"expected {update.currency} shaped as those of {student.name}, found {name} of "
-                f"{received}, not {own}, from {update.teacher}"
+                f"The {update.currency} from {update.teacher} do not fit {student.name}: {name} is "
+                f"{received} instead of {own}."
             )
     if len({len(array) for array in update.arrays.values()}) > 1:
-        raise KnowledgeUpdateError(
-            f"expected arrays of equal length, found others from {update.teacher}"
-        )
+        raise KnowledgeUpdateError(f"The arrays from {update.teacher} have different lengths.")
 
 
 def _basis_of(student: Student) -> str:
-    """What a student that acts says of its observations and actions."""
+    """Return a reinforcement learning student's description of its spaces."""
     return getattr(student, "basis", "")

@@ -1,4 +1,4 @@
-"""What knowledge transfer requires of a learner.
+"""The interface that knowledge transfer requires of a learner.
 
 Legend of shape suffixes: N parameters, B samples of a batch, S held-out samples, D features, C
 classes.
@@ -17,7 +17,7 @@ from coterie.types import Layout
 
 @dataclass(frozen=True, eq=False)
 class StudentBatch:
-    """A training batch of the student, with its features, which need not be computed again."""
+    """A student's training batch, with its features so that auxiliary losses can reuse them."""
 
     inputs_B: Tensor
     targets_B: Tensor  # indices into the student's `classes`
@@ -28,11 +28,12 @@ AuxiliaryLoss = Callable[["Student", StudentBatch], Tensor]  # added to the stud
 
 
 class Student(Protocol):
-    """A learner that can teach and be taught; each transfer method needs some of its methods.
+    """A learner that can teach and be taught. Each transfer method needs only part of this
+    interface.
 
-    Parameters need `layout`, `vector` and `place`; prototypes and hints `features` and `examples`;
-    soft labels `predictions`. The acceptance test needs `held_out`, and for changes of the loss
-    also `attend`, `step`, `snapshot` and `restore`.
+    Parameter fusion needs `layout`, `vector` and `place`. Prototypes and hints need `features` and
+    `examples`, and soft labels need `predictions`. The acceptance test needs `held_out`, and for
+    changes of the loss also `attend`, `step`, `snapshot` and `restore`.
     """
 
     @property
@@ -45,52 +46,49 @@ class Student(Protocol):
 
     @property
     def num_steps(self) -> int:
-        """Number of optimizer steps so far."""
+        """The number of optimizer steps so far."""
 
     @property
     def num_samples(self) -> int:
-        """Number of its own training samples, the evidence behind its updates."""
+        """The number of its training samples, which is the evidence behind its updates."""
 
     @property
     def layout(self) -> Layout:
-        """The layout of its trainable parameters; those to share are named `trunk.*`."""
+        """The layout of its trainable parameters. The shared ones are named `trunk.*`."""
 
     @property
     def classes(self) -> tuple[str, ...]:
-        """Class names in the order of predictions, the same for all members; () without classes."""
+        """The class names in the order of its logits, or (). Teachers match classes by name."""
 
     def vector(self) -> Tensor:
-        """A copy of the parameters, (N,), on the CPU."""
+        """Return a flat copy of the parameters on the CPU."""
 
     def place(self, vector_N: Tensor) -> None:
-        """Set the parameters."""
+        """Set the parameters from a flat vector."""
 
     def features(self, inputs_B: Tensor) -> Tensor:
-        """Features of inputs, (B, D); without a gradient under `torch.no_grad`."""
+        """Compute the features of a batch, with shape (B, D)."""
 
     def predictions(self, inputs_B: Tensor) -> Tensor:
-        """Logits, (B, C); without a gradient under `torch.no_grad`."""
+        """Compute the logits of a batch, with shape (B, C)."""
 
     def examples(self) -> tuple[Tensor, Tensor]:
-        """Its training inputs and their class indices; both may be empty."""
+        """Return its training inputs and their class indices, which may be empty."""
 
     def loss(self, inputs_B: Tensor, targets_B: Tensor) -> Tensor:
-        """Its mean loss on samples; without a gradient under `torch.no_grad`."""
+        """Compute its mean loss on the given samples."""
 
     def held_out(self) -> Tensor:
-        """The utility of each held-out sample, (S,), higher is better; empty without any."""
+        """Return the utility of each held-out sample, where higher is better. It may be empty."""
 
     def step(self) -> float:
-        """One optimizer step on a batch of its own, with all auxiliary losses; returns the loss."""
+        """Take one optimizer step, including all auxiliary losses, and return the loss."""
 
     def attend(self, key: str, term: AuxiliaryLoss | None) -> None:
-        """Add the auxiliary loss `term` to all later steps, in place of any under the same key.
-
-        None removes it.
-        """
+        """Set the auxiliary loss under `key` for later steps, or remove it if `term` is None."""
 
     def snapshot(self) -> object:
-        """All that `step` changes: parameters, optimizer, random state and auxiliary losses."""
+        """Save the parameters, optimizer, random state and auxiliary losses."""
 
     def restore(self, kept: object) -> None:
-        """Return to a snapshot."""
+        """Restore a snapshot."""

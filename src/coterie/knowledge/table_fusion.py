@@ -1,6 +1,6 @@
-"""Visit-weighted fusion of tables of values.
+"""Visit-weighted fusion of Q-tables.
 
-Legend of shape suffixes: E entries of a table, K those of an update, M tables.
+Legend of shape suffixes: E entries of a table, K entries of an update, M tables.
 """
 
 from __future__ import annotations
@@ -19,28 +19,32 @@ from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import ExperienceChange
 
 ENTRIES, VALUES, VISITS = "entries", "values", "visits"
-TIE_WEIGHT = 1e-3  # in visits, of a value that has no more of them than the others
+TIE_WEIGHT = 1e-3  # the weight of the student's own value, in visits
 
 
 @runtime_checkable
 class TableStudent(Protocol):
-    """A student whose parameters are a table of values."""
+    """A student whose parameters are a Q-table."""
 
     def visits(self) -> Tensor:
-        """The number of steps behind each value, (E,)."""
+        """Return the number of visits of each entry."""
 
     def surprises(self) -> Tensor:
-        """How wrong each value was about its own recent steps, (E,)."""
+        """Return the size of each entry's recent TD errors."""
 
     def place_visits(self, visits_E: Tensor) -> None:
-        """Set the numbers of steps."""
+        """Set the number of visits of each entry."""
 
 
 @dataclass(frozen=True)
 class TableFusion:
-    """Each value becomes a mean of the student's and its teachers', weighted by their visits.
+    """Averages the Q-tables of a student and its teachers, weighting each entry by its visits.
 
-    Under `max_bytes`, the values go first that were most wrong lately.
+    Args:
+        max_bytes: The maximum size of an update. Entries with the largest recent TD errors are sent
+            first.
+        lasts_steps: The number of steps for which an update stays active. 0 applies it once.
+        name: The name of the method in updates and events.
 
     >>> TableFusion(max_bytes=4096).name
     'tables'
@@ -51,7 +55,7 @@ class TableFusion:
     name: str = "tables"
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """The values that have been visited."""
+        """Create an update with the entries that the teacher has visited."""
         table = _with_table(teacher)
         visits_E, order_E = table.visits(), table.surprises().argsort(descending=True, stable=True)
         known_K = order_E[visits_E[order_E] > 0]
@@ -59,20 +63,20 @@ class TableFusion:
         return update_of_rows(teacher, self.name, rows, self.max_bytes)
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
-        """Reject parts of another table."""
+        """Reject entries that do not belong to the student's table."""
         visits_E = _with_table(pupil).visits()
         check_rows(lesson, pupil, {ENTRIES: visits_E, VALUES: pupil.vector(), VISITS: visits_E})
         entries_K, visits_K = lesson.arrays[ENTRIES], lesson.arrays[VISITS]
         if ((entries_K < 0) | (entries_K >= len(visits_E)) | (visits_K < 1)).any():
             raise KnowledgeUpdateError(
-                f"expected visited entries of a table of {len(visits_E):,}, found others from "
-                f"{lesson.teacher}"
+                f"The update from {lesson.teacher} has entries that are unvisited or outside the "
+                f"table of {len(visits_E):,}."
             )
 
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> ExperienceChange:
-        """The fused table; a teacher's visit counts at most as much as one of the student's."""
+        """Return the fused table as a change. A teacher's visit never outweighs the student's."""
         table, own_E = _with_table(pupil), pupil.vector()
         values_ME, visits_ME = torch.zeros(2, 1 + len(lessons), len(own_E), dtype=torch.float64)
         values_ME[0], visits_ME[0] = own_E, table.visits()
@@ -90,9 +94,9 @@ class TableFusion:
 
 
 def fuse_by_visits(values_ME: Tensor, visits_ME: Tensor, trust_M: Tensor) -> tuple[Tensor, Tensor]:
-    """Means of values and of visits, weighted by the visits beyond those of the first table.
+    """Average values and visits, weighted by the visits in excess of the first table's.
 
-    Earlier fusions have made visits common to all, so only further ones are news. An update that
+    Earlier fusions have already shared the other visits, so only the excess is new. An update that
     is late, lost or read twice therefore does no harm.
 
     >>> values_ME = torch.tensor([[0.0, 7.0], [4.0, 1.0], [8.0, 1.0]])
@@ -110,6 +114,5 @@ def _with_table(student: Student) -> TableStudent:
     if isinstance(student, TableStudent):
         return student
     raise KnowledgeUpdateError(
-        f"expected {student.name} to keep a table, found none; use q-learning or sarsa, or another "
-        "transfer method"
+        f"{student.name} has no Q-table. Use q-learning or sarsa, or another transfer method."
     )

@@ -1,4 +1,4 @@
-"""Measures which students help each other: by their predictions, or by trying their updates.
+"""Measures which students help each other, from their predictions or by trying their updates.
 
 Legend of shape suffixes: B samples, N parameters, C classes, D features, S held-out samples.
 """
@@ -24,18 +24,27 @@ from coterie.knowledge.student import Student
 from coterie.knowledge.transfer_method import TransferMethod
 
 PeerFactory = Callable[[str], Student | None]  # a teacher's initial state by name, if known
-AffinityRow = dict[str, tuple[float, float]]  # one student's help and its error, by teacher
+AffinityRow = dict[str, tuple[float, float]]  # affinity and standard error by teacher
 MIN_OWN_KNOWLEDGE = 1e-3  # a student that knows less than this cannot measure others
 
 
 def cross_loss(pupils: Sequence[Student]) -> AffinityGraph:
-    """How much of a student's knowledge about its own samples each other student has.
+    """Measure how well each student's model predicts the samples of every other student.
 
-    1: as much as the student itself; 0: no more than the class frequencies; below 0: misleading.
-    Losses are compared at the temperature that suits each student best, after Fifty et al. 2021,
-    Efficiently Identifying Task Groupings. The fixed zero separates related from unrelated tasks.
-    Measure after some tens of steps alone, before anything is shared. Classes are matched by name;
-    a teacher that lacks one is unknown.
+    A value of 1 means as well as the student itself, 0 means no better than the class frequencies,
+    and a negative value means misleading. This fixed zero separates related from unrelated tasks.
+    Losses are compared after temperature scaling. See Fifty et al. 2021.
+
+    Measure after a few dozen steps of training alone, before anything is shared.
+
+    Args:
+        pupils: The students. Their classes are matched by name.
+
+    Returns:
+        The affinity graph. A teacher that lacks one of a student's classes has an unknown value.
+
+    Raises:
+        JobError: If a student has no samples.
 
     >>> from coterie.knowledge import LinearMethod, ToyStudent, ToyTask
     >>> data, swapped = ((torch.eye(4), (torch.arange(4) + shift) % 2) for shift in (0, 1))
@@ -65,12 +74,23 @@ def cross_loss(pupils: Sequence[Student]) -> AffinityGraph:
 def cross_loss_row(
     pupil: Student, lessons: Iterable[KnowledgeUpdate], peer: PeerFactory | None = None
 ) -> AffinityRow:
-    """One student's row of `cross_loss`, from updates with all parameters of its teachers.
+    """Compute one student's row of `cross_loss` from its teachers' parameters.
 
-    For students in different processes, which send each other `ParameterFusion(part="*")` updates
-    and join their rows by `build_affinity_graph`. Parameters of another shape are tried in the
-    model that `peer` returns for the teacher's name, in its initial state. Teachers that cannot be
-    tried are left out. The student's own parameters stay as they are.
+    Use it for students in different processes, and join their rows with `build_affinity_graph`. The
+    student's own parameters are left unchanged.
+
+    Args:
+        pupil: The student.
+        lessons: Updates from `ParameterFusion(part="*")`, which hold all parameters of the
+            teachers.
+        peer: A function from a teacher's name to its model in the initial state. It is needed for
+            teachers with another architecture.
+
+    Returns:
+        The affinity and its standard error by teacher, without teachers that cannot be evaluated.
+
+    Raises:
+        JobError: If the student has no samples.
     """
     row: AffinityRow = {}
     own_knowledge = measure_knowledge(pupil, pupil.predictions, pupil.classes)
@@ -100,7 +120,7 @@ def cross_loss_row(
 def measure_knowledge(
     student: Student, predict: Callable[[Tensor], Tensor], classes: Sequence[str]
 ) -> tuple[float, float] | None:
-    """How much of a student's knowledge about its samples a predictor has; None if unknown."""
+    """Return a predictor's `cross_loss` value for a student and its error, or None if unknown."""
     own_B = _losses(student, student.predictions, student.classes)
     return _relative_knowledge(student, own_B, predict, classes)
 
@@ -108,10 +128,18 @@ def measure_knowledge(
 def look_ahead(
     pupils: Sequence[Student], currency: TransferMethod, num_steps: int = 5
 ) -> AffinityGraph:
-    """The gain in held-out utility when a student trains a few steps with one teacher's update.
+    """Measure each student's gain from training a few steps with each teacher's update.
 
-    Compared with the same steps without it. It comes closest to the real benefit and costs most:
-    `num_steps` for each pair. All students stay as they are.
+    The gain in held-out utility is relative to the same steps without the update. This is the
+    closest estimate of the real benefit, and the most expensive. All students are left unchanged.
+
+    Args:
+        pupils: The students.
+        currency: The transfer method.
+        num_steps: The number of trial steps for each pair of students.
+
+    Returns:
+        The affinity graph.
     """
     return build_affinity_graph(
         "look ahead", {p.name: measure_gains(p, pupils, currency, num_steps) for p in pupils}
@@ -121,7 +149,7 @@ def look_ahead(
 def measure_gains(
     student: Student, teachers: Sequence[Student], transfer_method: TransferMethod, num_steps: int
 ) -> AffinityRow:
-    """One student's row of `look_ahead`, without teachers that do not suit it."""
+    """Compute one student's row of `look_ahead`, without teachers whose updates do not fit."""
     row: AffinityRow = {}
     start_state = student.snapshot()
     baseline_S = utility_after_steps(student, num_steps)
@@ -147,10 +175,10 @@ def measure_gains(
 def _losses(
     student: Student, predict: Callable[[Tensor], Tensor], classes: Sequence[str]
 ) -> Tensor | None:
-    """The loss of a predictor on each of a student's samples, (B,); None if it lacks a class."""
+    """Return a predictor's loss on each of a student's samples, or None if it lacks a class."""
     inputs_B, targets_B = student.examples()
     if not len(targets_B):
-        raise JobError(f"expected {student.name} to have samples to measure others by, found none")
+        raise JobError(f"{student.name} has no samples on which to measure the other students.")
     used_classes = sorted(set(targets_B.tolist()))
     if not {student.classes[c] for c in used_classes} <= set(classes):
         return None
@@ -179,10 +207,10 @@ def _relative_knowledge(
 def _knowledge_of_peer(
     student: Student, knowledge_update: KnowledgeUpdate, peer: PeerFactory
 ) -> tuple[float, float] | None:
-    """The knowledge of a network of another shape, from its predictions or else its features.
+    """Measure a teacher with another architecture by its predictions, or else by its features.
 
-    If it lacks the student's classes, its features are measured: how much nearer they lie to their
-    class means than before training, relative to the student's own.
+    If it lacks the student's classes, the measure is how much closer training has brought its
+    features to their class means, relative to the student's own.
     """
     try:
         teacher = peer(knowledge_update.teacher)
@@ -201,9 +229,9 @@ def _knowledge_of_peer(
 
 
 def _nearest_mean_loss(student: Student, other: Student) -> Tensor:
-    """The loss on a student's samples, (B,), predicted by the nearest class mean of features.
+    """Return the leave-one-out loss of a nearest-class-mean classifier on `other`'s features.
 
-    The mean of a sample's own class excludes that sample; classes of one sample are left out.
+    It is computed on the student's samples, without classes that have a single sample.
     """
     inputs_B, targets_B = student.examples()
     with torch.no_grad():
@@ -233,7 +261,7 @@ def _load_parameters(knowledge_update: KnowledgeUpdate, student: Student) -> Non
 def _share_of_knowledge(
     blind_loss_B: Tensor, other_loss_B: Tensor, own_loss_B: Tensor
 ) -> tuple[float, float] | None:
-    """The knowledge in one predictor beyond class frequencies, relative to the student's own."""
+    """Return a predictor's improvement over a baseline, relative to the student's own."""
     scale = float((blind_loss_B - own_loss_B).mean())
     if not scale > MIN_OWN_KNOWLEDGE:
         return None

@@ -1,4 +1,5 @@
-"""A small student in this process: a trunk, a classification method and an optimizer.
+"""A minimal in-process student, which consists of a trunk, a classification method and an
+optimizer.
 
 Legend of shape suffixes: N parameters, B samples of a batch, S held-out samples, D features, C
 classes.
@@ -28,26 +29,31 @@ from coterie.types import Layout
 
 
 class ClassificationMethod(Protocol):
-    """How classes are predicted from features, and how that is trained."""
+    """Defines how classes are predicted from features, and how that is trained."""
 
     def head(self) -> nn.Module:
-        """The module between features and predictions."""
+        """Create the module that maps features to predictions."""
 
     def draw(self, targets_B: Tensor) -> Tensor:
-        """Indices of the next training batch, drawn by torch's global generator."""
+        """Draw the indices of the next training batch with torch's global generator."""
 
     def loss(self, head: nn.Module, features_BD: Tensor, targets_B: Tensor) -> Tensor:
-        """The mean loss of a batch that `draw` selected."""
+        """Compute the mean loss of a batch that `draw` selected."""
 
     def predictions(
         self, head: nn.Module, features_BD: Tensor, means: Callable[[], Tensor]
     ) -> Tensor:
-        """Logits of all classes; `means` returns the class means, (C, D), of the training set."""
+        """Return the logits of all classes. `means` returns the training set's class means."""
 
 
 @dataclass(frozen=True)
 class LinearMethod:
-    """A linear head with cross-entropy, on batches drawn with replacement.
+    """A linear head that is trained with cross-entropy on batches drawn with replacement.
+
+    Args:
+        num_features: The number of features that the trunk returns.
+        num_classes: The number of classes.
+        batch: The batch size.
 
     >>> LinearMethod(4, 3, batch=2).head()
     Linear(in_features=4, out_features=3, bias=True)
@@ -58,31 +64,30 @@ class LinearMethod:
     batch: int = 32
 
     def head(self) -> nn.Module:
-        """A new linear layer."""
         return nn.Linear(self.num_features, self.num_classes)
 
     def draw(self, targets_B: Tensor) -> Tensor:
-        """Random samples."""
         return torch.randint(len(targets_B), (self.batch,))
 
     def loss(self, head: nn.Module, features_BD: Tensor, targets_B: Tensor) -> Tensor:
-        """Cross-entropy."""
         return F.cross_entropy(head(features_BD), targets_B)
 
     def predictions(
         self, head: nn.Module, features_BD: Tensor, means: Callable[[], Tensor]
     ) -> Tensor:
-        """The logits of the head."""
         logits_BC: Tensor = head(features_BD)
         return logits_BC
 
 
 @dataclass(frozen=True)
 class EpisodicMethod:
-    """The nearest class mean, trained on episodes of a few classes; the head has no parameters.
+    """A prototypical network (Snell et al. 2017), which is trained on episodes and needs no head.
 
-    Snell et al. 2017, Prototypical Networks for Few-shot Learning. An episode draws `ways` classes,
-    with `shots` samples of each for its mean and `queries` to classify.
+    Args:
+        ways: The number of classes in an episode.
+        shots: The number of support samples of each class.
+        queries: The number of samples of each class that are classified.
+        temperature: The factor on the mean squared distances that gives the logits.
 
     >>> EpisodicMethod(ways=2, shots=1, queries=1).draw(torch.tensor([0, 0, 1, 1])).shape
     torch.Size([4])
@@ -94,11 +99,10 @@ class EpisodicMethod:
     temperature: float = 20.0
 
     def head(self) -> nn.Module:
-        """No layer: features are compared directly."""
         return nn.Identity()
 
     def draw(self, targets_B: Tensor) -> Tensor:
-        """The samples of an episode, class by class."""
+        """Draw the samples of an episode, ordered by class."""
         num_per_class = self.shots + self.queries
         order_B = torch.randperm(len(targets_B))
         indices_by_class = [
@@ -107,14 +111,14 @@ class EpisodicMethod:
         large_classes = [indices for indices in indices_by_class if len(indices) >= num_per_class]
         if len(large_classes) < 2:
             raise TrainingError(
-                f"expected at least two classes of {num_per_class} samples for an episode, found "
-                f"{len(large_classes)}; give more samples, or fewer shots and queries"
+                f"An episode needs at least two classes with {num_per_class} samples, but there "
+                f"are {len(large_classes)}. Add samples, or use fewer shots and queries."
             )
         chosen = torch.randperm(len(large_classes))[: self.ways].tolist()
         return torch.cat([large_classes[c][:num_per_class] for c in chosen])
 
     def loss(self, head: nn.Module, features_BD: Tensor, targets_B: Tensor) -> Tensor:
-        """Cross-entropy of the queries, given the class means of the episode."""
+        """Compute the cross-entropy of the queries, given the episode's class means."""
         num_per_class = self.shots + self.queries
         episode = features_BD.view(-1, num_per_class, features_BD.shape[1])
         means_CD = episode[:, : self.shots].mean(1)
@@ -127,15 +131,24 @@ class EpisodicMethod:
     def predictions(
         self, head: nn.Module, features_BD: Tensor, means: Callable[[], Tensor]
     ) -> Tensor:
-        """Logits by distance to the class means."""
         return nearness(features_BD, means(), self.temperature)
 
 
 @dataclass(frozen=True, eq=False)
 class ToyTask:
-    """What a `ToyStudent` learns: samples of named classes, a trunk and a method.
+    """The data and model of a `ToyStudent`.
 
-    `train` and `held_out` are inputs with their indices into `classes`.
+    Args:
+        task: The name of the task.
+        trunk: A function that returns the feature extractor.
+        train: The training inputs, and their indices into `classes`.
+        held_out: The inputs and class indices for the acceptance test.
+        classes: The class names.
+        method: A `LinearMethod` or an `EpisodicMethod`.
+        optimizer: A function from the parameters to an optimizer. The default is Adam.
+
+    Raises:
+        JobError: If the targets do not match the inputs or the classes.
 
     >>> data, method = (torch.eye(4), torch.arange(4) % 2), LinearMethod(3, 2)
     >>> ToyTask("parity", lambda: nn.Linear(4, 3), data, data, ("even", "odd"), method).task
@@ -154,20 +167,20 @@ class ToyTask:
         for role, (inputs_B, targets_B) in (("train", self.train), ("held_out", self.held_out)):
             if len(inputs_B) != len(targets_B):
                 raise JobError(
-                    f"{self.task}: expected {len(inputs_B)} targets in {role}, one per input, "
-                    f"found {len(targets_B)}"
+                    f"{self.task}: `{role}` has {len(inputs_B)} inputs but {len(targets_B)} "
+                    "targets."
                 )
             if len(targets_B) and not 0 <= int(targets_B.min()) <= int(targets_B.max()) < len(
                 self.classes
             ):
                 raise JobError(
-                    f"{self.task}: expected targets from 0 to {len(self.classes) - 1} in {role}, "
-                    "found others; name every class"
+                    f"{self.task}: The targets in `{role}` must be from 0 to "
+                    f"{len(self.classes) - 1}. List every class in `classes`."
                 )
 
 
 def derive_seed(name: str, seed: int) -> int:
-    """The seed of a student's own random numbers.
+    """Derive the seed of a student's own random numbers.
 
     >>> derive_seed("ann", 0) != derive_seed("bob", 0) != derive_seed("bob", 1)
     True
@@ -176,9 +189,13 @@ def derive_seed(name: str, seed: int) -> int:
 
 
 class ToyStudent:
-    """A `Student` that learns a `ToyTask`; equal seeds and trunks give equal initial weights.
+    """A `Student` that trains on a `ToyTask` in this process.
 
-    Batches also depend on the name: averaging students trained on equal batches would gain nothing.
+    Args:
+        name: The name of the student. It also seeds the batches, because averaging students that
+            saw the same batches would gain nothing.
+        course: The task.
+        seed: The seed of the initial weights, which are equal for equal seeds and trunks.
 
     >>> data = (torch.eye(4), torch.arange(4) % 2)
     >>> task = ToyTask("parity", lambda: nn.Linear(4, 3), data, data, ("even", "odd"),
@@ -207,57 +224,54 @@ class ToyStudent:
 
     @property
     def task(self) -> str:
-        """The name of its task."""
         return self.course.task
 
     @property
     def classes(self) -> tuple[str, ...]:
-        """The names of its classes."""
         return self.course.classes
 
     @property
     def num_samples(self) -> int:
-        """Number of its own training samples."""
         return len(self.course.train[1])
 
     def vector(self) -> Tensor:
-        """A copy of the parameters."""
+        """Return a flat copy of the parameters."""
         with torch.no_grad():
             return torch.cat([p.detach().reshape(-1) for p in self._parameters])
 
     def place(self, vector_N: Tensor) -> None:
-        """Set the parameters."""
+        """Set the parameters from a flat vector."""
         with torch.no_grad():
             for parameter, (_, where) in zip(self._parameters, self.layout.slices(), strict=True):
                 parameter.copy_(vector_N[where].view(parameter.shape))
         self._cached_means = None
 
     def features(self, inputs_B: Tensor) -> Tensor:
-        """The flattened output of the trunk, (B, D)."""
+        """Return the flattened output of the trunk, with shape (B, D)."""
         features: Tensor = self.model["trunk"](inputs_B)
         return features.flatten(1)
 
     def predictions(self, inputs_B: Tensor) -> Tensor:
-        """Logits, (B, C)."""
+        """Return the logits, with shape (B, C)."""
         return self._predict(self.features(inputs_B))
 
     def examples(self) -> tuple[Tensor, Tensor]:
-        """All training samples."""
+        """Return all training inputs and their class indices."""
         return self.course.train
 
     def loss(self, inputs_B: Tensor, targets_B: Tensor) -> Tensor:
-        """Cross-entropy of its predictions."""
+        """Compute the cross-entropy of its predictions."""
         return F.cross_entropy(self.predictions(inputs_B), targets_B)
 
     def gradient(self, inputs_B: Tensor, targets_B: Tensor) -> Tensor:
-        """The gradient of the loss, (N,); zero for parameters that the loss does not depend on."""
+        """Return the flat gradient of the loss, with zeros for unused parameters."""
         gradients = torch.autograd.grad(
             self.loss(inputs_B, targets_B), self._parameters, materialize_grads=True
         )
         return torch.cat([gradient.reshape(-1) for gradient in gradients])
 
     def held_out(self) -> Tensor:
-        """The calibrated log likelihood of each held-out target, (S,)."""
+        """Return the calibrated log-likelihood of each held-out target."""
         inputs_S, targets_S = self.course.held_out
         if not len(targets_S):
             return torch.zeros(0)
@@ -265,23 +279,27 @@ class ToyStudent:
             return calibrated_log_likelihood(self.predictions(inputs_S), targets_S)
 
     def accuracy(self, inputs_S: Tensor, targets_S: Tensor) -> float:
-        """The fraction of samples classified correctly."""
+        """Return the fraction of samples that are classified correctly."""
         with self._eval_mode():
             predicted_S = self.predictions(inputs_S).argmax(1)
         return float((predicted_S == targets_S).double().mean())
 
     def step(self) -> float:
-        """One optimizer step; returns the loss.
+        """Take one optimizer step.
 
-        Raises NonFiniteError for a non-finite loss, and TrainingError without anything to learn
-        from.
+        Returns:
+            The loss, including the auxiliary losses.
+
+        Raises:
+            NonFiniteError: If the loss is not finite.
+            TrainingError: If the student has neither samples nor auxiliary losses.
         """
         with self._own_rng():
             loss = self._training_loss()
             if not math.isfinite(value := float(loss.detach())):
                 raise NonFiniteError(
-                    f"{self.name}: expected a finite loss, found {value} at step "
-                    f"{self.num_steps + 1}; lower the learning rate, or look for broken samples"
+                    f"{self.name}: The loss is {value} at step {self.num_steps + 1}. Lower the "
+                    "learning rate, or check the samples."
                 )
             self.optimizer.zero_grad()
             loss.backward()  # type: ignore[no-untyped-call]
@@ -297,7 +315,7 @@ class ToyStudent:
             self._auxiliary_losses[key] = term
 
     def snapshot(self) -> dict[str, Any]:
-        """Parameters, buffers, optimizer, random state and auxiliary losses."""
+        """Save the parameters, buffers, optimizer, random state and auxiliary losses."""
         return {
             "model": copy.deepcopy(self.model.state_dict()),
             "optimizer": copy.deepcopy(self.optimizer.state_dict()),
@@ -307,7 +325,7 @@ class ToyStudent:
         }
 
     def restore(self, kept: object) -> None:
-        """Return to a snapshot, which can be used again."""
+        """Restore a snapshot, which remains usable afterwards."""
         assert isinstance(kept, dict)
         self.model.load_state_dict(kept["model"])
         self.optimizer.load_state_dict(copy.deepcopy(kept["optimizer"]))
@@ -319,8 +337,8 @@ class ToyStudent:
         inputs_B, targets_B = self.course.train
         if not len(targets_B) and not self._auxiliary_losses:
             raise TrainingError(
-                f"{self.name}: expected samples or knowledge updates to learn from, found neither; "
-                "wait for an update in labels, or give samples"
+                f"{self.name} has neither samples nor knowledge updates to train on. Give it "
+                "samples, or wait for an update of labels."
             )
         drawn_B = self.course.method.draw(targets_B) if len(targets_B) else targets_B
         batch = StudentBatch(inputs_B[drawn_B], targets_B[drawn_B], torch.zeros(0))
@@ -346,8 +364,8 @@ class ToyStudent:
             self._cached_means, count_C = class_means(features_BD, targets_B, len(self.classes))
             if not bool(count_C.all()):
                 raise TrainingError(
-                    f"{self.name}: expected a training sample of each class for its mean, found "
-                    f"none of {self.classes[int(count_C.argmin())]}; add one, or remove the class"
+                    f"{self.name}: The class {self.classes[int(count_C.argmin())]} has no training "
+                    "sample to compute its mean from. Add one, or remove the class."
                 )
         return self._cached_means
 

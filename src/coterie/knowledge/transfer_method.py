@@ -14,7 +14,11 @@ from coterie.knowledge.student import AuxiliaryLoss, Student
 
 @dataclass(frozen=True)
 class ParameterChange:
-    """New parameters, which take effect at once."""
+    """New parameters, which take effect at once.
+
+    Args:
+        vector_N: All trainable parameters of the student as a flat vector.
+    """
 
     vector_N: Tensor
     shows_after = 0  # steps until the effect can be measured
@@ -26,11 +30,17 @@ class ParameterChange:
 
 @dataclass(frozen=True)
 class LossChange:
-    """An auxiliary loss, which takes effect during training."""
+    """An auxiliary loss, which takes effect during training.
+
+    Args:
+        key: The name under which the student keeps the loss. It replaces any loss with that name.
+        term: A function of the student and its batch that returns the loss.
+        shows_after: The number of trial steps in the acceptance test. Fewer are less conclusive.
+    """
 
     key: str
     term: AuxiliaryLoss
-    shows_after: int = 5  # steps; fewer are less conclusive, more take longer
+    shows_after: int = 5
 
     def apply(self, pupil: Student) -> None:
         """Add the loss to the steps of the student `pupil`."""
@@ -39,7 +49,7 @@ class LossChange:
 
 @dataclass(frozen=True)
 class ExperienceChange:
-    """Experience of others, which takes effect during training."""
+    """Experience from other students, which takes effect during training."""
 
     absorb: Callable[[], None]
     shows_after: int = 5  # steps
@@ -53,10 +63,9 @@ Change = ParameterChange | LossChange | ExperienceChange
 
 
 class TransferMethod(Protocol):
-    """One way to transfer knowledge; its methods do not change the student.
+    """A way to transfer knowledge. Its methods must not change the student.
 
-    `lessons` are knowledge updates, `pupil` is the student, and `weights` are evidence times trust,
-    never negative. All methods raise KnowledgeUpdateError.
+    All methods may raise KnowledgeUpdateError.
     """
 
     @property
@@ -65,10 +74,10 @@ class TransferMethod(Protocol):
 
     @property
     def lasts_steps(self) -> int:
-        """Number of the student's steps for which an update stays active; 0: it is applied once."""
+        """The number of the student's steps for which an update stays active. 0 applies it once."""
 
     def teach(self, teacher: Student) -> KnowledgeUpdate:
-        """What the teacher knows at present."""
+        """Create an update from the teacher's current knowledge."""
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Raise KnowledgeUpdateError for an update that the student cannot use."""
@@ -76,11 +85,20 @@ class TransferMethod(Protocol):
     def integrate(
         self, lessons: Sequence[KnowledgeUpdate], weights: Sequence[float], pupil: Student
     ) -> Change:
-        """The change that checked updates would make to the student."""
+        """Compute the change that updates would make to the student.
+
+        Args:
+            lessons: Updates that have passed `check`.
+            weights: Each update's evidence times the trust in its teacher, which is never negative.
+            pupil: The student.
+
+        Returns:
+            The change, which has not been applied yet.
+        """
 
 
 def measure_evidence(teacher: Student) -> Evidence:
-    """The evidence behind a teacher's present knowledge."""
+    """Return the teacher's number of samples and its mean held-out utility."""
     utility_S = teacher.held_out()
     utility = float(utility_S.mean()) if utility_S.numel() else None
     return Evidence(float(teacher.num_samples), utility)

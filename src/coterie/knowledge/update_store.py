@@ -1,4 +1,4 @@
-"""Stores of knowledge updates: written once, read by every student, kept for a limited time."""
+"""Stores that keep knowledge updates for a limited time, so that every student can read them."""
 
 from __future__ import annotations
 
@@ -10,23 +10,24 @@ from coterie.errors import KnowledgeUpdateError
 
 
 class ReceivedUpdates(NamedTuple):
-    """Updates read from a store, and the cursor from which to read on."""
+    """The updates that were read from a store, and the cursor for the next read."""
 
     cursor: int
     lessons: tuple[bytes, ...]
 
 
 class UpdateStore(Protocol):
-    """Where updates are published and read, over any transport.
+    """A place where updates are published and read, over any transport.
 
-    It may raise any CoterieError, OSError or TimeoutError: students then train on without it.
+    Its methods may raise CoterieError, OSError or TimeoutError, and students then continue without
+    it.
     """
 
     def publish(self, data: bytes) -> None:
-        """Add an update, as `KnowledgeUpdate.to_bytes` returns it, for all readers."""
+        """Make the output of `KnowledgeUpdate.to_bytes` available to all readers."""
 
     def since(self, cursor: int) -> ReceivedUpdates:
-        """The updates published after a cursor that are still kept; 0 for all."""
+        """Return the retained updates that were published after `cursor`, or all of them for 0."""
 
 
 class StoredUpdate(NamedTuple):
@@ -38,7 +39,7 @@ class StoredUpdate(NamedTuple):
 
 
 class RecentUpdates:
-    """Numbered updates, of which the oldest are dropped: by age, and by total size.
+    """Numbered updates, of which the oldest are dropped when they exceed an age or total size.
 
     >>> updates = RecentUpdates(max_bytes=4, max_age_s=60.0)
     >>> updates.add(b"old"), updates.add(b"new", sender="agent-1")
@@ -57,7 +58,7 @@ class RecentUpdates:
         self._num_bytes = 0
 
     def add(self, data: bytes, sender: str = "") -> int:
-        """Keep an update; its number."""
+        """Store an update and return its number."""
         self.last_number += 1
         update = StoredUpdate(self.last_number, sender, data)
         self._updates[self.last_number] = (self._clock(), update)
@@ -71,7 +72,7 @@ class RecentUpdates:
             self._num_bytes -= len(self._updates.pop(number)[1].data)
 
     def since(self, cursor: int) -> list[StoredUpdate]:
-        """The updates with a higher number, in order."""
+        """Return the updates whose number is above `cursor`, in order."""
         self._drop_oldest()
         return [update for _, update in self._updates.values() if update.number > cursor]
 
@@ -84,7 +85,12 @@ class RecentUpdates:
 
 
 class MemoryUpdateStore:
-    """An update store in this process, of limited size.
+    """An update store in the memory of this process.
+
+    Args:
+        max_bytes: The total size above which the oldest updates are dropped.
+        max_age_s: The age at which an update is dropped.
+        clock: A function that returns the time in seconds.
 
     >>> store = MemoryUpdateStore()
     >>> store.publish(b"update")
@@ -104,18 +110,18 @@ class MemoryUpdateStore:
         self._updates = RecentUpdates(max_bytes, max_age_s, clock)
 
     def publish(self, data: bytes) -> None:
-        """Add an update; the oldest are dropped to make room for it."""
+        """Add an update, and drop the oldest ones if it needs their space."""
         if len(data) > self._updates.max_bytes:
             raise KnowledgeUpdateError(
-                f"expected a knowledge update of at most {self._updates.max_bytes:,} bytes in this "
-                f"store, found {len(data):,}; share fewer parameters or samples, or pack it with a "
-                "codec"
+                f"The update has {len(data):,} bytes, but this store holds at most "
+                f"{self._updates.max_bytes:,}. Share fewer parameters or samples, or compress it "
+                "with a codec."
             )
         self.written_bytes += len(data)
         self._updates.add(data)
 
     def since(self, cursor: int) -> ReceivedUpdates:
-        """The updates published after a cursor that are still kept."""
+        """Return the retained updates that were published after `cursor`."""
         new = tuple(update.data for update in self._updates.since(cursor))
         self.read_bytes += sum(map(len, new))
         return ReceivedUpdates(self._updates.last_number, new)

@@ -1,6 +1,6 @@
-"""Checks which callables of this machine a job of somebody else names.
+"""Checks which local callables a job from someone else refers to.
 
-Without it, whoever runs the coordinator could have an agent call any installed function.
+Without this check, whoever runs the coordinator could make an agent call any installed function.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from coterie.errors import JobError
 from coterie.tasks.references import import_module
 
 TORCH_MODULES = ("torch.nn", "torch.optim")
-# Those with names for job files, by the manual; `coterie` itself has aliases of their classes.
+# The modules that the manual names for job files. `coterie` re-exports their classes.
 COTERIE_MODULES = (
     *("coterie.tasks.clusters", "coterie.tasks.digits", "coterie.tasks.lightning"),
     *("coterie.tasks.outputs", "coterie.tasks.reinforcement"),
@@ -27,10 +27,10 @@ EVERY_MODULE = "*"
 
 
 def check_calls(job: Job, shared_files: Collection[str], allowed: Collection[str]) -> None:
-    """Raise JobError if a job names a callable that is not in one of these files or modules.
+    """Raise JobError if a job refers to a callable outside the shared files and allowed modules.
 
-    `shared_files` are paths below the job's root, which both sides have. `allowed` are modules;
-    what is in them counts as well.
+    `shared_files` are paths below the job's root that both sides have. `allowed` lists modules, and
+    includes their submodules.
 
     >>> from coterie.config.task_specs import TaskSpec
     >>> task = TaskSpec(model="torch.nn:Linear", train="shutil:which", test="shutil:which")
@@ -38,22 +38,22 @@ def check_calls(job: Job, shared_files: Collection[str], allowed: Collection[str
     >>> check_calls(job, (), ("shutil",))
     >>> check_calls(job, (), ())
     Traceback (most recent call last):
-    coterie.errors.JobError: expected a job that calls what both sides have in their files, found \
-shutil:which; if you trust it, join with --allow shutil
+    coterie.errors.JobError: The job calls shutil:which, ... join with --allow shutil
     """
     if EVERY_MODULE in allowed:
         return
     if job.script is not None and job.script.path not in shared_files:
         raise JobError(
-            f"expected a script that both sides have, found {job.script.path!r:.80}; do not join"
+            f"The job runs the script {job.script.path!r:.80}, which is not among the files that "
+            "both sides share. Do not join this run."
         )
     known = _KnownModules(shared_files, (*TORCH_MODULES, *COTERIE_MODULES, *allowed))
     refused = {call: home for call in called_names(job) if (home := known.refused_in(call, job))}
     if refused:
         options = " ".join(f"--allow {module}" for module in dict.fromkeys(refused.values()))
         raise JobError(
-            "expected a job that calls what both sides have in their files, found "
-            f"{', '.join(refused)}; if you trust it, join with {options}"
+            f"The job calls {', '.join(refused)}, which is not in the files that both sides share. "
+            f"If you trust it, join with {options}"
         )
 
 
@@ -64,7 +64,7 @@ class _KnownModules:
         self._shared_files, self._prefixes = frozenset(shared_files), prefixes
 
     def refused_in(self, call: str, job: Job) -> str:
-        """The module because of which a module:function may not be called; empty if it may."""
+        """Return the module that forbids a call to module:function, or "" if it is allowed."""
         module, _, path = call.partition(":")
         if module != "coterie" and not self._includes(module):
             return module  # it is not even imported
@@ -83,9 +83,9 @@ class _KnownModules:
 
 
 def _home_of(found: Any) -> str:
-    """The module that an object is, or in which a function or class was defined.
+    """Return the name of a module, or of the module that defines a function or class.
 
-    Empty for other objects, which belong to the module that holds them.
+    The result is "" for other objects, which belong to the module that holds them.
 
     >>> import os
     >>> _home_of(os.path.join), _home_of({}.get), _home_of("text")

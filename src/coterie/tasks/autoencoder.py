@@ -93,7 +93,7 @@ class Autoencoder(DatasetTask):
 
     @property
     def is_pipeline_safe(self) -> bool:
-        """Whether a pipeline computes the same loss, which is false if a subclass overrides `loss`."""
+        """Whether a pipeline computes the same loss, which needs the standard `loss`."""
         return type(self).loss is Autoencoder.loss
 
     def build(self) -> nn.Module:

@@ -31,7 +31,7 @@ class Task(Protocol):
         """Create a new model on the CPU, in training mode."""
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        """Compute the scalar loss. It must be a batch mean, because agents are weighted by samples."""
+        """Compute the loss. It must be a batch mean, because agents are weighted by samples."""
 
     def score(self, model: nn.Module) -> dict[str, float]:
         """Evaluate the model and return its metrics. Higher is better, except for `test_loss`."""

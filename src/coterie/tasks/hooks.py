@@ -56,7 +56,7 @@ class HookedTask(Protocol):
     """A task whose models have hooks."""
 
     def hooks(self, model: nn.Module, progress: Progress) -> TrainingHooks:
-        """Create the hooks for a model that has no optimizer yet. Its learner updates `progress`."""
+        """Create the hooks for a model that has no optimizer yet. The learner sets `progress`."""
 
 
 def hooks_of(task: object, model: nn.Module, progress: Progress) -> TrainingHooks:

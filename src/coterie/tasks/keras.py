@@ -261,8 +261,8 @@ def _check_is_trained_plainly(model: Any, keras: Any) -> None:
         if getattr(type(model), method) is not getattr(keras.Model, method):
             raise JobError(
                 (
-                    f"{type(model).__name__} overrides {method}(), which Coterie would not call. Add "
-                    "extra losses with add_loss(), or "
+                    f"{type(model).__name__} overrides {method}(), which Coterie would not call. "
+                    "Add extra losses with add_loss(), or "
                 )
                 + own_loop
             )

@@ -304,10 +304,10 @@ def validate_task(task: T) -> T:
         )
     if not isinstance(loss, Tensor) or loss.dim() or not loss.requires_grad:
         found = tuple(loss.shape) if isinstance(loss, Tensor) else type(loss).__name__
+        without = " without one" if isinstance(loss, Tensor) and not loss.requires_grad else ""
         raise JobError(
             f"{task.name}: The loss must be a scalar tensor with a gradient, but is "
-            f"{found}{' without one' if isinstance(loss, Tensor) and not loss.requires_grad else ''}. "
-            "Return the mean over the batch."
+            f"{found}{without}. Return the mean over the batch."
         )
     return task
 

@@ -253,8 +253,8 @@ class MultiTask(DatasetTask):
         absent = [f"{name} is left out: {reason}" for name, reason in self.left_out.items()]
         skipped = [
             (
-                f"The loss of {name} was not finite in a step, so that step skipped this task. Check "
-                "its samples, or lower the learning rate."
+                f"The loss of {name} was not finite in a step, so the task was skipped there. "
+                "Check its samples, or lower the learning rate."
             )
             for name in model.non_finite_tasks
         ]

@@ -1,4 +1,4 @@
-"""Finds and checks the data sources of a `MultiTask`, which are private datasets or shared tables."""
+"""Finds and checks the data sources of a `MultiTask`: private datasets and shared tables."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def check_names(parent: str, names: Sequence[str]) -> None:
 
 
 def check_owners(place: TaskOwners, sources: Sequence[SampleSource], balance: Balance) -> None:
-    """Raise JobError if the placement splits a table or separates tasks that the balance compares."""
+    """Raise JobError if the placement splits a table, or tasks that the balance compares."""
     if not isinstance(place, str):
         for source in sources:
             if len({frozenset(place[name]) for name in source.tasks}) > 1:

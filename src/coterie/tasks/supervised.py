@@ -204,7 +204,7 @@ class Supervised(DatasetTask):
 
     @property
     def is_pipeline_safe(self) -> bool:
-        """Whether a pipeline computes the same loss, which needs the standard `loss` and `predict`."""
+        """Whether a pipeline gives the same loss, which needs the default `loss` and `predict`."""
         has_own_loss = type(self).loss is not Supervised.loss or self.criterion is own_loss
         return not has_own_loss and self.predict is predict_pairs
 
@@ -238,7 +238,7 @@ class Supervised(DatasetTask):
         )
 
     def weight(self, model: nn.Module, batch: Batch) -> float:
-        """Return the number of samples, labels or other units that a batch's loss is averaged over."""
+        """Return the number of samples or other units that a batch's loss is averaged over."""
         if self.get_weight is not None:
             return float(self.get_weight(batch.data))
         if self.criterion is own_loss:

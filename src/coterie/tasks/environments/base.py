@@ -57,7 +57,7 @@ class Outcome(NamedTuple):
 
 
 class Environments(Protocol):
-    """Parallel copies of an environment. A finished episode restarts only when `reset` is called."""
+    """Parallel copies of an environment. Finished episodes restart only through `reset`."""
 
     spaces: Spaces
     num: int

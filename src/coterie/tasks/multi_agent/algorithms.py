@@ -77,7 +77,7 @@ class IPPO(PPO):
 
     @functools.cached_property
     def spaces(self) -> Spaces:
-        """The model's input space, with a row for each player, padded to the largest observation."""
+        """The model's input space, with a row per player, padded to the largest observation."""
         width = max(math.prod(each.observation_shape) for each in self.players.values())
         return Spaces((len(self.players), width))
 

@@ -150,7 +150,7 @@ class GamePolicies(nn.Module):
         return actions_BPX
 
     def inputs(self, team: TeamPolicy, tables_BPW: Tensor) -> Tensor:
-        """Return the inputs of a team's actor and critic, with one row for each table and player."""
+        """Return the inputs of a team's actor and critic, with one row per table and player."""
         own_N, num = team.inputs(tables_BPW), len(tables_BPW)
         if not team.is_central:
             return own_N

@@ -117,7 +117,7 @@ class Sequences(NamedTuple):
 
 
 class RecurrentNetwork(nn.Module):
-    """A recurrent module with a linear head. `position` selects its hidden state in an input row."""
+    """A recurrent module with a linear head. `position` selects its state in an input row."""
 
     def __init__(
         self, source: ModelSource, spaces: Spaces, num_outputs: int, gain: float, position: int

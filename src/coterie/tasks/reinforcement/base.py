@@ -132,7 +132,7 @@ class ReinforcementTask(abc.ABC):
 
     @functools.cached_property
     def spaces(self) -> Spaces:
-        """The observation and action spaces. Raises JobError if the environment cannot be created."""
+        """The observation and action spaces. Raises JobError if the environment is invalid."""
         environments = make_environments(self.environment_source, 1, seed=0)
         environments.close()
         return resolve_bytes(environments.spaces, self.environment_source)

@@ -115,7 +115,7 @@ class PPO(ReinforcementTask):
 
     @property
     def input_shape(self) -> tuple[int, ...]:
-        """The shape of one input. A recurrent model takes all observations of the episode so far."""
+        """The shape of one input. A recurrent model takes the whole episode so far."""
         shape = self.spaces.observation_shape
         return (-1, *shape) if self.is_recurrent else shape
 

@@ -71,7 +71,7 @@ class Replay:
         return min(self._num_added, self._size)
 
     def add(self, *columns_V: NDArray[Any], next_masks_VA: NDArray[Any] | None = None) -> None:
-        """Add steps, given as observations, actions, rewards, next observations and terminations."""
+        """Add steps as observations, actions, rewards, next observations and terminations."""
         *values, is_over_V = columns_V
         given = [*values, 1.0 - is_over_V.astype(np.float32)]
         if not self._columns:

@@ -120,7 +120,7 @@ class SoftActorCritic(nn.Module):
         return means_BA.tanh()
 
     def greedy(self, observations_B: Tensor) -> Tensor:
-        """Return the deterministic actions in [-1, 1], even if `coterie.load` rescales `forward`."""
+        """Return deterministic actions in [-1, 1], even if `coterie.load` rescales `forward`."""
         return type(self).forward(self, observations_B)
 
     def explore(

@@ -256,7 +256,7 @@ class SegmentCollector:
         return scaled_V
 
     def _last_inputs(self, scaled_K: Tensor, before: Iterator[Tensor]) -> Tensor:
-        """Return the inputs for the final observations of episodes, given the inputs before them."""
+        """Return the inputs for episodes' final observations, given the inputs before them."""
         return scaled_K
 
     def _scaled(self, observations_V: np.ndarray[Any, Any]) -> Tensor:

@@ -65,7 +65,7 @@ class JobShop(ArrayNative):
         return self._observe(which)
 
     def step(self, which: Indices, actions: NDArray[Any]) -> Outcome:
-        """Schedule one operation in each copy. The reward is the negative growth of the makespan."""
+        """Schedule one operation in each copy. The reward is minus the growth of the makespan."""
         num_jobs = len(self._lengths_J)
         distances_KJ = (np.arange(num_jobs) - actions[:, None]) % num_jobs
         is_open_KJ = self.num_done_VJ[which] < self._lengths_J
