@@ -67,8 +67,8 @@ def unsized(width: int) -> nn.Module:
 @pytest.mark.parametrize(
     ("model", "words"),
     [
-        (Classifier(unsized), r"num_inputs and num_outputs .* found one of \(width\)"),
-        (Classifier(nn.Linear(3, 2)), "the loss could not be computed on the first 2 samples"),
+        (Classifier(unsized), r"of `num_inputs` and `num_outputs`, but it takes \(width\)"),
+        (Classifier(nn.Linear(3, 2)), "The loss could not be computed on the first 2 samples"),
         (Classifier(lambda num_inputs, num_outputs: nn.Linear(2, 2), agents=2), "top of a module"),
     ],
 )

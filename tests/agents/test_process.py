@@ -57,7 +57,7 @@ def test_a_setup_has_the_job_s_optimizer_schedule_and_seed(tmp_path: Path) -> No
 
 def test_an_optimizer_with_wrong_arguments_is_refused(tmp_path: Path) -> None:
     wrong = {"call": "torch.optim:SGD", "with": {"learning_rate": 0.5}}
-    with pytest.raises(JobError, match="expected arguments that fit torch"):
+    with pytest.raises(JobError, match=r"The arguments do not fit torch\.optim:SGD\(params"):
         ModelLearner(setup_from_job(job(tmp_path, optimizer=wrong), "cpu"))
 
 
@@ -120,9 +120,7 @@ class TestCode:
         if allowed:
             assert _code_folder(place, welcome, client) == tmp_path
             return
-        with pytest.raises(
-            JobError, match=r"found shutil:which; .* join with --allow shutil"
-        ) as refused:
+        with pytest.raises(JobError, match="If you trust it, join with --allow shutil") as refused:
             _code_folder(place, welcome, client)
         assert sent == [Goodbye(reason=str(refused.value))]
 

@@ -41,20 +41,32 @@ def test_metrics_of_all_tasks_or_one_can_end_a_run() -> None:
 @pytest.mark.parametrize(
     ("changes", "complaint"),
     [
-        ({"knowledge": {"groups": [["hebrew"]]}}, "expected in knowledge.groups names of tasks"),
-        ({"knowledge": {"method": "labels"}}, "expected a pool for labels and hints"),
+        (
+            {"knowledge": {"groups": [["hebrew"]]}},
+            r"job: `knowledge\.groups` names the unknown task 'hebrew'",
+        ),
+        (
+            {"knowledge": {"method": "labels"}},
+            "job: knowledge: The methods labels and hints need a `pool`",
+        ),
         ({"knowledge": {"method": "words"}}, "knowledge"),
         (
             {"knowledge": {"method": "transitions"}},
-            "which is for reinforcement learning; use",
+            r"for reinforcement learning\. Use samples or parameters",
         ),
-        ({"knowledge": {"strength": {"trunk.0.*": 2}}}, "from 0 to 1 for trunk.0.*, found 2"),
+        (
+            {"knowledge": {"strength": {"trunk.0.*": 2}}},
+            r"for trunk\.0\.\* must be between 0 and 1, but is 2",
+        ),
         ({"knowledge": {"strength": "learned", "acceptance": "open"}}, "needs held-out samples"),
         (
             {"knowledge": {"strength": "learned", "method": "samples"}},
-            "expected a number as the strength of samples",
+            "job: knowledge: The strength of samples must be a number",
         ),
-        ({"knowledge": {"store": "amqp://x"}}, "expected kafka://HOST:PORT/TOPIC, found 'amqp"),
+        (
+            {"knowledge": {"store": "amqp://x"}},
+            "'amqp://x' is not of the form kafka://HOST:PORT/TOPIC",
+        ),
         ({"knowledge": {"held_out": 1.0}}, "knowledge.held_out"),
         ({"tasks": {"../up": TASK}}, "'../up' is not a valid task name"),
         ({"tasks": {"a": {**TASK, "agents": 2}, "a-2": TASK}}, "a-2 occurs twice"),
@@ -62,7 +74,7 @@ def test_metrics_of_all_tasks_or_one_can_end_a_run() -> None:
         ({"until": {"loss": 1.0}}, "`until` has the unknown limit loss"),
         (
             {"tasks": {"a": {**TASK, "priority": 0.0}, "b": TASK}, "until": {"minutes": 9}},
-            "as a of priority 0 waits until the others are done, found minutes alone",
+            "a has priority 0 and waits for the other tasks to finish, but `until`",
         ),
     ],
 )

@@ -39,8 +39,7 @@ def test_a_job_is_written_and_read_again() -> None:
         (
             {"algorithm": "a2c"},
             {"return": 1},
-            "expected ppo, dqn, sac, q-learning, sarsa, ippo, mappo, self-play "
-            "or module:class, found 'a2c'",
+            "dqn, sac, q-learning, sarsa, ippo, mappo, self-play, or module:class",
         ),
         ({"environment": 3}, {"return": 1}, "Write 'module:function' or"),
         ({}, {"accuracy": 1}, "accuracy"),

@@ -51,7 +51,7 @@ def test_local_and_joined_agents_train_several_tasks_and_share_knowledge(
         ("ann", "bob", "narrow"), 200
     )
     assert {learners[n]["agent"] for n in ("ann", "bob", "narrow")} == {"agent-0", "guest"}
-    assert "expected train to hold samples" in learners["empty"]["broken"]
+    assert "The `train` dataset is empty" in learners["empty"]["broken"]
     assert finished.answer["lessons_taken"] > 0
     pairs = {(e["teacher"], e["pupil"]) for e in desk.events() if e["kind"] == "lesson_taken"}
     assert pairs == {("ann", "bob"), ("bob", "ann")}  # what is narrow fits nobody

@@ -86,19 +86,25 @@ EITHER_WAY: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     ),
     "a factory that raises": (
         with_task(train="broken:raising"),
-        ("the labels are missing", "correct"),
+        ("the labels are missing", "Fix it"),
     ),
     "an empty dataset": (
         with_task(train={"call": "shop:samples", "with": {"num": 0}}),
-        ("empty dataset", "check its path"),
+        ("dataset is empty", "Check its path"),
     ),
-    "a model without parameters": (with_task(model="broken:bare"), ("no parameter", "Flatten")),
-    "a frozen model": (with_task(model="broken:frozen"), ("no parameter", "requires_grad")),
+    "a model without parameters": (
+        with_task(model="broken:bare"),
+        ("no trainable parameters", "Flatten"),
+    ),
+    "a frozen model": (with_task(model="broken:frozen"), ("no trainable parameters", "Unfreeze")),
     "a loss that fails on the shapes": (
         with_task(loss="torch.nn:NLLLoss", model={"call": "shop:net", "with": {"width": 0.5}}),
-        ("shop:net", "float", "correct"),
+        ("shop:net", "float", "Fix it"),
     ),
-    "a loss of other shapes": (with_task(loss="torch.nn:BCELoss"), ("first 2 samples", "correct")),
+    "a loss of other shapes": (
+        with_task(loss="torch.nn:BCELoss"),
+        ("first 2 samples", "Check the model"),
+    ),
     "an optimizer that is given nonsense": (
         {"optimizer": {"call": "torch.optim:SGD", "with": {"lrr": 0.1}}},
         ("'lrr'", "with"),

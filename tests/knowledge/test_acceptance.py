@@ -96,7 +96,7 @@ def test_a_non_finite_loss_is_rejected(make: Make) -> None:
         return batch.features_BD.sum() * math.nan
 
     ann = make("ann", 5)
-    assert "finite loss" in AcceptanceTest().keep(ann, LossChange("broken", broken)).refusal
+    assert "loss is nan" in AcceptanceTest().keep(ann, LossChange("broken", broken)).refusal
     assert math.isfinite(ann.step())
 
 

@@ -73,7 +73,7 @@ def test_unknown_pairs_do_not_count() -> None:
     assert found.kin("a") == {"b"}
     assert found.kin("c") == frozenset()
     assert len(list(found.lines())) == 3
-    with pytest.raises(JobError, match="expected one of a, b, c, found z"):
+    with pytest.raises(JobError, match=r"The graph has no student z\. Its students are a, b, c"):
         found.kin("z")
 
 
@@ -118,7 +118,7 @@ def test_drawing_without_matplotlib_names_the_extra(
     monkeypatch.setitem(sys.modules, "matplotlib.backends.backend_agg", None)
     with pytest.raises(JobError, match=r"pip install 'coterie\[plots\]'"):
         graph([[1.0]]).save(tmp_path / "who.png")
-    with pytest.raises(JobError, match=r"ending in .json, .graphml or .png"):
+    with pytest.raises(JobError, match=r"Use a name that ends in \.json, \.graphml or \.png"):
         graph([[1.0]]).save(tmp_path / "who.dot")
 
 
@@ -130,12 +130,12 @@ def test_a_png_is_drawn(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["", "[]", "{}", '{"names": ["a"], "help_MM": [[1]]}'])
 def test_invalid_graphs_are_refused(text: str) -> None:
-    with pytest.raises(JobError, match="expected a graph"):
+    with pytest.raises(JobError, match="The text is not an affinity graph from `to_json`"):
         AffinityGraph.from_json(text)
-    with pytest.raises(JobError, match="unique names"):
+    with pytest.raises(JobError, match=r"Two students have the same name\. Rename one of them"):
         AffinityGraph(("a", "a"), "m", ((1.0, 1.0),) * 2, ((0.0, 0.0),) * 2)
 
 
 def test_a_path_that_cannot_be_written_is_named(tmp_path: Path) -> None:
-    with pytest.raises(JobError, match=r"expected to write .*who\.json, found: No such file"):
+    with pytest.raises(JobError, match="No such file or directory"):
         blocks([2], 0.5, 0.5).save(tmp_path / "nowhere" / "who.json")

@@ -59,7 +59,9 @@ def test_classes_are_matched_by_name_and_none_may_be_missing(make: Make) -> None
         "x", "t", "labels", 0, {"logits": told}, Evidence(12), POOL.digest, ann.classes
     )
     assert torch.allclose(slope(ann, PLAIN, [update]), slope(ann, PLAIN, [same]), atol=1e-6)
-    with pytest.raises(KnowledgeUpdateError, match="found none for red from bob"):
+    with pytest.raises(
+        KnowledgeUpdateError, match="The update from bob has no logits for the class red of ann"
+    ):
         PLAIN.check(PLAIN.teach(make("bob", classes=("green", "blue", "pink"))), ann)
 
 
@@ -86,17 +88,17 @@ def test_updates_about_other_inputs_or_of_other_shapes_are_refused(make: Make) -
     ann, bob = make("ann"), make("bob")
     other = SharedInputs(POOL.inputs_U + 1)
     with pytest.raises(
-        KnowledgeUpdateError, match=f"about the shared inputs {POOL.digest}, found one about"
+        KnowledgeUpdateError, match=f"refers to the shared inputs .*, not {POOL.digest}"
     ):
         PLAIN.check(LabelDistillation(other).teach(bob), ann)
     few = KnowledgeUpdate(
         "eve", "t", "hints", 0, {"features": torch.ones(2, 3)}, Evidence(1), POOL.digest
     )
     with pytest.raises(
-        KnowledgeUpdateError, match=r"expected features of \(30, …\), found \(2, 3\)"
+        KnowledgeUpdateError, match=r"features from eve must have the shape \(30, …\), not \(2"
     ):
         FeatureDistillation(POOL).check(few, ann)
-    with pytest.raises(KnowledgeUpdateError, match="shared inputs, found none"):
+    with pytest.raises(KnowledgeUpdateError, match="The pool of shared inputs is empty"):
         SharedInputs(torch.zeros(0, 2))
 
 

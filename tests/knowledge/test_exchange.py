@@ -142,8 +142,8 @@ def test_invalid_updates_become_events_and_training_continues(make: Make) -> Non
     assert accepted(events) == ["bob"]
     found = [e.reason for e in events if isinstance(e, UpdateRejected)]
     words = [
-        "other bytes",
-        "expected",
+        "not a knowledge update",
+        "contains NaN",
         "elsewhere missing",
         "none of this student's transfer methods",
     ]
@@ -264,7 +264,7 @@ def test_shared_inputs_that_do_not_fit_the_model_are_reported(make: Make) -> Non
     exchange = KnowledgeExchange(make("ann", 5), [narrow])
     updates, [event] = exchange.teach()
     assert not updates
-    assert "not taught: RuntimeError: mat1 and mat2 shapes cannot be multiplied" in event.reason
+    assert "no update could be created: RuntimeError: mat1 and mat2 shapes" in event.reason
     arrays, classes = {"logits": torch.zeros(3, 3)}, exchange.pupil.classes
     about = {"basis": narrow.pool.digest, "classes": classes}
     update = KnowledgeUpdate("bob", "colours", "labels", 5, arrays, Evidence(5), **about)

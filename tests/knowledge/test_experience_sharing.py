@@ -63,7 +63,7 @@ def test_samples_are_matched_by_class_name_and_checked(make: Make) -> None:
     update = SampleSharing().teach(turned)
     SampleSharing().check(update, ann)
     strangers = SampleSharing().teach(make("cid", classes=("x", "y", "z")))
-    with pytest.raises(KnowledgeUpdateError, match="samples of a class that ann has too"):
+    with pytest.raises(KnowledgeUpdateError, match="cid sent no samples of any class that ann has"):
         SampleSharing().check(strangers, ann)
     shape = KnowledgeUpdate(
         "eve",
@@ -75,7 +75,7 @@ def test_samples_are_matched_by_class_name_and_checked(make: Make) -> None:
         classes=ann.classes,
     )
     with pytest.raises(
-        KnowledgeUpdateError, match=r"samples of \(6,\) torch.float32, found \(9,\)"
+        KnowledgeUpdateError, match=r"The samples from eve are \(9,\) torch\.float32"
     ):
         SampleSharing().check(shape, ann)
     wrong = KnowledgeUpdate(
@@ -87,7 +87,7 @@ def test_samples_are_matched_by_class_name_and_checked(make: Make) -> None:
         Evidence(2),
         classes=ann.classes,
     )
-    with pytest.raises(KnowledgeUpdateError, match="within the 3 classes that the update names"):
+    with pytest.raises(KnowledgeUpdateError, match="or targets outside its 3 classes"):
         SampleSharing().check(wrong, ann)
 
 
@@ -133,16 +133,22 @@ def test_transitions_of_other_shapes_are_refused(make: Make) -> None:
     ann = replay_student(make, "ann", 10)
     arrays = {"state": torch.ones(3), "reward": torch.ones(3), "priority": torch.ones(3)}
     update = KnowledgeUpdate("eve", "t", "transitions", 0, arrays, Evidence(3))
-    with pytest.raises(KnowledgeUpdateError, match=r"found state of .*float32.*int64"):
+    with pytest.raises(
+        KnowledgeUpdateError, match=r"state is \(\(\), torch\.float32\) instead of \(\(\)"
+    ):
         TransitionSharing().check(update, ann)
     uneven = {**ann.kept, "reward": torch.ones(2)}
-    with pytest.raises(KnowledgeUpdateError, match="arrays of equal length"):
+    with pytest.raises(KnowledgeUpdateError, match="The arrays from eve have different lengths"):
         TransitionSharing().check(
             KnowledgeUpdate("eve", "t", "transitions", 0, uneven, Evidence(3)), ann
         )
-    with pytest.raises(KnowledgeUpdateError, match="expected bob to keep transitions"):
+    with pytest.raises(
+        KnowledgeUpdateError, match="bob is of type ToyStudent, which does not keep transitions"
+    ):
         TransitionSharing().teach(make("bob"))
-    with pytest.raises(KnowledgeUpdateError, match="transitions with a priority, found none"):
+    with pytest.raises(
+        KnowledgeUpdateError, match="new has no transitions with a priority to share"
+    ):
         TransitionSharing().teach(replay_student(make, "new", 0))
 
 

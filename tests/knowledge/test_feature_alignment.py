@@ -29,7 +29,7 @@ def test_an_exact_linear_map_is_recovered() -> None:
     x = drawn(0, 50, 6)
     y = x @ drawn(1, 6, 9) + drawn(2, 9)
     assert torch.allclose(fit_linear_map(x, y, ridge=0.0)(x), y, atol=1e-8)
-    with pytest.raises(KnowledgeUpdateError, match="samples to align features on, found none"):
+    with pytest.raises(KnowledgeUpdateError, match="Features cannot be aligned without samples"):
         fit_linear_map(x[:0], y[:0])
 
 
@@ -47,5 +47,7 @@ def test_procrustes_recovers_a_rotation_and_beats_all_others() -> None:
         moved = (points - points.mean(0)) @ other
         scale = (moved * (there - there.mean(0))).sum() / moved.square().sum()
         assert best <= (scale * moved + there.mean(0) - there).square().sum() + 1e-9
-    with pytest.raises(KnowledgeUpdateError, match="two classes or more in common"):
+    with pytest.raises(
+        KnowledgeUpdateError, match="Aligning features needs at least two classes in common"
+    ):
         fit_procrustes(points[:1], there[:1])

@@ -96,13 +96,13 @@ def test_a_robust_aggregation_rule_tolerates_one_wrong_teacher(make: Make) -> No
 def test_too_few_rows_for_the_aggregation_rule_are_refused(make: Make) -> None:
     fusion = ParameterFusion(law=functools.partial(combine.trimmed_mean, trim=2))
     ann, bob = make("ann"), make("bob")
-    with pytest.raises(KnowledgeUpdateError, match="expected parameters that can be combined"):
+    with pytest.raises(KnowledgeUpdateError, match="The parameters cannot be combined"):
         fusion.integrate([fusion.teach(bob)], [12.0], ann)
 
 
 def test_an_alpha_above_one_is_refused() -> None:
     with pytest.raises(
-        KnowledgeUpdateError, match=r"expected an alpha from 0 to 1 for \*, found 1.5"
+        KnowledgeUpdateError, match=r"The alpha for \* must be between 0 and 1, but is 1\.5"
     ):
         ParameterFusion(1.5)
 

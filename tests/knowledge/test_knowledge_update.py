@@ -72,22 +72,31 @@ def test_a_codec_saves_bytes_and_error_feedback_corrects_it() -> None:
 
 def test_an_unknown_codec_is_named() -> None:
     data = update().to_bytes(Packing.of(Int8()))
-    with pytest.raises(KnowledgeUpdateError, match="found one packed by Int8"):
+    with pytest.raises(KnowledgeUpdateError, match=r"The update is compressed with Int8\(\)"):
         KnowledgeUpdate.from_bytes(data)
 
 
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"arrays": {"w": torch.tensor([1.0, math.nan])}}, "expected w to be finite"),
-        ({"arrays": {"w": torch.ones(2, dtype=torch.complex64)}}, "expected w to be of"),
-        ({"arrays": {"": torch.ones(2)}}, "expected the array of an update to be a name"),
-        ({"teacher": ""}, "expected the teacher of an update"),
-        ({"task": "a\nb"}, "expected the task of an update"),
-        ({"num_steps": -1}, "whole number of steps"),
-        ({"evidence": Evidence(-1.0)}, "expected finite evidence"),
-        ({"evidence": Evidence(1.0, math.inf)}, "expected finite evidence"),
-        ({"classes": ("x" * 500,)}, "expected the class of an update"),
+        (
+            {"arrays": {"w": torch.tensor([1.0, math.nan])}},
+            r"The array w contains NaN or infinity\. Check the samples",
+        ),
+        (
+            {"arrays": {"w": torch.ones(2, dtype=torch.complex64)}},
+            r"The array w has the unsupported dtype torch\.complex64",
+        ),
+        ({"arrays": {"": torch.ones(2)}}, "The array name '' is invalid"),
+        ({"teacher": ""}, "The teacher name '' is invalid"),
+        ({"task": "a\nb"}, r"The task name 'a\\nb' is invalid"),
+        ({"num_steps": -1}, "It must be a whole number of at least 0"),
+        ({"evidence": Evidence(-1.0)}, "The values must be finite, with at least 0 samples"),
+        (
+            {"evidence": Evidence(1.0, math.inf)},
+            "The values must be finite, with at least 0 samples",
+        ),
+        ({"classes": ("x" * 500,)}, "The class name"),
     ],
 )
 def test_invalid_updates_are_refused_in_one_line(changes: dict[str, object], words: str) -> None:
@@ -97,11 +106,15 @@ def test_invalid_updates_are_refused_in_one_line(changes: dict[str, object], wor
 
 
 def test_updates_over_the_limits_are_refused() -> None:
-    with pytest.raises(KnowledgeUpdateError, match="at most 10 bytes, found 1,000"):
+    with pytest.raises(
+        KnowledgeUpdateError, match="The update has 1,000 bytes, above the limit of 10"
+    ):
         KnowledgeUpdate.from_bytes(bytes(1000), UpdateValidation(max_bytes=10))
-    with pytest.raises(KnowledgeUpdateError, match="norm of at most 1"):
+    with pytest.raises(KnowledgeUpdateError, match="has the norm .* above the limit of 1"):
         KnowledgeUpdate.from_bytes(update().to_bytes(), UpdateValidation(max_norm=1.0))
-    with pytest.raises(KnowledgeUpdateError, match="at most 1 arrays"):
+    with pytest.raises(
+        KnowledgeUpdateError, match="The update from ann has 2 arrays, above the limit of 1"
+    ):
         KnowledgeUpdate.from_bytes(update().to_bytes(), UpdateValidation(max_arrays=1))
 
 

@@ -58,7 +58,7 @@ def test_classes_are_matched_by_name(make: Make) -> None:
     assert torch.equal(mean[2], theirs[0])
     assert count.tolist() == [4, 0, 4]
     stranger = make("cid", classes=("one", "two", "three"))
-    with pytest.raises(KnowledgeUpdateError, match="expected a class that ann has too"):
+    with pytest.raises(KnowledgeUpdateError, match="cid and ann have no class in common"):
         PrototypeSharing().check(PrototypeSharing().teach(stranger), ann)
 
 
@@ -89,7 +89,9 @@ def test_rotated_means_of_another_width_count_as_the_originals(make: Make) -> No
 
 def test_another_width_needs_two_common_classes(make: Make) -> None:
     ann, wide = make("ann"), make("wide", width=12, classes=("red", "pink", "grey"))
-    with pytest.raises(KnowledgeUpdateError, match="two classes or more in common to align"):
+    with pytest.raises(
+        KnowledgeUpdateError, match="Aligning features needs at least two classes in common"
+    ):
         pulled(ann, [PrototypeSharing().teach(wide)], [12.0])
 
 
@@ -111,9 +113,15 @@ def test_exaggerated_counts_do_not_change_the_weight(make: Make) -> None:
 @pytest.mark.parametrize(
     ("arrays", "words"),
     [
-        ({"means": torch.ones(3)}, "expected means of"),
-        ({"means": torch.ones(2, 8), "counts": torch.ones(3)}, "for each of 3 classes, found 2"),
-        ({"means": torch.ones(3, 8), "counts": -torch.ones(3)}, "counts of at least 0"),
+        ({"means": torch.ones(3)}, r"The update from eve needs means of shape \(classes"),
+        (
+            {"means": torch.ones(2, 8), "counts": torch.ones(3)},
+            "mean and a count for each of 3 distinct classes, but has 2",
+        ),
+        (
+            {"means": torch.ones(3, 8), "counts": -torch.ones(3)},
+            "The update from eve has negative counts",
+        ),
     ],
 )
 def test_updates_without_one_row_per_class_are_refused(

@@ -21,5 +21,7 @@ def test_the_first_rows_fill_the_limit_and_never_exceed_it():
 
 
 def test_a_limit_below_one_row_is_named():
-    with pytest.raises(KnowledgeUpdateError, match="max_bytes of at least 4,"):
+    with pytest.raises(
+        KnowledgeUpdateError, match=r"but an update of x needs at least 4,264\. Increase it"
+    ):
         update_of_rows(ANN, "x", {"images": torch.zeros(2, 1000)}, 1024)

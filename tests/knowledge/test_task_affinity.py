@@ -68,7 +68,7 @@ def test_untrained_students_and_those_without_samples_cannot_measure(make: Make)
     found = cross_loss([ann, new])
     assert found.groups() == (("ann",), ("new",)) or found.groups() == (("new",), ("ann",))
     empty = make("empty", train=tuple(part[:0] for part in ann.course.train))
-    with pytest.raises(JobError, match="expected empty to have samples to measure others by"):
+    with pytest.raises(JobError, match="empty has no samples on which to measure the other"):
         cross_loss([ann, empty])
 
 

@@ -113,25 +113,29 @@ class TestEpisodes:
             told = nearness(ann.features(inputs), means)
             assert torch.allclose(ann.predictions(inputs), told)
         few = make("few", method=method, train=(inputs[targets < 2], targets[targets < 2]))
-        with pytest.raises(TrainingError, match="found none of blue"):
+        with pytest.raises(TrainingError, match="few: The class blue has no training sample to"):
             few.predictions(inputs)
 
     def test_too_few_samples_are_refused(self) -> None:
-        with pytest.raises(TrainingError, match="two classes of 4 samples for an episode, found 1"):
+        with pytest.raises(
+            TrainingError, match="An episode needs at least two classes with 4 samples"
+        ):
             EpisodicMethod().draw(torch.tensor([0, 0, 0, 0, 1]))
 
 
 def test_invalid_samples_are_refused(make: Make) -> None:
     empty = (torch.zeros(0, NUM_INPUTS), torch.zeros(0, dtype=torch.long))
     with pytest.raises(
-        TrainingError, match="samples or knowledge updates to learn from, found neither"
+        TrainingError, match="new has neither samples nor knowledge updates to train on"
     ):
         make("new", train=empty).step()
     inputs, targets = samples(0, 2)
-    with pytest.raises(JobError, match="expected 6 targets in train, one per input, found 5"):
+    with pytest.raises(JobError, match="colours: `train` has 6 inputs but 5 targets"):
         make("bad", train=(inputs, targets[:5]))
-    with pytest.raises(JobError, match="targets from 0 to 2 in held_out"):
+    with pytest.raises(JobError, match="colours: The targets in `held_out` must be from 0 to 2"):
         make("bad", held_out=(inputs, targets + 1))
     broken = make("nan", train=(inputs * math.nan, targets))
-    with pytest.raises(NonFiniteError, match="nan: expected a finite loss"):
+    with pytest.raises(
+        NonFiniteError, match=r"nan: The loss is nan at step 1\. Lower the learning rate"
+    ):
         broken.step()

@@ -26,7 +26,9 @@ def test_the_oldest_are_dropped_to_limit_the_size() -> None:
     for data in (b"aa", b"bb", b"cc"):
         store.publish(data)
     assert store.since(0).lessons == (b"bb", b"cc")
-    with pytest.raises(KnowledgeUpdateError, match="at most 5 bytes in this store, found 6"):
+    with pytest.raises(
+        KnowledgeUpdateError, match="The update has 6 bytes, but this store holds at most 5"
+    ):
         store.publish(b"dddddd")
 
 

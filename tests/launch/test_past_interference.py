@@ -51,4 +51,4 @@ def test_a_task_without_importable_names_is_refused(tmp_path: Path) -> None:
     learned(tmp_path, lambda: digits.trunk(width=8))
     refused = graph(tmp_path)
     assert (refused.exit_code, refused.stdout) == (2, "")
-    assert "found a function that existed only in the process" in refused.stderr
+    assert "This function existed only in the process" in refused.stderr

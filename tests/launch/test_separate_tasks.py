@@ -269,7 +269,7 @@ def test_models_of_other_shapes_reject_parameters_and_continue() -> None:
     run = Run(job(("ann", "bob"), **knowledge()), setups)
     refused = run.log.of("lesson_refused")
     assert refused
-    assert all("expected parameters of the shapes" in event["reason"] for event in refused[:2])
+    assert all("The parameters of" in event["reason"] for event in refused[:2])
     assert run.steps == {"ann": 60, "bob": 60}
 
 

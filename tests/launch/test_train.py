@@ -192,7 +192,7 @@ def test_objects_without_importable_names_are_refused_for_several_agents(
 
 
 def test_a_task_that_cannot_compute_its_loss_leaves_nothing_behind(tmp_path: Path) -> None:
-    with pytest.raises(CoterieError, match="the loss could not be computed on the first 2 samples"):
+    with pytest.raises(CoterieError, match="The loss could not be computed on the first 2 samples"):
         run(tmp_path, task(lambda: nn.Linear(9, 2)))
     assert list(tmp_path.iterdir()) == []
 

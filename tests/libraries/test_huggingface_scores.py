@@ -94,5 +94,5 @@ def test_rows_are_collated_as_by_the_trainer(tmp_path: Path) -> None:
     for learned in learn_on_two(Supervised("t", make, rows, rows, loss=own_loss), SGD):
         check(learned, wanted)
     unequal = texts(Tensor.tolist)
-    with pytest.raises(JobError, match=r"rows of equal length.*DataCollatorWithPadding"):
+    with pytest.raises(JobError, match=r"their lengths differ.*DataCollatorWithPadding"):
         validate_task(Supervised("t", llama, unequal, unequal, loss=own_loss))

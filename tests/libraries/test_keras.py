@@ -290,9 +290,9 @@ def own_step() -> Any:
 @pytest.mark.parametrize(
     ("make", "reason"),
     [
-        (lambda: keras.Sequential([layers.Dense(4)]), "expected a built Keras model"),
-        (own_step, r"found train_step\(\) in WithOwnStep, which would not be called"),
-        (half_precision, "for which Keras scales the loss"),
+        (lambda: keras.Sequential([layers.Dense(4)]), "is not built"),
+        (own_step, r"WithOwnStep overrides train_step\(\), which Coterie would not call"),
+        (half_precision, "needs Keras's loss scaling"),
     ],
 )
 def test_what_only_its_own_trainer_does_is_refused(make: Any, reason: str, tmp_path: Path) -> None:
@@ -303,7 +303,7 @@ def test_what_only_its_own_trainer_does_is_refused(make: Any, reason: str, tmp_p
 @pytest.mark.parametrize("reduction", ["sum", "none", None])
 def test_a_loss_that_is_no_mean_is_refused(reduction: str | None) -> None:
     loss = keras.losses.SparseCategoricalCrossentropy(reduction=reduction)
-    with pytest.raises(JobError, match=f"found reduction='{str(reduction).lower()}'"):
+    with pytest.raises(JobError, match=f"has reduction='{str(reduction).lower()}'"):
         coterie.Supervised("k", classifier, PAIRS, PAIRS, loss=loss)
 
 

@@ -287,7 +287,7 @@ def test_a_module_that_needs_the_trainer_itself_is_refused_before_the_run(tmp_pa
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return super().training_step(batch, batch_idx) / self.trainer.world_size
 
-    with pytest.raises(coterie.JobError, match=r"without self\.trainer\.world_size"):
+    with pytest.raises(coterie.JobError, match=r"self\.trainer\.world_size is not available"):
         fit_by_coterie(Scaling, tmp_path)
     assert not list(tmp_path.iterdir())
 

@@ -102,7 +102,9 @@ def test_a_script_has_to_be_shared(tmp_path):
     (tmp_path / "train.py").write_text("import coterie")
     job = Job(name="x", script=Script.from_path(tmp_path / "train.py", []), root=str(tmp_path))
     check_calls(job, {"train.py": "its digest"}, ())
-    with pytest.raises(JobError, match=r"a script that both sides have, found 'train\.py'"):
+    with pytest.raises(
+        JobError, match=r"script 'train\.py', which is not among the files that both"
+    ):
         check_calls(job, {"other.py": "its digest"}, ())
 
 

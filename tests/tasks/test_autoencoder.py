@@ -78,10 +78,13 @@ def test_scores_are_deterministic_and_include_auroc_with_anomalies() -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"model": nn.Linear(4, 3).double()}, r"as the inputs, \(2, 4\), found \(2, 3\)"),
-        ({"error": F.mse_loss}, r"an error for each of 2 samples, found \(\); return one value a"),
-        ({"train": torch.arange(9)}, r"of floating point, .*, found torch\.int64"),
-        ({"anomalies": []}, "anomalies to hold samples, found an empty dataset"),
+        (
+            {"model": nn.Linear(4, 3).double()},
+            r"3\), but its inputs have \(2, 4\)\. Make them equal",
+        ),
+        ({"error": F.mse_loss}, r"`error` returned \(\) for 2 samples\. Return one value"),
+        ({"train": torch.arange(9)}, r"but it is torch\.int64"),
+        ({"anomalies": []}, r"The `anomalies` dataset is empty\. Check its path"),
     ],
 )
 def test_invalid_arguments_are_refused(changes: dict[str, Any], words: str) -> None:

@@ -71,7 +71,7 @@ class TestSeeds:
         assert torch.equal(seed_centres(torch.ones(5, 2), 3), torch.ones(3, 2))
 
     def test_fewer_samples_than_clusters_are_refused(self) -> None:
-        with pytest.raises(JobError, match="found 3 for 2 samples; choose fewer clusters"):
+        with pytest.raises(JobError, match="Cannot create 3 clusters from 2 samples"):
             task(train=ROWS[:2]).build()
 
 
@@ -132,7 +132,9 @@ class TestKMeans:
         assert counts.tolist() == [5.0, 4.51, 4.51]
 
     def test_the_optimizer_refuses_other_parameters(self) -> None:
-        with pytest.raises(JobError, match=r"shapes \(2, 3\), \(2,\), \(2,\); choose"):
+        with pytest.raises(
+            JobError, match=r"but got parameters of shapes \(2, 3\), \(2,\), \(2,\)"
+        ):
             PerCentre([*nn.Linear(3, 2).parameters(), nn.Parameter(torch.ones(2))])
 
 
@@ -181,7 +183,9 @@ class TestScore:
         assert scores["negative_loss"] == -scores["test_loss"]
 
     def test_a_module_without_energy_and_assign_is_refused(self) -> None:
-        with pytest.raises(JobError, match="with energy and assign, found Linear"):
+        with pytest.raises(
+            JobError, match=r"a torch\.nn\.Module with the methods `energy` and `assign`"
+        ):
             validate_task(task(lambda samples, num: nn.Linear(2, num)))
 
 

@@ -27,5 +27,5 @@ def test_a_lucky_test_ends_no_run(limit: float, found: float) -> None:
 
 
 def test_a_score_that_never_comes_is_not_awaited() -> None:
-    with pytest.raises(TrainingError, match="expected scores with success, as until says"):
+    with pytest.raises(TrainingError, match="`until` names success"):
         score_model(Lucky("CartPole-v1"), nn.Identity(), {"success": 0.9, "minutes": 1})

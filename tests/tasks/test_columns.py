@@ -76,11 +76,11 @@ def test_text_columns_stay_lists() -> None:
 
 def test_batches_with_different_columns_are_refused() -> None:
     whole, gap = {"x": np.array([1, 2])}, {"x": np.array([np.nan])}
-    with pytest.raises(JobError, match=r"hold int64 .* throughout, found float64 .*fill the gaps"):
+    with pytest.raises(JobError, match=r"The column x changes from int64 of shape \(\) to float64"):
         ColumnDataset.of([whole, gap])
-    with pytest.raises(JobError, match="expected the columns x in every batch, found y"):
+    with pytest.raises(JobError, match="One batch has the columns y, but earlier ones have x"):
         ColumnDataset.of([whole, {"y": np.array([1])}])
-    with pytest.raises(JobError, match="found an empty dataset"):
+    with pytest.raises(JobError, match=r"The `train` dataset is empty\. Check its path"):
         resolve_dataset("train", lambda: ColumnDataset.of([]))
 
 

@@ -134,11 +134,14 @@ def scored(**changes: Any) -> dict[str, float]:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"temperature": 0.0}, "a temperature above 0 and groups of at least two"),
-        ({"group": 1}, "found temperature 0.5 and group 1"),
-        ({"views": lambda rows: rows[:, :2]}, r"shaped as the samples, \(2, 4\), found \(2, 2\)"),
-        ({"head": lambda: 3}, "expected the head to be a torch.nn.Module, found int"),
-        ({"labelled": ROWS}, "expected labelled samples of"),
+        ({"temperature": 0.0}, "`temperature` must be greater than 0 and `group` at least"),
+        ({"group": 1}, r"than 0 and `group` at least 2, but they are 0\.5 and 1"),
+        (
+            {"views": lambda rows: rows[:, :2]},
+            r"`views` changed the shape of a batch from \(2, 4\) to \(2",
+        ),
+        ({"head": lambda: 3}, r"The head must be a torch\.nn\.Module"),
+        ({"labelled": ROWS}, "This task needs labelled samples"),
     ],
 )
 def test_invalid_arguments_are_refused(changes: dict[str, Any], words: str) -> None:

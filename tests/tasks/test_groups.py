@@ -67,7 +67,7 @@ def test_a_step_is_made_without_a_task_whose_loss_is_not_finite(
     assert torch.equal(found["heads.b.weight"], before["heads.b.weight"])
     assert not torch.equal(found["trunk.0.weight"], before["trunk.0.weight"])
     (messages,) = learner.task.remarks(learner.model)  # type: ignore[attr-defined]
-    assert messages.startswith("b: its loss was not finite in a step")
+    assert messages.startswith("The loss of b was not finite in a step")
 
 
 def test_gradients_equal_those_of_a_batch_without_the_broken_task() -> None:
@@ -89,12 +89,12 @@ def test_a_batch_of_the_broken_task_alone_changes_nothing() -> None:
 
 
 def test_training_ends_if_all_tasks_are_broken() -> None:
-    with pytest.raises(NonFiniteError, match="found others of a, b"):
+    with pytest.raises(NonFiniteError, match="The losses of a, b are not finite"):
         stepped(MultiTask("t", plain, [part("a", NAN), part("b", NAN)]), [0, NUM])
     learner = stepped(MultiTask("t", plain, [part("a"), part("b")]))
     learner.load_vector(learner.vector() * math.nan)
     with pytest.raises(
-        NonFiniteError, match="found others of a"
+        NonFiniteError, match=r"The losses of a are not finite\. Lower the learning rate"
     ):  # the other has not even been seen
         learner.step([0, 1])
 
@@ -119,7 +119,7 @@ def test_agents_continue_without_a_broken_task_and_report_it_once() -> None:
             job, LearnerSetup(validate_task(task), sgd), World(devices, links, 6, 2 * NUM)
         )
     messages = [event["text"] for event in found.events if event["kind"] == "warning"]
-    assert [text[:16] for text in messages] == ["c is left out: t", "b: its loss was "]
+    assert [text[:16] for text in messages] == ["c is left out: T", "The loss of b wa"]
     vectors = [worker.learner.vector() for worker in found.workers.values()]
     assert all(torch.equal(vectors[0], other) for other in vectors)
     assert bool(vectors[0].isfinite().all())
@@ -146,12 +146,12 @@ def test_a_task_without_an_answer_in_a_table_is_left_out() -> None:
     table = Table(INPUTS, {"a": CLASSES, "b": torch.full((NUM,), MISSING)})
     found = MultiTask("t", plain, [Supervised(n, nn.Linear(5, 3), table, table) for n in "ab"])
     assert list(found.tasks) == ["a"]
-    assert found.left_out == {"b": "expected an answer in train to an input, found none"}
+    assert found.left_out == {"b": "The `train` table has no targets for this task."}
 
 
 def test_the_error_names_each_task_if_none_remains() -> None:
     task = MultiTask("t", plain, [part("a", width=6), part("b", width=7)])
-    with pytest.raises(JobError, match=r"t: expected a task that can be learned.* a: .* b: "):
+    with pytest.raises(JobError, match=r"t: None of the tasks can be trained\. a: .* b: "):
         validate_task(task)
 
 
@@ -163,7 +163,7 @@ def test_until_may_not_name_a_task_that_is_left_out() -> None:
     )
     check_stop_conditions({"b/accuracy": 0.9, "epochs": 3}, spec, task)
     check_stop_conditions({"accuracy": 0.9}, spec, task)
-    with pytest.raises(JobError, match=r"found b/accuracy\. b is left out: the loss"):
+    with pytest.raises(JobError, match=r"\(b/accuracy\)\. .* b is left out: The loss"):
         check_stop_conditions({"b/accuracy": 0.9}, spec, task)
 
 
@@ -174,7 +174,7 @@ def accuracy(predictions: Tensor, targets: Tensor) -> float:
 def test_a_metric_that_raises_is_named_with_its_task() -> None:
     odd = Supervised("b", nn.Linear(5, 3), SOUND, SOUND, F.cross_entropy, metrics={"f1": accuracy})
     task = MultiTask("t", plain, [part("a"), odd])
-    with pytest.raises(JobError, match=r"b: expected metric f1 .* found ValueError: a class is"):
+    with pytest.raises(JobError, match="b: The metric f1 failed on the test set: ValueError"):
         task.score(task.build())
 
 

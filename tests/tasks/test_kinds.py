@@ -145,10 +145,10 @@ class TestFromSpec:
             ({"model": {"call": "coterie.tasks.digits:model", "with": {"w": 1}}}, "'w'"),
             ({"loss": "torch.nn:BCELoss"}, "could not be computed on the first 2 samples"),
             ({"loss": "torch.argmax:x"}, "The module torch.argmax is neither"),
-            ({"train": "builtins:list"}, "found an empty dataset"),
+            ({"train": "builtins:list"}, "dataset is empty"),
             (
                 {"loss": {"call": "torch.nn:CrossEntropyLoss", "with": {"reduction": "sum"}}},
-                "found reduction='sum'",
+                "has reduction='sum'",
             ),
         ],
     )
@@ -218,10 +218,19 @@ class TestSeveral:
     @pytest.mark.parametrize(
         ("changes", "words"),
         [
-            ({"balance": "best"}, "found 'best'"),
-            ({"balance": {"call": "builtins:dict"}}, "expected balance to be a LossWeighting"),
-            ({"tasks": {"shape": {"model": HEAD}}}, "answers of shape, found digit, odd, ink"),
-            ({"tasks": {"ink": {"model": HEAD}}}, "ink: the loss could not be computed"),
+            ({"balance": "best"}, r"Unknown balance 'best'\. Use one of equal, uncertainty"),
+            (
+                {"balance": {"call": "builtins:dict"}},
+                r"`task\.balance` must create a `LossWeighting` or",
+            ),
+            (
+                {"tasks": {"shape": {"model": HEAD}}},
+                "table has no targets for shape, only for digit, odd, ink",
+            ),
+            (
+                {"tasks": {"ink": {"model": HEAD}}},
+                "ink: The loss could not be computed on the first 2 samples",
+            ),
         ],
     )
     def test_errors_name_the_task(self, changes: dict[str, Any], words: str) -> None:
@@ -233,9 +242,18 @@ class TestValidateTask:
     @pytest.mark.parametrize(
         ("loss", "words"),
         [
-            (lambda p, t: F.cross_entropy(p, t).item(), "found float"),
-            (lambda p, t: F.cross_entropy(p, t, reduction="none"), r"found \(2,\)"),
-            (lambda p, t: F.cross_entropy(p, t).detach(), r"found \(\) without one"),
+            (
+                lambda p, t: F.cross_entropy(p, t).item(),
+                r"but is float\. Return the mean over the batch",
+            ),
+            (
+                lambda p, t: F.cross_entropy(p, t, reduction="none"),
+                r"but is \(2,\)\. Return the mean over the batch",
+            ),
+            (
+                lambda p, t: F.cross_entropy(p, t).detach(),
+                r"but is \(\) without one\. Return the mean over the batch",
+            ),
         ],
     )
     def test_the_loss_must_be_a_scalar_with_a_gradient(self, loss: Any, words: str) -> None:

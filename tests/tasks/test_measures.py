@@ -52,7 +52,7 @@ def test_a_linear_probe_finds_linear_classes_only() -> None:
 def test_a_linear_probe_ignores_constant_features() -> None:
     x, y = torch.ones(4, 3), torch.tensor([2, 2, 2, 5])
     assert linear_probe((x, y), (x, y)) == 0.75
-    with pytest.raises(JobError, match="labelled samples for a linear probe, found none"):
+    with pytest.raises(JobError, match="The linear probe has no labelled samples"):
         linear_probe((x[:0], y[:0]), (x, y))
 
 

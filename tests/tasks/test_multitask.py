@@ -334,25 +334,43 @@ def test_other_trunks_train_with_missing_answers(
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda: MultiTask("t", trunk, []), "at least one task, found none"),
-        (lambda: MultiTask("t", trunk, [OWN[0], OWN[0]]), "found 'kind' twice"),
-        (lambda: MultiTask("t", trunk, [classes(TABLE, "a.b")]), "without '.' and '/'"),
-        (lambda: MultiTask("t", trunk, [classes(TABLE, "train")]), "another name than 'train'"),
-        (lambda: MultiTask("t", trunk, [classes(TABLE, "sort")]), "answers of sort, found kind"),
-        (lambda: MultiTask("t", trunk, OWN, {"kinds": 1.0}), "found one of kinds"),
-        (lambda: MultiTask("t", trunk, OWN, "best"), "found 'best'"),
-        (lambda: MultiTask("t", lambda: 3, OWN).build(), "the trunk of t to be a torch.nn.Module"),
+        (lambda: MultiTask("t", trunk, []), r"t: There are no tasks\. Add at least one"),
+        (lambda: MultiTask("t", trunk, [OWN[0], OWN[0]]), "Rename 'kind', which occurs twice"),
+        (
+            lambda: MultiTask("t", trunk, [classes(TABLE, "a.b")]),
+            "t: Task names must be unique and must not be empty",
+        ),
+        (
+            lambda: MultiTask("t", trunk, [classes(TABLE, "train")]),
+            "t: The task name 'train' is reserved by torch",
+        ),
+        (
+            lambda: MultiTask("t", trunk, [classes(TABLE, "sort")]),
+            "The table has no targets for sort, only for kind",
+        ),
+        (
+            lambda: MultiTask("t", trunk, OWN, {"kinds": 1.0}),
+            "The balance has weights for unknown tasks: kinds",
+        ),
+        (
+            lambda: MultiTask("t", trunk, OWN, "best"),
+            r"Unknown balance 'best'\. Use one of equal, uncertainty",
+        ),
+        (
+            lambda: MultiTask("t", lambda: 3, OWN).build(),
+            r"The trunk of t must be a torch\.nn\.Module",
+        ),
         (
             lambda: MultiTask(
                 "t",
                 trunk,
                 [Supervised("p", trunk, *[OWN[0].train] * 2, predict=lambda m, d: (m(d), d))],
             ),
-            "found predict",
+            "p cannot use `predict` with a shared trunk",
         ),
         (
             lambda: MultiTask("t", trunk, [Supervised("x", head(1), *[[1.0, 2.0]] * 2)]).fetch([0]),
-            "expected x to have samples of",
+            r"The batches of x must be \(inputs",
         ),
     ],
 )
@@ -374,16 +392,18 @@ def test_the_module_given_as_a_trunk_is_copied() -> None:
 def test_a_balance_that_compares_tasks_is_refused_where_they_have_owners(balance: str) -> None:
     owned = {"kind": ["a"], "real": ["b"]}
     for place in (owned, "auto"):
-        with pytest.raises(JobError, match="which compares tasks"):
+        with pytest.raises(
+            JobError, match="compares tasks, but they are placed on different agents"
+        ):
             MultiTask("two", trunk, OWN, balance, place)
     MultiTask("two", trunk, OWN, balance, {"kind": ["a"], "real": ["a"]})
     MultiTask("two", trunk, SHARED, balance, "auto")  # a table's tasks live together
 
 
 def test_tasks_that_share_a_table_have_the_same_owners() -> None:
-    with pytest.raises(JobError, match="expected kind and real, which share a table"):
+    with pytest.raises(JobError, match="kind and real share a table"):
         MultiTask("two", trunk, SHARED, place={"kind": ["a"], "real": ["b"]})
-    with pytest.raises(JobError, match="found none for real"):
+    with pytest.raises(JobError, match=r"`place` gives no agent to real\. Name at least one"):
         MultiTask("two", trunk, OWN, place={"kind": ["a"]})
 
 

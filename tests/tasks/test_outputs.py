@@ -69,8 +69,10 @@ def test_other_losses_receive_the_logits() -> None:
 
 
 def test_missing_losses_and_labels_are_refused() -> None:
-    with pytest.raises(JobError, match="a model that returns its loss, found Tensor without"):
+    with pytest.raises(
+        JobError, match="The model returned an object of type Tensor without a loss"
+    ):
         own_loss(torch.ones(1), None)
     rows = [{"x": row["x"]} for row in ROWS]
-    with pytest.raises(JobError, match="expected batches with 'labels', found 'x'"):
+    with pytest.raises(JobError, match=r"The batch has no 'labels', only 'x'\. Rename the column"):
         validate_task(Supervised("named", Named, rows, rows))

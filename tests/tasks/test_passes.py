@@ -70,14 +70,17 @@ def test_num_samples_limits_an_endless_stream() -> None:
 @pytest.mark.parametrize(
     ("make", "words"),
     [
-        (lambda: Streamed(iter([1])), "can be restarted, found list_iterator"),
-        (lambda: Streamed({1}, num_samples=0), "num_samples of at least 1, found 0"),
-        (lambda: len(Streamed(set())), "a stream of samples, found an empty one"),
+        (lambda: Streamed(iter([1])), "The stream is of type list_iterator and can be"),
+        (lambda: Streamed({1}, num_samples=0), "`num_samples` must be at least 1, but is 0"),
+        (lambda: len(Streamed(set())), r"The stream is empty\. Check its path"),
         (
             lambda: Streamed({1}, num_samples=2)[1],
-            "2 samples in each epoch .* found 1 in one;",
+            "The stream ended after 1 of 2 samples",
         ),
-        (lambda: as_map_style("train", 3), "train to be a dataset .* found int"),
+        (
+            lambda: as_map_style("train", 3),
+            "`train` must be a dataset with `__len__` and `__getitem__`",
+        ),
     ],
 )
 def test_invalid_streams_are_refused(make: Any, words: str) -> None:
@@ -124,7 +127,9 @@ class Split(IterableDataset[int]):
 def test_a_stream_is_not_read_in_parts() -> None:
     stream = Streamed(Split())
     assert list(DataLoader(stream, batch_size=None, num_workers=1)) == list(range(NUM))
-    with pytest.raises(JobError, match=r"at most one worker .* found 2; set num_workers=1"):
+    with pytest.raises(
+        JobError, match=r"at most one DataLoader worker, but the loader has 2\. Set"
+    ):
         list(DataLoader(stream, num_workers=2))
 
 

@@ -95,11 +95,17 @@ def test_it_learns_to_ignore_noise() -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"ways": 1}, "expected at least 2 ways"),
-        ({"train": TensorDataset(INPUTS[:3], LABELS[:3])}, "at least two training samples"),
-        ({"test": TensorDataset(INPUTS, LABELS + 1)}, "classes in the training set, found class 4"),
-        ({"train": INPUTS}, "expected labelled samples"),
-        ({"temperature": 0.0}, "a temperature above 0"),
+        ({"ways": 1}, "toy: `ways` must be at least 2"),
+        (
+            {"train": TensorDataset(INPUTS[:3], LABELS[:3])},
+            "training set needs at least two classes with two samples",
+        ),
+        (
+            {"test": TensorDataset(INPUTS, LABELS + 1)},
+            "Class 4 is in the test set but not in the training set",
+        ),
+        ({"train": INPUTS}, "This task needs labelled samples"),
+        ({"temperature": 0.0}, "`shots` at least 1 and `temperature` greater than 0"),
     ],
 )
 def test_invalid_arguments_are_refused(changes: dict[str, Any], words: str) -> None:

@@ -58,7 +58,7 @@ def test_passes_positional_and_named_arguments(write: Write, tmp_path: Path) -> 
     ("source", "attribute", "words"),
     [
         ("def net(): ...", "nett", "there is no 'nett'. Did you mean net?"),
-        ("SIZE = 3", "SIZE", "to be callable, found 3"),
+        ("SIZE = 3", "SIZE", "is not callable, but is 3"),
         ("import no_such_thing", "net", "ModuleNotFoundError: No module named 'no_such_thing'"),
         ("1 / 0", "net", "ZeroDivisionError: division by zero"),
         ("def net(:", "net", "SyntaxError"),
@@ -85,7 +85,7 @@ def test_the_error_names_the_folder_of_a_missing_module(
 
 def test_another_module_of_the_same_name_is_refused(write: Write, tmp_path: Path) -> None:
     (tmp_path / "json.py").write_text("def mine(): ...")
-    with pytest.raises(JobError, match=r"module json to be .*json\.py, found .*rename yours"):
+    with pytest.raises(JobError, match="Rename your module"):
         resolve(CallableRef(call="json:loads"), tmp_path)
 
 
@@ -125,8 +125,8 @@ def test_a_quoted_error_is_one_line() -> None:
 
 def test_a_number_in_quotes_names_its_key(tmp_path: Path) -> None:
     ref = CallableRef(call="torch.optim:SGD", kwargs={"lr": "1e-1"})
-    with pytest.raises(JobError, match=r"a number for lr, found the text '1e-1'; .*: \{lr: 1e-1\}"):
+    with pytest.raises(JobError, match="`lr` must be a number, but is the text '1e-1'"):
         instantiate(ref, tmp_path, [])
     required = CallableRef(call="torch.nn:Linear", kwargs={"in_features": "4", "out_features": 2})
-    with pytest.raises(JobError, match="write in_features without quotes"):
+    with pytest.raises(JobError, match="Write in_features without quotes"):
         instantiate(required, tmp_path)

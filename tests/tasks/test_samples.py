@@ -47,13 +47,13 @@ class TestUnlabelledSamples:
 
     def test_missing_datasets_are_none_and_empty_ones_are_refused(self) -> None:
         assert UnlabelledSamples.optional("labelled", None, None) is None
-        with pytest.raises(JobError, match="labelled to hold samples, found an empty dataset"):
+        with pytest.raises(JobError, match=r"The `labelled` dataset is empty\. Check its path"):
             UnlabelledSamples.optional("labelled", [], None)
 
     def test_samples_that_are_no_floats_are_refused(self) -> None:
-        with pytest.raises(JobError, match=r"floating point, .* found torch\.int64"):
+        with pytest.raises(JobError, match=r"but it is torch\.int64"):
             UnlabelledSamples.of("train", [1, 2]).inputs([0])
-        with pytest.raises(JobError, match="expected labelled samples of"):
+        with pytest.raises(JobError, match="This task needs labelled samples"):
             list(UnlabelledSamples.of("labelled", ROWS).labelled_batches())
 
 

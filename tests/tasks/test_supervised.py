@@ -78,7 +78,7 @@ class TestContract:
             task().name = "other"
 
     def test_an_unknown_option_is_refused(self) -> None:
-        with pytest.raises(JobError, match=r"expected metrics, .*, found metric$"):
+        with pytest.raises(JobError, match=r"has no option metric\. Its options are metrics"):
             task(metric={})
 
 
@@ -96,7 +96,7 @@ class TestBuild:
         assert module.weight.any()
 
     def test_other_objects_are_refused_as_models(self) -> None:
-        with pytest.raises(JobError, match=r"to be a torch.nn.Module, found int"):
+        with pytest.raises(JobError, match=r"The model must be a torch\.nn\.Module"):
             task(model=lambda: 3).build()
 
 
@@ -139,9 +139,9 @@ class TestDatasets:
     @pytest.mark.parametrize(
         ("train", "words"),
         [
-            ([], "train to hold samples, found an empty dataset"),
-            (lambda: 3, "__len__ and __getitem__, found int"),
-            (iter([1]), "found list_iterator"),
+            ([], r"The `train` dataset is empty\. Check its path"),
+            (lambda: 3, "with `__len__` and `__getitem__`, but is of type int"),
+            (iter([1]), "The stream is of type list_iterator and can be"),
         ],
     )
     def test_refused(self, train: Any, words: str) -> None:
@@ -182,7 +182,7 @@ class TestLoss:
         ],
     )
     def test_losses_without_a_mean_are_refused(self, loss: Any) -> None:
-        with pytest.raises(JobError, match="mean over the batch, found reduction="):
+        with pytest.raises(JobError, match="but it must be a mean over the batch"):
             task(loss=loss)
 
     def test_class_weights_follow_the_model(self) -> None:
@@ -192,7 +192,7 @@ class TestLoss:
 
     def test_samples_that_are_no_pairs_need_predict(self) -> None:
         one = task(train=[{"x": torch.ones(3)}] * 2)
-        with pytest.raises(JobError, match="rename the column, or pass predict"):
+        with pytest.raises(JobError, match=r"only 'x'\. Rename the column, or pass `predict`"):
             one.loss(one.build(), one.fetch([0]))
 
 
@@ -259,5 +259,5 @@ class TestScore:
 
     def test_a_metric_must_be_one_number(self) -> None:
         one = task(metrics={"both": lambda predictions, targets: {"a": 1}})
-        with pytest.raises(JobError, match="metric both to be one number, found dict"):
+        with pytest.raises(JobError, match="The metric both must return one number"):
             one.score(one.build())

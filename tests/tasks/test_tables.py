@@ -33,5 +33,5 @@ def test_answers_of_a_batch_come_with_their_indices() -> None:
 
 
 def test_answers_of_another_length_are_refused() -> None:
-    with pytest.raises(JobError, match="an answer of digit for each of 4 inputs, found 3"):
+    with pytest.raises(JobError, match="The table has 4 inputs but 3 targets for digit"):
         Table(torch.eye(4), {"digit": torch.zeros(3)})

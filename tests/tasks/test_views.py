@@ -62,5 +62,5 @@ def test_an_interval_or_a_rectangle_is_covered() -> None:
 
 
 def test_samples_of_other_shapes_need_views() -> None:
-    with pytest.raises(JobError, match=r"shape \(1, 2, 3, 4\); give views"):
+    with pytest.raises(JobError, match=r"default augmentation for samples of shape \(1, 2, 3, 4\)"):
         views.by_shape(torch.zeros(2, 1, 2, 3, 4))

@@ -122,5 +122,5 @@ def test_a_balance_may_be_an_object(balance: Any) -> None:
 
 
 def test_unknown_aggregation_rules_are_refused() -> None:
-    with pytest.raises(JobError, match=r"expected one of pcgrad, .* as law, found 'krum'"):
+    with pytest.raises(JobError, match=r"Unknown conflict rule 'krum'\. Use one of pcgrad"):
         GradientConflictRule("krum")

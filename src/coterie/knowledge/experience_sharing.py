@@ -248,6 +248,6 @@ def _as_replay_student(student: Student) -> ReplayStudent:
     if isinstance(student, ReplayStudent):
         return student
     raise KnowledgeUpdateError(
-        f"{student.name} is a {type(student).__name__}, which does not keep transitions. Implement "
-        "`transitions` and `absorb`, or use another transfer method."
+        f"{student.name} is of type {type(student).__name__}, which does not keep transitions. "
+        "Implement `transitions` and `absorb`, or use another transfer method."
     )

@@ -304,7 +304,8 @@ class Clusters(DatasetTask):
             return model
         raise JobError(
             f"The model of {self.name} must be a torch.nn.Module with the methods `energy` and "
-            f"`assign`, such as `KMeans` or `GaussianMixture`, but it is a {type(model).__name__}."
+            "`assign`, such as `KMeans` or `GaussianMixture`, but it is of type "
+            f"{type(model).__name__}."
         )
 
     def fetch(self, indices: Sequence[int]) -> Batch:

@@ -208,8 +208,8 @@ def reinforcement_task(name: str, spec: ReinforcementSpec, root: str) -> Reinfor
         version = min(task.space_version, spec.space_version or task.space_version)
         return dataclasses.replace(task, name=name, space_version=version)
     raise JobError(
-        f"`task.algorithm` created a {type(task).__name__}, which is not an algorithm. Use a "
-        "built-in one such as ppo, dqn or sac, or a subclass of "
+        f"`task.algorithm` created an object of type {type(task).__name__}, which is not an "
+        "algorithm. Use a built-in one such as ppo, dqn or sac, or a subclass of "
         "`coterie.tasks.reinforcement.Algorithm`."
     )
 
@@ -246,9 +246,9 @@ def _build_balance(spec: MultiSpec, root: str) -> str | dict[str, float] | Balan
     if isinstance(balance, LossWeighting | GradientConflictRule):
         return balance
     raise JobError(
-        "`task.balance` must create a `LossWeighting` or `GradientConflictRule`, but created a "
-        f"{type(balance).__name__}. Use a class from `coterie.tasks.weighing`, or a subclass of "
-        "one."
+        "`task.balance` must create a `LossWeighting` or `GradientConflictRule`, but created an "
+        f"object of type {type(balance).__name__}. Use a class from `coterie.tasks.weighing`, or a "
+        "subclass of one."
     )
 
 

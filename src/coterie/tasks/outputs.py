@@ -37,8 +37,8 @@ def own_loss(outputs: Any, targets: Any) -> Tensor:
     if isinstance(loss, Tensor):
         return loss
     raise JobError(
-        f"The model returned a {type(outputs).__name__} without a loss. Add {LABELS!r} to each "
-        "batch, or use a loss function of (predictions, targets)."
+        f"The model returned an object of type {type(outputs).__name__} without a loss. Add "
+        f"{LABELS!r} to each batch, or use a loss function of (predictions, targets)."
     )
 
 

@@ -112,8 +112,9 @@ class Streamed:
     def __init__(self, stream: Iterable[Any], num_samples: int | None = None) -> None:
         if iter(stream) is stream:
             raise JobError(
-                f"A {type(stream).__name__} can be read only once, but the stream is restarted in "
-                "each epoch. Pass an IterableDataset whose `__iter__` opens it."
+                f"The stream is of type {type(stream).__name__} and can be read only once, but it "
+                "must be restarted in each epoch. Pass an IterableDataset whose `__iter__` opens "
+                "it."
             )
         if num_samples is not None and num_samples < 1:
             raise JobError(f"`num_samples` must be at least 1, but is {num_samples}.")

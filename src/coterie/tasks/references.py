@@ -96,10 +96,10 @@ def instantiate(ref: CallableRef, root: str | Path, *args: object) -> Any:
         raise
     except Exception as error:
         texts = [name for name, value in ref.kwargs.items() if is_quoted_number(value)]
-        remedy = remedy_for(error)
+        remedy = remedy_for(error) or "Fix it, or check its arguments."
         remedy = f"Write {', '.join(texts)} without quotes." if texts else remedy
         raise UserCodeError(
-            f"{ref.call} failed with {quoted(error).rstrip('.')}. {remedy}".rstrip()
+            f"{ref.call} failed with {quoted(error).rstrip('.')}. {remedy}"
         ) from error
 
 

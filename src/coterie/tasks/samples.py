@@ -57,7 +57,7 @@ def resolve_dataset(role: str, given: DatasetSource) -> MapStyle:
     found = ColumnDataset.read(found) if isinstance(found, Columnar) else found
     if isinstance(found, IterableDataset) or not isinstance(found, MapStyle):
         raise JobError(
-            f"`{role}` must be a dataset with `__len__` and `__getitem__`, but is a "
+            f"`{role}` must be a dataset with `__len__` and `__getitem__`, but is of type "
             f"{type(found).__name__}. Samples need indices so that each is used once per epoch."
         )
     if len(found) == 0:
@@ -193,8 +193,8 @@ def split_labelled(data: Any) -> tuple[Tensor, Tensor]:
     if isinstance(data, tuple | list) and len(data) == 2 and isinstance(data[1], Tensor):
         return extract_inputs(data), data[1].long().cpu()
     raise JobError(
-        f"This task needs labelled samples, but a batch is a {type(data).__name__}. Return (input, "
-        "label) pairs from the dataset."
+        f"This task needs labelled samples, but a batch is of type {type(data).__name__}. Return "
+        "(input, label) pairs from the dataset."
     )
 
 
@@ -210,7 +210,7 @@ def built(role: str, model: ModelSource) -> nn.Module:
     if isinstance(module, nn.Module):
         return wrap_keras_model(module)
     raise JobError(
-        f"The {role} must be a torch.nn.Module, but its function returned a "
+        f"The {role} must be a torch.nn.Module, but its function returned an object of type "
         f"{type(module).__name__}."
     )
 

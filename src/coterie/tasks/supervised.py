@@ -102,8 +102,8 @@ def predict_pairs(model: nn.Module, data: Any) -> tuple[Any, Any]:
         return predict_by_name(model, data)
     size = f" of {len(data)}" if isinstance(data, tuple | list) else ""
     raise JobError(
-        f"A batch must be (inputs, targets), but is a {type(data).__name__}{size}. Pass `predict`, "
-        "a function of (model, batch) that returns (predictions, targets)."
+        f"A batch must be (inputs, targets), but is of type {type(data).__name__}{size}. Pass "
+        "`predict`, a function of (model, batch) that returns (predictions, targets)."
     )
 
 
@@ -342,8 +342,8 @@ def _concatenate(parts: Sequence[Any]) -> Any:
         case list():
             return [item for part in parts for item in part]
     raise JobError(
-        f"Predictions and targets must be tensors, but one is a {type(parts[0]).__name__}. Return "
-        "tensors from `predict`, or use a metric with `reset`, `update` and `compute`."
+        f"Predictions and targets must be tensors, but one is of type {type(parts[0]).__name__}. "
+        "Return tensors from `predict`, or use a metric with `reset`, `update` and `compute`."
     )
 
 
@@ -371,8 +371,8 @@ def _to_float(name: str, value: Any) -> float:
         return float(value)
     except (TypeError, ValueError, RuntimeError):
         raise UserCodeError(
-            f"The metric {name} must return one number, but returned a {type(value).__name__}. "
-            "Return a float or a one-element tensor."
+            f"The metric {name} must return one number, but returned an object of type "
+            f"{type(value).__name__}. Return a float or a one-element tensor."
         ) from None
 
 

@@ -275,7 +275,7 @@ def test_prototypes_teach_the_means_of_classes_that_others_have_too() -> None:
     studies[0].meet(store)
     assert {event.kind for event in studies[1].meet(store)} <= {"lesson_taken", "lesson_refused"}
     stranger = KnowledgeExchange(nearest("z"), [Means()])
-    assert "expected a class that z has too" in stranger.meet(store)[0].reason
+    assert "and z have no class in common" in stranger.meet(store)[0].reason
     with pytest.raises(JobError, match="The task z has 3 labels, but `classes` names"):
         _ = nearest("z", class_names=("a", "b")).classes
 

@@ -84,4 +84,4 @@ def test_a_learned_strength_is_what_held_out_samples_say() -> None:
 def test_patterns_that_match_no_name_are_refused() -> None:
     _, _, event = exchange(KnowledgeSettings(strength={"conv1.*": 1}))
     assert isinstance(event, UpdateRejected)
-    assert "expected a pattern of names such as trunk.0.weight, found conv1.*" in event.reason
+    assert "matches conv1.*. Use a pattern for names such as trunk.0.weight" in event.reason

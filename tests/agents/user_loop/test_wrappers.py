@@ -63,7 +63,7 @@ def looped() -> tuple[ScriptLoop, torch.optim.Optimizer]:
 @pytest.mark.parametrize(
     ("loader", "words"),
     [
-        (DataLoader(TensorDataset(torch.ones(0))), "to hold samples, found an empty dataset"),
+        (DataLoader(TensorDataset(torch.ones(0))), "dataset is empty"),
         (DataLoader(Numbered(Streamed()), shuffle=True), "A stream cannot be shuffled"),
         (DataLoader(Streamed(), batch_size=None), "batch_size and shuffle only"),
         (DataLoader(PAIRS, sampler=WeightedRandomSampler([1.0] * 6, 6)), "WeightedRandomSampler"),

@@ -98,7 +98,9 @@ def test_an_environment_that_always_fails_ends_the_run() -> None:
             raise ValueError("no such level")
 
     environments = make_environments(Broken, 1, seed=0)
-    with pytest.raises(TrainingError, match="found ValueError: no such level, 5 times in a row"):
+    with pytest.raises(
+        TrainingError, match="`reset` failed 5 times in a row: ValueError: no such level"
+    ):
         environments.reset(np.arange(1))
 
 
@@ -133,9 +135,9 @@ def test_composed_observations_become_one_array() -> None:
 @pytest.mark.parametrize(
     ("source", "message"),
     [
-        ("Cartpole-v9", "expected to make the environment Cartpole-v9, found"),
-        (dict, "found dict without reset, step, observation_space, action_space"),
-        (generated_agents_parallel_v0.parallel_env, "found one of PettingZoo, for several"),
+        ("Cartpole-v9", "Cannot create the environment Cartpole-v9: NameNotFound"),
+        (dict, "because it lacks reset, step, observation_space, action_space"),
+        (generated_agents_parallel_v0.parallel_env, "This is a multi-agent PettingZoo environment"),
     ],
 )
 def test_other_things_are_refused(source: Any, message: str) -> None:
@@ -183,7 +185,9 @@ def test_episodes_that_do_not_repeat_are_noticed() -> None:
 
     environments = make_environments(Unseeded, 2, seed=0)
     environments.reset(WHICH)
-    with pytest.raises(CheckpointError, match="led to other observations"):
+    with pytest.raises(
+        CheckpointError, match="The same seed and actions led to different observations"
+    ):
         environments.restore(environments.state())
 
 

@@ -151,5 +151,5 @@ def test_an_epoch_cannot_be_ended_by_one_agent() -> None:
         def on_train_batch_start(self, batch: Any, batch_idx: int) -> int:
             return -1
 
-    with pytest.raises(JobError, match="to return nothing, found -1"):
+    with pytest.raises(JobError, match=r"would end the epoch on only one agent\. Return nothing"):
         learner(Ending).step([0, 1])

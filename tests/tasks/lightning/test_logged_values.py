@@ -65,9 +65,9 @@ def test_a_collection_of_metrics_gives_its_own_metrics_and_no_copies() -> None:
 @pytest.mark.parametrize(
     ("value", "reduction", "words"),
     [
-        (torch.ones(2), "mean", "found a tensor of 2; log its mean"),
-        ({"a": 1}, "mean", "one number or a metric, found dict"),
-        (1.0, "median", "to be mean, sum, min, max, found median"),
+        (torch.ones(2), "mean", r"got a tensor of 2\. Log the mean, or each value under its"),
+        ({"a": 1}, "mean", r"\.\.\.\) needs one number or a metric, but got dict"),
+        (1.0, "median", r"reduce_fx median\. Use one of mean, sum, min, max"),
     ],
 )
 def test_other_values_are_refused(value: Any, reduction: str, words: str) -> None:
@@ -78,5 +78,5 @@ def test_other_values_are_refused(value: Any, reduction: str, words: str) -> Non
 def test_one_name_has_one_meaning_in_a_hook() -> None:
     values = logged()
     values.add("on_train_epoch_end", "x", 1.0, EPOCH, 1, "sum")
-    with pytest.raises(JobError, match="with the same arguments in all of training_step"):
+    with pytest.raises(JobError, match=r"\.\.\.\) with different arguments\. Use the same ones"):
         values.add("training_step", "x", 1.0, EPOCH, 1, "sum")

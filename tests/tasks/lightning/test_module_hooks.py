@@ -27,14 +27,14 @@ class Iterating(Net):
 @pytest.mark.parametrize(
     ("module", "words"),
     [
-        (with_method("backward"), r"found backward in Own \(backward: the step is taken on"),
-        (with_method("optimizer_step"), "use on_before_optimizer_step, or a schedule"),
+        (with_method("backward"), "The Lightning module Own uses backward"),
+        (with_method("optimizer_step"), r"so use on_before_optimizer_step or a scheduler\)"),
         (with_method("on_save_checkpoint"), "keep the state in a buffer"),
         (with_method("training_epoch_end"), "use on_train_epoch_end"),
-        (with_method("on_later_hook"), "on_later_hook: nothing calls it here"),
+        (with_method("on_later_hook"), "on_later_hook: Coterie does not call this hook"),
         (Manual(), "automatic_optimization = False"),
         (Iterating(), r"training_step\(dataloader_iter\)"),
-        (nn.Linear(2, 2), "with training_step, found Linear"),
+        (nn.Linear(2, 2), "The Lightning module Linear has no `training_step`"),
     ],
 )
 def test_what_would_have_no_effect_is_refused(module: nn.Module, words: str) -> None:

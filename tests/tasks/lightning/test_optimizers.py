@@ -53,21 +53,30 @@ def test_every_documented_form_is_read(returned: Any, schedules: list[Any]) -> N
 @pytest.mark.parametrize(
     ("returned", "words"),
     [
-        (None, "a dictionary with the key optimizer, found None"),
-        ([], "one optimizer, found 0"),
-        ([SGD, SGD], "one optimizer, found 2"),
-        ([{"optimizer": SGD}, {"optimizer": SGD}], "one optimizer, found 2"),
-        ({"lr_scheduler": STEP}, "with the key optimizer, found {'lr_scheduler'"),
-        ((SGD, STEP), "two lists of optimizer and schedules"),
-        ({"optimizer": SGD, "lr_scheduler": PLATEAU}, "the name of a logged value under monitor"),
-        ({"optimizer": SGD, "lr_scheduler": {"interval": "step"}}, "the key scheduler"),
-        ({"optimizer": SGD, "lr_scheduler": {**EVERY_STEP, "interval": "day"}}, "not 'day'"),
+        (None, r"`configure_optimizers` returned None\. Return an optimizer"),
+        ([], "`configure_optimizers` returned 0 optimizers"),
+        ([SGD, SGD], "`configure_optimizers` returned 2 optimizers"),
+        ([{"optimizer": SGD}, {"optimizer": SGD}], "`configure_optimizers` returned 2 optimizers"),
+        ({"lr_scheduler": STEP}, "or a dict with the key 'optimizer'"),
+        ((SGD, STEP), "Return an optimizer, a list with one optimizer, two lists"),
+        (
+            {"optimizer": SGD, "lr_scheduler": PLATEAU},
+            r"without 'monitor'\. Set it to a logged name",
+        ),
+        (
+            {"optimizer": SGD, "lr_scheduler": {"interval": "step"}},
+            "A scheduler config from `configure_optimizers` has no key",
+        ),
+        (
+            {"optimizer": SGD, "lr_scheduler": {**EVERY_STEP, "interval": "day"}},
+            "config from `configure_optimizers` has the interval 'day'",
+        ),
         (
             {
                 "optimizer": SGD,
                 "lr_scheduler": {"scheduler": PLATEAU, "monitor": "x", "interval": "step"},
             },
-            "to move by epochs, not by steps",
+            "Use the interval 'epoch'",
         ),
     ],
 )
@@ -90,7 +99,7 @@ def by_step(self: nn.Module) -> Any:
 
 def test_a_configured_schedule_must_be_used() -> None:
     optimizer = configure(by_step)
-    with pytest.raises(JobError, match="the schedule that configure_optimizers returns"):
+    with pytest.raises(JobError, match="`configure_optimizers` returns a scheduler that"):
         optimizer.step()
     scheduled(optimizer)
     optimizer.step()
@@ -115,7 +124,9 @@ def test_a_module_may_step_schedulers_itself() -> None:
         return {"optimizer": torch.optim.SGD(self.parameters()), "lr_scheduler": Own()}
 
     steps: list[Any] = []
-    with pytest.raises(JobError, match="a scheduler of torch, found Own; define lr_scheduler_step"):
+    with pytest.raises(
+        JobError, match=r"Own is not a torch scheduler\. Define `lr_scheduler_step`"
+    ):
         configure(make)
     optimizer = configure(make, lr_scheduler_step=lambda self, *given: steps.append(given))
     schedule: Any = scheduled(optimizer)
@@ -124,12 +135,12 @@ def test_a_module_may_step_schedulers_itself() -> None:
 
 
 def test_a_schedule_of_another_optimizer_is_refused() -> None:
-    with pytest.raises(JobError, match="schedules of the optimizer that"):
+    with pytest.raises(JobError, match="Create it for the optimizer that you return"):
         configure(lambda self: ([torch.optim.SGD(self.parameters())], [STEP]))
 
 
 def test_other_parameters_and_optimizers_are_refused() -> None:
-    with pytest.raises(JobError, match="parameters of a Lightning task"):
+    with pytest.raises(JobError, match="optimizer `configured` works only with a Lightning task"):
         configured([nn.Parameter(torch.ones(1))])
-    with pytest.raises(JobError, match="configured with a schedule"):
+    with pytest.raises(JobError, match="`scheduled` needs a scheduler from `configure_optimizers`"):
         scheduled(SGD)

@@ -84,15 +84,15 @@ def test_a_step_without_a_loss_is_refused() -> None:
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return {"scores": self.inner(batch[0])}
 
-    with pytest.raises(JobError, match="to return a loss, found NoneType; return it, or a dict"):
+    with pytest.raises(JobError, match="Return the loss tensor, or a dict with it under 'loss'"):
         validate_task(task(Lossless))
 
 
 @pytest.mark.parametrize(
     ("module", "metrics", "words"),
     [
-        (Net, ["f1"], "to log f1, found val_loss, val_acc; log it for the epoch"),
-        (Silent, [], "to return its loss or to log it as val_loss"),
+        (Net, ["f1"], r"does not log f1\. It logs val_loss, val_acc"),
+        (Silent, [], "Return the loss, or log it as val_loss"),
     ],
 )
 def test_scores_that_are_not_logged_are_missed(
@@ -112,11 +112,11 @@ def test_validation_is_tried_before_the_run() -> None:
         def validation_step(self, batch: Any, batch_idx: int) -> Any:
             return self.trainer.world_size
 
-    with pytest.raises(JobError, match="to log f1, found val_loss"):
+    with pytest.raises(JobError, match=r"l: `validation_step` does not log f1\. It logs val_loss"):
         validate_task(task(metrics=["f1"]))
-    with pytest.raises(JobError, match=r"without self\.trainer\.world_size"):
+    with pytest.raises(JobError, match=r"self\.trainer\.world_size is not available"):
         validate_task(task(Scaled))
-    with pytest.warns(UserWarning, match="tried on 2 samples: ValueError: expected samples of"):
+    with pytest.warns(UserWarning, match="on 2 samples failed: ValueError: expected samples of"):
         validate_task(task(Ranked))
 
 

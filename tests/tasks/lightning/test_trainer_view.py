@@ -38,9 +38,9 @@ def test_the_limits_are_those_of_the_job(
 
 
 def test_what_there_is_not_is_refused() -> None:
-    with pytest.raises(JobError, match=r"without self\.trainer\.world_size, found one with it"):
+    with pytest.raises(JobError, match=r"self\.trainer\.world_size is not available"):
         trainer().world_size  # noqa: B018
-    with pytest.raises(JobError, match=r"without self\.trainer\.should_stop"):
+    with pytest.raises(JobError, match=r"self\.trainer\.should_stop is not available"):
         trainer().should_stop = True
 
 
@@ -69,9 +69,13 @@ def test_gradients_are_clipped_by_norm_or_value(algorithm: str, clipped: float) 
 @pytest.mark.parametrize(
     ("hook", "options", "words"),
     [
-        ("setup", {}, "in a step or around a pass, found it in setup"),
-        ("", {}, "found it in code that no hook calls"),
-        ("training_step", {"on_step": False}, "for the step, the epoch or both, found neither"),
+        ("setup", {}, r"\.\.\.\) cannot be called in setup\. Move it to a step"),
+        ("", {}, r"\.\.\.\) cannot be called in code outside a hook\. Move it"),
+        (
+            "training_step",
+            {"on_step": False},
+            r"\.\.\.\) has both on_step and on_epoch set to False",
+        ),
     ],
 )
 def test_a_value_is_logged_where_it_counts(hook: str, options: Any, words: str) -> None:

@@ -82,7 +82,9 @@ def test_a_schedule_that_watches_nothing_is_refused() -> None:
     learner = watching("f1")
     learner.score()  # an agent that has trained nothing cannot tell
     learner.step([0, 1])
-    with pytest.raises(JobError, match="to log f1, which its schedule watches, found train_loss"):
+    with pytest.raises(
+        JobError, match="scheduler monitors f1, but the module logs only train_loss"
+    ):
         learner.score()
     lenient = watching("f1", strict=False)
     lenient.step([0, 1])

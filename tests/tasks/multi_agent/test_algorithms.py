@@ -70,13 +70,18 @@ def test_a_game_that_crashes_is_restarted_and_reported(tmp_path):
 @pytest.mark.parametrize(
     ("kind", "environment", "settings", "message"),
     [
-        ("PPO", "Spread-v0", {}, "use the algorithm ippo"),
-        ("IPPO", "CartPole-v1", {}, "use ppo"),
-        ("IPPO", "Pendulum-v1", {}, "use ppo"),
-        ("IPPO", Signs, {"policies": "shared"}, "others of dial than of picker_0"),
+        ("PPO", "Spread-v0", {}, "Use the algorithm `ippo` or `mappo`"),
+        ("IPPO", "CartPole-v1", {}, "a single-agent environment"),
+        ("IPPO", "Pendulum-v1", {}, "a single-agent environment"),
+        ("IPPO", Signs, {"policies": "shared"}, "dial and picker_0 cannot share a policy"),
         ("IPPO", Signs, {"policies": "own"}, "kind, shared, independent"),
-        ("IPPO", Signs, {"policies": ["wolf*"]}, "matches none"),
-        ("SelfPlay", "Spread-v0", {}, "two players, or two kinds"),
+        (
+            "IPPO",
+            Signs,
+            {"policies": ["wolf*"]},
+            r"The pattern 'wolf\*' in `policies` matches no player",
+        ),
+        ("SelfPlay", "Spread-v0", {}, "Self-play needs two players or two kinds of players"),
     ],
 )
 def test_what_does_not_fit_is_refused_before_a_run(kind, environment, settings, message):

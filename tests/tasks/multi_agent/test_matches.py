@@ -21,5 +21,5 @@ def test_only_the_first_episode_of_each_player_counts():
 
 
 def test_a_game_that_always_fails_before_its_end_is_named():
-    with pytest.raises(TrainingError, match="one more than the possible_agents"):
+    with pytest.raises(TrainingError, match="among the initial `possible_agents`"):
         play([([0], []), ([0], []), ([0, 1], [])])

@@ -76,10 +76,19 @@ def test_its_memory_survives_a_resume(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("collect", "message"),
     [
-        (lambda actor: [actor.play(left, 3)], "play all 8 steps, found 5 left"),
-        (lambda actor: actor.play(left), "write yield in place of return"),
-        (lambda actor: [actor.play(left), actor.play(left)], "expected a step to play, found 0"),
-        (lambda actor: [actor.play(torch.argmax)], "an action for each of 8 observations"),
+        (
+            lambda actor: [actor.play(left, 3)],
+            r"left 5 of its 8 steps untaken\. Call `actor\.play`",
+        ),
+        (lambda actor: actor.play(left), "Use `yield` instead of `return`"),
+        (
+            lambda actor: [actor.play(left), actor.play(left)],
+            r"`actor\.play` needs at least 1 step, but got 0",
+        ),
+        (
+            lambda actor: [actor.play(torch.argmax)],
+            r"8 observations\. Return one action for each observation",
+        ),
     ],
 )
 def test_mistakes_are_named(collect: Any, message: str) -> None:

@@ -33,5 +33,7 @@ def test_the_arm_follows_the_context() -> None:
 
 
 def test_rewards_of_another_scale_are_refused() -> None:
-    with pytest.raises(JobError, match="expected a reward from 0 to 1, found 7; scale it"):
+    with pytest.raises(
+        JobError, match=r"The reward must be between 0 and 1, but is 7\. Rescale it"
+    ):
         Thompson(2).learn(0, 7)

@@ -40,8 +40,8 @@ def test_statistics_of_parts_equal_those_of_the_whole() -> None:
 @pytest.mark.parametrize(
     ("model", "message"),
     [
-        (lambda: nn.Linear(5, 2), "expected model to read observations of shape"),
-        (lambda: nn.Unflatten(1, (2, 2)), "expected model to return features of shape"),
+        (lambda: nn.Linear(5, 2), r"The model failed on observations of shape \(2, 4\)"),
+        (lambda: nn.Unflatten(1, (2, 2)), r"The model must return features of shape \(2, any\)"),
     ],
 )
 def test_networks_that_do_not_fit_are_refused(model: Any, message: str) -> None:

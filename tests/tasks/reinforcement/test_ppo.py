@@ -72,11 +72,11 @@ def test_failures_of_an_environment_are_in_the_log(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ({"environment": 3}, "expected environment to be a name"),
-        ({"n_epochs": 0}, "expected n_epochs of 1 or more, found 0"),
-        ({"n_epochs": 2.5}, "expected a whole number as n_epochs, found 2.5"),
-        ({"gae_lambda": "0,9"}, "expected a gae_lambda from 0 to 1, found '0,9'"),
-        ({"gamma": 1.5}, "expected a gamma from 0 to 1, found 1.5"),
+        ({"environment": 3}, "`environment` must be a Gymnasium ID such as CartPole-v1"),
+        ({"n_epochs": 0}, "`n_epochs` must be at least 1, but is 0"),
+        ({"n_epochs": 2.5}, r"`n_epochs` must be a whole number, but is 2\.5"),
+        ({"gae_lambda": "0,9"}, "`gae_lambda` must be between 0 and 1, but is '0,9'"),
+        ({"gamma": 1.5}, r"`gamma` must be between 0 and 1, but is 1\.5"),
     ],
 )
 def test_faults_are_found_early(arguments: dict[str, Any], message: str) -> None:

@@ -100,7 +100,9 @@ def test_a_resumed_run_remembers(tmp_path: Any) -> None:
 
 
 def test_what_does_not_fit_is_refused() -> None:
-    with pytest.raises(JobError, match="FrameStackObservation, or use ppo"):
+    with pytest.raises(
+        JobError, match=r"`gymnasium\.wrappers\.FrameStackObservation`, or use `ppo`"
+    ):
         coterie.DQN(Recall, cell).build()
-    with pytest.raises(JobError, match=r"reads observations of shape \(2, 1\) with the state None"):
+    with pytest.raises(JobError, match=r"on observations of shape \(2, 1\) with the state None"):
         coterie.PPO(Recall, nn.GRU(5, 2)).build()

@@ -33,12 +33,21 @@ def test_a_resumed_run_has_its_replay(kind: Any, tmp_path: Any) -> None:
 @pytest.mark.parametrize(
     ("make", "message"),
     [
-        (lambda: coterie.DQN("Pendulum-v1").build(), "found numbers in Pendulum-v1; use sac or"),
-        (lambda: coterie.SAC("CartPole-v1").build(), "found choices in CartPole-v1; use dqn or"),
-        (lambda: coterie.DQN("CartPole-v1", priority=2), "expected a priority from 0 to 1"),
+        (
+            lambda: coterie.DQN("Pendulum-v1").build(),
+            r"but Pendulum-v1 has continuous ones\. Use `sac` or `ppo`",
+        ),
+        (
+            lambda: coterie.SAC("CartPole-v1").build(),
+            r"but CartPole-v1 has discrete ones\. Use `dqn` or `ppo`",
+        ),
+        (
+            lambda: coterie.DQN("CartPole-v1", priority=2),
+            "`priority` must be between 0 and 1, but is 2",
+        ),
         (
             lambda: coterie.SAC("Pendulum-v1", learning_starts=0),
-            "expected learning_starts of 1 or more, found 0",
+            "`learning_starts` must be at least 1, but is 0",
         ),
     ],
 )

@@ -35,5 +35,5 @@ def test_it_learns_in_an_environment_of_ones_own_and_resumes_exactly(tmp_path):
 
 @pytest.mark.parametrize("name", ["CartPole-v1", "Pendulum-v1", "Blackjack-v1"])
 def test_observations_that_are_no_states_are_refused(tmp_path, name):
-    with pytest.raises(JobError, match="expected Discrete observations"):
+    with pytest.raises(JobError, match="Tabular algorithms need `Discrete` observations"):
         train(tmp_path, coterie.QLearning(name), 1)

@@ -43,7 +43,7 @@ def test_the_seed_alone_decides_what_is_learned() -> None:
 
 
 def test_other_environments_are_refused() -> None:
-    with pytest.raises(JobError, match=r"found Box.*; use coterie\.DQN"):
+    with pytest.raises(JobError, match=r"has Box.*Use `coterie\.DQN`"):
         learn_table(gymnasium.make("CartPole-v1"), 10)
-    with pytest.raises(JobError, match="expected a gamma from 0 to below 1, found 1"):
+    with pytest.raises(JobError, match="`gamma` must be at least 0 and below 1, but is 1"):
         value_iteration({0: {0: []}}, gamma=1)

@@ -106,8 +106,8 @@ def training_loss(model: nn.Module, batch: Batch) -> Tensor:
         raise NoLoss("training_step returned None")
     if not isinstance(loss, Tensor):
         raise JobError(
-            f"`training_step` returned a {type(loss).__name__} instead of a loss. Return the loss "
-            "tensor, or a dict with it under 'loss'."
+            f"`training_step` returned an object of type {type(loss).__name__} instead of a loss. "
+            "Return the loss tensor, or a dict with it under 'loss'."
         )
     call_hook(model, "on_before_backward", loss)
     return loss

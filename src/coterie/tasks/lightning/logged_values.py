@@ -151,8 +151,8 @@ def _require_tensor(metric: Any) -> Tensor:
     if isinstance(found, Real):
         return torch.tensor(float(found), dtype=torch.float64)
     raise JobError(
-        f"The metric {type(metric).__name__} computed a {type(found).__name__} instead of a "
-        "tensor. Log its parts with self.log_dict."
+        f"The metric {type(metric).__name__} computed an object of type {type(found).__name__} "
+        "instead of a tensor. Log its parts with self.log_dict."
     )
 
 

@@ -198,8 +198,8 @@ class AlgorithmCollector:
             batches: object = self._algorithm.collect(self._model, actor)
             if not isinstance(batches, Iterator | list):
                 raise JobError(
-                    f"`collect` returned a {type(batches).__name__}. Use `yield` instead of "
-                    "`return`."
+                    f"`collect` returned an object of type {type(batches).__name__}. Use `yield` "
+                    "instead of `return`."
                 )
             yield from (Batch(data, num_samples) for data in batches)
         if actor.num_left:

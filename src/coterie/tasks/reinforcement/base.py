@@ -83,8 +83,8 @@ class ReinforcementTask(abc.ABC):
         if not isinstance(self.environment, str) and not callable(self.environment):
             raise JobError(
                 "`environment` must be a Gymnasium ID such as CartPole-v1 or a function that "
-                f"returns an environment, not a {type(self.environment).__name__}. Pass the class "
-                "instead of an instance."
+                f"returns an environment, not an object of type {type(self.environment).__name__}. "
+                "Pass the class instead of an instance."
             )
         self._check_counts("num_environments", "steps_per_epoch", "test_episodes", "width")
         self._check_fractions("gamma")

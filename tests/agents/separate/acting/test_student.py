@@ -42,14 +42,14 @@ def test_games_share_parameters_and_report_their_crashes(tmp_path):
         show=events.append,
     )
     assert result.summary["lessons_taken"] > 0
-    assert any("a: an environment" in e["text"] for e in events if e["kind"] == "warning")
+    assert any("a: An environment" in e["text"] for e in events if e["kind"] == "warning")
 
 
 @pytest.mark.parametrize(
     ("knowledge", "message"),
     [
-        ({"currency": "tables"}, "found ppo; share policies or parameters"),
-        ({"currency": "prototypes"}, "for tasks that act, found prototypes"),
+        ({"currency": "tables"}, r"sarsa\. Share policies or parameters instead"),
+        ({"currency": "prototypes"}, "job: Reinforcement learning tasks cannot share prototypes"),
         ({"currency": "policies", "codec": "int8"}, refusal("reinforcement/codec")),
         ({"groups": "auto"}, refusal("reinforcement/groups")),
     ],

@@ -82,7 +82,7 @@ def test_updates_of_other_tables_change_nothing(learner, method, column):
     student = learner("bob", *CLIFF, sharing)
     before = student.pupil.vector()
     (event,) = student.learn(learner("ann", *lake("SFG"), sharing).teach()[0])
-    assert "found those of observations (3,) and 4 choices" in event.reason
+    assert "are for observations (3,) and 4 choices" in event.reason
     update = KnowledgeUpdate.from_bytes(learner("cid", *CLIFF, sharing).teach()[0][0])
     wrong = replace(update, arrays={**update.arrays, column: update.arrays[column] + 10**6})
     assert "found others" in student.learn([wrong.to_bytes()])[0].reason

@@ -23,17 +23,19 @@ def test_a_restored_one_goes_on_as_the_first_one_does(name):
     second.restore(json.loads(json.dumps(first.state())))
     for _ in range(4):
         np.testing.assert_equal(first.step(which, actions), second.step(which, actions))
-    with pytest.raises(CheckpointError, match="other settings"):
+    with pytest.raises(
+        CheckpointError, match="They come from an environment with different settings"
+    ):
         ARRAY_NATIVE[name](2, 0).restore(first.state())
 
 
 @pytest.mark.parametrize(
     ("kind", "options", "message"),
     [
-        (Crossings, {"rows": 0}, "rows to be a whole number"),
-        (Crossings, {"cars_per_hour": -1}, "cars_per_hour of 0 or more"),
+        (Crossings, {"rows": 0}, "`rows` must be a whole number of at least 1, but is 0"),
+        (Crossings, {"cars_per_hour": -1}, "`cars_per_hour` must be at least 0, but is -1"),
         (Spread, {"players": 2}, "unexpected keyword argument 'players'"),
-        (Grids, {"name": "CartPole-v1"}, "use gymnasium:make"),
+        (Grids, {"name": "CartPole-v1"}, "or create the environment with `gymnasium:make`"),
         (JobShop, {"jobs": []}, "lists of .machine, duration."),
         (JobShop, {"jobs": [[]]}, "lists of .machine, duration."),
         (JobShop, {"jobs": [[0, 3]]}, "lists of .machine, duration."),
