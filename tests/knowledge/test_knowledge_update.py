@@ -110,7 +110,7 @@ def test_updates_over_the_limits_are_refused() -> None:
         KnowledgeUpdateError, match="The update has 1,000 bytes, above the limit of 10"
     ):
         KnowledgeUpdate.from_bytes(bytes(1000), UpdateValidation(max_bytes=10))
-    with pytest.raises(KnowledgeUpdateError, match="has the norm .* above the limit of 1"):
+    with pytest.raises(KnowledgeUpdateError, match=r"has the norm .* above the limit of 1"):
         KnowledgeUpdate.from_bytes(update().to_bytes(), UpdateValidation(max_norm=1.0))
     with pytest.raises(
         KnowledgeUpdateError, match="The update from ann has 2 arrays, above the limit of 1"

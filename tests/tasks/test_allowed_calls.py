@@ -88,7 +88,8 @@ def test_other_functions_are_refused_with_the_option_that_allows_them(tmp_path, 
     call = call.format(module)
     with pytest.raises(JobError) as refused:
         check(tmp_path, module, call)
-    assert f"found {call}; if you trust it, join with --allow {home}" in str(refused.value)
+    assert f"The job calls {call}, " in str(refused.value)
+    assert f"If you trust it, join with --allow {home}" in str(refused.value)
 
 
 def test_allowed_modules_include_what_is_in_them(tmp_path, module):

@@ -72,7 +72,7 @@ def test_ones_own_environment() -> None:
     ("kind", "problem"),
     [
         (Faulty, "ValueError: lost connection"),
-        (Hanging, "no answer in 0.05 s"),
+        (Hanging, "did not respond within 0.05 s"),
         (Diverging, "ValueError: its observation or reward is not finite"),
     ],
 )
@@ -87,7 +87,8 @@ def test_a_failed_step_is_lost_alone_and_reported(
     assert (outcome.lost, outcome.truncated.tolist()) == ((0,), [True, False])
     assert outcome.rewards.tolist() == [0.0, 0.5]
     [text] = environments.problems
-    assert f"an environment was started again, since its step failed: {problem}" in text
+    assert text.startswith("An environment was restarted because its `step` failed: ")
+    assert problem in text
     environments.reset(np.array([0]))
     assert environments.step(np.array([0]), np.array([0])).observations.tolist() == [[1.0]]
 

@@ -66,7 +66,7 @@ def test_failures_of_an_environment_are_in_the_log(tmp_path: Path) -> None:
     warnings = [
         e["text"] for e in read(Path(result.folder) / "events.jsonl") if e["kind"] == "warning"
     ]
-    assert any("its step failed: OSError: the simulator has crashed" in text for text in warnings)
+    assert any("`step` failed: OSError: the simulator has crashed" in text for text in warnings)
 
 
 @pytest.mark.parametrize(
