@@ -177,7 +177,7 @@ def test_updates_older_than_the_newest_are_rejected(make: Make) -> None:
     assert accepted(events) == ["bob"]
     assert rejections(events) == {"bob": "its teacher sent a newer one"}
     assert rejections(exchange.learn([old])) == {
-        "bob": "it is of step 3, and one of step 7 was received"
+        "bob": "it is from step 3, but one from step 7 has already arrived"
     }
     late = exchange_of(ann, rules=ExchangeSettings(AcceptAll(), max_lag_steps=10))
     late.learn([new])
@@ -215,7 +215,7 @@ def test_a_student_without_samples_reports_it_and_still_learns(make: Make) -> No
     )
     updates, events = new.teach()
     assert len(updates) == 1
-    assert "to have samples to share, found none" in rejections(events)["new"]
+    assert "has no samples to share" in rejections(events)["new"]
     assert accepted(new.learn([update_from(ann)])) == ["ann"]
     assert torch.allclose(new.pupil.vector(), ann.vector())
 
@@ -253,7 +253,7 @@ def test_a_teacher_of_another_shape_keeps_its_trust(make: Make) -> None:
         updates = [method.teach(bob) for method in exchange.currencies.values()]
         events = exchange.learn([update.to_bytes() for update in updates])
         assert accepted(events) == ["bob"]
-        assert "expected parameters of the shapes that ann has" in rejections(events)["bob"]
+        assert "The parameters of ann differ from those of" in rejections(events)["bob"]
     assert exchange.trust.of("bob") == 1.0
 
 
