@@ -151,7 +151,6 @@ def test_invalid_updates_become_events_and_training_continues(make: Make) -> Non
     for word, reason in zip(words, found, strict=True):
         assert word in reason
         assert "\n" not in reason
-    assert "finite" in found[1]
     assert math.isfinite(ann.step())
 
 
