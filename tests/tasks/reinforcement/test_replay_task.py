@@ -41,6 +41,8 @@ def test_a_resumed_run_has_its_replay(kind: Any, tmp_path: Any) -> None:
             lambda: coterie.SAC("CartPole-v1").build(),
             r"but CartPole-v1 has discrete ones\. Use `dqn` or `ppo`",
         ),
+        (lambda: coterie.DQN("CartPole-v1", max_grad_norm=-1), "must be greater than 0"),
+        (lambda: coterie.DQN("CartPole-v1", exploration=5), "must be between 0 and 1"),
         (
             lambda: coterie.DQN("CartPole-v1", priority=2),
             "`priority` must be between 0 and 1, but is 2",

@@ -133,6 +133,11 @@ class DQN(ReplayTask):
     priority: float = 0.6
     max_grad_norm: float = 10.0
 
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._check_fractions("exploration")
+        self._check_positive("max_grad_norm")
+
     def build(self) -> QNetwork:
         """Create the Q-network, or raise JobError if the actions are continuous."""
         if not self.spaces.is_discrete:
