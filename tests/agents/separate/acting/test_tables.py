@@ -85,7 +85,8 @@ def test_updates_of_other_tables_change_nothing(learner, method, column):
     assert "are for observations (3,) and 4 choices" in event.reason
     update = KnowledgeUpdate.from_bytes(learner("cid", *CLIFF, sharing).teach()[0][0])
     wrong = replace(update, arrays={**update.arrays, column: update.arrays[column] + 10**6})
-    assert "found others" in student.learn([wrong.to_bytes()])[0].reason
+    reason = student.learn([wrong.to_bytes()])[0].reason
+    assert {"tables": "outside the table", "transitions": "do not fit a table"}[method] in reason
     assert torch.equal(before, student.pupil.vector())
 
 
