@@ -67,10 +67,11 @@ def _settings(folder: Path) -> list[tuple[str, str]]:
         settings = read_settings(folder)
     except (CoterieError, OSError):
         return []
-    return [
-        (printable(key), printable(str(value).lower() if isinstance(value, bool) else value))
-        for key, value in settings.items()
-    ]
+    return [(printable(key), _setting_text(value)) for key, value in settings.items()]
+
+
+def _setting_text(value: str | float) -> str:
+    return printable(value) if isinstance(value, str) else str(value).lower().removesuffix(".0")
 
 
 def _table_row(folder: Path) -> dict[str, Any]:

@@ -27,6 +27,7 @@ function trainingTiles(run) {
   const { may_end_sooner, learning_rate, best: { "": best } } = run.summary; // separate tasks have theirs in a table
   const metric = best?.metric ?? Object.keys(metrics).find((name) => !name.endsWith("test_loss"));
   const hasSaved = saved_step != null && !run.knowledge.pupils.length; // with separate tasks it is the sum of their steps
+  const speed = per_s ?? run["curve:system/samples_per_s"]?.last;
   const done = run.status.state === "done" ? 1 : fraction;
   const left = isRunning(run) ? eta_s > 0 && `${may_end_sooner ? "at most " : ""}${duration(Math.ceil(eta_s))} left` : run.status.state === "done" && end_reason;
   return [
@@ -36,7 +37,7 @@ function trainingTiles(run) {
       until[metric] == null ? "latest evaluation" : `target ${number(until[metric])}`),
     best && tile(`Best ${words(best.metric)}`, number(best.value), best.step != null && `at step ${number(best.step)}`),
     tile("Training time", duration(elapsed_s), [left, hasSaved && isRunning(run) && html("p", {}, `saved at step ${number(saved_step)}`)]),
-    per_s != null && tile("Speed", number(per_s), "samples per second"),
+    speed != null && tile("Speed", number(speed), "samples per second"),
     agentsTile(run.agents.filter((agent) => agent.state !== "ended")),
   ];
 }
@@ -72,7 +73,7 @@ export function settings(shown) {
   return keys.length > 0 && table("Settings that differ", keys, [
     ["Settings that differ", "name", (key) => key],
     ...shown.map((run, index) => [run.name, "text", (key) => values[index].get(key)]),
-  ]);
+  ], "cards");
 }
 
 function agentsTile(all) {
