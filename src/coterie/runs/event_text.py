@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -260,6 +261,19 @@ def describe_best(best: Event) -> str:
     return score if step is None else f"{score} at step {format_number(step)}"
 
 
+def describe_stop(stopped: Event) -> str:
+    """Say why a run ended.
+
+    >>> describe_stop({"reason": "minutes 1.218 reached 1.2"})
+    'reached 1.2 minutes'
+    >>> describe_stop({"reason": "accuracy 0.95 reached 0.9"})
+    'reached accuracy 0.9'
+    """
+    reason = text_of(stopped, "reason")
+    limit = re.fullmatch(r"(\S+) \S+ reached (-?\d+(?:\.\d+)?(?:e[-+]\d+)?)", reason)
+    return f"reached {_format_limit(limit[1], float(limit[2]))}" if limit else reason
+
+
 def _format_limit(name: str, limit: float) -> str:
     from coterie.runs.limits import BUDGET_KEYS  # This loads pydantic, which would slow `--help`.
 
@@ -346,5 +360,5 @@ _FORMATTERS: Mapping[str, Callable[[Event], str]] = {
     "board_failed": lambda e: (
         f"{text_of(e, 'pupil')} continues without updates: {text_of(e, 'reason')}"
     ),
-    "stopped": lambda e: text_of(e, "reason") + (", resumable" if e.get("resumable") else ""),
+    "stopped": lambda e: describe_stop(e) + (", resumable" if e.get("resumable") else ""),
 }

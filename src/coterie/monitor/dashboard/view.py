@@ -13,6 +13,7 @@ from coterie.monitor.dashboard.series import Series
 from coterie.monitor.run_view import contribution_bytes
 from coterie.runs.event_text import (
     Event,
+    describe_stop,
     json_numbers,
     mapping_of,
     metrics_of,
@@ -74,7 +75,7 @@ def summary(digest: Digest) -> dict[str, Any]:
         "metrics": json_numbers(metrics_of(progress))
         | {name[5:]: each.last for name, each in digest.curves.items() if name[:5] == "eval/"},
         "saved_step": number_of(digest.latest.get("checkpoint", {}), "step"),
-        "end_reason": hide_secrets(text_of(digest.latest.get("stopped", {}), "reason")),
+        "end_reason": hide_secrets(describe_stop(digest.latest.get("stopped", {}))),
         "can_save": not (run.get("url") or run.get("simulated")),
         "waiting": "" if waiting.get("over") else text_of(waiting, "text"),
         "totals": digest.totals,
