@@ -231,7 +231,8 @@ class TestMain:
     def test_the_module_is_the_command(self, tmp_path: Path) -> None:
         done = self.fresh(tmp_path, "-m", "coterie.cli", "explain", "no-such-run", "--json")
         assert done.returncode == 2
-        assert done.stderr.startswith("coterie: expected the folder of a run")
+        assert done.stderr.startswith("coterie: ")
+        assert "is neither a run folder" in done.stderr
         assert done.stderr.count("\n") == 1
         assert "no-such-run" in json.loads(done.stdout)["error"]
 
@@ -821,7 +822,8 @@ class TestExplain:
         write_run(runs / "second")
         result = coterie("explain", "first", "--runs", runs)
         assert result.exit_code == 2
-        assert "found 'first'; the newest there are second" in result.stderr
+        assert "'first' is neither a run folder" in result.stderr
+        assert "The newest runs there are second" in result.stderr
 
 
 def learned(*leases: list[list[int]]) -> list[dict[str, Any]]:
@@ -869,7 +871,7 @@ class TestAudit:
         write_run(runs / "first", event)
         result = coterie("audit", "first", "--runs", runs)
         assert result.exit_code == 2
-        assert "audit the log as Coterie wrote it" in result.stderr
+        assert "Audit the log as Coterie wrote it" in result.stderr
         assert coterie("audit", "second", "--runs", runs).exit_code == 2
 
 

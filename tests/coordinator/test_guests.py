@@ -83,7 +83,7 @@ def test_a_guest_that_fails_while_it_trains_leaves_alone(run: Any) -> None:
 def test_a_guest_that_refuses_the_job_while_it_trains_leaves_alone(run: Any) -> None:
     run.run_until_training()
     run.send(GUEST, messages.JobRefused(reason="no more"))
-    assert_sent_away(run, "expected a task to be built once")
+    assert_sent_away(run, "a second time that it built the task")
     finish_without_guest(run)
 
 

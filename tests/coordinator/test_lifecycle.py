@@ -171,7 +171,7 @@ def test_losing_all_agents_while_measuring_ends_the_run_with_a_message(harness):
     h = harness(2).connect()
     h.run_until_sent(messages.ProbeSteps)
     h.kill("a", "b")
-    assert h.run.failure == "expected agents to measure, found that all have failed"
+    assert h.run.failure.startswith("All agents have failed before their speed")
 
 
 @pytest.mark.parametrize("steps", [1, 7, 20, 33, 10.5])
@@ -366,7 +366,7 @@ def test_an_evaluating_script_is_awaited_after_another_has_ended(harness):
     h.send("b", messages.UserLoopEnded())
     h.wait(max(5 * STUCK_S, REMINDER_INTERVAL_S) + 1.0)
     assert not h.events_of("agent", state="suspected")
-    assert "waiting for a script" in h.events_of("warning")[-1]["text"]
+    assert "Waiting for a script" in h.events_of("warning")[-1]["text"]
     h.computing_since_s.clear()
     h.send("a", messages.UserLoopEnded())
     h.run_to_end()
@@ -387,7 +387,7 @@ def test_a_script_has_all_the_time_it_takes_to_evaluate_at_its_end(harness, is_s
     h.computing_since_s["a"] = since_s = h.now_s
     h.run_until(lambda: h.now_s > since_s + 3 * REMINDER_INTERVAL_S + 1.0)
     assert (
-        len([event for event in h.events_of("warning") if "waiting for a script" in event["text"]])
+        len([event for event in h.events_of("warning") if "Waiting for a script" in event["text"]])
         == 3
     )
     h.computing_since_s.clear()

@@ -38,7 +38,7 @@ def test_another_torch_series_gives_a_warning(harness, release, is_told):
     h.send("b", h.hello("b").model_copy(update={"torch_version": release}))
     assert h.run.membership.members.keys() == {"a", "b"}
     result = [event["text"] for event in h.events_of("warning")]
-    options = f"as a has (2.13.0+cpu), found {release} on b, which takes part all the same"
+    options = f"b has torch {release}, but a has 2.13.0+cpu. It takes part anyway"
     assert [options in text for text in result] == [True] * is_told
 
 

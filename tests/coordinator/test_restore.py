@@ -188,7 +188,7 @@ def test_the_run_fails_if_no_member_with_the_model_reconnects(harness):
     h = restarted(h)
     h.alive.clear()
     h.wait(6.0)
-    assert "expected a member that holds round" in h.run.failure
+    assert "No agent that holds round" in h.run.failure
     assert "resume from a checkpoint" in h.run.failure
 
 

@@ -18,7 +18,7 @@ def test_explain_names_the_runs_there_are_when_there_is_no_such_run(desk: Any) -
     assert desk.train(desk.job(agents=1)).code == 0
     finished = desk.run("explain", "smal", "--runs", desk.runs)
     assert finished.code == 2
-    assert "the newest there are small" in finished.err
+    assert "The newest runs there are small" in finished.err
     explained = desk.run("explain", "small", "--runs", desk.runs)
     assert explained.code == 0
     assert "One device needs no synchronisation" in explained.out

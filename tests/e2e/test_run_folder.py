@@ -43,7 +43,7 @@ def test_a_second_command_is_refused_and_told_how_to_join(desk: Any) -> None:
     second = desk.train(path, "--resume-from", desk.runs / "small")
     assert second.code == 2
     assert f"(process {first.pid}, since" in second.err
-    assert "take part with: coterie join 127.0.0.1:" in second.err
+    assert "To join that run, use `coterie join 127.0.0.1:" in second.err
     first.send_signal(signal.SIGINT)
     assert desk.finish(first).code == 130
     assert desk.train(path, "--resume", "--set", "until={epochs: 1}").code == 0

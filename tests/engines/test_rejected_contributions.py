@@ -180,6 +180,6 @@ def test_a_forged_packet_is_reported_and_the_run_goes_on(
 def test_a_quorum_larger_than_the_group_is_refused(played: Play) -> None:
     run = played("parameter-server(4)")
     (error,) = run.of("error")
-    assert "expected at least the 4 members" in error["text"]
+    assert "needs 4 agents" in error["text"]
     assert "found 3" in error["text"]
     assert run.of("committed") == []

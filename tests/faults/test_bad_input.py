@@ -339,7 +339,7 @@ def test_a_full_disk_is_reported_and_keeps_earlier_checkpoints(
         "train", desk.job(**keys, **with_task(model=model)), "--json", "--runs", disk
     )
     saved = desk.await_event(lambda event: event["kind"] == "checkpoint")
-    found = desk.await_event(lambda event: "the last good one is" in event.get("text", ""))
+    found = desk.await_event(lambda event: "The last good one is" in event.get("text", ""))
     assert (found["kind"], "No space left" in found["text"]) == ("warning", True)
     process.terminate()
     finished = desk.finish(process)

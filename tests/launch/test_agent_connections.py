@@ -74,7 +74,9 @@ def test_agents_are_known_once_they_have_introduced_themselves(door: Door) -> No
 def test_a_second_agent_of_a_name_is_refused(door: Door) -> None:
     door.arrive(b"1", door.hello("a"))
     assert door.arrive(b"2", door.hello("a")) == []
-    assert door.server.sent == [(b"2", "the run has an agent a already; choose another --name")]
+    assert door.server.sent == [
+        (b"2", "The run already has an agent called a. Choose another --name.")
+    ]
     assert door.arrive(b"1", Heartbeat()) == [("a", Heartbeat())]
 
 

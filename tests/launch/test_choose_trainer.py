@@ -119,7 +119,7 @@ def test_a_checkpoint_of_another_model_is_refused_and_the_job_file_stays(
         **given,
         "task": {**given["task"], "model": given["task"]["model"].replace("net", "wide")},
     }
-    with pytest.raises(CoterieError, match="a checkpoint of another model: resume"):
+    with pytest.raises(CoterieError, match="a checkpoint of another model: parameter"):
         start(other, tmp_path / "runs", folder)
     assert (folder / "job.yaml").read_text() == before
 
@@ -136,7 +136,7 @@ def test_a_failed_run_has_a_reason_and_keeps_its_folder(
 
 def test_a_folder_that_cannot_be_made_is_an_error(given: dict[str, Any], tmp_path: Path) -> None:
     (tmp_path / "runs").write_text("a file")
-    with pytest.raises(CoterieError, match="expected to write the run to"):
+    with pytest.raises(CoterieError, match="Cannot write the run to"):
         start(given, tmp_path / "runs")
 
 

@@ -41,5 +41,5 @@ def test_recording_needs_a_package(
 def test_other_runs_are_refused(tmp_path: Path) -> None:
     task = "task: {model: 'm:n', train: 'm:t', test: 'm:t'}\noptimizer: 'torch.optim:SGD'\n"
     (tmp_path / "job.yaml").write_text(f"name: a\n{task}batch: 1\nuntil: {{epochs: 1}}\n")
-    with pytest.raises(JobError, match="expected a run of kind reinforcement, found supervised"):
+    with pytest.raises(JobError, match="this run is of kind supervised"):
         TrainedAgent.of(tmp_path)

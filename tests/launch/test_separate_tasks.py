@@ -466,7 +466,7 @@ def test_a_task_that_no_agent_can_train_is_left_out_with_a_warning() -> None:
     }
     run = Run(job(("ann", "bob")), setups)
     texts = [event["text"] for event in run.log.of("warning")]
-    assert any(text.startswith("no agent can train ann") for text in texts)
+    assert any(text.startswith("No agent can train ann") for text in texts)
     assert run.steps["bob"] == 60
 
 
@@ -474,7 +474,7 @@ def test_a_run_without_a_trainable_task_fails_with_a_reason() -> None:
     broken = samples(1)
     broken.tensors[0].fill_(float("nan"))
     run = Run(job(("ann",)), {"ann": setup("ann", broken)})
-    assert run.school.run.failure.startswith("expected a task that can be trained, found none")
+    assert run.school.run.failure.startswith("No task can be trained")
 
 
 def test_slow_updates_are_sent_less_often_if_the_interval_is_auto() -> None:

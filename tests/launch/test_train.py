@@ -79,9 +79,9 @@ def test_several_tasks_are_trained_separately_and_share_knowledge(tmp_path: Path
 @pytest.mark.parametrize(
     ("tasks", "options", "complaint"),
     [
-        ([], {}, "expected a task, found none"),
-        (["a", "a"], {}, "expected tasks with different names, found a twice"),
-        (["a", "b"], {"priority": {"c": 1}}, "expected priorities of tasks that are given"),
+        ([], {}, "The list of tasks is empty"),
+        (["a", "a"], {}, "Two tasks are called a"),
+        (["a", "b"], {"priority": {"c": 1}}, "`priority` names c"),
         (["a"], {"knowledge": {}}, "do not support `knowledge`"),
         (["a", "b"], {"strategy": "all-reduce"}, "Separate tasks do not support `strategy`"),
     ],
@@ -129,7 +129,7 @@ def test_a_task_can_have_owners(tmp_path: Path) -> None:
 
 
 def test_the_trunk_must_be_importable_for_several_agents(tmp_path: Path) -> None:
-    with pytest.raises(JobError, match=r"expected trunk to be .* at the top of a module"):
+    with pytest.raises(JobError, match=r"so trunk must be .* at the top level of a module"):
         run(tmp_path, several(lambda: nn.Linear(3, 4)), agents=2)
 
 
@@ -186,7 +186,7 @@ def test_a_loss_that_is_not_finite_is_a_result_not_an_exception(tmp_path: Path) 
 def test_objects_without_importable_names_are_refused_for_several_agents(
     tmp_path: Path, agents: Any, options: dict[str, Any], where: str
 ) -> None:
-    with pytest.raises(JobError, match=f"expected ({where}) to be .* at the top of a module"):
+    with pytest.raises(JobError, match=f"so ({where}) must be .* at the top level of a module"):
         run(tmp_path, task(**options), agents=agents)
     assert list(tmp_path.iterdir()) == []
 
@@ -230,8 +230,8 @@ def test_what_a_notebook_defines_is_told_where_to_go(
     with pytest.raises(JobError, match="expected model to be a function") as caught:
         train(task, sgd, 4, {"steps": 2}, runs=tmp_path, agents=2)
     message = str(caught.value)
-    assert "found net (model), TensorDataset (train, test) defined in this notebook; " in message
-    assert "write functions for train, test; move" in message
+    assert "import net (model), TensorDataset (train, test), defined in this notebook." in message
+    assert "Write functions for train, test. Move" in message
     assert f"{tmp_path / 'my_task.py'} (a cell that begins with %%writefile my_task.py)" in message
     assert message.endswith("from my_task import net, train, test")
 

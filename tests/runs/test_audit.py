@@ -100,7 +100,7 @@ def test_a_summary_can_contain_only_repetitions() -> None:
 
 @pytest.mark.parametrize("leases", [None, [1], {"a": [[1, 2, 3]]}, {"a": 5}])
 def test_invalid_leases_cannot_be_audited(leases: object) -> None:
-    with pytest.raises(CoterieError, match="audit the log as Coterie wrote it"):
+    with pytest.raises(CoterieError, match="Audit the log as Coterie wrote it"):
         audit(finished(4, leases))  # type: ignore[arg-type]
 
 

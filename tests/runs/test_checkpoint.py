@@ -104,7 +104,7 @@ def test_without_a_valid_pointer_the_highest_step_is_found(
 
 
 def test_a_folder_without_checkpoints_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match="found no checkpoint in"):
+    with pytest.raises(CheckpointError, match="There is no checkpoint in"):
         load(tmp_path)
     with pytest.raises(CheckpointError, match="cannot be read"):
         load(tmp_path / "step-20")
@@ -127,7 +127,7 @@ def test_invalid_numbers_are_refused(tmp_path: Path, step: int, keep: int) -> No
 
 
 def test_meta_that_is_not_json_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(CheckpointError, match="expected values of JSON in the meta of step 20"):
+    with pytest.raises(CheckpointError, match="meta of step 20 cannot be stored as JSON"):
         save(tmp_path, 20, FILES, {"weights": b"raw"})
 
 
@@ -215,7 +215,7 @@ def test_leftovers_that_cannot_be_removed_do_not_prevent_a_save(
     save_steps(tmp_path, 10)
     (tmp_path / "checkpoints" / ".step-5.pruned").mkdir()
     monkeypatch.setattr(shutil, "rmtree", MagicMock(side_effect=BROKEN))
-    with pytest.raises(CheckpointError, match="step 20 is written, but older ones"):
+    with pytest.raises(CheckpointError, match="step 20 was written, but older ones"):
         save(tmp_path, 20, FILES, {})
     assert load(tmp_path).files == FILES
 
@@ -295,9 +295,9 @@ def test_a_damaged_checkpoint_names_the_next_older_good_one(
     assert load(Path("../..")).step == 40
     for path in (damaged, Path(".")):
         assert complaint(path).startswith(f"{damaged / 'model.safetensors'} is damaged")
-        assert complaint(path).endswith(f"resume from it with --resume-from {good}")
+        assert complaint(path).endswith(f"Resume from it with --resume-from {good}")
     (good / "meta.json").unlink()
-    assert "no older good one" in complaint(damaged)
+    assert "no older good checkpoint" in complaint(damaged)
 
 
 def cut_short(folder: Path) -> None:
@@ -323,7 +323,7 @@ def lose_the_manifest(folder: Path) -> None:
 damages = pytest.mark.parametrize(
     ("damage", "found"),
     [
-        (cut_short, "model.safetensors is damaged: expected 13 bytes, found 12"),
+        (cut_short, "model.safetensors is damaged: it has 12 bytes instead of 13"),
         (flip_a_bit, "model.safetensors is damaged: it differs from its SHA-256"),
         (lose_the_weights, "model.safetensors cannot be read"),
         (lose_the_manifest, "meta.json cannot be read"),
@@ -343,7 +343,7 @@ def test_a_run_resumes_from_the_newest_good_checkpoint(
     assert saved.folder == newest_checkpoint(tmp_path) == tmp_path / "checkpoints" / "step-10"
     assert saved.files == {"model.safetensors": b"weights of 10"}
     assert found in warning
-    assert bool(found) == ("resuming from step-10" in warning)
+    assert bool(found) == ("Resuming from step-10" in warning)
     assert "--resume-from" not in warning
 
 
@@ -356,7 +356,7 @@ def test_damaged_checkpoints_are_refused_without_an_alternative(
     with pytest.raises(CheckpointError, match=r"--resume-from .*step-10"):
         load_resumable(tmp_path / "checkpoints" / "step-20")
     damage(tmp_path / "checkpoints" / "step-10")
-    with pytest.raises(CheckpointError, match=r"start a new run|found no checkpoint"):
+    with pytest.raises(CheckpointError, match=r"start a new run|There is no checkpoint"):
         load_resumable(tmp_path)
     assert newest_checkpoint(tmp_path) is None
 
@@ -434,16 +434,16 @@ def test_replacing_the_only_checkpoint_never_loses_it(
 def test_a_failed_first_save_reports_that_there_is_no_checkpoint(tmp_path: Path) -> None:
     with (
         failing("fsync", range(1, 2), FULL),
-        pytest.raises(CheckpointError, match="there is no earlier good one"),
+        pytest.raises(CheckpointError, match="There is no earlier good one"),
     ):
         save(tmp_path, 20, FILES, {})
-    with pytest.raises(CheckpointError, match="found no checkpoint"):
+    with pytest.raises(CheckpointError, match="There is no checkpoint"):
         load(tmp_path)
 
 
 def test_a_file_in_place_of_the_folder_is_reported(tmp_path: Path) -> None:
     (tmp_path / "checkpoints").write_text("a file")
-    with pytest.raises(CheckpointError, match=r"could not be written: .*check the disk"):
+    with pytest.raises(CheckpointError, match=r"could not be written: .*Check the disk"):
         save(tmp_path, 20, FILES, {})
 
 
@@ -452,7 +452,7 @@ def test_failing_to_prune_leaves_complete_checkpoints(tmp_path: Path, error: Bas
     save_steps(tmp_path, 10)
     with (
         failing("replace", range(3, 99), error),
-        pytest.raises((Crash, CheckpointError), match=r"^$|step 20 is written, but older"),
+        pytest.raises((Crash, CheckpointError), match=r"^$|step 20 was written, but older"),
     ):
         save(tmp_path, 20, FILES, {}, keep=1)
     assert load(tmp_path).step == 20
@@ -521,5 +521,5 @@ def test_the_first_parameter_that_differs_is_named(
     "meta", [{}, {"layout": None}, {"layout": {"names": []}}, {"layout": {"a": 1}}]
 )
 def test_a_checkpoint_without_a_layout_is_refused(meta: dict[str, JSON]) -> None:
-    with pytest.raises(CheckpointError, match="describes its model's layout"):
+    with pytest.raises(CheckpointError, match="does not describe its model's parameters"):
         check_layout(LAYOUT, meta)

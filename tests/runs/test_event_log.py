@@ -90,7 +90,7 @@ def test_a_missing_log_is_reported_with_its_path(path: Path) -> None:
 
 def test_a_file_in_place_of_the_folder_is_reported(path: Path) -> None:
     path.parent.write_text("a file where the run's folder should be")
-    with pytest.raises(CoterieError, match="expected to append events"):
+    with pytest.raises(CoterieError, match="Events cannot be appended"):
         EventLog(path)
 
 

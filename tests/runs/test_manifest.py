@@ -33,7 +33,7 @@ def folder(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("name", ["/dev/zero", "../../latest", "/etc/hostname", "a/../b", "", "."])
 def test_files_elsewhere_are_not_read(folder: Path, name: str) -> None:
     rewrite(folder, files={name: {"bytes": 1, "sha256": digest(b"")}})
-    with pytest.raises(CheckpointError, match="the name of a file inside the checkpoint"):
+    with pytest.raises(CheckpointError, match="not a valid name for a file inside the checkpoint"):
         checkpoint.load(folder)
 
 
@@ -43,7 +43,9 @@ def test_devices_and_pipes_are_not_opened(folder: Path) -> None:
     os.mkfifo(folder / "pipe")
     for name in ("zero", "pipe"):
         rewrite(folder, files={name: entry})
-        with pytest.raises(CheckpointError, match=f"{name} cannot be read: it is no file"):
+        with pytest.raises(
+            CheckpointError, match=f"{name} cannot be read: it is not a regular file"
+        ):
             checkpoint.load(folder)
 
 
@@ -62,7 +64,7 @@ def test_a_manifest_of_another_form_is_reported(
     folder: Path, changes: dict[str, Any], found: str
 ) -> None:
     rewrite(folder, **changes)
-    with pytest.raises(CheckpointError, match=rf"{META_FILE} is damaged: .* found {found}"):
+    with pytest.raises(CheckpointError, match=rf"{META_FILE} is damaged: .* manifest \({found}"):
         checkpoint.load(folder)
 
 

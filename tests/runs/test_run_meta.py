@@ -40,5 +40,5 @@ def test_metas_of_both_kinds_of_runs_are_accepted() -> None:
 def test_others_are_refused_with_the_key(
     meta: dict[str, Any], is_separate: bool, where: str
 ) -> None:
-    with pytest.raises(CheckpointError, match=rf"step-3, found in its meta at {where}.*; resume"):
+    with pytest.raises(CheckpointError, match=rf"step-3 is not .* invalid at {where}.* Resume"):
         check(meta, is_separate)

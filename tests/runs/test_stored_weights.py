@@ -25,5 +25,5 @@ def test_the_newest_good_ones_without_best(tmp_path):
 
 def test_none(tmp_path):
     assert newest_version(tmp_path) == ""
-    with pytest.raises(CheckpointError, match="wait for its first checkpoint"):
+    with pytest.raises(CheckpointError, match="Wait for its first checkpoint"):
         find_weights(tmp_path)

@@ -20,7 +20,7 @@ def test_load_gives_the_trained_module(train):
 
 
 @pytest.mark.parametrize(
-    ("step", "found"), [(7, "expected a checkpoint of step 7"), ("newest", "found 'newest'")]
+    ("step", "found"), [(7, "has no checkpoint of step 7"), ("newest", "but it is 'newest'")]
 )
 def test_unknown_steps_are_refused(train, step, found):
     with pytest.raises(coterie.CoterieError, match=found):

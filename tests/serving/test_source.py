@@ -45,7 +45,7 @@ def test_files_and_folders(weights_file):
 def test_the_log_of_a_server_is_neither_suggested_nor_taken(scripts):
     with ServingLog.open(scripts.parent, "scripts"):
         pass
-    with pytest.raises(coterie.JobError, match=r"the newest there are scripts$"):
+    with pytest.raises(coterie.JobError, match=r"The newest runs there are scripts\.$"):
         Source.find("script", scripts.parent)
     with pytest.raises(coterie.JobError, match="is the log of a server"):
         Source.find("serve-scripts", scripts.parent)

@@ -1,7 +1,7 @@
-"""Coordinates agents that train one model.
+"""Coordinates the agents that train one model.
 
-Engines and the simulation drive a `Coordinator` alike: they pass on messages, losses and the time,
-and carry out what is in the run's outbox.
+Real and simulated runs drive a `Coordinator` in the same way. They pass it messages, failures and
+the time, and carry out what it puts into the run's outbox.
 """
 
 from __future__ import annotations
@@ -32,13 +32,13 @@ from coterie.transport.control import messages
 from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import HEARTBEAT_S, SERVER
 
-ABORT_GRACE_S = 1.0  # for a loss to be noticed, before an aborted round is retried
+ABORT_GRACE_S = 1.0  # the wait for a failure to be noticed before an aborted round is retried
 ONCE_PER_AGENT = (messages.TaskReady, messages.JobRefused)
-REMINDER_INTERVAL_S = 60.0  # between reminders that a script still runs after the training
+REMINDER_INTERVAL_S = 60.0
 
 
 class Coordinator(BaseCoordinator[Run]):
-    """Coordinates one run. `past_events` are those of a coordinator that was killed.
+    """Coordinates one run. `past_events` restore the state of a coordinator that was killed.
 
     >>> from coterie.config.job import CallableRef, TaskSpec
     >>> part = CallableRef(call="m:part")
@@ -48,8 +48,8 @@ class Coordinator(BaseCoordinator[Run]):
     >>> coordinator = Coordinator(job, num_agents=2)
     >>> coordinator.start(now_s=0.0)
     >>> coordinator.tick(now_s=61.0)
-    >>> coordinator.run.failure[:42]
-    'expected 2 agents within 60 s, found 0 (no'
+    >>> coordinator.run.is_done, "60 s" in coordinator.run.failure
+    (True, True)
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class Coordinator(BaseCoordinator[Run]):
         elif isinstance(message, messages.LeaveRequest):
             self._handle_leave_request(name)
         elif isinstance(message, messages.Hello | messages.Reconnected):
-            membership.suspects.pop(name, None)  # it starts again
+            membership.suspects.pop(name, None)  # it has restarted
             self._handle_message(name, message)
         elif name in membership.suspects and not self._try_readmit(name, message):
             pass  # it is alive, and still stuck
@@ -96,7 +96,6 @@ class Coordinator(BaseCoordinator[Run]):
         self._advance()
 
     def handle_loss(self, name: str, reason: str, now_s: float) -> None:
-        """Continue without an agent or a server that has failed."""
         run = self.run
         run.now_s = now_s
         if name == SERVER and not run.is_ending:
@@ -105,7 +104,7 @@ class Coordinator(BaseCoordinator[Run]):
         self._advance()
 
     def tick(self, now_s: float) -> None:
-        """Do what is due at this time."""
+        """Check for failures, log progress, and do whatever else is due."""
         run, membership = self.run, self.run.membership
         run.now_s, since_last_tick_s = now_s, now_s - membership.last_tick_s
         if run.has_begun:
@@ -113,7 +112,8 @@ class Coordinator(BaseCoordinator[Run]):
         membership.last_tick_s = now_s
         for name, member in [*membership.members.items(), *membership.suspects.items()]:
             self._check_member(name, member)
-        if since_last_tick_s < MIN_MISSED_HEARTBEATS * HEARTBEAT_S:  # else this process paused
+        # A longer gap means that this process was paused.
+        if since_last_tick_s < MIN_MISSED_HEARTBEATS * HEARTBEAT_S:
             self._check_server()
         aborted_s = membership.abort_reported_at_s
         if aborted_s is not None and now_s > aborted_s + ABORT_GRACE_S:
@@ -129,12 +129,14 @@ class Coordinator(BaseCoordinator[Run]):
     # -- failures ---------------------------------------------------------------------------------
 
     def _handle_message(self, name: str, message: Any) -> None:
-        """Handle a message: an invalid one costs its sender, as does any failure of a guest."""
+        """Handle a message. Reject the sender if it is invalid or a remote agent fails."""
         run = self.run
         agent = run.membership.members.get(name)
         try:
             if agent and agent.ready and isinstance(message, ONCE_PER_AGENT):
-                raise BadMessage(f"expected a task to be built once, found {message!r:.80}")
+                raise BadMessage(
+                    f"The agent reported a second time that it built the task: {message!r:.80}"
+                )
             handle_message(run, name, message)
         except CoterieError as error:
             is_only_one = run.has_begun and run.membership.members.keys() <= {name}
@@ -144,7 +146,7 @@ class Coordinator(BaseCoordinator[Run]):
                 run.fail(str(error))
 
     def _handle_leave_request(self, name: str) -> None:
-        """Dismiss an agent that holds nothing to save; the lifecycle saves before others leave."""
+        """Dismiss an agent now, or mark it to leave once its state is saved."""
         run, member = self.run, self.run.membership.members.get(name)
         if member is not None and (run.is_ending or (run.has_begun and run.has_work(name))):
             member.is_leaving = True
@@ -152,9 +154,9 @@ class Coordinator(BaseCoordinator[Run]):
             run.dismiss(name)
 
     def _record_heartbeat(self, name: str) -> None:
-        """Ask a member that was silent for long, and could not be replaced, what it did meanwhile.
+        """Record a heartbeat, and resynchronise an irreplaceable agent after a silence.
 
-        Messages in both directions may have been lost.
+        Messages in both directions may have been lost during the silence.
         """
         run, membership = self.run, self.run.membership
         detector = membership.members[name].detector
@@ -168,13 +170,13 @@ class Coordinator(BaseCoordinator[Run]):
             run.outbox.send(name, messages.WhoAreYou())
 
     def _try_readmit(self, name: str, message: Any) -> bool:
-        """Readmit a suspected agent unless it is still stuck; returns whether it was readmitted."""
+        """Readmit a suspected agent unless it is still stuck, and return whether it was."""
         run, membership = self.run, self.run.membership
         agent = membership.suspects[name]
         agent.detector.record(run.now_s)
         if isinstance(message, messages.Heartbeat):
             agent.detector.record_computing(message.computing_s, run.now_s)
-        if self._is_stuck(agent):  # by its last heartbeat; else it would be suspected again at once
+        if self._is_stuck(agent):  # readmitted now, it would be suspected again at once
             return False
         membership.members[name] = membership.suspects.pop(name)
         run.outbox.log(events.Agent(member=name, state="returned"))
@@ -182,7 +184,7 @@ class Coordinator(BaseCoordinator[Run]):
         return True
 
     def _check_member(self, name: str, member: AgentRecord) -> None:
-        """Suspend an agent that is silent or stuck, and give it up after a long silence."""
+        """Suspend an agent that is silent or stuck, and evict it after a long silence."""
         run, detector = self.run, member.detector
         liveness = run.membership.liveness(name, run.now_s)
         is_urgent = bool(run.stop_reason) and not run.is_ending and not self._is_indispensable(name)
@@ -198,7 +200,7 @@ class Coordinator(BaseCoordinator[Run]):
                 self._suspend(name, f"no progress for {detector.computing_s:.0f} s")
 
     def _suspend(self, name: str, reason: str) -> None:
-        """Give a member's work to others until it responds again."""
+        """Give an agent's work to the others until it responds again."""
         membership = self.run.membership
         member = membership.members[name]
         self.run.remove_member(name)
@@ -209,7 +211,7 @@ class Coordinator(BaseCoordinator[Run]):
         membership.failure_counts[name] += 1
 
     def _is_replaceable(self, name: str) -> bool:
-        """Whether the run can continue without a member: another one holds the parameters."""
+        """Return whether another agent of the group also holds the parameters."""
         run, membership = self.run, self.run.membership
         if name not in membership.group.members or not run.has_begun or run.is_ending:
             return False
@@ -220,14 +222,15 @@ class Coordinator(BaseCoordinator[Run]):
         )
 
     def _is_indispensable(self, name: str) -> bool:
-        """Whether only this member holds the parameters."""
+        """Return whether only this agent holds the parameters."""
         is_member = self.run.has_begun and name in self.run.membership.group.members
         return is_member and not self._is_replaceable(name)
 
     def _is_blocking(self, name: str) -> bool:
-        """Whether a member is stuck while another one waits; none waits once a script has ended.
+        """Return whether an agent is stuck while another one waits for it.
 
-        Never in a repeatable run, whose members may not depend on how long they compute.
+        This is never so after a script has ended, nor in a deterministic run, whose group must not
+        depend on timing.
         """
         run, members = self.run, self.run.membership.members
         is_exempt = run.job.deterministic or bool(run.progress.script_end_reason)
@@ -244,7 +247,7 @@ class Coordinator(BaseCoordinator[Run]):
         )
 
     def _handle_server_loss(self, reason: str) -> None:
-        """Have members wait for another server; they keep their parameters."""
+        """Make the agents wait for a new server. They keep their parameters."""
         run, server = self.run, self.run.membership.server
         server.await_another(run.now_s)
         run.outbox.log(events.Server(state="lost", reason=reason))
@@ -252,7 +255,7 @@ class Coordinator(BaseCoordinator[Run]):
             run.membership.abort("the server was lost")
 
     def _check_server(self) -> None:
-        """Replace a server that is silent for longer than another one takes to start."""
+        """Replace a server that has been silent for longer than a new one takes to start."""
         run, server = self.run, self.run.membership.server
         if server.hello is None or not server.is_used or not run.has_begun or run.is_ending:
             return
@@ -264,21 +267,22 @@ class Coordinator(BaseCoordinator[Run]):
             replace_server(run, f"silent for {silence_s:.1f} s")
 
     def _remind_of_scripts(self) -> None:
-        """Log once a minute why a run does not end although its training has."""
+        """Log once a minute that the run is only waiting for a script to end."""
         run = self.run
         if run.job.script is None or not (run.progress.script_end_reason or run.is_ending):
             self._last_reminder_s = run.now_s
         elif run.now_s > self._last_reminder_s + REMINDER_INTERVAL_S:
             self._last_reminder_s = run.now_s
             text = (
-                "waiting for a script that still evaluates or saves; press Ctrl-C again to end it"
+                "Waiting for a script that is still evaluating or saving. Press Ctrl-C again to "
+                "end it."
             )
             run.outbox.log(events.RunWarning(text=text))
 
     # -- the lifecycle ----------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        """Continue the lifecycle as far as possible."""
+        """Continue the lifecycle until it has to wait."""
         while not self.run.is_done and self._waits.is_over(self.run.now_s):
             try:
                 self._waits.begin(next(self._lifecycle), self.run.now_s)

@@ -1,7 +1,7 @@
-"""What a run does, in order: gather agents, measure, plan, train, save, finish.
+"""The stages of a run in order: gather agents, measure, plan, train, save and finish.
 
-Each `yield` hands over a condition to wait for. The coordinator continues here once it holds. An
-agent may be lost at any of these points: `is_aborted` then ends the wait.
+Each `yield` hands the coordinator a condition to wait for, and the code continues once it holds. An
+agent may be lost during any wait, and `is_aborted` then ends that wait.
 """
 
 from __future__ import annotations
@@ -62,14 +62,14 @@ from coterie.runs import events
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER
 
-COMPARISON_FRACTIONS = (0.0, 0.2, 0.6, 0.8)  # of the run, at which it is compared
-RECONNECT_TIMEOUT_S = 5.0  # of silence, after which a restarted coordinator awaits no agent
-PROBE_GRACE_S = 0.5  # after the first agent is measured, for those of a similar speed
-GOODBYE_TIMEOUT_S = 3.0  # for agents to leave
+COMPARISON_FRACTIONS = (0.0, 0.2, 0.6, 0.8)  # the points of the run at which baselines are measured
+RECONNECT_TIMEOUT_S = 5.0  # a restarted coordinator gives up on agents that are silent this long
+PROBE_GRACE_S = 0.5  # extra probing time for agents that are almost as fast as the first
+GOODBYE_TIMEOUT_S = 3.0
 
 
 def run_lifecycle(run: Run) -> Steps:
-    """The whole run."""
+    """Run all stages, or continue the run of a coordinator that was killed."""
     stages = (
         (reconnect_members,)
         if run.membership.is_reconnecting
@@ -94,7 +94,7 @@ def run_lifecycle(run: Run) -> Steps:
 
 
 def train(run: Run, comparisons_due: list[float]) -> Steps:
-    """Train until a limit is reached or the run is stopped, whichever agents come and go."""
+    """Train until a limit is reached or the run is stopped, while agents come and go."""
     membership = run.membership
     while (membership.is_aborted and run.has_begun) or not (run.stop_reason or run.reached_limit()):
         if membership.is_aborted:
@@ -125,7 +125,7 @@ def train(run: Run, comparisons_due: list[float]) -> Steps:
 
 
 def probe_devices(run: Run) -> Steps:
-    """Have every agent time steps of the task at two batch sizes; slow ones fewer."""
+    """Have every agent time its steps at two batch sizes. Slow agents time fewer steps."""
     members = run.membership.members
     run.measurements.is_probing = True  # agents that connect later do so as well
     run.send_to_all(run.make_step_probe())
@@ -147,7 +147,10 @@ def probe_devices(run: Run) -> Steps:
         run.outbox.send(name, messages.EndProbe())
     yield wait_for_all(unless=lambda: False)
     if not members:
-        raise TrainingError("expected agents to measure, found that all have failed")
+        raise TrainingError(
+            "All agents have failed before their speed was measured. See their logs in the run "
+            "folder."
+        )
 
 
 def form_first_group(run: Run) -> Steps:
@@ -164,10 +167,10 @@ def make_first_plan(run: Run) -> Steps:
     """Decide on the first plan, and start the run's clock."""
     requested = run.planning.requested_strategy
     quorum = requested.exchange.quorum if requested else 0
-    if quorum > run.num_agents:  # of all agents, since some may be lost already
+    if quorum > run.num_agents:  # count all agents, since some may be lost already
         raise StrategyError(
-            f"expected at least the {quorum} members of the quorum of {requested}, found "
-            f"{run.num_agents}; lower the quorum, or start more agents"
+            f"The quorum of {requested} needs {quorum} agents, but the job has {run.num_agents}. "
+            "Lower the quorum, or start more agents."
         )
     run.training_began_s = run.now_s
     _restart_intervals(run)
@@ -180,16 +183,16 @@ def make_first_plan(run: Run) -> Steps:
 
 
 def _restart_intervals(run: Run) -> None:
-    """Have checkpoints, evaluations and plans follow at their intervals from now on."""
+    """Count the intervals of checkpoints, evaluations and replanning from now."""
     run.results.last_saved_s = run.results.last_scored_s = run.now_s
     run.results.last_scored_epoch = run.progress.ledger.num_whole_epochs_learned
     run.planning.last_replan_check_s = run.now_s
 
 
 def reconnect_members(run: Run) -> Steps:
-    """After a coordinator was killed: wait for its members, which report their last rounds.
+    """Wait for the agents of a killed coordinator to report their last rounds.
 
-    A member that computes reports them only after that; its heartbeats tell that it lives.
+    An agent that is computing reports only afterwards, but its heartbeats show that it is alive.
     """
     membership, ledger = run.membership, run.progress.ledger
     run.training_began_s = run.now_s - run.elapsed_before_s
@@ -203,10 +206,8 @@ def reconnect_members(run: Run) -> Steps:
         server = {SERVER} if membership.server.is_missing else set()
         return (awaited - membership.members.keys()) | server
 
-    # An interrupted run waits as well: its members hold what is to be saved.
-    yield Wait(
-        lambda: not missing(), "members to reconnect", missing, timeout_s=RECONNECT_TIMEOUT_S
-    )
+    # An interrupted run also waits, because its agents hold the state that it must save.
+    yield Wait(lambda: not missing(), "agents to reconnect", missing, timeout_s=RECONNECT_TIMEOUT_S)
     membership.is_reconnecting, membership.up_to_date = False, with_state()
     if membership.server.is_missing and SERVER not in membership.reported_dead:
         replace_server(run, f"not connected within {RECONNECT_TIMEOUT_S:.0f} s")
@@ -219,15 +220,15 @@ def reconnect_members(run: Run) -> Steps:
     if newest_round < ledger.committed:
         run.is_model_lost = True
         raise TrainingError(
-            f"expected a member that holds round {ledger.committed}, found "
-            f"{', '.join(sorted(membership.up_to_date)) or 'none'} within "
-            f"{RECONNECT_TIMEOUT_S:g} s; resume from a checkpoint"
+            f"No agent that holds round {ledger.committed} reconnected within "
+            f"{RECONNECT_TIMEOUT_S:g} s (agents with a model: "
+            f"{', '.join(sorted(membership.up_to_date)) or 'none'}). Resume from a checkpoint."
         )
     membership.abort("the coordinator was restarted")
 
 
 def was_finished(run: Run) -> bool:
-    """Whether a coordinator was killed after everything was trained, evaluated and saved."""
+    """Return whether the previous coordinator had trained, evaluated and saved everything."""
     ledger = run.progress.ledger
     is_saved = ledger.is_idle and run.results.last_saved_round == ledger.committed
     return is_saved and run.training_began_s > 0 and bool(run.reached_limit())
@@ -241,7 +242,7 @@ def train_next_block(run: Run) -> Steps:
     ledger, is_asynchronous = run.progress.ledger, run.planning.is_asynchronous
     if run.job.script and not is_asynchronous and ledger.next_epoch >= max_epochs(run):
         yield from drain_rounds(run)
-        yield from offer_next_epoch(run)  # the members of an epoch end it, before any is replaced
+        yield from offer_next_epoch(run)  # agents finish their epoch before any of them is replaced
         return
     if is_epoch_end_due(run):
         yield from evaluate(run)
@@ -269,11 +270,11 @@ def train_next_block(run: Run) -> Steps:
 
 
 def offer_next_epoch(run: Run) -> Steps:
-    """Have users' loops end their epoch, and wait until one of them starts another."""
+    """Have the users' scripts end their epoch, and wait until one starts the next."""
     progress, group = run.progress, run.membership.group
     if run.job.script is None or run.is_interrupted or run.reached_limit():
         return
-    data_epoch = progress.ledger.next_epoch  # after a restart, one that was under way
+    data_epoch = progress.ledger.next_epoch  # after a restart, this epoch may be in progress
     progress.awaited_scripts = set(group.members)
     run.send_to_group(
         messages.OfferEpoch(
@@ -292,7 +293,7 @@ def offer_next_epoch(run: Run) -> Steps:
 
 
 def train_asynchronously(run: Run) -> Steps:
-    """Keep every member busy, until one of them has finished a round."""
+    """Keep every agent busy until one of them has finished a round."""
     wait = keep_members_busy(run)
     if run.progress.ledger.is_idle:  # every epoch is learned
         yield from offer_next_epoch(run)
@@ -304,7 +305,7 @@ def train_asynchronously(run: Run) -> Steps:
 
 
 def save_final_state(run: Run) -> Generator[Wait, None, bool]:
-    """Evaluate and save the final state; False if a loss has freed samples meanwhile."""
+    """Evaluate and save the final state. Return False if a failure left work to redo."""
     membership, results, ledger = run.membership, run.results, run.progress.ledger
     if not run.has_begun:
         return True
@@ -313,9 +314,9 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
     is_scored = run.job.script is not None or scored_round >= ledger.committed
     if not run.is_interrupted and not is_scored:
         yield from evaluate(run)
-    yield Wait(  # its parts have the same numbers as those of the final state
+    yield Wait(  # chunks of an earlier state could be mistaken for the final one
         lambda: membership.is_aborted or results.partial_checkpoint is None,
-        "members to send an earlier state",
+        "agents to send an earlier state",
         lambda: results.missing_members,
     )
     if membership.is_aborted:
@@ -325,12 +326,12 @@ def save_final_state(run: Run) -> Generator[Wait, None, bool]:
     results.keeps_final_state = run.job.script is not None
     yield Wait(
         lambda: membership.is_aborted or results.is_saved,
-        "members to send their state",
+        "agents to send their state",
         lambda: results.missing_members,
     )
     if membership.is_aborted or not (run.stop_reason or run.reached_limit()):
         return False
-    return results.last_saved_round >= ledger.committed  # a lost member may have held later rounds
+    return results.last_saved_round >= ledger.committed  # a lost agent may have held later rounds
 
 
 def finish(run: Run) -> Steps:
@@ -354,7 +355,7 @@ def finish(run: Run) -> Steps:
         del members[name]  # it has just connected, and has nothing to save
 
     def alive() -> list[str]:
-        """Scripts may evaluate and save at their end, however long that takes."""
+        """Return the scripts that still run. They may take any time to evaluate and save."""
         is_alive = (
             name
             for name, agent in suspects.items()

@@ -22,10 +22,10 @@ Event = Mapping[str, Any]
 
 
 def restore_run(run: Run, events: Iterable[Event]) -> None:
-    """Apply the events since the last start of the run; its members then reconnect.
+    """Replay the events since the run last started. Its agents reconnect afterwards.
 
-    Little is lost: members report the rounds again that they committed last, and measurements
-    since the last decision are repeated. The events are read twice.
+    Little is lost, because agents report their last committed rounds again and measurements since
+    the last decision are repeated. `events` is iterated twice.
     """
     run_start = max((at for at, event in enumerate(events) if event["kind"] == "run"), default=0)
     absent: set[str] = set()  # agents that were lost or suspected, and have not returned
@@ -61,7 +61,7 @@ def _apply_event(run: Run, event: Event) -> None:
             fields = ("round", "metrics", "seconds")
             results.scores = Scores(**{key: event[key] for key in fields})
         case "takeover":
-            results.scores = None  # of a later state, which is lost
+            results.scores = None  # they belong to a later state, which is lost
         case "checkpoint":
             results.last_saved_round = event.get("round", 0)
             results.last_save_pause_s = event.get("pause_s", 0.0)
@@ -123,7 +123,7 @@ def _restore_server(server: ServerState, event: Event) -> None:
 
 
 def _restore_agent(run: Run, event: Event, absent: set[str]) -> None:
-    """Count losses as the earlier coordinator did: once, and only of members with work."""
+    """Replay an `agent` event. A loss counts once, and only if the agent had work."""
     membership, name, state = run.membership, event["member"], event["state"]
     membership.last_pids[name] = event.get("pid", membership.last_pids.get(name, 0))
     membership.num_suspected += state == "suspected"

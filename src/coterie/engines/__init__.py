@@ -1,1 +1,1 @@
-"""Engines: start agents as processes, on a Ray cluster, in this process or in a simulation."""
+"""Engines decide where agents run: in local processes, on a Ray cluster or in a simulation."""

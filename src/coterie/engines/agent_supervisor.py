@@ -1,4 +1,4 @@
-"""What the coordinator's process needs of an engine that starts its agents."""
+"""The interface through which the coordinator's process starts and watches its agents."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 
 class AgentExit(NamedTuple):
-    """An agent that has ended: how, after how many starts in a row, and where its log is."""
+    """An agent that has ended, with its number of consecutive starts and its log."""
 
     name: str
     reason: str
@@ -19,12 +19,13 @@ class AgentExit(NamedTuple):
 
 @dataclass(kw_only=True)
 class AgentSupervisor(ABC):
-    """Starts agents, reports those that end, and starts them again.
+    """Starts agents, reports those that end, and restarts them.
 
-    Agents outlive the coordinator's process, so that another one can adopt them.
+    Agents outlive the coordinator's process, so that a new coordinator can adopt them.
     """
 
-    unreachable_agents: dict[str, tuple[str, float]] = field(default_factory=dict)  # why, since
+    # The reason and the time at which each agent became unreachable.
+    unreachable_agents: dict[str, tuple[str, float]] = field(default_factory=dict)
     startup_error: str = ""  # why no agent can be started anywhere
 
     @abstractmethod
@@ -33,11 +34,11 @@ class AgentSupervisor(ABC):
 
     @abstractmethod
     def adopt(self, pids: Mapping[str, int]) -> None:
-        """Take over agents that run already, and start the others."""
+        """Take over the agents that are already running, and start the others."""
 
     @abstractmethod
     def reap(self, now_s: float, restart_after_s: float) -> Iterator[AgentExit]:
-        """Agents that ended since the last call; those that are due are started again."""
+        """Yield the agents that have ended since the last call, and restart those due."""
 
     @abstractmethod
     def kill(self, name: str) -> None:
@@ -48,7 +49,7 @@ class AgentSupervisor(ABC):
         """End all agents."""
 
     def active_agents(self) -> set[str]:
-        """Agents whose processes have computed since the last call, as far as that is known."""
+        """Return the agents known to have used CPU time since the last call."""
         return set()
 
     def apply_throttle(self, name: str) -> None:  # noqa: B027

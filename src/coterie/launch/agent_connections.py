@@ -1,4 +1,4 @@
-"""Which connection belongs to which agent, and what strangers are answered."""
+"""Maps the coordinator's connections to agents, and handles connections that are unknown."""
 
 from __future__ import annotations
 
@@ -22,22 +22,22 @@ from coterie.transport.control.messages import (
     WireMessage,
 )
 
-MAX_LOGGED_REFUSALS = 100  # of a run: strangers must not fill its event log
+MAX_LOGGED_REFUSALS = 100  # unknown connections must not be able to fill the event log
 
 
 class AgentConnections:
-    """Registers agents that introduce themselves, and asks unknown ones who they are."""
+    """Registers agents that introduce themselves, and asks the others to do so."""
 
     def __init__(self, control_server: ControlServer, run: BaseRun, log: events.Log) -> None:
         self._control_server, self._run, self._log = control_server, run, log
-        self._identities: dict[str, bytes] = {}  # of connections, by agent
-        self._names: dict[bytes, str] = {}  # the reverse
+        self._identities: dict[str, bytes] = {}  # the connection of each agent
+        self._names: dict[bytes, str] = {}  # the agent of each connection
         self._identity_queries = IdentityQueries()
         self._memory = MemoryEvents(log)
         self._num_refused = 0
 
     def receive(self) -> Iterator[tuple[str, Any]]:
-        """What registered agents have sent: messages, and a BadMessage for anything else."""
+        """Yield the messages of registered agents, with a BadMessage for invalid ones."""
         while (received := self._control_server.receive()) is not None:
             identity, message = received
             hello = message.hello if isinstance(message, Reconnected) else message
@@ -45,11 +45,11 @@ class AgentConnections:
                 if hello is message and self._is_restart(identity, hello.name):
                     yield hello.name, Goodbye(reason="it was started again")
                 if self._run.is_model_lost:
-                    continue  # the next coordinator asks it, and would welcome it a second time
+                    continue  # the next coordinator will ask it, so it must not be welcomed twice
                 was_asked = hello.name in self._run.membership.awaiting_reconnect
                 if not was_asked and self._is_registered(identity, hello):
                     if not self._is_update(message):
-                        continue  # it answers a query that crossed its first Hello
+                        continue  # a response to a query that crossed its first Hello
                 elif not was_asked:
                     self._register(identity, hello)
             name = self._names.get(identity)
@@ -76,12 +76,12 @@ class AgentConnections:
             self.send(name, message)
 
     def forget(self, name: str) -> None:
-        """Take an agent's connection for unknown: if it sends again, it is asked who it is."""
+        """Forget an agent's connection. If it sends again, it must introduce itself."""
         self._names = {i: n for i, n in self._names.items() if n != name}
         self._identities.pop(name, None)
 
     def _is_restart(self, identity: bytes, name: str) -> bool:
-        """Whether a new process has the name of a silent one, whose end no engine reports."""
+        """Return whether a new process has the name of a silent remote agent."""
         agent = self._run.membership.members.get(name)
         if agent is None or identity in self._names or not self._run.is_remote(name):
             return False
@@ -93,24 +93,26 @@ class AgentConnections:
         )
 
     def _is_update(self, message: Hello | Reconnected) -> bool:
-        """Whether a registered agent has something new to say about itself."""
+        """Return whether a registered agent has sent a changed Hello."""
         members = self._run.membership.members
         return isinstance(message, Hello) and members[message.name].hello != message
 
     def _register(self, identity: bytes, hello: Hello) -> None:
         if hello.name in self._run.membership.members:
             # A second agent of this name, or a restart before the death was noticed.
-            reason = f"the run has an agent {hello.name} already; choose another --name"
+            reason = f"The run already has an agent called {hello.name}. Choose another --name."
             self._control_server.refuse(identity, reason)
         elif self._run.is_fenced(hello):
-            self._control_server.refuse(identity, "this parameter server was replaced by another")
+            self._control_server.refuse(
+                identity, "This parameter server was replaced by another one."
+            )
         else:
             self._memory.forget(hello.name)
             self._identities[hello.name] = identity
             self._names = {i: n for n, i in self._identities.items()}
 
     def _refuse(self, identity: bytes, reason: str) -> None:
-        """Ask a stranger to leave, and log why."""
+        """Refuse an unknown connection, and log the reason."""
         self._control_server.refuse(identity, reason)
         self._num_refused += 1
         if self._num_refused <= MAX_LOGGED_REFUSALS:

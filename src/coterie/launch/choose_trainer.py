@@ -1,4 +1,4 @@
-"""Starts a run: checks the job, makes its folder, and trains here or in processes."""
+"""Starts a run: checks the job, opens its folder, and trains in this process or in several."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from coterie.launch.single_device import SingleDeviceRun
     from coterie.training.learner import LearnerSetup
 
-SCRIPT_START_TIMEOUT_S = 300.0  # until a script reaches its loop: its imports and its data
+SCRIPT_START_TIMEOUT_S = 300.0  # a script first imports its modules and loads its data
 Setups = Mapping[str, "LearnerSetup"]  # by task
 
 
@@ -46,8 +46,8 @@ def launch(
 ) -> RunResult:
     """Run a job in a new folder under `runs`, or resume the run or checkpoint at `resume`.
 
-    `setups` are the tasks of a job that is trained in this process, if they are built already.
-    Bad input raises a CoterieError and leaves no folder behind.
+    `setups` are tasks that are already built, for a job that trains in this process. Bad input
+    raises a CoterieError and leaves no folder behind.
     """
     if job.federation is not None:
         raise JobError(unsupported("federation/train"))
@@ -70,7 +70,7 @@ def launch(
 
 
 def is_in_process(job: Job) -> bool:
-    """Whether the job is trained in this process: by one local agent, and without a script."""
+    """Return whether a job trains in this process: with one local agent and no script."""
     is_single = job.agents.num_requested == 1 and job.agents.remote == 0 and job.script is None
     return is_single and job.engine.kind == "local"
 
@@ -78,7 +78,7 @@ def is_in_process(job: Job) -> bool:
 def script_job(
     path: Path, args: Sequence[str], settings: Mapping[str, Any], overrides: Sequence[str] = ()
 ) -> Job:
-    """The job that runs a script, with `settings` and then `a.b=value` overrides applied.
+    """Return the job that runs a script, with `settings` and then `a.b=value` overrides.
 
     >>> job = script_job(Path(__file__), ["--lr", "0.1"], {"agents": 3})
     >>> job.name, job.agents.local, job.script.args
@@ -99,8 +99,8 @@ def script_job(
 
 
 def _resolve_auto_values(job: Job) -> Job:
-    """The job with numbers in place of each `auto` that is known before the run, checked again."""
-    if job.script is not None:  # it may have been corrected since the run that is resumed
+    """Replace each `auto` that is known before the run, and validate the job again."""
+    if job.script is not None:  # the script may have been edited before a resume
         script = Script.from_path(Path(job.root, job.script.path), job.script.args)
         job = job.model_copy(update={"script": script})
     if job.strategy != "auto":
@@ -119,8 +119,8 @@ def _resolve_auto_values(job: Job) -> Job:
     if job.drill is not None and job.drill.kill not in agent_names:
         known = ", ".join(agent_names) or "none"
         raise JobError(
-            f"expected drill.kill to name an agent of this machine ({known}), "
-            f"found {job.drill.kill}; name one of these"
+            f"`drill.kill` is {job.drill.kill}, which is not an agent of this machine ({known}). "
+            "Name one of these."
         )
     return resolved
 
@@ -173,7 +173,7 @@ def _run_separate_tasks(
 
 
 def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:
-    """The job with a `space_version` for each policy: that of the checkpoint, or the newest."""
+    """Give each policy a `space_version`: the checkpoint's, or else the newest."""
     specs = job.task.tasks if isinstance(job.task, SeparateSpec) else {"": job.task}
     policies = {name: spec for name, spec in specs.items() if isinstance(spec, ReinforcementSpec)}
     if not policies:
@@ -200,7 +200,7 @@ def _pinned(spec: ReinforcementSpec, stored: Mapping[str, Any] | None) -> Reinfo
 
 
 def with_space_versions(setups: Mapping[str, LearnerSetup], job: Job) -> dict[str, LearnerSetup]:
-    """Setups that were built before the job was pinned, with the versions of the job."""
+    """Update setups that were built before the job's space versions were pinned."""
     changed = dict(setups)
     for name, setup in setups.items():
         spec = job.task.tasks[name] if isinstance(job.task, SeparateSpec) else job.task

@@ -1,4 +1,4 @@
-"""The coordinator's process: connects the coordinator to sockets, clocks, agents and files.
+"""The coordinator's process, which connects a coordinator to sockets, clocks, agents and files.
 
 It runs as `python -m coterie.launch.coordinator_process RUN_FOLDER PID`, where PID is the user's
 command. Loads no torch.
@@ -60,7 +60,7 @@ from coterie.transport.control.messages import SERVER, Heartbeat, StateChunk
 
 TICK_S = 0.1
 HEARTBEAT_S = 2.0
-SAVE_TIMEOUT_S = 10.0  # without any part of a checkpoint, after the user's command was killed
+SAVE_TIMEOUT_S = 10.0  # how long saving may stall after the user's command was killed
 
 
 class CoordinatorProcess:
@@ -91,18 +91,18 @@ class CoordinatorProcess:
         self.coordinator.run.source_files = (
             code.check_shippable(sources) if self.job.agents.ship else sources
         )
-        self._will_restart = False  # as another process, to which remote agents reconnect
+        self._will_restart = False  # if so, remote agents reconnect with the same keys
         self._parameter_server = ServerProcess(run_folder, endpoint, launcher_pid)
         self._connections = AgentConnections(
             self._control_server, self.coordinator.run, self._recorder.log
         )
         self._kill_at_s: float | None = None
-        self._next_heartbeat_s = self._last_chunk_s = 0.0  # a chunk is a part of a checkpoint
+        self._next_heartbeat_s = self._last_chunk_s = 0.0
         self._resume = resume
         self.skipped_warning = ""  # why a newer checkpoint was skipped
 
     def serve(self) -> int:
-        """Run until the end; the exit code."""
+        """Run until the end, and return the exit code."""
         with self._recorder, closing(self):
             with wake_on_signals(self._on_signal) as wakeup_socket:
                 if self._past_events:
@@ -133,7 +133,7 @@ class CoordinatorProcess:
         self._agents.start()
 
     def _take_over(self) -> None:
-        """Continue for a coordinator that died: the processes that it started still run."""
+        """Take over from a coordinator that died, whose processes still run."""
         self._recorder.log(events.CoordinatorReturned(state="returned", pid=os.getpid()))
         past = [e for e in self._past_events if "pid" in e or e["kind"] == "fault"]
         self._agents.adopt({e["member"]: e["pid"] for e in past if e["kind"] == "agent"})
@@ -151,12 +151,12 @@ class CoordinatorProcess:
         os._exit(EXIT_INTERRUPTED)
 
     def watch_launcher(self, launcher_pid: int) -> None:
-        """End without saving if the user's command was killed, and saving makes no progress."""
+        """Exit without saving if the user's command is killed and saving stalls."""
         end = partial(signal.raise_signal, signal.SIGINT)
         ProcessWatchdog(launcher_pid, SAVE_TIMEOUT_S, self._last_saving_s, end).start()
 
     def _last_saving_s(self) -> float:
-        """When a checkpoint was last received or written."""
+        """Return when a checkpoint was last being received or written."""
         return time.monotonic() if self._recorder.is_saving else self._last_chunk_s
 
     def _handle_requests(self) -> None:
@@ -192,7 +192,9 @@ class CoordinatorProcess:
         restart_after_s = drill.restart_after_s if drill else 1.0
         for name, reason, num_starts, log in self._agents.reap(time.monotonic(), restart_after_s):
             if not self.coordinator.run.has_begun and num_starts > 1:
-                self.coordinator.run.fail(f"{name} {reason} while starting; see {log}")
+                self.coordinator.run.fail(
+                    f"{name} failed while starting: {reason.removesuffix('.')}. See {log}."
+                )
             self.coordinator.handle_loss(name, reason, time.monotonic())
         for name, (reason, since_s) in list(self._agents.unreachable_agents.items()):
             if self.coordinator.confirm_loss(name, reason, since_s, time.monotonic()):
@@ -207,7 +209,10 @@ class CoordinatorProcess:
             reason = f"{describe_exit(exit_code)}; see {SERVER}.log"
             self.coordinator.handle_loss(SERVER, reason, time.monotonic())
             if not self._parameter_server.starts.record_exit(time.monotonic()):
-                run.fail(f"the parameter server ended several times in a row, at last {reason}")
+                run.fail(
+                    "The parameter server failed several times in a row. Its last exit was: "
+                    f"{reason}."
+                )
         is_needed = run.membership.server.is_used and not (run.is_done or run.is_ending)
         if is_needed and self._parameter_server.popen is None:
             self._parameter_server.start()
@@ -216,7 +221,7 @@ class CoordinatorProcess:
         self.coordinator.run.membership.record_signs_of_life(names, time.monotonic())
 
     def _inject_drill_fault(self) -> None:
-        """Kill the agent that the job's drill names, within a second after its part of the run."""
+        """Kill the drill's agent, within a second after the drill's point in the run."""
         drill, now_s = self.job.drill, time.monotonic()
         if drill is None or not self.coordinator.run.has_begun:
             return
@@ -228,7 +233,7 @@ class CoordinatorProcess:
             self._agents.kill(drill.kill)
 
     def _send_heartbeats(self) -> None:
-        """Tell agents that the coordinator lives, see who lives of them, and trim logs."""
+        """Send heartbeats, check which processes are active, and trim their logs."""
         if time.monotonic() >= self._next_heartbeat_s:
             self._next_heartbeat_s = time.monotonic() + HEARTBEAT_S
             mark_alive()
@@ -295,7 +300,7 @@ class CoordinatorProcess:
 def _open_control_server(
     job: Job, run_folder: Path, past_events: Iterable[Event], own_names: Sequence[str]
 ) -> ControlServer:
-    """Where agents connect: for a run that goes on, as before and with the same keys."""
+    """Listen for agents. A restarted coordinator reuses the address and the keys."""
     is_new_run = not past_events
     keys = load_or_make_keys(run_folder, is_new_run, job.given_keys)
     admission = Admission.for_run(
@@ -309,7 +314,7 @@ def _open_control_server(
 
 
 def _previous_endpoint(past_events: Iterable[Event]) -> str:
-    """The address of the earlier coordinator, to which agents reconnect."""
+    """Return the previous coordinator's address, to which agents reconnect."""
     endpoints = [event["endpoint"] for event in past_events if event["kind"] == "run"]
     return str(endpoints[-1]) if endpoints else ""
 
@@ -317,7 +322,7 @@ def _previous_endpoint(past_events: Iterable[Event]) -> str:
 def create_coordinator(
     job: Job, run_folder: Path, resume: ResumeState | None, past_events: Iterable[Event]
 ) -> Coordinator | SeparateCoordinator:
-    """The coordinator of a group with one model, or of agents with separate tasks."""
+    """Create the coordinator for one model or for separate tasks."""
     num_agents = job.agents.num_requested
     assert num_agents is not None
     if not isinstance(job.task, SeparateSpec):
@@ -335,19 +340,19 @@ def create_coordinator(
 def create_agents(
     job: Job, run_folder: Path, endpoint: str, launcher_pid: int, log: events.Log
 ) -> AgentSupervisor:
-    """The agents of a job, on this machine or on a Ray cluster."""
+    """Create the supervisor of a job's agents, on this machine or on a Ray cluster."""
     if job.engine.kind == "ray":
         return RayAgents(run_folder, endpoint, log)
     return LocalAgents(job, run_folder, endpoint, launcher_pid)
 
 
 def name_script_logs(job: Job, run_folder: Path) -> str:
-    """Where the scripts of other agents than the first one print; empty if there are none."""
+    """Say where the scripts of all agents but the first print, or return ""."""
     is_local = job.script is not None and job.engine.kind == "local"
     if not (others := local_agent_names(job)[1:] if is_local else []):
         return ""
     logs = " to ".join(dict.fromkeys(f"{name}.log" for name in (others[0], others[-1])))
-    return f"prints of other agents than the first are in {run_folder / logs}"
+    return f"the other agents print to {run_folder / logs}"
 
 
 def _start_event(run: BaseRun, run_folder: Path, endpoint: str, has_checkpoint: bool) -> events.Run:
@@ -367,12 +372,12 @@ def _start_event(run: BaseRun, run_folder: Path, endpoint: str, has_checkpoint: 
 
 
 def main(run_folder: str, launcher_pid: str, resume: str = "", restart_mode: str = "") -> int:
-    """Run the coordinator of a run; its exit code.
+    """Run the coordinator of a run, and return its exit code.
 
-    `restart_mode` is `take over` after another coordinator died, and `restart` after all agents
-    with the model were lost: the run then continues from its checkpoint, or from its start.
+    `restart_mode` is "take over" after another coordinator has died. It is "restart" after all
+    agents that held the model were lost, and the run then continues from its last checkpoint.
     """
-    die_with_parent(int(launcher_pid), GRACEFUL_STOP_SIGNAL)  # and save the state first
+    die_with_parent(int(launcher_pid), GRACEFUL_STOP_SIGNAL)  # this signal saves the state first
     process = None
     try:
         start_checkpoint, skipped_warning = (

@@ -30,7 +30,7 @@ from coterie.runs.run_folder import RunRefused
 from coterie.runs.run_lock import descriptors_to_inherit
 
 # Each Ctrl-C sends the next of these signals to the coordinator; after the last one it is killed.
-CTRL_BREAK: int | None = getattr(signal, "CTRL_BREAK_EVENT", None)  # the only one on Windows
+CTRL_BREAK: int | None = getattr(signal, "CTRL_BREAK_EVENT", None)  # Windows has no other signal
 STOP_SIGNALS: tuple[int, ...] = (
     (signal.SIGTERM, signal.SIGINT) if CTRL_BREAK is None else (CTRL_BREAK,)
 )
@@ -59,7 +59,7 @@ def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) ->
     exit_code = coordinator.popen.returncode
     if coordinator.is_stop_requested and (exit_code < 0 or exit_code == EXIT_MODEL_LOST):
         exit_code = EXIT_INTERRUPTED  # it ended before it could handle the signal
-    if exit_code in (EXIT_MODEL_LOST, EXIT_INTERRUPTED):  # nobody needs the keys to restart it
+    if exit_code in (EXIT_MODEL_LOST, EXIT_INTERRUPTED):  # no restart will need the keys
         remove_keys(run_folder)
     if exit_code == EXIT_REFUSED and not has_decided:
         raise RunRefused(error_output)
@@ -68,8 +68,9 @@ def supervise_run(run_folder: Path, resume: Path | None, show: EventCallback) ->
         return RunResult(run_folder, exit_code, result_summary)
     found = error_output.rpartition("\n")[2] or f"it ended with code {exit_code}"
     raise TrainingError(
-        f"expected the coordinator of {run_folder} to finish the run, found: {found}; "
-        f"resume from its last checkpoint with --resume-from {run_folder}"
+        f"The coordinator of {run_folder} ended before the run was finished: "
+        f"{found.removesuffix('.')}. Resume from the last checkpoint with --resume-from "
+        f"{run_folder}"
     )
 
 
@@ -104,7 +105,7 @@ class _CoordinatorSupervisor:
         return popen
 
     def _read_stderr(self, stderr: IO[bytes]) -> None:
-        """Log the coordinator's output; print warnings at once and keep the rest for the end."""
+        """Log the coordinator's output. Print warnings at once, and keep the rest for the end."""
         for line in stderr:
             append_line(self._run_folder, COORDINATOR, line)
             text = line.decode(errors="replace")
@@ -114,13 +115,13 @@ class _CoordinatorSupervisor:
                 self._output_lines.append(text)
 
     def wait_for_error_output(self) -> str:
-        """What the coordinator wrote to stderr, once it has ended."""
+        """Wait for the coordinator to end, and return what it wrote to stderr."""
         self.popen.wait()
         self._reader_thread.join()
         return "".join(self._output_lines).strip()
 
     def restart_if_needed(self, has_decided: bool) -> bool:
-        """Restart a coordinator that ended before its run did; False if it is not restarted."""
+        """Restart a coordinator that ended before its run, and return whether it did."""
         if not self._may_restart():
             return False
         if self.popen.returncode == EXIT_MODEL_LOST:
@@ -132,7 +133,8 @@ class _CoordinatorSupervisor:
             return False
         self._starts.record_start(time.monotonic())
         self.popen = self._start(resume, mode)
-        if self.is_stop_requested:  # during the start, so the signal went to the old process
+        # The signal arrived during the start, and went to the old process.
+        if self.is_stop_requested:
             self.popen.send_signal(STOP_SIGNALS[0])
         return True
 
@@ -140,7 +142,7 @@ class _CoordinatorSupervisor:
         return self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
 
     def interrupt(self) -> None:
-        """Ask the coordinator to stop; the second time at once, then kill it."""
+        """Ask the coordinator to save and stop. A second call stops it, a third kills it."""
         self.is_stop_requested = True
         if (number := next(self._remaining_signals, None)) is None:
             self.popen.kill()
@@ -148,7 +150,7 @@ class _CoordinatorSupervisor:
             self.popen.send_signal(number)
 
     def close(self) -> None:
-        """Leave no process behind."""
+        """Kill the coordinator if it is still running."""
         if self.popen.poll() is None:
             self.popen.kill()
             self.popen.wait()

@@ -1,4 +1,4 @@
-"""Tests the agent of a run on fresh episodes."""
+"""Evaluates finished runs: a policy on new episodes, and the interference between tasks."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ USUAL_SCORES = ("return", "spread", "success", "length")
 
 @dataclass(frozen=True)
 class TrainedAgent:
-    """The best networks of a run, or the newest ones if none were tested yet."""
+    """A run's best policy, or its newest one if none has been evaluated yet."""
 
     task: ReinforcementTask
     model: nn.Module
@@ -39,13 +39,14 @@ class TrainedAgent:
 
     @classmethod
     def of(cls, folder: Path, name: str = "") -> TrainedAgent:
-        """The agent of a run's folder, or of one of its tasks; JobError for other kinds of runs."""
+        """Load the policy of a run or of one of its tasks. Raise JobError if it has none."""
         job = load_job(folder / "job.yaml")
         name, spec = _choose_task(job, name)
         if not isinstance(spec, ReinforcementSpec):
             raise JobError(
-                f"expected a run of kind reinforcement, found {getattr(spec, 'kind', 'a script')}; "
-                f"its scores are in {folder / EVENTS_FILE}"
+                "Only reinforcement learning runs can be evaluated on episodes, and this run is "
+                f"of kind {getattr(spec, 'kind', 'script')}. Its metrics are in "
+                f"{folder / EVENTS_FILE}."
             )
         task = from_spec(name or job.name, spec.as_stored(), job.root)
         assert isinstance(task, ReinforcementTask)
@@ -61,32 +62,33 @@ class TrainedAgent:
         return cls(task, model, weights)
 
     def test(self, num_episodes: int, seed: int) -> Mapping[str, float | None]:
-        """Mean return, its spread, the part of successes if known, and the mean length."""
+        """Play episodes, and return the mean return, its spread, success rate and length."""
         scores = self.task.play(self.model, num_episodes, seed).scores()
         return {**dict.fromkeys(USUAL_SCORES), **scores}
 
     def record(self, path: Path, seed: int) -> int:
-        """Write the first of these episodes as an animated image; the number of its images."""
+        """Record one episode as an animated image, and return the number of frames."""
         return self.task.record(self.model, seed, path)
 
 
 def _choose_task(job: Job, name: str) -> tuple[str, object]:
-    """The task of this name, or the only one; its name is empty unless tasks are separate."""
+    """Return the named task or the only one. Its name is "" unless tasks are separate."""
     if not isinstance(job.task, SeparateSpec):
         if name:
-            raise JobError("expected a run of separate tasks, found another; leave --task out")
+            raise JobError("This run has no separate tasks. Remove --task.")
         return "", job.task
     tasks = job.task.tasks
     name = name or (next(iter(tasks)) if len(tasks) == 1 else "")
     if name not in tasks:
-        raise JobError(f"expected --task with one of {', '.join(tasks)}, found {name or 'none'}")
+        raise JobError(f"--task must be one of {', '.join(tasks)}, but it is {name or 'missing'}.")
     return name, tasks[name]
 
 
 def measure_interference(run_folder: Path, job: Job) -> Interference:
-    """The effect of a training step of each task on the losses of the others.
+    """Measure how a training step of each task changes the losses of the others.
 
-    Raises CoterieError if there is no checkpoint, or the job now builds another model.
+    Raises:
+        CoterieError: If the run has no checkpoint, or the job now builds a different model.
     """
     snapshot = Snapshot.from_files(checkpoint.load(run_folder).files, member="")
     learner = ModelLearner(setup_from_job(job, best_device()))

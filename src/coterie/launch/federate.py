@@ -1,4 +1,4 @@
-"""`coterie.federate`: simulates a federation from Python."""
+"""Starts federations, from Python with `coterie.federate` or from a job file."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def federate(
 def launch_federation(
     job: Job, is_simulated: bool, runs: Path, resume: Path | None, show: EventCallback
 ) -> RunResult:
-    """Run a job with real guests, or with simulated ones; bad input raises a CoterieError."""
+    """Run a job with real or simulated guests. Bad input raises a CoterieError."""
     owner = OwnerAgent(job, federated_task(job))
     link: GuestLink = (
         SimulatedLink(owner, simulated_data(owner, None))

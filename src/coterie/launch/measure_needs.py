@@ -1,4 +1,4 @@
-"""Measures in this process what an agent or a server needs of a machine."""
+"""Measures the memory and cores that an agent or a server needs, by running it in this process."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from coterie.serving.torch_model import TorchModel
 from coterie.training.job_setup import setup_for_task
 from coterie.training.learner import ModelLearner
 
-MIN_SPEEDUP = 1.5  # for which twice the cores are worth asking for
+MIN_SPEEDUP = 1.5  # the speed-up that justifies twice the cores
 MIN_PARALLEL_S = 0.01  # shorter steps are too noisy to compare, and gain little
 NUM_TIMED = 3
 SERVED_BATCH = 64
-ENOUGH_GROWTH_BYTES = 192 * MIB  # from which the memory of a larger batch is extrapolated
-RESPONSE_BYTES = 48  # for each value of an output: its JSON text, and copies while it is sent
+ENOUGH_GROWTH_BYTES = 192 * MIB  # enough to extrapolate the memory of a larger batch
+RESPONSE_BYTES = 48  # per output value, for its JSON text and the copies made to send it
 
 
 def measure_training(job: Job) -> Needs:
-    """By steps on the whole batch, of all tasks: the last agent that is left takes them."""
+    """Measure steps of all tasks on the whole batch, as the last agent left runs them."""
     learners = list(_learners(job))
     batches = [[n % each.task.num_train for n in range(job.batch)] for each in learners]
 
@@ -51,7 +51,7 @@ def measure_training(job: Job) -> Needs:
 
 
 def measure_serving(model: OpenedModel) -> Needs:
-    """By a full batch of the longest input, with room for newer weights beside the old ones."""
+    """Measure a full batch of the longest input, with room to reload the weights."""
     longest, num_values = longest_input(model), 0
 
     def predict(num_samples: int) -> None:
@@ -76,9 +76,10 @@ def measure_serving(model: OpenedModel) -> Needs:
 def batch_memory_bytes(
     predict: Callable[[int], object], idle_bytes: int, peak_bytes: Callable[[], int]
 ) -> int:
-    """The memory that a full batch adds to an idle server.
+    """Estimate the memory that a full batch adds to an idle server.
 
-    The batch is doubled until its memory is clear from noise, and the rest is extrapolated. A full
+    The batch is doubled until its memory stands out from noise, and the rest is extrapolated. A
+    full
     batch could take minutes, or more memory than this machine has.
     """
     num_samples = 2
@@ -93,7 +94,7 @@ def batch_memory_bytes(
 
 
 def useful_cores(seconds_on: Callable[[int], float], max_cores: int) -> int:
-    """Doubles the cores for as long as that pays.
+    """Double the number of cores as long as that speeds up the work enough.
 
     >>> useful_cores(lambda cores: 0.1 + 0.9 / cores, max_cores=64)
     8
@@ -108,7 +109,10 @@ def useful_cores(seconds_on: Callable[[int], float], max_cores: int) -> int:
 
 def _learners(job: Job) -> Iterator[ModelLearner]:
     if job.task is None or job.optimizer is None:
-        raise JobError("expected an earlier run of the script on two agents or more, found none")
+        raise JobError(
+            "The needs of a script can only be taken from an earlier run. Run the script on at "
+            "least two agents first."
+        )
     if not isinstance(job.task, SeparateSpec):
         yield ModelLearner(setup_for_task(job, job.name, job.task, job.optimizer, "cpu"))
         return
@@ -127,7 +131,7 @@ def _seconds(work: Callable[[], object], num_threads: int) -> float:
 
 
 def _peak_bytes() -> int:
-    """The most resident memory of this process; where the system keeps none, that of now."""
+    """Return the peak resident memory, or the current one if the system keeps no peak."""
     with suppress(OSError, IndexError):
         return 1024 * int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
     return _resident_bytes()

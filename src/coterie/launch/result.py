@@ -18,15 +18,22 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class RunResult:
-    """The result of a run: its folder, the exit code of its command, and its summary."""
+    """The result of `coterie.train` or `coterie.federate`.
+
+    Attributes:
+        folder: The run folder, which `coterie.load` and the `resume` option accept.
+        exit_code: 0 if the run finished, 1 if it failed, and 130 if it was interrupted.
+        summary: The fields of the run's `summary` event, such as `metrics` and `seconds`. If the
+            run failed, the key `error` has the message, and the other keys may be missing.
+    """
 
     folder: Path
-    exit_code: int  # 0 done, 1 failed, 130 interrupted
+    exit_code: int
     summary: Mapping[str, Any]
 
     @property
     def resume_command(self) -> str:
-        """The command by which the run goes on; empty before its first checkpoint."""
+        """The shell command that resumes the run, or "" if it has no checkpoint."""
         if checkpoint.newest_checkpoint(self.folder) is None:
             return ""
         job_file, folder = (shlex.quote(str(p)) for p in (self.folder / "job.yaml", self.folder))
@@ -34,12 +41,20 @@ class RunResult:
 
     @property
     def resume_argument(self) -> str:
-        """With which `coterie.train` goes on; empty before its first checkpoint."""
+        """The `resume=` argument that resumes the run, or "" if it has no checkpoint."""
         has_checkpoint = checkpoint.newest_checkpoint(self.folder) is not None
         return f"resume={str(self.folder)!r}" if has_checkpoint else ""
 
     def weights(self) -> dict[str, Tensor]:
-        """The newest checkpoint's weights by name, as `load_state_dict` takes them."""
+        """Load the weights of the newest checkpoint of a run with one model.
+
+        Returns:
+            A state dict on the CPU, for `model.load_state_dict`. For the best weights, or for those
+                of a separate task, use `coterie.load`.
+
+        Raises:
+            CheckpointError: If the run has no checkpoint, or the newest one is damaged.
+        """
         from safetensors.torch import load  # a process that only follows a run needs no torch
 
         from coterie.training.snapshot import MODEL_FILE
@@ -52,7 +67,20 @@ class RunResult:
         metrics: str | Sequence[str] = (),
         out: str | Path | None = None,
     ) -> Figure:
-        """The curves of this run and others as a figure; `out` is a file to write them to."""
+        """Plot the learning curves of this run, and optionally of others for comparison.
+
+        Args:
+            *others: Other runs, as results, folders, or names of runs beside this one.
+            metrics: The names of the curves to plot. If it is empty, the default curves are
+                plotted.
+            out: A file to which the curves are also written.
+
+        Returns:
+            A Matplotlib figure.
+
+        Raises:
+            JobError: If a run or a metric does not exist.
+        """
         from coterie.monitor.plots import comparison, files
 
         named = (str(run.folder if isinstance(run, RunResult) else run) for run in (self, *others))

@@ -1,4 +1,4 @@
-"""The keys of a run, which stand in its folder while it runs."""
+"""Creates the keys of a run, which are kept in its folder until it ends."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 def load_or_make_keys(
     run_folder: Path, is_new_run: bool, given: Path | None = None
 ) -> CoordinatorKeys:
-    """New or `given` keys for a new run, and the earlier coordinator's for one that continues.
+    """Return new or `given` keys for a new run, and the existing keys after a restart.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as run:
@@ -39,7 +39,7 @@ def load_or_make_keys(
 
 
 def remove_keys(run_folder: Path) -> None:
-    """Remove the keys of a run that is over, and its list of admitted guests."""
+    """Remove the keys of a run that has ended, and its list of admitted agents."""
     for name in (
         RUN_KEY_FILE,
         OWN_KEY_FILE,

@@ -1,8 +1,8 @@
-"""Trains separate tasks in one process: agents, their coordinator, the store of knowledge updates.
+"""Trains separate tasks in one process, with their agents, coordinator and store of updates.
 
 Each agent has its own clock, which advances by the measured or given time of its computations. The
-agent whose clock is behind runs next, so that agents progress as on several machines, and faults
-at given times have the same effect each time.
+agent whose clock is furthest behind runs next. Agents therefore progress as they would on several
+machines, and faults at given times are reproducible.
 """
 
 from __future__ import annotations
@@ -36,11 +36,12 @@ from coterie.transport.control.messages import SERVER, Heartbeat, Hello, WhoAreY
 
 TICK_S = 0.25
 IN_MEMORY = "memory:0"  # the address of a store in this process
-ComputeCost = Callable[[str, Sequence[int]], float | None]  # seconds of an agent's batch sizes
+# Returns the seconds that an agent needs for some batch sizes.
+ComputeCost = Callable[[str, Sequence[int]], float | None]
 
 
 def measured_cost(agent: str, batches: Sequence[int]) -> float | None:
-    """None: computations take the time that is measured."""
+    """Return None, which means that the time of each computation is measured."""
     return None
 
 
@@ -87,11 +88,11 @@ class _ClockedAgent:
     run_loop: effects.EffectGenerator[str]
     clock_s: float
     inbox: deque[Any] = field(default_factory=deque)
-    effect_result: Any = None  # of the last effect; an error is raised in the agent
+    effect_result: Any = None  # if this is an error, it is raised in the agent
     is_waiting: bool = False  # for a message
 
     def next_effect(self) -> Any:
-        """The next effect that the agent asks for; StopIteration after its last one."""
+        """Return the agent's next effect, or raise StopIteration if it has ended."""
         result, self.effect_result = self.effect_result, None
         if isinstance(result, CoterieError):
             return self.run_loop.throw(result)
@@ -103,7 +104,7 @@ class _ClockedAgent:
 
 
 class _UnreliableStore:
-    """The store of knowledge updates, which a fault makes unavailable."""
+    """A store of knowledge updates that a fault can make unavailable."""
 
     def __init__(self, store: MemoryUpdateStore) -> None:
         self.store, self.is_available = store, True
@@ -121,7 +122,10 @@ class _UnreliableStore:
 
 
 class SeparateTasksEngine:
-    """Runs separate tasks on the named agents, all in this process."""
+    """Runs separate tasks on the named agents, all in this process.
+
+    `record` is called with the coordinator's outbox before the outbox is cleared.
+    """
 
     def __init__(
         self,
@@ -157,14 +161,11 @@ class SeparateTasksEngine:
         return self._update_store.store
 
     def stop(self, reason: str) -> None:
-        """Stop early, before the next computation; the run can be resumed.
-
-        A signal handler may call this in the middle of a decision, which is not interrupted.
-        """
+        """Save and stop before the next computation. This never interrupts a decision."""
         self._stop_reason = reason
 
     def run(self) -> SeparateCoordinator:
-        """Run until the end; the coordinator in its last state."""
+        """Run until the end, and return the coordinator in its final state."""
         assert self.coordinator is not None
         self.coordinator.start(0.0)
         self.coordinator.receive(SERVER, Hello(**_hello_fields(SERVER, IN_MEMORY)), self.now_s)
@@ -205,7 +206,7 @@ class SeparateTasksEngine:
             self.coordinator.receive(name, hello, self.now_s)
 
     def _probe_clock(self, name: str) -> Callable[[], float]:
-        """The clock for trial steps: the real one, unless computation times are given."""
+        """Return the clock for trial steps: the real one, unless costs are given."""
         is_cost_given = self._compute_cost(name, (1,)) is not None
         return (lambda: self.now_s) if is_cost_given else device_time_s
 
@@ -294,7 +295,7 @@ class SeparateTasksEngine:
             self.coordinator.handle_loss(name, "killed", self.now_s)
 
     def _replace_coordinator(self) -> None:
-        """Start another coordinator from the last checkpoint and the events."""
+        """Start a new coordinator from the last checkpoint and the events."""
         saved = self._newest_checkpoint
         resume = None if saved is None else saved.to_resume_state()
         self.coordinator = SeparateCoordinator(

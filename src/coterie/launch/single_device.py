@@ -1,4 +1,4 @@
-"""Trains on one device with a plain torch loop, and keeps the run's events and checkpoints."""
+"""Trains one task on one device with a plain PyTorch loop."""
 
 from __future__ import annotations
 
@@ -56,8 +56,9 @@ class SingleDeviceRun:
         self.learner = ModelLearner(self.setup)
         self.num_train = self.learner.task.num_train
         check_batch(self.job.batch, self.num_train)
-        self.num_epochs = 0  # finished ones
-        self.unlearned_spans: dict[int, tuple[Span, ...]] = {}  # of each epoch that has begun
+        self.num_epochs = 0  # complete epochs
+        # The samples that are left in each started epoch.
+        self.unlearned_spans: dict[int, tuple[Span, ...]] = {}
         self._data_warnings = Remarks(self.learner)
         self._stream = sample_order_of(self.learner.task, self.job.seed)
         self._memory = MemoryEvents(self.run.log)
@@ -65,7 +66,7 @@ class SingleDeviceRun:
         self._resumed: LoadedCheckpoint | None = None
         self._recent_loss, self._speed = RecentLoss(), RecentSpeed()
         self._limits = Limits(self.job.until)
-        self._steps_of_others = 0  # of the other agents of a resumed run
+        self._steps_of_others = 0  # steps that other agents took before a resume
         self._last_scored_epoch, self._last_scored_step, self._last_saved_step = 0, -1, 0
         show = self.run.show
         self._callbacks = show if isinstance(show, KerasCallbacks) else KerasCallbacks([])
@@ -83,7 +84,7 @@ class SingleDeviceRun:
 
     @property
     def num_steps(self) -> int:
-        """Steps of the whole run, by which its checkpoints are numbered."""
+        """The steps of the whole run, by which its checkpoints are numbered."""
         return self.learner.num_steps + self._steps_of_others
 
     def train(self, warning: str = "") -> RunEnd:
@@ -114,8 +115,8 @@ class SingleDeviceRun:
         return run.finish(self._stop_reason(self.metrics), summary)
 
     def _end_callbacks(self) -> bool:
-        """Whether callbacks have changed the weights at the end, as to the best ones."""
-        if self._callbacks is not self.run.show:  # there are none, and a copy costs memory
+        """End the Keras callbacks, and return whether they have changed the weights."""
+        if self._callbacks is not self.run.show:  # without callbacks, avoid copying the weights
             return False
         params_N = self.learner.vector()
         self._callbacks.end_training()
@@ -155,12 +156,12 @@ class SingleDeviceRun:
             learner.end_epoch(data_epoch + 1, epoch_loss, self.metrics)
 
     def _epochs_done(self) -> float:
-        """The number of epochs, each unfinished one counted by the part that was learned."""
+        """Return the number of epochs, including fractions of unfinished ones."""
         unlearned = map(count_positions, self.unlearned_spans.values())
         return self.num_epochs + sum((self.num_train - num) / self.num_train for num in unlearned)
 
     def _log_learned(self, data_epoch: int) -> None:
-        """Log which samples were learned since the last such event, as `coterie audit` needs."""
+        """Log the samples trained on since the last call, for `coterie audit`."""
         unlearned = self.unlearned_spans[data_epoch]
         learned = subtract_spans(self._unlogged_spans, unlearned)
         self._unlogged_spans = unlearned
@@ -202,7 +203,7 @@ class SingleDeviceRun:
         began_s = time.monotonic()
         try:
             self.metrics = self.learner.score()
-        except BaseException:  # a faulty metric, or Ctrl-C: what was learned is not lost
+        except BaseException:  # keep the training progress after a faulty metric or Ctrl-C
             self._save()
             raise
         scores = events.Scores(
@@ -220,7 +221,7 @@ class SingleDeviceRun:
             self.run.save_best(copy_parts(parts))
 
     def _save(self) -> None:
-        """Copy the learner's state; a thread writes it while training continues."""
+        """Copy the learner's state, which a thread writes while training continues."""
         self._last_saved_step = self.num_steps
         learner, began_s = self.learner, time.monotonic()
         snapshot = Snapshot(
@@ -299,7 +300,7 @@ class SingleDeviceRun:
         )
 
     def fail_by(self, error: Exception) -> RunEnd:
-        """Save what was learned before the user's own code raised an exception; the reason."""
+        """Save the run, and end it with an exception that the user's code has raised."""
         if self.num_steps > self._last_saved_step:
             if self.unlearned_spans:
                 self._log_learned(min(self.unlearned_spans))

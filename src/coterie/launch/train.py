@@ -1,4 +1,4 @@
-"""`coterie.train`: starts a run from Python."""
+"""Implements `coterie.train`, which turns Python objects into a job and runs it."""
 
 from __future__ import annotations
 
@@ -194,7 +194,7 @@ def check_options(function: str, options: Mapping[str, object], known: Collectio
 
 
 def _metrics_of(task: NamedTask) -> dict[str, Any]:
-    """The metrics of a task by the names of their scores."""
+    """Return a task's metrics by the names under which they are reported."""
     if not isinstance(task, MultiTask):
         return dict(task.metrics) if isinstance(task, Supervised) else {}
     by_task = {name: _metrics_of(part) for name, part in task.tasks.items()}
@@ -207,7 +207,7 @@ def _metrics_of(task: NamedTask) -> dict[str, Any]:
 
 
 def _optimizer_of(job: Job) -> MakeOptimizer:
-    """The optimizer that a job names."""
+    """Return a function that creates the optimizer that a job names."""
     assert job.optimizer is not None
     return functools.partial(instantiate, job.optimizer, job.root)
 
@@ -215,7 +215,7 @@ def _optimizer_of(job: Job) -> MakeOptimizer:
 def _build_setups(
     job: Job, tasks: Sequence[NamedTask], optimizer: MakeOptimizer, options: TrainOptions
 ) -> dict[str, LearnerSetup]:
-    """What each task is trained with in this process, of the objects as they were given."""
+    """Return each task's setup for training in this process, from the user's own objects."""
     setups = {
         task.name: LearnerSetup(
             task=validate_task(task),
@@ -235,15 +235,13 @@ def _build_setups(
 
 
 def _check_tasks(task: NamedTask | Sequence[NamedTask]) -> list[NamedTask]:
-    """The tasks as a list; JobError if several cannot be trained separately."""
+    """Return the tasks as a list. Raise JobError if they cannot be trained separately."""
     tasks = list(task) if isinstance(task, Sequence) else [task]
     if not tasks:
-        raise JobError("expected a task, found none; give one, or several")
+        raise JobError("The list of tasks is empty. Pass at least one task.")
     names = [each.name for each in tasks]
     if duplicates := sorted({name for name in names if names.count(name) > 1}):
-        raise JobError(
-            f"expected tasks with different names, found {duplicates[0]} twice; rename one"
-        )
+        raise JobError(f"Two tasks are called {duplicates[0]}. Rename one of them.")
     if others := [
         each for each in tasks if len(tasks) > 1 and not isinstance(each, SEPARATE_TASK_TYPES)
     ]:
@@ -283,12 +281,12 @@ def describe_job(
 
 
 def _has_main_file() -> bool:
-    """Whether Python runs a file: not in a notebook, nor at its prompt."""
+    """Return whether Python runs a file, as opposed to a notebook or a prompt."""
     return os.path.isfile(getattr(sys.modules["__main__"], "__file__", None) or "")
 
 
 def _check_importable(section: Mapping[str, Any]) -> None:
-    """Raise JobError for parts of a task that other processes cannot import, and say where to."""
+    """Raise JobError if other processes could not import a part of the job."""
     own = {
         key: reference.partition(":")[2]
         for key, reference in _iter_references(section)
@@ -298,26 +296,27 @@ def _check_importable(section: Mapping[str, Any]) -> None:
         return
     keys_by_name = {name: [k for k, other in own.items() if other == name] for name in own.values()}
     found = ", ".join(f"{name} ({', '.join(keys)})" for name, keys in keys_by_name.items())
-    expected = (
-        f"expected {next(iter(own))} to be a function or class at the top of a module, which "
-        f"several agents import, found {found}"
+    problem = (
+        f"Several agents must import each part of the task, so {next(iter(own))} must be a "
+        f"function or class at the top level of a module. They cannot import {found}"
     )
     main = vars(sys.modules["__main__"])
-    nameless = {  # objects, of which only the class has a name, and lambdas
+    nameless = {  # instances and lambdas, which have no importable name
         name: ", ".join(keys)
         for name, keys in keys_by_name.items()
         if getattr(main.get(name), "__module__", "") != "__main__"
     }
-    advice = f"; write functions for {', '.join(nameless.values())}" if nameless else ""
+    advice = f" Write functions for {', '.join(nameless.values())}." if nameless else ""
     if _has_main_file():
         raise JobError(
-            f"{expected} that only this process has{advice}; move it to the top of a module"
+            f"{problem}, which only this process has.{advice} Move the code to the top level of "
+            "a module."
         )
     path = Path.cwd() / "my_task.py"
     raise JobError(
-        f"{expected} defined in this notebook{advice}; move that with its imports to {path} (a "
-        f"cell that begins with %%writefile {path.name}), and write here: "
-        f"from {path.stem} import {', '.join(nameless.get(name, name) for name in keys_by_name)}"
+        f"{problem}, defined in this notebook.{advice} Move the code with its imports to {path} "
+        f"(a cell that begins with %%writefile {path.name}), and write here: from {path.stem} "
+        f"import {', '.join(nameless.get(name, name) for name in keys_by_name)}"
     )
 
 
@@ -325,16 +324,16 @@ SEPARATE_TASK_TYPES = (Supervised, Prototypes, ReinforcementTask)
 
 
 def _task_spec(task: NamedTask) -> dict[str, Any]:
-    """The task section of the job file for a task."""
+    """Return the `task` section of the job file for one task."""
     settings = {key: _as_job_value(value) for key, value in task.args.items() if value is not None}
     return {"kind": task.kind, **settings}
 
 
 def _separate_spec(tasks: Sequence[NamedTask], priority: Mapping[str, float]) -> dict[str, Any]:
-    """The task section of the job file for several tasks, each with its own model."""
+    """Return the `task` section of the job file for separate tasks."""
     if unknown := sorted(priority.keys() - {task.name for task in tasks}):
         raise JobError(
-            f"expected priorities of tasks that are given, found one of {unknown[0]}; rename it"
+            f"`priority` names {unknown[0]}, which is not one of the tasks. Correct the name."
         )
     task_specs = {
         task.name: {**_task_spec(task), "priority": priority.get(task.name, 1.0)} for task in tasks
@@ -343,7 +342,7 @@ def _separate_spec(tasks: Sequence[NamedTask], priority: Mapping[str, float]) ->
 
 
 def _as_job_value(value: Any) -> Any:
-    """An argument of a task as a job file holds it: plain values as they are, others by name."""
+    """Convert a task's argument for the job file. Objects become references."""
     match value:
         case dict() if all(isinstance(key, str) for key in value):  # not a data set
             return {name: _as_job_value(each) for name, each in value.items()}
@@ -359,7 +358,7 @@ def _as_job_value(value: Any) -> Any:
 
 
 def _iter_references(section: Mapping[str, Any], key_name: str = "") -> Iterator[tuple[str, str]]:
-    """All references in a part of a job, each with its key."""
+    """Yield the key and the target of each reference in a part of a job."""
     if isinstance(section.get("call"), str):
         yield key_name, section["call"]
         return
@@ -369,7 +368,7 @@ def _iter_references(section: Mapping[str, Any], key_name: str = "") -> Iterator
 
 
 def reference_to(target: Any) -> dict[str, Any]:
-    """An object's name in a job file; `this.process:…` if it has none."""
+    """Return a job file's reference to an object, or `this.process:…` if it has no name."""
     kwargs: dict[str, Any] = {}
     if isinstance(target, functools.partial) and not target.args:
         target, kwargs = target.func, dict(target.keywords)

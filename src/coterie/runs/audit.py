@@ -1,4 +1,4 @@
-"""Audits a run by its event log: whether each sample of an epoch was learned exactly once."""
+"""Checks in a run's event log that each sample was trained on exactly once per epoch."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from coterie.leases import Span, count_positions, merge_spans
 from coterie.runs.event_text import Event, mapping_of, number_of
 
 MAX_LISTED_SPANS = 5  # in a summary
-ONE_DEVICE = "plain torch loop"  # the strategy of runs that once did not log what they learned
+ONE_DEVICE = "plain torch loop"  # older releases logged no samples with this strategy
 
 
 @dataclass(frozen=True)
 class EpochAudit:
-    """Which samples of a finished epoch were not learned exactly once.
+    """The samples of a complete epoch that were not trained on exactly once.
 
     >>> EpochAudit(0, 10, lost=((9, 10),), repeated=((2, 5),)).summary
     'Epoch 1: of its 10 samples 1 was never learned (position 9) and 3 more than once (2 to 4).'
@@ -25,13 +25,13 @@ class EpochAudit:
 
     data_epoch: int
     num_train: int
-    lost: tuple[Span, ...] = ()  # learned by nobody
-    repeated: tuple[Span, ...] = ()  # learned more than once
-    unrecorded: tuple[Span, ...] = ()  # left to a run that did not log what it learned
+    lost: tuple[Span, ...] = ()  # never trained on
+    repeated: tuple[Span, ...] = ()  # trained on more than once
+    unrecorded: tuple[Span, ...] = ()  # may have been trained on by a run that logged no samples
 
     @property
     def summary(self) -> str:
-        """As text; epochs are counted from 1, positions in the shuffled order from 0."""
+        """The result as a sentence. Epochs count from 1, and shuffled positions from 0."""
         prefix = f"Epoch {self.data_epoch + 1}: "
         if not (self.lost or self.repeated or self.unrecorded):
             return prefix + f"each of its {self.num_train:,} samples was learned exactly once."
@@ -57,21 +57,21 @@ def _format_spans(spans: Sequence[Span], with_noun: bool) -> str:
 
 @dataclass(frozen=True)
 class LearnerAudit:
-    """Whether the learner of a separate task learned as many samples as its epochs have.
+    """A comparison of a separate task's sample count with its number of epochs.
 
     >>> LearnerAudit("greek", num_epochs=3, num_train=40, num_lost=2).summary
     'greek: of the 40 samples in each of 3 epochs 2 were never learned.'
     """
 
     learner: str
-    num_epochs: int  # finished ones
+    num_epochs: int  # complete epochs
     num_train: int
     num_lost: int = 0
     num_repeated: int = 0
 
     @property
     def summary(self) -> str:
-        """As text."""
+        """The result as a sentence."""
         epochs = "1 epoch" if self.num_epochs == 1 else f"each of {self.num_epochs:,} epochs"
         num_different = self.num_lost or self.num_repeated
         if not num_different:
@@ -87,48 +87,49 @@ class LearnerAudit:
 
 @dataclass(frozen=True)
 class Audit:
-    """Whether each sample of the finished epochs was learned exactly once.
+    """The result of auditing all complete epochs of a run.
 
     >>> Audit((EpochAudit(0, 10, lost=((8, 10),)),)).num_lost
     2
     """
 
     epoch_audits: tuple[EpochAudit, ...]
-    learner_audits: tuple[LearnerAudit, ...] = ()  # of separate tasks
+    learner_audits: tuple[LearnerAudit, ...] = ()  # one for each separate task
 
     @property
     def epochs(self) -> tuple[int, ...]:
-        """The finished epochs."""
+        """The indices of the complete epochs."""
         return tuple(epoch_audit.data_epoch for epoch_audit in self.epoch_audits)
 
     @property
     def num_lost(self) -> int:
-        """Samples that were never learned, over all epochs."""
+        """The number of samples that were never trained on, summed over all epochs."""
         lost = sum(count_positions(epoch_audit.lost) for epoch_audit in self.epoch_audits)
         return lost + sum(learner_audit.num_lost for learner_audit in self.learner_audits)
 
     @property
     def num_repeated(self) -> int:
-        """Samples that were learned more than once, over all epochs."""
+        """The number of samples that were trained on more than once, over all epochs."""
         repeated = sum(count_positions(epoch_audit.repeated) for epoch_audit in self.epoch_audits)
         return repeated + sum(learner_audit.num_repeated for learner_audit in self.learner_audits)
 
     @property
     def num_unrecorded(self) -> int:
-        """Samples of which older logs do not say whether they were learned."""
+        """The number of samples that the log of an older release does not account for."""
         return sum(count_positions(epoch_audit.unrecorded) for epoch_audit in self.epoch_audits)
 
     @property
     def is_exact(self) -> bool:
-        """Whether every sample of every finished epoch was learned exactly once."""
+        """Whether every sample of every complete epoch was learned exactly once."""
         return not (self.num_lost or self.num_repeated or self.num_unrecorded)
 
 
 def audit(events: Iterable[Event]) -> Audit:
-    """Compare the committed leases of each finished epoch with its samples.
+    """Compare the committed leases of each complete epoch with the epoch's samples.
 
-    Raises CoterieError when no event gives `num_train` before a finished epoch, or when leases are
-    not spans of positions.
+    Raises:
+        CoterieError: If no event gives `num_train` before the first complete epoch, or if the
+            leases are malformed.
 
     >>> run = {"kind": "run", "num_train": 10}
     >>> learned = {"kind": "committed", "data_epoch": 0, "leases": {"a": [[0, 6]], "b": [[5, 9]]}}
@@ -140,16 +141,16 @@ def audit(events: Iterable[Event]) -> Audit:
         return _audit(events)
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise CoterieError(
-            f"expected committed rounds with a data_epoch and leases as spans, found others "
-            f"({error!r}); audit the log as Coterie wrote it"
+            f"The log has a malformed `committed` event ({error!r}). Audit the log as Coterie "
+            "wrote it, without edits."
         ) from error
 
 
 @dataclass(frozen=True)
 class _FinishedEpoch:
-    round: int  # the last one before its end
+    round: int  # the last round of the epoch
     num_train: int
-    has_gap: bool  # some of its samples may have been learned by a run that did not log them
+    has_gap: bool  # a run that logged no samples may have trained on some
 
     def audit(self, data_epoch: int, spans: Sequence[Span]) -> EpochAudit:
         missing, repeated = _missing_and_repeated(spans, self.num_train)
@@ -160,18 +161,17 @@ class _FinishedEpoch:
 
 @dataclass
 class _TrainingRecord:
-    """What a log says of the samples that were learned, without what resumed runs undid."""
+    """The samples that a log records as trained on, without rounds that a resume undid."""
 
     num_train: int = 0
     committed: list[tuple[int, int, list[Span]]] = field(default_factory=list)  # round, data epoch
-    last_round: int = 0  # the highest of these
+    last_round: int = 0  # the highest committed round
     finished: dict[int, _FinishedEpoch] = field(default_factory=dict)
-    learners: Event = field(default_factory=dict)  # of separate tasks, by their last report
+    learners: Event = field(default_factory=dict)  # the last reported row of each separate task
     is_logged: bool = True  # whether the present run logs samples
-    has_gap: bool = False  # whether some were not logged since the last finished epoch
+    has_gap: bool = False  # whether samples went unlogged since the last complete epoch
 
     def add(self, event: Event) -> None:
-        """Take the next event into account."""
         kind = event["kind"]
         if kind in ("run", "task"):
             self.num_train = event.get("num_train") or self.num_train
@@ -206,8 +206,8 @@ def _audit(events: Iterable[Event]) -> Audit:
         record.add(event)
     if not all(epoch.num_train for epoch in record.finished.values()):
         raise CoterieError(
-            "expected an event with num_train before the first finished epoch, found none; "
-            "audit the whole log of a run over a data set"
+            "The log does not give the number of training samples (num_train) before its first "
+            "complete epoch. Audit the whole log of a run that trains on a data set."
         )
     spans_by_epoch: dict[int, list[Span]] = {}
     for _, data_epoch, spans in record.committed:
@@ -221,7 +221,7 @@ def _audit(events: Iterable[Event]) -> Audit:
 
 
 def _audit_learner(name: str, row: Event) -> LearnerAudit | None:
-    """Compare a learner's samples with its epochs; None before the first, and for older logs."""
+    """Audit a separate task. Return None before its first epoch and for older logs."""
     num_train, num_epochs = row.get("num_train"), row.get("epochs")
     if not num_train or not num_epochs or num_epochs < 1:
         return None
@@ -232,7 +232,7 @@ def _audit_learner(name: str, row: Event) -> LearnerAudit | None:
 def _missing_and_repeated(
     spans: Sequence[Span], num_train: int
 ) -> tuple[tuple[Span, ...], tuple[Span, ...]]:
-    """The positions of 0..num_train that are in no span, and those in more than one."""
+    """Return the positions that are in no span, and those that are in several."""
     changes = Counter({0: 0, num_train: 0})
     for start, stop in spans:
         changes[start] += 1

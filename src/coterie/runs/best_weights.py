@@ -1,10 +1,9 @@
-"""Keeps the best weights of a run beside its checkpoints, each file with the scores it earned.
+"""Keeps the best weights of a run in its folder, together with their metrics.
 
-    runs/<name>/best.safetensors            of a run with one model
-    runs/<name>/best-<task>.safetensors     of each separate task
+    runs/<name>/best.safetensors            a run with one model
+    runs/<name>/best-<task>.safetensors     each separate task
 
-The scores stand in the file's metadata, so that they survive agents, coordinators and copies.
-Nothing here imports torch.
+The metrics are stored in the file's metadata, so they survive restarts and copies of the file.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from coterie.runs.file_data import FileData
 
 BEST_FILE = "best.safetensors"
 _SCORE_KEY = "coterie.best"
-_EARLIER = "-earlier"  # in names of weights that another metric had chosen
+_EARLIER = "-earlier"  # marks weights that a different metric had selected
 
 
 @dataclass(frozen=True)
 class BestScore:
-    """The scores that some weights earned, and the one by which they are compared."""
+    """The metrics of some weights, and the metric by which weights are compared."""
 
     metric: str
     value: float
@@ -44,7 +43,7 @@ class BestScore:
     def of(
         cls, metrics: Mapping[str, float], best: BestMetric, num_steps: int, num_epochs: float
     ) -> BestScore:
-        """The scores of weights; without the metric, they are never the best.
+        """Create the score of an evaluation. If the metric is missing, it is never the best.
 
         >>> BestScore.of({"accuracy": 0.9}, BestMetric(metric="accuracy"), 40, 2.0).value
         0.9
@@ -53,7 +52,7 @@ class BestScore:
         return cls(best.metric, value, best.is_lower_better, dict(metrics), num_steps, num_epochs)
 
     def beats(self, other_value: float | None) -> bool:
-        """Whether it is better than another value of its metric, or the first one.
+        """Return whether this score is better than another value, or there is no other.
 
         >>> score = BestScore("test_loss", 0.3, True, {}, 1, 1.0)
         >>> score.beats(0.4), score.beats(0.3), score.beats(None)
@@ -66,12 +65,12 @@ class BestScore:
         return self.value < other_value if self.is_lower_better else self.value > other_value
 
     def to_metadata(self) -> dict[str, str]:
-        """The metadata of the file with these weights."""
+        """Return the score as safetensors metadata."""
         return {_SCORE_KEY: json.dumps(asdict(self))}
 
 
 def best_file(task: str = "") -> str:
-    """The name of the file: one for each separate task.
+    """Return the name of the file of best weights. Each separate task has its own.
 
     >>> best_file(), best_file("greek")
     ('best.safetensors', 'best-greek.safetensors')
@@ -80,7 +79,7 @@ def best_file(task: str = "") -> str:
 
 
 def read_score(path: Path) -> BestScore | None:
-    """The scores of a file of best weights; None if there is none, or it is none of a run."""
+    """Read the score of a weights file. Return None if the file or its score is missing."""
     try:
         with safe_open(path, framework="np") as file:
             fields = json.loads((file.metadata() or {}).get(_SCORE_KEY, "null"))
@@ -90,21 +89,25 @@ def read_score(path: Path) -> BestScore | None:
 
 
 def known_value(run: Path, best: BestMetric, task: str = "") -> float | None:
-    """The value that weights have to beat; None if a run has none of this metric."""
+    """Return the metric's value for the stored best weights, or None if there is none."""
     score = read_score(run / best_file(task))
     return None if score is None else score.metrics.get(best.metric)
 
 
 def all_scores(run: Path) -> dict[Path, BestScore]:
-    """The scores of all files of best weights in a run folder."""
+    """Return the score of each file of best weights in a run folder."""
     paths = (path for path in sorted(run.glob("best*.safetensors")) if _EARLIER not in path.stem)
     return {path: score for path in paths if (score := read_score(path)) is not None}
 
 
 def keep_if_better(run: Path, name: str, data: FileData) -> BestScore | None:
-    """Write a file of best weights, unless the run has better ones; the scores if it was written.
+    """Write a file of best weights unless the run has better ones.
 
-    Raises CheckpointError if the disk fails or the data is damaged: the earlier file is kept.
+    Returns:
+        The score if the file was written, and otherwise None.
+
+    Raises:
+        CheckpointError: If the disk fails or the data is damaged. The earlier file is kept.
     """
     path = run / name
     try:
@@ -130,7 +133,7 @@ def keep_if_better(run: Path, name: str, data: FileData) -> BestScore | None:
 
 
 def event_fields(path: Path, score: BestScore) -> dict[str, Any]:
-    """The fields of the event that better weights were written."""
+    """Return the fields of the `best` event for a file."""
     return {
         "path": str(path),
         "metric": score.metric,

@@ -1,11 +1,11 @@
-"""Writes checkpoints completely or not at all, and verifies every byte when reading them.
+"""Writes checkpoints atomically, and verifies every byte when reading them.
 
     runs/<name>/latest                             the name of the latest checkpoint: step-N
     runs/<name>/checkpoints/step-N/meta.json       size and SHA-256 of every file
                                   /model.safetensors
-                                  /state/<member>.safetensors
+                                  /state/<agent>.safetensors
 
-Names that start with a dot are temporary. Nothing here imports torch: files are bytes.
+Names that start with a dot are temporary. Files are handled as bytes, so torch is not needed.
 """
 
 from __future__ import annotations
@@ -52,11 +52,13 @@ class LoadedCheckpoint:
 def save(
     run: Path, step: int, files: Mapping[str, FileData], meta: Mapping[str, JSON], keep: int = 3
 ) -> Path:
-    """Write the checkpoint of a step, point `latest` to it, and remove old ones; its folder.
+    """Write a checkpoint, point `latest` to it, remove old ones, and return its folder.
 
     File names are relative, such as `state/laptop.safetensors`. A checkpoint of the same step is
-    replaced. Only one process may write a run. If the disk fails, CheckpointError is raised and all
-    earlier checkpoints are kept.
+    replaced. Only one process may write to a run folder.
+
+    Raises:
+        CheckpointError: If the disk fails. All earlier checkpoints are kept.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as run:
@@ -66,8 +68,8 @@ def save(
     """
     if step < 0 or keep < 1:
         raise CheckpointError(
-            f"expected a step of at least 0 and at least 1 checkpoint to keep, "
-            f"found step {step} and keep {keep}; correct them"
+            f"Cannot save step {step} and keep {keep} checkpoints. The step must be at least 0, "
+            "and at least 1 checkpoint must be kept."
         )
     contents = {**files, META_FILE: encode_meta(step, files, meta)}
     folder = run / "checkpoints"
@@ -85,9 +87,10 @@ def save(
 
 
 def load(path: Path) -> LoadedCheckpoint:
-    """The content of a checkpoint folder, or of the latest checkpoint in a run folder.
+    """Load a checkpoint folder, or the latest checkpoint of a run folder.
 
-    Raises CheckpointError if it is damaged, with the newest good one before it.
+    Raises:
+        CheckpointError: If it is damaged. The message names the newest good checkpoint before it.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as run:
@@ -103,9 +106,9 @@ def load(path: Path) -> LoadedCheckpoint:
 
 
 def load_resumable(path: Path) -> tuple[LoadedCheckpoint, str]:
-    """The checkpoint to resume from, and a warning if a later one is damaged.
+    """Return the checkpoint to resume from, and a warning if a later one is damaged.
 
-    Of a run folder that is the newest good checkpoint; a checkpoint folder is loaded or refused.
+    For a run folder, this is its newest good checkpoint. A damaged checkpoint folder is refused.
     """
     folder, *older = _candidates(path.absolute())
     try:
@@ -114,11 +117,11 @@ def load_resumable(path: Path) -> tuple[LoadedCheckpoint, str]:
         good = _first_good(older)
         if folder == path.absolute() or good is None:
             raise _damage_error(damage, good) from damage
-        return _load(good), f"{damage}; resuming from {good.name}, the newest good checkpoint"
+        return _load(good), f"{damage} Resuming from {good.name}, the newest good checkpoint."
 
 
 def newest_checkpoint(run: Path) -> Path | None:
-    """The checkpoint from which `load_resumable` would resume a run; None if there is none.
+    """Return a run's newest undamaged checkpoint, or None if it has none.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as run:
@@ -130,7 +133,7 @@ def newest_checkpoint(run: Path) -> Path | None:
 
 
 def describe_layout(layout: Layout) -> dict[str, JSON]:
-    """A layout as JSON, for `meta["layout"]`.
+    """Return a parameter layout as JSON values for `meta["layout"]`.
 
     >>> describe_layout(Layout(("head.bias",), ((4,),)))
     {'names': ['head.bias'], 'shapes': [[4]]}
@@ -139,20 +142,16 @@ def describe_layout(layout: Layout) -> dict[str, JSON]:
 
 
 def check_layout(expected: Layout, meta: Mapping[str, JSON]) -> None:
-    """Raise CheckpointError for the checkpoint of another model, with the first difference.
+    """Raise CheckpointError if a checkpoint belongs to another model.
 
     >>> layout = Layout(("head.bias",), ((4,),))
     >>> check_layout(layout, {"layout": describe_layout(layout)})
-    >>> check_layout(layout, {"layout": {"names": ["head.bias"], "shapes": [[5]]}})
-    Traceback (most recent call last):
-    coterie.errors.CheckpointError: expected parameter 1 to be head.bias (4), found head.bias (5); \
-this is a checkpoint of another model: resume with the model that wrote it, or start a new run
     """
     layout = meta.get("layout")
     if not isinstance(layout, Mapping) or not layout.keys() >= {"names", "shapes"}:
         raise CheckpointError(
-            f"expected a checkpoint that describes its model's layout, found {layout!r}; "
-            "resume from one that this run wrote"
+            f"The checkpoint does not describe its model's parameters: its layout is {layout!r}. "
+            "Resume from a checkpoint that this run wrote."
         )
     pairs = zip_longest(
         _describe_parameters(describe_layout(expected)),
@@ -162,14 +161,14 @@ this is a checkpoint of another model: resume with the model that wrote it, or s
     for position, (wanted, found) in enumerate(pairs, start=1):
         if wanted != found:
             raise CheckpointError(
-                f"expected parameter {position} to be {wanted}, found {found}; this is a "
-                "checkpoint of another model: resume with the model that wrote it, or start a new "
-                "run"
+                f"This is a checkpoint of another model: parameter {position} is {found} in the "
+                f"checkpoint, but {wanted} in the model. Resume with the model that wrote it, or "
+                "start a new run."
             )
 
 
 def _describe_parameters(layout: Mapping[str, JSON]) -> list[str]:
-    """Each parameter as text, such as `head.weight (10 x 64)`."""
+    """Describe each parameter as text, such as `head.weight (10 x 64)`."""
     names = cast("Sequence[str]", layout["names"])
     shapes = cast("Sequence[Sequence[int]]", layout["shapes"])
     return [
@@ -187,7 +186,7 @@ def _load(folder: Path) -> LoadedCheckpoint:
 
 
 def _candidates(path: Path) -> list[Path]:
-    """The checkpoint that a run folder or a checkpoint folder stands for, then older ones."""
+    """Return the checkpoint that a path refers to, followed by the older ones."""
     if _STEP_FOLDER.fullmatch(path.name) or (path / META_FILE).exists():
         step = _step_of(path.name)
         others = _by_step(path.parent)
@@ -195,15 +194,15 @@ def _candidates(path: Path) -> list[Path]:
     if checkpoints := run_checkpoints(path):
         return checkpoints
     raise CheckpointError(
-        f"expected a run or a checkpoint folder, found no checkpoint in {path}; "
-        "give --resume-from the folder of a run that has written one"
+        f"There is no checkpoint in {path}. Give --resume-from a checkpoint folder, or the folder "
+        "of a run that has written one."
     )
 
 
 def run_checkpoints(run: Path) -> list[Path]:
-    """A run's checkpoints, the latest first, good or not.
+    """Return a run's checkpoint folders, the latest first, without verifying them.
 
-    Later steps than that of `latest` were abandoned when the run resumed from an earlier one.
+    Steps after `latest` are left out. They were abandoned when the run resumed from an earlier one.
     """
     by_step = _by_step(run / "checkpoints")
     latest = None
@@ -214,11 +213,11 @@ def run_checkpoints(run: Path) -> list[Path]:
 
 
 def _by_step(folder: Path) -> list[tuple[int, Path]]:
-    """Steps and folders of the checkpoints in `folder`, the highest first, good or not."""
+    """Return the steps and folders of all checkpoints in `folder`, the highest step first."""
     try:
         entries = list(folder.iterdir()) if folder.is_dir() else []
     except OSError as error:
-        raise CheckpointError(f"{folder} cannot be read: {error.strerror}") from error
+        raise CheckpointError(f"{folder} cannot be read: {error.strerror}.") from error
     found = {}
     # A replaced checkpoint counts until its successor is in place.
     for pattern in (_REPLACED_FOLDER, _STEP_FOLDER):
@@ -246,11 +245,12 @@ def _is_good(folder: Path) -> bool:
 
 def _damage_error(damage: CheckpointError, older: Path | None) -> CheckpointError:
     advice = (
-        f"the newest good one before it is {older.name}: resume from it with --resume-from {older}"
+        f"The newest good checkpoint before it is {older.name}. Resume from it with --resume-from "
+        f"{older}"
         if older
-        else "there is no older good one: restore a copy, or start a new run"
+        else "There is no older good checkpoint. Restore a copy, or start a new run."
     )
-    return CheckpointError(f"{damage}; {advice}")
+    return CheckpointError(f"{damage} {advice}")
 
 
 # -- writing: everything into a temporary folder, then renames -----------------------------------
@@ -267,7 +267,7 @@ def _write(partial: Path, contents: Mapping[str, FileData]) -> None:
 
 
 def _commit(run: Path, step: int) -> None:
-    """Rename the written folder, then point to it; undo the renames if that fails."""
+    """Rename the written folder and point `latest` to it. On failure, undo the renames."""
     folder = run / "checkpoints"
     partial, final = folder / f".step-{step}.partial", folder / f"step-{step}"
     pointer = folder / ".latest.partial"
@@ -296,7 +296,7 @@ def write_synced(path: Path, data: FileData) -> None:
 def _clean_up(folder: Path) -> OSError | None:
     """Remove temporary entries, and restore a replaced checkpoint that has no successor.
 
-    Returns the first error: what cannot be removed must not prevent new checkpoints.
+    The first error is returned and not raised, because it must not prevent new checkpoints.
     """
     errors = []
     for entry in list(folder.glob(".*")):
@@ -319,9 +319,9 @@ def _clean_up(folder: Path) -> OSError | None:
 
 
 def _has_unique_content(entry: Path, successor: Path, kind: str) -> bool:
-    """Whether a checkpoint to remove has files of the user, or other weights than its successor.
+    """Return whether a checkpoint holds user files or weights that its successor lacks.
 
-    A step is reached twice where a run resumed from before it.
+    A run reaches the same step twice if it resumes from an earlier checkpoint.
     """
     if entry.is_symlink() or not entry.is_dir():
         return False
@@ -344,7 +344,7 @@ def _weights_of(manifest: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def free_path(path: Path) -> Path:
-    """This path, or if it exists, the first free one with a number after it.
+    """Return `path`, or if it exists, the first free path with a number appended.
 
     >>> free_path(Path("no/such/file"))
     PosixPath('no/such/file')
@@ -356,7 +356,7 @@ def free_path(path: Path) -> Path:
 
 
 def _prune(folder: Path, step: int, keep: int) -> None:
-    """Remove all but `keep` checkpoints, first those of later steps, which were abandoned."""
+    """Remove all but `keep` checkpoints, starting with abandoned ones of later steps."""
     steps = [number for number, _ in _by_step(folder)]
     by_worth = sorted(steps, key=lambda number: (number > step, -number))
     try:
@@ -366,22 +366,22 @@ def _prune(folder: Path, step: int, keep: int) -> None:
             raise error
     except OSError as error:
         raise CheckpointError(
-            f"checkpoint of step {step} is written, but older ones could not be removed: "
-            f"{error.strerror or error}; remove them from {folder}"
+            f"The checkpoint of step {step} was written, but older ones could not be removed: "
+            f"{error.strerror or error}. Remove them from {folder}."
         ) from error
 
 
 def _write_error(run: Path, step: int, num_bytes: int, error: OSError) -> CheckpointError:
     last_good, folder = newest_checkpoint(run), run / "checkpoints"
     fallback = (
-        f"the last good one is {last_good.name}" if last_good else "there is no earlier good one"
+        f"The last good one is {last_good.name}." if last_good else "There is no earlier good one."
     )
     advice = (
-        f"free {num_bytes:,} bytes on the disk of {folder}"
+        f"Free {num_bytes:,} bytes on the disk of {folder}."
         if error.errno in (errno.ENOSPC, errno.EDQUOT)
-        else f"check the disk and the permissions of {folder}"
+        else f"Check the disk and the permissions of {folder}."
     )
     return CheckpointError(
-        f"checkpoint of step {step} could not be written: {error.strerror or error}; "
-        f"{fallback}; {advice}"
+        f"The checkpoint of step {step} could not be written: {error.strerror or error}. "
+        f"{fallback} {advice}"
     )

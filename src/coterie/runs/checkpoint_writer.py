@@ -1,4 +1,4 @@
-"""Writes checkpoints in a thread, so that training continues meanwhile."""
+"""Writes checkpoints and best weights in a thread, so that training can continue."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ class ResumeState:
 
 @dataclass(frozen=True)
 class CheckpointData:
-    """A complete checkpoint, for the engine to write."""
+    """A complete checkpoint that has not been written yet."""
 
     step: int
     files: Mapping[str, FileData]
     meta: Mapping[str, Any]
-    pause_s: float = 0.0  # of the member that paused longest for it
+    pause_s: float = 0.0  # the longest time that an agent paused training for it
 
     def to_resume_state(self) -> ResumeState:
-        """What reading it from disk would give."""
+        """Return the state that reading this checkpoint from disk would give."""
         files = {name: b"".join(blocks_of(data)) for name, data in self.files.items()}
         return ResumeState(files, self.meta)
 
@@ -60,7 +60,7 @@ class WrittenCheckpoint:
 
 
 class CheckpointWriter:
-    """Writes checkpoints in order; of those that wait, only the newest.
+    """Writes checkpoints in order. If several are queued, only the newest is written.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as run:
@@ -80,17 +80,17 @@ class CheckpointWriter:
 
     @property
     def is_busy(self) -> bool:
-        """Whether a checkpoint is being written or waits."""
+        """Whether a checkpoint is queued or being written."""
         return any(not future.done() for future in self._pending)
 
     def add(self, new_checkpoint: CheckpointData) -> None:
-        """Write a checkpoint, in place of one that still waits."""
+        """Queue a checkpoint, replacing any that is still queued."""
         for future in self._pending:
             future.cancel()  # has no effect on the one that is being written
         self._pending.append(self._submit(self._write, new_checkpoint))
 
     def take_finished(self, wait: bool = False) -> list[WrittenCheckpoint]:
-        """Checkpoints finished since the last call; with `wait`, all of them."""
+        """Return the checkpoints finished since the last call. With `wait`, wait for all."""
         finished: list[WrittenCheckpoint] = []
         while self._pending and (wait or self._pending[0].done()):
             future = self._pending.popleft()
@@ -99,18 +99,18 @@ class CheckpointWriter:
         return finished
 
     def add_best(self, name: str, data: FileData) -> None:
-        """Write a file of best weights, unless the run has better ones."""
+        """Queue a file of best weights, which is kept only if it is better."""
         self._pending_best.append(self._submit(self._write_best, name, data))
 
     def take_best_events(self, wait: bool = False) -> list[events.Record]:
-        """Kind and fields of an event for each file of best weights that was written, or failed."""
+        """Return an event for each file of best weights that was written or failed."""
         taken: list[events.Record] = []
         while self._pending_best and (wait or self._pending_best[0].done()):
             taken += self._pending_best.popleft().result()
         return taken
 
     def close(self) -> list[WrittenCheckpoint]:
-        """Wait for all checkpoints, and end the thread."""
+        """Wait for all writes, end the thread, and return the finished checkpoints."""
         finished = self.take_finished(wait=True)
         self._thread.shutdown()
         return finished

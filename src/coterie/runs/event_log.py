@@ -1,8 +1,8 @@
-"""A run's event log: one JSON object per line, only ever appended to.
+"""A run's event log: an append-only file with one JSON object per line.
 
-Every event has `seq` (counted from 0), `time_s` (unix seconds) and `kind`, then its own fields. A
-line counts once its newline is written; an incomplete last line, left by a crash, is ignored. Logs
-of other versions stay readable: missing and unknown fields are no errors.
+Every event has `seq` (counted from 0), `time_s` (Unix time) and `kind`, followed by its own fields.
+An incomplete last line, which a crash may leave, is ignored. Readers tolerate missing and unknown
+fields, so logs of other versions stay readable.
 """
 
 from __future__ import annotations
@@ -22,15 +22,16 @@ from typing import Any
 from coterie.errors import CoterieError
 
 POLL_S = 0.05
-SEARCH_BYTES = 1 << 12  # read at once in search of the last line
-MAX_PENDING = 100_000  # events: hours of a run, some hundred megabytes
-WARNING_PREFIX = "warning: "  # of lines on stderr that are no errors
+SEARCH_BYTES = 1 << 12  # the block size of the search for the last line
+MAX_PENDING = 100_000  # enough events for hours of a run, in a few hundred megabytes
+WARNING_PREFIX = "warning: "  # marks lines on stderr that are not errors
 
 
 class EventLog:
-    """Appends events to a file; reopening removes an incomplete last line and continues `seq`.
+    """Appends events to a file. Reopening it removes an incomplete line and continues `seq`.
 
-    Raises CoterieError when the file cannot be opened or written.
+    Raises:
+        CoterieError: If the file cannot be opened or written.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -50,16 +51,16 @@ class EventLog:
         self._next_seq: int = _parse(last, self._path)["seq"] + 1 if last else 0
 
     def write(self, kind: str, **fields: Any) -> dict[str, Any]:
-        """Append an event, and return it as `read` will.
+        """Append an event, and return it as `read` would.
 
-        NaN and infinities become null, tuples become lists. Raises CoterieError when the line
-        cannot be written; the file is then unchanged.
+        NaN and infinities become null, and tuples become lists. If the line cannot be written,
+        CoterieError is raised and the file is unchanged.
         """
         stamp = {"seq": self._next_seq, "time_s": self._clock(), "kind": kind}
         if reserved := stamp.keys() & fields.keys():
             raise CoterieError(
-                "expected fields other than seq, time_s and kind, which the log sets, found "
-                f"{', '.join(sorted(reserved))}; rename them"
+                f"An event cannot have the fields {', '.join(sorted(reserved))}, because the log "
+                "sets seq, time_s and kind. Rename them."
             )
         event: dict[str, Any] = _json_value(stamp | fields)
         self._append(json.dumps(event, allow_nan=False).encode() + b"\n")
@@ -67,7 +68,6 @@ class EventLog:
         return event
 
     def close(self) -> None:
-        """Close the file."""
         self._file.close()
 
     def __enter__(self) -> EventLog:
@@ -96,15 +96,16 @@ class EventLog:
             yield
         except OSError as error:
             raise CoterieError(
-                f"expected to append events to {self._path}, found: {error.strerror or error}; "
-                "free space or allow writing there, then resume the run"
+                f"Events cannot be appended to {self._path}: {error.strerror or error}. Free some "
+                "disk space or make the file writable, then resume the run."
             ) from error
 
 
 class StoredEvents:
-    """The events that a log has now; each iteration reads them again, one at a time.
+    """The events that a log contains now. Each iteration streams them from the file.
 
-    Raises CoterieError when there is no such file, or a line is not an event.
+    Raises:
+        CoterieError: If the file is missing, or a line is not an event.
     """
 
     def __init__(self, path: Path | str) -> None:
@@ -126,21 +127,23 @@ class StoredEvents:
             yield
         except OSError as error:
             raise CoterieError(
-                f"expected the events of a run at {self._path}, found: {error.strerror or error}; "
-                "give the events.jsonl in the folder of a run"
+                f"Cannot read the event log {self._path}: {error.strerror or error}. Give the "
+                "events.jsonl of a run folder."
             ) from error
 
 
 def count_events(path: Path) -> int:
-    """How many events a log has; 0 if there is none yet."""
+    """Return the number of events in a log, or 0 if it does not exist yet."""
     return sum(1 for _ in _lines(path)) if path.exists() else 0
 
 
 def read(path: Path | str) -> list[dict[str, Any]]:
-    """All events of a log, in order, without an incomplete last line.
+    """Return all events of a log in order.
 
-    They take ten times the file's size in memory, where `StoredEvents` takes none. Raises
-    CoterieError when there is no such file, or a line is not an event.
+    The list takes about ten times the file's size in memory, so use `StoredEvents` for long logs.
+
+    Raises:
+        CoterieError: If the file is missing, or a line is not an event.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -155,9 +158,9 @@ def read(path: Path | str) -> list[dict[str, Any]]:
 def follow(
     path: Path | str, until: Callable[[], bool], sleep: Callable[[float], None] = time.sleep
 ) -> Iterator[dict[str, Any]]:
-    """Yield events as they are written, from the start; the file may not exist yet.
+    """Yield all events of a log as they are written. The file need not exist yet.
 
-    Ends when `until()` is true and everything written before has been yielded.
+    The generator ends once `until()` is true and all earlier events have been yielded.
 
     >>> list(follow("no/such/events.jsonl", until=lambda: True))
     []
@@ -175,7 +178,7 @@ def follow(
 
 
 def _lines(path: Path, offset_bytes: int = 0, end_bytes: float = math.inf) -> Iterator[bytes]:
-    """The lines from an offset on that are complete now: a writer may still replace the rest."""
+    """Yield the complete lines from an offset on. A writer may still replace an incomplete one."""
     end_bytes = min(end_bytes, _line_start(path, path.stat().st_size))
     with path.open("rb") as file:
         file.seek(offset_bytes)
@@ -185,7 +188,7 @@ def _lines(path: Path, offset_bytes: int = 0, end_bytes: float = math.inf) -> It
 
 
 def _line_start(path: Path, offset_bytes: int) -> int:
-    """The position after the last newline before an offset; 0 if there is none."""
+    """Return the position after the last newline before an offset, or 0 if there is none."""
     with path.open("rb") as file:
         for stop in range(offset_bytes, 0, -SEARCH_BYTES):
             start = file.seek(max(0, stop - SEARCH_BYTES))
@@ -201,14 +204,14 @@ def _parse(line: bytes, path: Path) -> dict[str, Any]:
         event = None
     if not isinstance(event, dict) or not {"seq", "time_s", "kind"} <= event.keys():
         raise CoterieError(
-            f"expected a JSON object with seq, time_s and kind on every line of {path}, "
-            f"found {line.rstrip()[:60]!r}; restore the file, or remove that line"
+            f"{path} has a line that is not a JSON object with seq, time_s and kind: "
+            f"{line.rstrip()[:60]!r}. Restore the file, or remove that line."
         )
     return event
 
 
 def _json_value(value: Any) -> Any:
-    """The value in types of JSON; it may contain numbers of NumPy and the like."""
+    """Convert a value, which may contain NumPy numbers and paths, to JSON types."""
     if value is None or isinstance(value, bool | str):
         return value
     if isinstance(value, Integral):
@@ -223,9 +226,9 @@ def _json_value(value: Any) -> Any:
 
 
 class BufferedEventLog(EventLog):
-    """An event log that keeps events it cannot write, with their order and time.
+    """An event log that survives a full disk by keeping events in memory.
 
-    It prints the first failure to stderr, and raises CoterieError for more than `MAX_PENDING`.
+    It prints the first failure to stderr, and raises CoterieError above `MAX_PENDING` events.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as folder:
@@ -240,11 +243,11 @@ class BufferedEventLog(EventLog):
         super().__init__(path, clock)
 
     def pending_events(self) -> list[dict[str, Any]]:
-        """Events that are not written yet."""
+        """Return the events that have not been written yet."""
         return [json.loads(line) for line in self._pending]
 
     def flush(self) -> str:
-        """Write pending events; returns why some could not be written, or an empty text."""
+        """Write the pending events. Return why that failed, or "" on success."""
         try:
             while self._pending:
                 super()._append(self._pending[0])
@@ -256,7 +259,7 @@ class BufferedEventLog(EventLog):
         return ""
 
     def close(self) -> None:
-        """Write what is possible, then close the file."""
+        """Write as many pending events as possible, and close the file."""
         if not self._file.closed:
             self.flush()
         super().close()

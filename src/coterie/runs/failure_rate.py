@@ -1,7 +1,7 @@
-"""Estimates how often members fail, and the checkpoint interval that follows.
+"""Estimates how often agents fail, and derives the checkpoint interval from that.
 
-failures_per_s = (1 + failures) / (1/prior + observed member-seconds)        of one member
-interval_s     = sqrt(2 · cost of a checkpoint / (members · failures_per_s)) of the run
+failures_per_s = (1 + failures) / (1/prior + observed agent-seconds)        for one agent
+interval_s     = sqrt(2 · cost of a checkpoint / (agents · failures_per_s)) for the run
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ import math
 from coterie.world import DEFAULT_FAILURES_PER_S
 
 MIN_INTERVAL_S, MAX_INTERVAL_S = 5.0, 600.0  # between two checkpoints
-MAX_PAUSED_FRACTION = 0.01  # of the time that checkpoints may take; overrides the longest interval
+MAX_PAUSED_FRACTION = 0.01  # the largest share of time for checkpoints; overrides MAX_INTERVAL_S
 
 
 def failures_per_s(num_losses: int, member_s: float) -> float:
-    """The failure rate of one member: counted failures, with a prior of one a day.
+    """Estimate the failure rate of one agent, with a prior of one failure per day.
 
-    The mean of a gamma distribution that starts with one failure in 1/prior seconds.
+    This is the posterior mean of a gamma distribution that starts with one failure in 1/prior s.
 
     >>> round(1 / failures_per_s(0, 0.0)), round(1 / failures_per_s(3, 3600.0))
     (86400, 22500)
@@ -26,10 +26,10 @@ def failures_per_s(num_losses: int, member_s: float) -> float:
 
 
 def checkpoint_interval_s(cost_s: float, num_members: int, rate_per_s: float) -> float:
-    """The checkpoint interval that loses the least time: Young (1974), Daly (2006).
+    """Return the checkpoint interval that loses the least time (Young 1974, Daly 2006).
 
-    `cost_s` is how long a checkpoint pauses the members. Any failure counts as the end of the run,
-    since machines that share a room or a power supply fail together.
+    `cost_s` is how long a checkpoint pauses the agents. Any failure is assumed to end the run,
+    because machines that share a room or a power supply fail together.
 
     >>> day_s = 86_400
     >>> [round(checkpoint_interval_s(cost_s, 3, 1 / day_s)) for cost_s in (0.0, 0.05, 1.0, 30.0)]

@@ -1,4 +1,4 @@
-"""The content of a file that waits to be written or sent: in memory if small, else on disk."""
+"""Holds a file's content until it is written or sent: in memory if small, and otherwise on disk."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ BLOCK_BYTES = 1 << 20
 
 
 class SpooledData:
-    """Bytes in a temporary file without a name, which vanishes with this object or its process."""
+    """Bytes in an unnamed temporary file, which is deleted with this object or its process."""
 
     def __init__(self, parts: Sequence[memoryview]) -> None:
         with ExitStack() as stack:
@@ -30,14 +30,14 @@ class SpooledData:
         return self._num_bytes
 
     def blocks(self) -> Iterator[bytes]:
-        """The bytes in order; for one thread at a time."""
+        """Yield the bytes in order. This is not thread-safe."""
         for start in range(0, self._num_bytes, BLOCK_BYTES):
             self._file.seek(start)
             yield self._file.read(BLOCK_BYTES)
 
 
 class SpooledChunks:
-    """Numbered parts of a file, as they arrive: in a temporary file, as far as that takes them.
+    """The numbered chunks of a file, kept in a temporary file unless that is full.
 
     >>> data = SpooledChunks()
     >>> data.add(1, b"er"), data.add(0, b"head"), b"".join(data.blocks())
@@ -45,7 +45,8 @@ class SpooledChunks:
     """
 
     def __init__(self) -> None:
-        self._chunks: dict[int, bytes | range] = {}  # itself, or its place in the file
+        # Each chunk's bytes, or their position in the file.
+        self._chunks: dict[int, bytes | range] = {}
         self._lock = threading.Lock()  # one thread may write a checkpoint that another one sends
         self._file: io.FileIO | None = None
         with suppress(OSError), ExitStack() as stack:
@@ -56,7 +57,7 @@ class SpooledChunks:
         return sum(map(len, self._chunks.values()))
 
     def add(self, index: int, chunk: bytes) -> int:
-        """Add a part, or replace one; how many there are now."""
+        """Add or replace a chunk, and return the number of chunks."""
         self._chunks[index] = chunk
         with self._lock, suppress(OSError):
             if self._file is not None:
@@ -66,7 +67,7 @@ class SpooledChunks:
         return len(self._chunks)
 
     def blocks(self) -> Iterator[bytes]:
-        """The bytes in order."""
+        """Yield the bytes in order."""
         for _, chunk in sorted(self._chunks.items()):
             yield chunk if isinstance(chunk, bytes) else self._read(chunk)
 
@@ -81,7 +82,7 @@ FileData = bytes | SpooledData | SpooledChunks | WeightsFile
 
 
 def copy_parts(parts: Sequence[memoryview]) -> FileData:
-    """A copy of these parts, joined. It is in memory too where the temporary folder is full.
+    """Return a joined copy of the parts. Large copies go to disk if there is space.
 
     >>> copy_parts([memoryview(b"head"), memoryview(b"er")])
     b'header'
@@ -93,7 +94,7 @@ def copy_parts(parts: Sequence[memoryview]) -> FileData:
 
 
 def blocks_of(data: FileData | memoryview) -> Iterator[bytes | memoryview]:
-    """The content in order, without holding more of it in memory than is there already."""
+    """Iterate over the content in blocks, without loading more of it into memory."""
     if isinstance(data, SpooledData | SpooledChunks | WeightsFile):
         return data.blocks()
     return iter([data])

@@ -13,20 +13,24 @@ NUM_SUGGESTED = 5
 
 
 def find_run(run: str, runs: Path, is_suggested: Callable[[Path], bool] = bool) -> Path:
-    """The folder of a run, given its name or that folder."""
+    """Return the folder of a run, given its name or path. Raise JobError if there is none."""
     for folder in _folders_of(run, runs):
         return folder
     newest = ", ".join(
         folder.name for folder in [*filter(is_suggested, runs_in(runs))][:NUM_SUGGESTED]
     )
     raise JobError(
-        f"expected the folder of a run, or the name of one in {runs}, found {run!r}; "
-        + (f"the newest there are {newest}" if newest else "there is none: set --runs")
+        f"{run!r} is neither a run folder nor the name of a run in {runs}."
+        + (
+            f" The newest runs there are {newest}."
+            if newest
+            else " There are no runs there. Set --runs."
+        )
     )
 
 
 def is_run(run: str, runs: Path) -> bool:
-    """Whether there is a run of this name, or in this folder."""
+    """Return whether a name or path refers to a run."""
     return bool(_folders_of(run, runs))
 
 
@@ -35,6 +39,6 @@ def _folders_of(run: str, runs: Path) -> list[Path]:
 
 
 def runs_in(runs: Path) -> list[Path]:
-    """The folders of all runs, the one with the newest event first."""
+    """Return the folders of all runs, the most recently active first."""
     logs = sorted(runs.glob(f"*/{EVENTS_FILE}"), key=lambda log: log.stat().st_mtime, reverse=True)
     return [log.parent for log in logs]

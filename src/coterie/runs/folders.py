@@ -1,4 +1,4 @@
-"""Names the folders of new runs."""
+"""Creates the folders of new runs, and lists the files that belong to a run."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ OWN_FILES = re.compile(
 
 
 def reserve_folder(runs: Path, name: str) -> Path:
-    """Make the next free folder of a job's name; of commands started together each gets its own.
+    """Create the next free folder for a job's name. Concurrent calls get different ones.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as runs:

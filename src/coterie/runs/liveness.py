@@ -1,4 +1,4 @@
-"""A file that a command's main loop touches, so that a container's health check sees it hang."""
+"""A file that a command's main loop touches, so that a container's health check detects hangs."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ VARIABLE = "COTERIE_HEALTH_FILE"
 
 
 def mark_alive() -> None:
-    """Note that the loop has turned, if the environment names a file for that."""
+    """Touch the health file, if the environment names one."""
     if name := os.environ.get(VARIABLE):
         with suppress(OSError):
             Path(name).touch()
 
 
 def clear_mark() -> None:
-    """Note that no loop runs, whose silence would mean anything."""
+    """Remove the health file, because no main loop is running."""
     if name := os.environ.get(VARIABLE):
         with suppress(OSError):
-            if not os.path.getsize(name):  # else it is somebody's file, named by mistake
+            if not os.path.getsize(name):  # a file with content is the user's, named by mistake
                 os.unlink(name)
 
 
 def silence_s() -> float | None:
-    """Seconds since the loop has turned; None if none runs."""
+    """Return the time since the main loop touched the file, or None if no loop is running."""
     name = os.environ.get(VARIABLE)
     if not name or not os.access(Path(name).parent, os.W_OK):
         raise JobError(
-            f"expected a file that can be written in {VARIABLE}, found {name or 'none'}; set it, "
-            "for the command that is checked too"
+            f"{VARIABLE} must name a file that can be written, but it is {name or 'not set'}. Set "
+            "it both for the health check and for the command that is checked."
         )
     try:
         return max(0.0, time.time() - os.path.getmtime(name))

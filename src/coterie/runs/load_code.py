@@ -1,4 +1,4 @@
-"""Writes the lines of Python that load the weights of a run into its model."""
+"""Generates the lines of Python that load a run's weights into its model."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PLAIN_KINDS = ("supervised", "autoencoder", "lightning", "prototypes")  # they t
 
 
 def weights_summary(job: Job, run_folder: Path, checkpoint_folder: Path | None) -> dict[str, Any]:
-    """The fields of a run's summary about its weights: the best ones, and how to load them."""
+    """Return the summary's fields that name the best weights and show how to load them."""
     best = [event_fields(path, score) for path, score in all_scores(run_folder).items()]
     paths = [Path(fields["path"]) for fields in best]
     if not paths and checkpoint_folder is not None:
@@ -32,7 +32,7 @@ def weights_summary(job: Job, run_folder: Path, checkpoint_folder: Path | None) 
 
 
 def load_code(job: Job, weights: Path) -> list[str]:
-    """Lines that load a file of weights, to be run in the folder of the job's code.
+    """Return lines that load a weights file. They must run in the folder of the job's code.
 
     >>> task = {"model": {"call": "m:net", "with": {"width": 8}}, "train": "m:a", "test": "m:b"}
     >>> job = Job(name="x", task=task, optimizer="torch.optim:SGD", batch=8, until={"steps": 9})
@@ -55,7 +55,7 @@ def load_code(job: Job, weights: Path) -> list[str]:
 
 
 def _task_of(job: Job, weights: Path) -> tuple[str, AnySpec | None]:
-    """The task that weights belong to; its name is empty unless tasks are separate."""
+    """Return the task that the weights belong to. Its name is "" unless tasks are separate."""
     if not isinstance(job.task, SeparateSpec):
         return "", job.task
     tasks = job.task.tasks
@@ -65,7 +65,7 @@ def _task_of(job: Job, weights: Path) -> tuple[str, AnySpec | None]:
 
 
 def _policy_code(spec: ReinforcementSpec, weights: Path, task: str) -> list[str]:
-    """A policy needs `coterie.load`, because its weights say nothing of the action space."""
+    """Return lines that use `coterie.load`, as weights do not describe an action space."""
     is_best = weights.name == best_file(task)
     run = weights.parents[0 if is_best else 3 if task else 2] / task
     arguments = [f'"{run.as_posix()}"', *([] if is_best else ['"latest"'])]
@@ -82,7 +82,7 @@ def _policy_code(spec: ReinforcementSpec, weights: Path, task: str) -> list[str]
 
 
 def _model_call(job: Job, spec: AnySpec | None) -> tuple[Sequence[str], str]:
-    """The module to import, and the call that makes the model; dots where only the user knows."""
+    """Return the module to import and the call that builds the model, or a placeholder."""
     if job.script is not None:
         return (), f"...  # as {job.script.path} makes it"
     if (
@@ -106,7 +106,7 @@ def _call_text(ref: CallableRef) -> tuple[Sequence[str], str]:
 
 
 def _argument_text(key: str, value: object) -> str:
-    """An argument as code; these lines are printed and logged, so secrets are left to the user."""
+    """Format an argument as code. Secrets are left out, because the code is logged."""
     text = repr(value)
     is_secret = (is_secret_key(key) and isinstance(value, str)) or hide_secrets(text) != text
     return f"{key}={'...' if is_secret else text}"

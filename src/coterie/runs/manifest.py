@@ -1,4 +1,4 @@
-"""The meta.json of a checkpoint: size and SHA-256 of every file, sealed by a hash of its own."""
+"""A checkpoint's meta.json, which has the size and SHA-256 of every file and a hash of itself."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _HASH_FIELD = b',\n  "sha256": "'  # starts the last line: the hash of everythin
 
 
 class FileEntry(BaseModel):
-    """What the manifest says about a file."""
+    """The size and hash of one file."""
 
     model_config = ConfigDict(strict=True)
     bytes: int
@@ -40,7 +40,7 @@ class _Manifest(BaseModel):
 
 
 def digest(data: FileData) -> str:
-    """The SHA-256 of some bytes, as 64 hexadecimal digits.
+    """Return the SHA-256 of some bytes as 64 hexadecimal digits.
 
     >>> digest(b"")[:16]
     'e3b0c44298fc1c14'
@@ -52,7 +52,7 @@ def digest(data: FileData) -> str:
 
 
 def encode_meta(step: int, files: Mapping[str, FileData], meta: Mapping[str, JSON]) -> bytes:
-    """The content of meta.json; raises CheckpointError for file names that lead elsewhere."""
+    """Return the content of meta.json. Raise CheckpointError for unsafe file names."""
     for name in files:
         _check_name(name)
     manifest = {name: {"bytes": len(data), "sha256": digest(data)} for name, data in files.items()}
@@ -61,24 +61,24 @@ def encode_meta(step: int, files: Mapping[str, FileData], meta: Mapping[str, JSO
         head = json.dumps(document, indent=2).removesuffix("\n}").encode()
     except (TypeError, ValueError) as error:
         raise CheckpointError(
-            f"expected values of JSON in the meta of step {step}, found others ({error}); "
-            "keep numbers, strings, lists and dicts there, and bytes in files"
+            f"The meta of step {step} cannot be stored as JSON ({error}). Keep only numbers, "
+            "strings, lists and dicts in it, and store bytes in files."
         ) from error
     return head + _hash_line(head)
 
 
 def read_meta(folder: Path) -> tuple[int, dict[str, JSON], dict[str, FileEntry]]:
-    """Step, meta and manifest of a checkpoint; raises CheckpointError if meta.json is damaged."""
+    """Return a checkpoint's step, meta and manifest. Raise CheckpointError if it is damaged."""
     with _open(folder / META_FILE) as file:
         data = file.read()
     head, _, _ = data.rpartition(_HASH_FIELD)
     if data != head + _hash_line(head):
-        raise CheckpointError(f"{folder / META_FILE} is damaged: it differs from its own SHA-256")
+        raise CheckpointError(f"{folder / META_FILE} is damaged: it differs from its own SHA-256.")
     manifest = _parse_manifest(data, folder / META_FILE)
     if manifest.format != _FORMAT:
         raise CheckpointError(
-            f"expected {_FORMAT!r} in {folder / META_FILE}, found {manifest.format!r:.80}: "
-            "it needs another version of Coterie"
+            f"{folder / META_FILE} has the format {manifest.format!r:.80} instead of {_FORMAT!r}. "
+            "It needs another version of Coterie."
         )
     for name in manifest.files:
         _check_name(name)
@@ -93,11 +93,11 @@ def _parse_manifest(data: bytes, path: Path) -> _Manifest:
         found = f"at {'.'.join(map(str, first['loc']))}: {first['msg']}"
     except (ValueError, RecursionError) as error:
         found = str(error)
-    raise CheckpointError(f"{path} is damaged: expected a manifest, found {found:.150}")
+    raise CheckpointError(f"{path} is damaged: it is not a valid manifest ({found:.150}).")
 
 
 def verified_files(folder: Path, manifest: Mapping[str, FileEntry]) -> Iterator[tuple[str, bytes]]:
-    """Each file of a manifest with its bytes, one in memory at a time; raises CheckpointError."""
+    """Yield the name and verified bytes of each file. Raise CheckpointError on damage."""
     for name, entry in manifest.items():
         with _open(folder / name, entry.bytes) as file:
             data = file.read()
@@ -106,7 +106,7 @@ def verified_files(folder: Path, manifest: Mapping[str, FileEntry]) -> Iterator[
 
 
 def verify_files(folder: Path, manifest: Mapping[str, FileEntry]) -> None:
-    """Raise CheckpointError if a file of a manifest is damaged; none is held in memory."""
+    """Raise CheckpointError if a file is damaged. No file is loaded into memory."""
     for name, entry in manifest.items():
         with _open(folder / name, entry.bytes) as file:
             _check_digest(folder / name, hashlib.file_digest(file, "sha256").hexdigest(), entry)
@@ -114,7 +114,7 @@ def verify_files(folder: Path, manifest: Mapping[str, FileEntry]) -> None:
 
 def _check_digest(path: Path, found: str, entry: FileEntry) -> None:
     if found != entry.sha256:
-        raise CheckpointError(f"{path} is damaged: it differs from its SHA-256")
+        raise CheckpointError(f"{path} is damaged: it differs from its SHA-256.")
 
 
 def _hash_line(head: bytes) -> bytes:
@@ -123,28 +123,28 @@ def _hash_line(head: bytes) -> bytes:
 
 @contextmanager
 def _open(path: Path, num_bytes: int | None = None) -> Iterator[BufferedReader]:
-    """Open a file, which must have this size; devices and pipes are not opened."""
+    """Open a regular file, and check its size. Devices and pipes are refused."""
     try:
         status = path.stat()
         if not stat.S_ISREG(status.st_mode):
-            raise CheckpointError(f"{path} cannot be read: it is no file")
+            raise CheckpointError(f"{path} cannot be read: it is not a regular file.")
         if num_bytes is not None and status.st_size != num_bytes:
             raise CheckpointError(
-                f"{path} is damaged: expected {num_bytes:,} bytes, found {status.st_size:,}"
+                f"{path} is damaged: it has {status.st_size:,} bytes instead of {num_bytes:,}."
             )
         with path.open("rb") as file:
             yield file
     except OSError as error:
-        raise CheckpointError(f"{path} cannot be read: {error.strerror}") from error
+        raise CheckpointError(f"{path} cannot be read: {error.strerror}.") from error
 
 
 def _check_name(name: str) -> None:
-    """Members name their files, and must not write outside the folder."""
+    """Refuse a name outside the checkpoint's folder, because agents choose these names."""
     path = PurePosixPath(name)
     inside = path.parts and not path.is_absolute() and ".." not in path.parts
     plain = name == str(path) and name.isprintable() and "\\" not in name
     if not (inside and plain and name != META_FILE):
         raise CheckpointError(
-            f"expected the name of a file inside the checkpoint, found {name!r}; "
-            "use a relative one such as state/laptop.safetensors"
+            f"{name!r} is not a valid name for a file inside the checkpoint. Use a relative name "
+            "such as state/laptop.safetensors."
         )

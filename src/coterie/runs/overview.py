@@ -18,23 +18,23 @@ from coterie.runs.folders import OWN_FILES
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.run_lock import find_user
 
-TAIL_BYTES = 1 << 18  # of the log, in which the end of a run is looked for
+TAIL_BYTES = 1 << 18  # how much of a log is searched for the end of the run
 
 
 @dataclass(frozen=True)
 class RunOverview:
-    """A run in the list: its folder, size, state and score."""
+    """A row of `coterie runs`: a run's folder, size, state and metrics."""
 
     folder: Path
     num_bytes: int
     changed_s: float  # Unix time
     state: str
     scores: Mapping[str, float]
-    are_best: bool = False  # whether they are the scores of the best weights, or the last ones
+    are_best: bool = False  # whether `scores` belong to the best weights or to the last evaluation
     progress: Mapping[str, Any] = field(default_factory=dict)  # the last `progress` event
 
     def as_dict(self) -> dict[str, Any]:
-        """The same as plain values."""
+        """Return the row as JSON values."""
         return {
             "name": self.folder.name,
             "folder": str(self.folder),
@@ -47,7 +47,7 @@ class RunOverview:
 
 
 def overview_of(folder: Path) -> RunOverview:
-    """What the list says of a run."""
+    """Return the row of a run."""
     log = folder / EVENTS_FILE
     events = _last_events(log)
     best = {_score_name(path, s.metric): s.value for path, s in all_scores(folder).items()}
@@ -59,20 +59,20 @@ def overview_of(folder: Path) -> RunOverview:
 
 
 def _score_name(best_file: Path, metric: str) -> str:
-    """METRIC, or TASK/METRIC for one of several separate tasks."""
+    """Return METRIC, or TASK/METRIC for a separate task."""
     task = best_file.stem.partition("-")[2]
     return f"{task}/{metric}" if task else metric
 
 
 def delete_run(folder: Path) -> list[Path]:
-    """Delete a run's own files; those of others, which stay. CoterieError while it is in use.
+    """Delete a run's own files, and return the other files, which are kept.
 
-    A link is removed, and what it leads to is kept.
+    If the folder is a symbolic link, only the link is removed. A run in use raises CoterieError.
     """
     if (user := find_user(folder)) is not None:
         raise CoterieError(
-            f"expected a run that has ended, found {folder} in use by process "
-            f"{user.get('pid', 'unknown')}; stop it with: kill {user.get('pid', 'PID')}"
+            f"Cannot delete {folder}, because it is in use by process "
+            f"{user.get('pid', 'unknown')}. Stop it with: kill {user.get('pid', 'PID')}"
         )
     if folder.is_symlink():
         folder.unlink()
@@ -104,7 +104,7 @@ def _remove_if_empty(folder: Path) -> list[Path]:
 
 
 def _last_events(log: Path) -> list[dict[str, Any]]:
-    """The events at the end of a log; lines that are cut or damaged are left out."""
+    """Return the events at the end of a log, skipping incomplete or damaged lines."""
     with log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - TAIL_BYTES))
         lines = file.read().splitlines()
@@ -120,7 +120,7 @@ def _last_events(log: Path) -> list[dict[str, Any]]:
 
 
 def _state(folder: Path, events: Sequence[Mapping[str, Any]]) -> str:
-    """Whether a run goes on, and how it ended."""
+    """Return "running", or how the run has ended."""
     if find_user(folder) is not None:
         return "running"
     ends = [event for event in events if event.get("kind") in ("run", "stopped")]

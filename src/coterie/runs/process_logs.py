@@ -1,6 +1,6 @@
-"""The output of agents and the coordinator: a text file for each in the run folder.
+"""The output of the agents and the coordinator, in one text file each in the run folder.
 
-Agents on other machines keep their output there.
+Agents on other machines keep their output on those machines.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from pathlib import Path
 from coterie.runs.event_text import printable
 
 COORDINATOR = "coordinator"  # the name of its log
-MAX_LOG_BYTES = 4 << 20  # of one file; older output is kept in a second one
+MAX_LOG_BYTES = 4 << 20  # per file; older output is moved to a second file
 LOG_SUFFIX, OLD_LOG_SUFFIX = ".log", ".log.1"
 JOIN_KEY_PATTERN = re.compile(r"coterie:[0-9A-Za-z.:+=^!/*?&<>()\[\]{}@%$#-]{80}")
 
@@ -38,7 +38,7 @@ class LogLine:
 
 @dataclass
 class LogReader:
-    """Reads new output of a run's processes, or of the one called `name`.
+    """Reads the new output of all processes of a run, or of the one called `name`.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as run:
@@ -53,7 +53,7 @@ class LogReader:
     offsets: dict[str, int] = field(default_factory=dict)  # bytes read of each file
 
     def read_new_lines(self) -> list[LogLine]:
-        """Complete lines since the last call, in order for each process; join keys are hidden."""
+        """Return the complete lines since the last call, with join keys hidden."""
         names = list_log_names(self.run) if self.name is None else [self.name]
         return [LogLine(name, text) for name in names for text in self._read_new(name)]
 
@@ -71,21 +71,21 @@ class LogReader:
 
 
 def list_log_names(run: Path) -> list[str]:
-    """The names of all processes with a log in a run folder."""
+    """Return the names of all processes that have a log in a run folder."""
     return sorted(path.name.removesuffix(LOG_SUFFIX) for path in run.glob(f"*{LOG_SUFFIX}"))
 
 
 def append_line(run: Path, name: str, line: bytes) -> None:
-    """Append a line to a log; on a full disk the line is lost."""
+    """Append a line to a log. On a full disk, the line is lost."""
     with suppress(OSError), (run / f"{name}{LOG_SUFFIX}").open("ab") as file:
         file.write(line)
 
 
 def trim_logs(run: Path, max_bytes: int = MAX_LOG_BYTES) -> None:
-    """Empty logs that are too large, while processes append to them; their text is copied before.
+    """Copy each oversized log to a second file and empty it, while its process keeps writing.
 
-    What is written between copying and emptying is lost. Links are left alone: they lead to files
-    of others.
+    Output between the copy and the truncation is lost. Symbolic links are skipped, because they
+    point to files that the run does not own.
     """
     for path in run.glob(f"*{LOG_SUFFIX}"):
         if not path.is_symlink() and _file_size(path) > max_bytes:

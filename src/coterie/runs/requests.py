@@ -1,6 +1,6 @@
-"""Asks a run to save or to stop, by an empty file in its folder.
+"""Requests a run to save or to stop, through an empty file in its folder.
 
-Whoever may write the folder may ask, also from another container or machine.
+Anyone who can write to the folder can send a request, even from another container or machine.
 
 >>> import tempfile
 >>> with tempfile.TemporaryDirectory() as run:
@@ -21,18 +21,18 @@ REQUESTS: tuple[RunRequest, ...] = ("save", "stop")
 
 
 def send_request(run_folder: Path, request: RunRequest) -> None:
-    """Ask the run; CoterieError if its folder cannot be written."""
+    """Send a request to a run. Raise CoterieError if its folder is not writable."""
     try:
         (run_folder / f".{request}").touch()
     except OSError as error:
         raise CoterieError(
-            f"expected to write a request to {run_folder}, found: {error.strerror or error}; "
-            "allow writing there"
+            f"Cannot write a request to {run_folder}: {error.strerror or error}. Make the folder "
+            "writable."
         ) from None
 
 
 def take_request(run_folder: Path, request: RunRequest) -> bool:
-    """Whether this was asked since it was last taken."""
+    """Remove a request, and return whether there was one."""
     try:
         (run_folder / f".{request}").unlink()
     except OSError:
@@ -41,6 +41,6 @@ def take_request(run_folder: Path, request: RunRequest) -> bool:
 
 
 def drop_requests(run_folder: Path) -> None:
-    """Forget what an earlier run in this folder was asked too late."""
+    """Remove requests that arrived too late for the previous run in this folder."""
     for request in REQUESTS:
         take_request(run_folder, request)

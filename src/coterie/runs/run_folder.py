@@ -1,4 +1,4 @@
-"""The folder of a run: made before the run starts, removed only if the job is refused."""
+"""Opens the folder of a new or resumed run, and finds the checkpoint to resume from."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Epoch = Annotated[str, Field(pattern=r"^[0-9]{1,18}$")]
 
 
 class RunRefused(CoterieError):
-    """The job was refused before anything was learned."""
+    """The job was refused before any training took place."""
 
 
 class ResumePoint(NamedTuple):
@@ -37,7 +37,7 @@ class ResumePoint(NamedTuple):
 
 
 def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
-    """The checkpoint to resume a job from; CheckpointError if it is damaged or does not fit."""
+    """Return the checkpoint to resume from. Raise CheckpointError if it is unusable."""
     if resume is None:
         return None
     check_unused(_folder_of_run(resume) or resume)
@@ -51,10 +51,10 @@ def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
 
 @contextmanager
 def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]:
-    """A run's folder with its job file: a new one, or the one of the run that is resumed.
+    """Lock a new or resumed run folder, and write the job file into it.
 
-    No other command can use it meanwhile. If the job is refused, a new folder is removed, unless
-    something was learned there, and a resumed one gets its old job file back.
+    If the job is refused, a new folder is removed unless it contains weights, and a resumed folder
+    gets its previous job file back.
     """
     resumed_folder = None if resume is None else _folder_of_run(resume)
     with ExitStack() as stack:
@@ -66,12 +66,13 @@ def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]
             write_job_file(run_folder, dump_job(job))
         except OSError as error:
             raise CoterieError(
-                f"expected to write the run to {runs / job.name}, found: {error}"
+                f"Cannot write the run to {runs / job.name}: {error}. Make the folder writable, "
+                "or set --runs."
             ) from error
         try:
             yield run_folder
         except RunRefused as refusal:
-            # A reason may name a log in the folder, which has to be there then.
+            # Keep the folder if the error message refers to a log in it.
             if resumed_folder is None and str(run_folder) not in str(refusal):
                 stack.callback(_remove_new_folder, run_folder)
             elif previous_job is not None:
@@ -80,7 +81,7 @@ def open_run_folder(job: Job, runs: Path, resume: Path | None) -> Iterator[Path]
 
 
 def _remove_new_folder(run_folder: Path) -> None:
-    """Remove what a run wrote at its start; nothing if it has learned, and never others' files."""
+    """Remove the files of a run that has no weights yet. Other files are kept."""
     entries = list(run_folder.iterdir())
     if any(entry.name == "checkpoints" or entry.suffix == ".safetensors" for entry in entries):
         return
@@ -92,9 +93,9 @@ def _remove_new_folder(run_folder: Path) -> None:
 
 
 def _folder_of_run(resume: Path) -> Path | None:
-    """The folder of a run, given that folder or one of its checkpoints.
+    """Return the run folder of a path that names a run or one of its checkpoints.
 
-    None for a checkpoint that was copied elsewhere: the copy is not written to.
+    A checkpoint that was copied elsewhere gives None, so that the copy is never written to.
     """
     parent_folder = resume.absolute().parent
     if parent_folder.name == "checkpoints":
@@ -109,14 +110,14 @@ def write_job_file(run_folder: Path, text: str) -> None:
 
 
 class _RunMeta(BaseModel):
-    """Others keys are ignored: later versions may add some."""
+    """The meta that a checkpoint needs for a resume. Later versions may add other keys."""
 
     model_config = ConfigDict(strict=True)
     round: Count
 
 
 class GroupRunMeta(_RunMeta):
-    """Of a run that trains one model."""
+    """The meta of a run that trains one model."""
 
     num_steps: Count
     num_epochs: Count
@@ -126,7 +127,7 @@ class GroupRunMeta(_RunMeta):
 
 
 class SeparateRunMeta(_RunMeta):
-    """Of a run that trains separate tasks."""
+    """The meta of a run that trains separate tasks."""
 
     steps: dict[str, Count]
     elapsed_s: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
@@ -144,13 +145,13 @@ def check_run_meta(saved: LoadedCheckpoint, is_separate: bool) -> None:
             "separate tasks" if is_separate else "a job",
         )
         raise CheckpointError(
-            f"expected a checkpoint of {tasks} in {saved.folder}, found in its meta at {where}: "
-            f"{first['msg']}; resume from one that a run of this job has written"
+            f"{saved.folder} is not a checkpoint of {tasks}: its meta is invalid at {where} "
+            f"({first['msg']}). Resume from a checkpoint that a run of this job has written."
         ) from None
 
 
 def finished_summary(folder: Path, job: Job) -> Mapping[str, Any] | None:
-    """The summary of a run that has reached this job's limits; None if there is more to do."""
+    """Return the summary of a run that has reached this job's limits, or else None."""
     if not (folder / EVENTS_FILE).is_file():
         return None
     last = {event["kind"]: event for event in StoredEvents(folder / EVENTS_FILE)}
@@ -163,7 +164,7 @@ def finished_summary(folder: Path, job: Job) -> Mapping[str, Any] | None:
 
 
 def prepare_folder(folder: Path) -> Path | None:
-    """The folder if it can be resumed; else its name is made free for a new run."""
+    """Return the folder if it can be resumed. Otherwise, move it aside and return None."""
     check_unused(folder)
     if checkpoint.run_checkpoints(folder):
         return folder
@@ -174,7 +175,7 @@ def prepare_folder(folder: Path) -> Path | None:
             folder.rename(aside)
         except OSError as error:
             raise JobError(
-                f"expected to set aside {folder}, which has no checkpoint, found "
-                f"{error.strerror}; let this user write {folder.parent}, or set --runs"
+                f"{folder} has no checkpoint and cannot be moved aside: {error.strerror}. Make "
+                f"{folder.parent} writable, or set --runs."
             ) from None
     return None

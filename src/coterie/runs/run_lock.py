@@ -1,7 +1,7 @@
-"""Lets one command at a time write a run folder, and says who does.
+"""Lets only one command at a time write to a run folder.
 
-A lock belongs to the processes that hold its file open: the command, and the coordinator that it
-starts. It ends with the last of them, however that ends.
+The lock is held by every process that has its file open: the command and the coordinator that it
+starts. It is released when the last of them ends, even by a crash.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from coterie.runs.requests import drop_requests
 
 try:
     import fcntl
-except ImportError:  # Windows: a lock is then as good as its process number
+except ImportError:  # on Windows, a lock holds as long as its process ID exists
     HAS_FILE_LOCKS = False
 else:
     HAS_FILE_LOCKS = True
 
 LOCK_FILE = ".in-use"
 JOIN_KEY_FILE = "join.key"  # as transport.control.admission names it
-_descriptors: dict[Path, int] = {}  # of the locks that this process holds
+_descriptors: dict[Path, int] = {}  # the locks that this process holds
 
 
 @contextmanager
 def exclusive_use(run_folder: Path) -> Iterator[None]:
-    """Keep other commands from writing a run folder; CoterieError if one does.
+    """Lock a run folder. Raise CoterieError if another command has locked it.
 
     >>> import tempfile
     >>> with tempfile.TemporaryDirectory() as run, exclusive_use(Path(run)):
@@ -59,13 +59,13 @@ def exclusive_use(run_folder: Path) -> Iterator[None]:
 
 
 def descriptors_to_inherit(run_folder: Path) -> tuple[int, ...]:
-    """What a coordinator has to inherit to hold the lock as well."""
+    """Return the file descriptors that a child needs to share the lock."""
     is_held = run_folder in _descriptors and HAS_FILE_LOCKS
     return (_descriptors[run_folder],) if is_held else ()
 
 
 def find_user(run_folder: Path) -> dict[str, Any] | None:
-    """The command that uses a run folder: its `pid`, `command` and `since_s`; None if none does."""
+    """Return the `pid`, `command` and `since_s` of the lock's holder, or None if it is free."""
     path = run_folder / LOCK_FILE
     try:
         descriptor = os.open(path, os.O_RDONLY)
@@ -110,7 +110,7 @@ def _program() -> str:
 
 
 def _lock(descriptor: int, path: Path, is_shared: bool = False) -> bool:
-    """Whether nobody else holds the lock; if so, this descriptor does now."""
+    """Try to take the lock with this descriptor, and return whether that succeeded."""
     if not HAS_FILE_LOCKS:
         user = _read_user(path)
         return user.get("pid") in (None, os.getpid()) or not psutil.pid_exists(user["pid"])
@@ -133,28 +133,25 @@ def _is_same_file(descriptor: int, path: Path) -> bool:
 def _read_user(path: Path) -> dict[str, Any]:
     try:
         found = json.loads(path.read_text())
-    except (OSError, ValueError):  # it was taken a moment ago
+    except (OSError, ValueError):  # the holder has not written it yet
         return {}
     return found if isinstance(found, dict) else {}
 
 
 def _in_use_text(run_folder: Path, user: dict[str, Any]) -> str:
-    """Who uses the folder, how to take part, and how to stop it."""
+    """Describe who uses the folder, how to join that run, and how to stop it."""
     since = time.strftime("%H:%M", time.localtime(user.get("since_s", time.time())))
     command, pid = user.get("command", "another command"), user.get("pid", "unknown")
     place = "" if user.get("host") in (None, socket.gethostname()) else f" on {user['host']}"
-    text = (
-        f"expected a run that no other command uses, found {run_folder} in use by `{command}` "
-        f"(process {pid}{place}, since {since}); "
-    )
+    text = f"{run_folder} is in use by `{command}` (process {pid}{place}, since {since})."
     if endpoint := _endpoint(run_folder):
         key = run_folder / JOIN_KEY_FILE
-        text += f"take part with: coterie join {endpoint} --key {key}; or "
-    return f"{text}stop it with: kill {pid}, which saves its state, and try again"
+        text += f" To join that run, use `coterie join {endpoint} --key {key}`."
+    return f"{text} To save and stop it, use `kill {pid}`, and then try again."
 
 
 def _endpoint(run_folder: Path) -> str:
-    """Where agents can join the run, if they can."""
+    """Return the address at which agents can join the run, or "" if they cannot."""
     if not (run_folder / JOIN_KEY_FILE).exists():
         return ""
     try:

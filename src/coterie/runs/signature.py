@@ -1,6 +1,6 @@
-"""The signature of a model: what its training data say of its inputs, as a run keeps it.
+"""The signature of a model: what its training data reveals about its inputs.
 
-Agents report it, and other people's agents too. So it holds plain values, and never names code.
+Remote agents report it too, so it contains only plain values and never names code.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from coterie.runs.find_run import EVENTS_FILE
 
 SIGNATURE_EVENT = "signature"
-MAX_NAMES = 10_000  # of classes or columns; more are left out
+MAX_NAMES = 10_000  # further class or column names are left out
 MAX_NAME_CHARS = 200
 
 Name = Annotated[str, Field(max_length=MAX_NAME_CHARS)]
@@ -28,7 +28,7 @@ class _Part(BaseModel):
 
 
 class InputTensor(_Part):
-    """An input of the model, without its batch dimension; −1 is any size."""
+    """An input of the model, without its batch dimension. A size of −1 is variable."""
 
     name: Name
     # As in the Open Inference Protocol.
@@ -37,24 +37,24 @@ class InputTensor(_Part):
 
 
 class Signature(_Part):
-    """What is known of a model's inputs; empty where the data do not tell."""
+    """A model's inputs. Fields are empty where the data does not determine them."""
 
     inputs: Annotated[tuple[InputTensor, ...], Field(max_length=1000)] = ()
     classes: Names = ()
     columns: Names = ()
-    # What the `transform` of the test data is given; empty if they have none.
+    # The kind of input that the test data's `transform` takes, or "" without a transform.
     content: Literal["", "numbers", "text", "image"] = ""
-    raw_shape: Shape = ()  # of numbers
+    raw_shape: Shape = ()  # only for numbers
 
 
 def read_signature(run: Path, task: str = "") -> Signature | None:
-    """The last signature in a run's events, of one of several tasks; None in older runs."""
+    """Return the last signature that a run logged for a task, or None for older runs."""
     found = None
     for fields in _signature_events(run / EVENTS_FILE):
         if fields.get("task", "") == task:
             try:
                 found = Signature.model_validate(fields)
-            except ValidationError:  # of a later version
+            except ValidationError:  # written by a later version
                 continue
     return found
 

@@ -1,7 +1,4 @@
-"""Finds the weights of a run that somebody wants to use: the best, the latest, or those of a step.
-
-Nothing here imports torch.
-"""
+"""Finds the best weights of a run, its latest weights, or those of a given step."""
 
 from __future__ import annotations
 
@@ -24,12 +21,12 @@ class StoredWeights:
 
     path: Path
     version: str  # the step after which they were written
-    note: str = ""  # where they are others than those asked for
-    metrics: Mapping[str, float] = field(default_factory=dict)  # of the best weights
+    note: str = ""  # set if these are not the weights that were asked for
+    metrics: Mapping[str, float] = field(default_factory=dict)  # only for the best weights
 
 
 def normalize_step(step: str | int) -> str:
-    """`best`, `latest` or the number of a step as text; JobError for anything else.
+    """Return "best", "latest" or a step number as text. Raise JobError otherwise.
 
     >>> normalize_step("best"), normalize_step(40), normalize_step("step-40")
     ('best', '40', '40')
@@ -37,13 +34,13 @@ def normalize_step(step: str | int) -> str:
     text = str(step).removeprefix("step-")
     if text in (BEST, LATEST) or (text.isascii() and text.isdigit()):
         return text
-    raise JobError(f"expected best, latest or the number of a step, found {step!r:.60}")
+    raise JobError(f"The step must be best, latest or a step number, but it is {step!r:.60}.")
 
 
 def newest_version(run: Path, step: str | int = BEST, learner: str = "", task: str = "") -> str:
-    """The version that `find_weights` would return now; cheap, so that it can be polled.
+    """Return the version that `find_weights` would return, or "" without weights.
 
-    Empty if there are no weights.
+    This does not verify any file, so it is cheap enough to poll.
     """
     wanted = normalize_step(step)
     if wanted == BEST and (best := run / best_file(task)).exists():
@@ -57,10 +54,13 @@ def newest_version(run: Path, step: str | int = BEST, learner: str = "", task: s
 def find_weights(
     run: Path, step: str | int = BEST, learner: str = "", task: str = ""
 ) -> StoredWeights:
-    """The weights of a run, or of a learner and its task where tasks have models of their own.
+    """Find the weights of a run, or of one learner of its separate tasks.
 
-    A run without best weights gives the newest ones, with a note. Those of a checkpoint are
-    compared with their SHA-256; a damaged latest one is skipped. CheckpointError if there are none.
+    A run without best weights gives its newest ones, with a note. Weights from a checkpoint are
+    verified by their SHA-256, and a damaged latest checkpoint is skipped.
+
+    Raises:
+        CheckpointError: If there are no such weights.
     """
     wanted = normalize_step(step)
     best = run / best_file(task)
@@ -73,27 +73,26 @@ def find_weights(
         if not known:
             steps = ", ".join(folder.name.removeprefix("step-") for folder in folders) or "none"
             raise CheckpointError(
-                f"expected a checkpoint of step {wanted} in {run}, found {steps}; choose one of "
-                "these, best or latest"
+                f"{run} has no checkpoint of step {wanted}. Its steps are: {steps}. Choose one of "
+                "these, best or latest."
             )
         return _verified(known[0], learner)
-    note = f"{run} has no best weights, so its newest are used" if wanted == BEST else ""
+    note = f"{run} has no best weights, so its newest are used." if wanted == BEST else ""
     damage: CheckpointError | None = None
     for folder in folders:
         try:
             found = _verified(folder, learner)
         except CheckpointError as error:
-            damage, note = damage or error, f"{error}; the weights of an earlier step are used"
+            damage, note = damage or error, f"{error} The weights of an earlier step are used."
         else:
             return StoredWeights(found.path, found.version, note)
     raise damage or CheckpointError(
-        f"expected the weights of a run in {run}, found none; wait for its first checkpoint, or "
-        "name another run"
+        f"{run} has no weights. Wait for its first checkpoint, or name another run."
     )
 
 
 def _best_version(path: Path) -> str:
-    """The step of best weights; of a script that ran alone, the number of its scores."""
+    """Return the step of best weights, or the evaluation's number for a script alone."""
     score = read_score(path)
     if score is None:
         return str(int(path.stat().st_mtime))
@@ -104,6 +103,6 @@ def _verified(folder: Path, learner: str) -> StoredWeights:
     name = f"{learner}/{WEIGHTS_FILE}" if learner else WEIGHTS_FILE
     step, _, manifest = read_meta(folder)
     if name not in manifest:
-        raise CheckpointError(f"expected {name} in {folder}, found {', '.join(manifest)}")
+        raise CheckpointError(f"{folder} has no {name}. It contains {', '.join(manifest)}.")
     verify_files(folder, {name: manifest[name]})
     return StoredWeights(folder / name, str(step))

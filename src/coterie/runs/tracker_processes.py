@@ -1,4 +1,4 @@
-"""Starts a process for each experiment tracker of a run, and again if it fails.
+"""Runs each experiment tracker of a run in its own process, and restarts it if it fails.
 
 The processes read the run folder, so no tracker can block or crash those that train.
 """
@@ -18,11 +18,11 @@ from coterie.config.hidden_secrets import hide_secrets
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.event_text import EventCallback, printable, texts_of
 
-# -P: a file of the user's, such as mlflow.py, is not to hide a package.
+# -P keeps a user's file such as mlflow.py from shadowing a package.
 COMMAND = (sys.executable, "-P", "-m", "coterie.monitor.trackers")
 RETRY_S, MAX_RETRY_S = 30.0, 600.0
-QUIET_WAIT_S = 5.0  # at the end, before it is said what for
-ERROR_PREFIX = "tracker failed: "  # of the line in which a process says why it ends
+QUIET_WAIT_S = 5.0  # at the end, a longer wait is announced
+ERROR_PREFIX = "tracker failed: "  # marks the line in which a tracker's process reports its error
 
 
 class TrackerProcesses:
@@ -39,14 +39,14 @@ class TrackerProcesses:
         self.start(names)
 
     def start(self, names: Iterable[str]) -> None:
-        """Start those that are not running yet."""
+        """Start the named trackers, unless they are already running."""
         for name in names:
             if name not in self._threads:
                 self._threads[name] = threading.Thread(target=self._keep, args=(name,), daemon=True)
                 self._threads[name].start()
 
     def watching(self, show: EventCallback) -> EventCallback:
-        """`show`, which also starts the trackers that a script asks for."""
+        """Wrap `show` so that it also starts the trackers that a script asks for."""
 
         def start_and_show(event: dict[str, Any]) -> None:
             if event["kind"] == "track":
@@ -56,7 +56,7 @@ class TrackerProcesses:
         return start_and_show
 
     def close(self) -> list[str]:
-        """Wait until trackers have the whole run, or for Ctrl-C; the names of those without it."""
+        """Wait for the uploads or for Ctrl-C. Return the trackers that are incomplete."""
         self._has_ended.set()
         try:
             for process in list(self._processes.values()):
@@ -64,7 +64,7 @@ class TrackerProcesses:
             for name, thread in self._threads.items():
                 thread.join(QUIET_WAIT_S)
                 if thread.is_alive():
-                    print(f"waiting for {name}…; press Ctrl-C to leave it", file=sys.stderr)
+                    print(f"Waiting for {name}… Press Ctrl-C to skip it.", file=sys.stderr)
                     thread.join()
         except KeyboardInterrupt:
             self._is_abandoned = True
@@ -72,7 +72,7 @@ class TrackerProcesses:
                 process.kill()
         if missing := [name for name in self._threads if name not in self._complete]:
             command = shlex.join(["coterie", "track", str(self._folder), *missing])
-            _warn(f"not all of the run has reached {', '.join(missing)}; send it with: {command}")
+            _warn(f"The upload to {', '.join(missing)} is incomplete. Finish it with: {command}")
         return missing
 
     def _keep(self, name: str) -> None:
@@ -80,7 +80,10 @@ class TrackerProcesses:
         while reason := self._run(name):
             was_last = self._has_ended.is_set()
             if reason != known_reason and not self._is_abandoned:
-                _warn(f"{name} failed: {reason}; see {self._log(name)}. Training is not affected")
+                _warn(
+                    f"{name} failed: {reason.removesuffix('.')}. See {self._log(name)}. Training "
+                    "is not affected."
+                )
             if was_last:
                 return
             self._has_ended.wait(retry_s)
@@ -91,7 +94,7 @@ class TrackerProcesses:
         return self._folder / f"tracker-{name}.log"
 
     def _run(self, name: str) -> str:
-        """Run a tracker's process to its end; why it failed, or nothing."""
+        """Run a tracker's process to its end. Return why it failed, or "" on success."""
         try:
             with (self._cwd / self._log(name)).open("a+b") as log:
                 start_bytes = log.tell()
@@ -102,7 +105,8 @@ class TrackerProcesses:
                     stdout=log,
                     stderr=log,
                     cwd=self._cwd,
-                    start_new_session=True,  # Ctrl-C stops the run, whose end is then tracked too
+                    # Ctrl-C must stop only the run, so that its end is tracked too.
+                    start_new_session=True,
                 ) as process:
                     self._processes[name] = process
                     if self._has_ended.is_set():
@@ -117,7 +121,7 @@ class TrackerProcesses:
 
 
 def _report_end(process: subprocess.Popen[bytes]) -> None:
-    """Send a byte: to close the pipe would not do while forked loaders of data hold it too."""
+    """Signal the end with a byte. Forked data loaders may keep a closed pipe open."""
     assert process.stdin is not None
     with suppress(OSError, ValueError):  # it has ended already
         process.stdin.write(b"\n")

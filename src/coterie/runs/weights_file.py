@@ -1,7 +1,7 @@
-"""A safetensors file of weights, whose frozen ones can be left out and put back without a copy.
+"""A safetensors file whose frozen weights can be removed and put back without copying.
 
-A file of a model with frozen weights names them and their digest in its metadata. Whoever holds
-weights of that digest needs only the rest of the file. Nothing here imports torch.
+The file's metadata names the frozen weights and their digest. A receiver that already holds weights
+with that digest needs only the rest of the file.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ _FROZEN_KEY = "coterie.frozen"
 
 
 class Frozen(NamedTuple):
-    """The weights of a model that are not trained, and the SHA-256 of all their values."""
+    """The names of a model's frozen weights, and the SHA-256 of their values."""
 
     names: tuple[str, ...] = ()
     digest: str = ""
 
     def to_metadata(self) -> dict[str, str]:
-        """What a file of the model's weights says of them.
+        """Return the names and the digest as safetensors metadata.
 
         >>> Frozen(("w",), "0f").to_metadata(), Frozen().to_metadata()
         ({'coterie.frozen': '[["w"], "0f"]'}, {})
@@ -39,7 +39,7 @@ class _InBlocks(Protocol):
 
 
 def _read_if_frozen(file: _InBlocks) -> bytes:
-    """All bytes of a file whose header names frozen weights; any other stays where it is."""
+    """Read a whole file if its header names frozen weights, and otherwise return b""."""
     blocks, head = file.blocks(), bytearray()
     for block in blocks:
         head += block
@@ -60,7 +60,7 @@ class _Tensor(NamedTuple):
 
 @dataclass(frozen=True)
 class WeightsFile:
-    """The tensors of a file as views of its bytes."""
+    """The tensors of a safetensors file, as views of its bytes."""
 
     tensors: Mapping[str, _Tensor]
     metadata: Mapping[str, str]
@@ -68,7 +68,7 @@ class WeightsFile:
 
     @classmethod
     def parse(cls, data: bytes | _InBlocks | None) -> WeightsFile | None:
-        """The file in these bytes; None unless it is one of a model with frozen weights.
+        """Parse a file. Return None unless it belongs to a model with frozen weights.
 
         >>> WeightsFile.parse(b"something else") is None
         True
@@ -93,16 +93,16 @@ class WeightsFile:
 
     @property
     def is_whole(self) -> bool:
-        """Whether it has the frozen weights."""
+        """Whether the file contains the frozen weights."""
         return self.tensors.keys() >= set(self.frozen.names)
 
     def without_frozen(self) -> WeightsFile:
-        """The file for somebody who holds the frozen weights."""
+        """Return the file without its frozen weights."""
         names = set(self.frozen.names)
         return replace(self, tensors={n: t for n, t in self.tensors.items() if n not in names})
 
     def with_frozen_of(self, whole: WeightsFile) -> WeightsFile:
-        """The file with the frozen weights of another, which has the same ones."""
+        """Return the file completed with the frozen weights of another file."""
         frozen = {name: whole.tensors[name] for name in whole.frozen.names}
         return replace(self, tensors={**self.tensors, **frozen})
 
@@ -110,12 +110,12 @@ class WeightsFile:
         return sum(map(len, self._parts))
 
     def blocks(self) -> Iterator[memoryview]:
-        """The bytes in order."""
+        """Iterate over the bytes in order."""
         return iter(self._parts)
 
     @cached_property
     def _parts(self) -> list[memoryview]:
-        """A header and all values; wide types come first, so that each is aligned."""
+        """The header and all values. Wide types come first, so that each is aligned."""
         ordered = sorted(self.tensors.items(), key=lambda item: (-item[1].item_bytes, item[0]))
         entries: dict[str, object] = {_METADATA: self.metadata}
         stop = 0

@@ -169,7 +169,7 @@ def test_a_run_whose_goals_all_failed_ends() -> None:
         ({"accuracy": 0.9}, ""),
         (
             {"greek/accuracy": 0.9},
-            "expected a goal of a task that still trains, found only greek/accuracy",
+            "The run can never end, because `until` has only greek/accuracy",
         ),
     ):
         run = make_coordinator(("greek", "latin"), until, groups="none")
@@ -210,7 +210,7 @@ def test_models_that_cannot_be_compared_are_named() -> None:
         run.receive("a", AffinityReport(pupil=name, num_steps=30, affinities=row), 10.0)
     [result] = [fields["text"] for kind, fields in run.run.outbox.events if kind == "warning"]
     assert "whether hira is related to greek, latin:" in result
-    assert "name them in knowledge.groups" in result
+    assert "name them in `knowledge.groups`" in result
 
 
 def test_agents_are_sent_their_assignments_in_the_order_of_their_arrival() -> None:

@@ -40,31 +40,31 @@ def test_the_address_is_given_or_from_the_environment_or_from_this_machine(tmp_p
 
 
 def test_a_missing_cluster_is_an_error_with_advice(tmp_path: Path) -> None:
-    with pytest.raises(JobError, match="found none; join it with ray start --address"):
+    with pytest.raises(JobError, match="Join one with ray start --address"):
         find_cluster("auto", {"RAY_TMPDIR": str(tmp_path)})
 
 
 def test_an_address_without_a_listener_is_an_error_at_once() -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    with pytest.raises(JoinError, match=r"found none there .*refused"):
+    with pytest.raises(JoinError, match=r"no Ray head at .*refused"):
         check_listening(f"127.0.0.1:{port}")
 
 
 @pytest.mark.parametrize(
     ("own", "foreign", "env", "words"),
     [
-        ("refused", "refused", {"RAY_AUTH_TOKEN": "x"}, "found another one in RAY_AUTH_TOKEN;"),
-        ("refused", "refused", {"RAY_AUTH_TOKEN_PATH": "/no/file"}, "found none in /no/file;"),
+        ("refused", "refused", {"RAY_AUTH_TOKEN": "x"}, "it refused the token in RAY_AUTH_TOKEN."),
+        ("refused", "refused", {"RAY_AUTH_TOKEN_PATH": "/no/file"}, "there is none in /no/file;"),
         (
             "refused",
             "refused",
             {"RAY_AUTH_MODE": "disabled"},
-            "found none, because of RAY_AUTH_MODE=disabled",
+            "none is sent because of RAY_AUTH_MODE=disabled",
         ),
-        ("accepted", "accepted", {}, "found that anybody who reaches it can run code"),
-        ("silent", "silent", {}, "does not answer as one"),
-        ("accepted", "silent", {}, "does not answer as one"),
+        ("accepted", "accepted", {}, "so anybody who reaches it can run code"),
+        ("silent", "silent", {}, "did not respond as a Ray head"),
+        ("accepted", "silent", {}, "did not respond as a Ray head"),
     ],
 )
 def test_a_head_that_refuses_is_an_error_with_advice(
@@ -116,7 +116,7 @@ def test_a_number_of_agents_is_kept_and_missing_ones_are_waited_for() -> None:
 
 def test_a_cluster_on_which_no_agent_fits_is_refused(nodes: list[dict[str, Any]]) -> None:
     nodes[:] = [{**row, "Resources": {"CPU": 0.0}} for row in nodes]
-    with pytest.raises(JobError, match="found none among 2; ask for less"):
+    with pytest.raises(JobError, match=r"None of the 2 nodes .* Ask for less"):
         resolve_ray_job(job(listen="198.51.100.1:0"))
 
 
@@ -133,13 +133,11 @@ def test_a_cluster_that_is_started_here_gets_all_agents_or_is_refused(
     alone = resolve_ray_job(job(engine={**here, "most": "all"}))
     assert (alone.agents.local, alone.engine.most) == (1, 1)
     for settings in ({"cpus": 1.0}, {"resources": {"camera": 1.0}}, {"labels": {"zone": "east"}}):
-        with pytest.raises(
-            JobError, match=r"room for 3 agents .* \(2 CPUs, 0 GPUs, .* ask for fewer"
-        ):
+        with pytest.raises(JobError, match=r"\(2 CPUs, 0 GPUs, .* of 3 agents\. Ask for fewer"):
             resolve_ray_job(job(agents=3, engine=here | settings))
 
 
 def test_without_ray_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cluster_probe, "find_spec", lambda name: None)
-    with pytest.raises(JobError, match=r"found none installed; pip install 'coterie\[ray\]'"):
+    with pytest.raises(JobError, match=r"there is none installed; pip install 'coterie\[ray\]'"):
         resolve_ray_job(job())

@@ -125,7 +125,7 @@ def test_a_folder_of_another_user_is_refused(
 ) -> None:
     agent = NodeAgent(order("true"))
     monkeypatch.setattr(node_agents.os, "getuid", lambda: os.stat("/").st_uid + 1)
-    with pytest.raises(JoinError, match="to belong to the user that Ray runs as"):
+    with pytest.raises(JoinError, match="belongs to another user than the one that Ray runs as"):
         agent.watch()
 
 

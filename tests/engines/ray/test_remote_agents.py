@@ -79,7 +79,7 @@ def test_a_placer_that_ends_is_restarted_after_a_delay(
     monkeypatch.setattr(agents, "start", lambda: started.append("placer"), raising=False)
     read_reports(agents, code=1)
     ((_, fields),) = events
-    assert fields["text"].endswith("the head is gone; the agents continue")
+    assert fields["text"].endswith("the head is gone. The agents continue.")
     list(agents.reap(10.0 + RESTART_DELAY_S / 2, 1.0))
     assert started == []
     list(agents.reap(10.0 + RESTART_DELAY_S, 1.0))

@@ -128,7 +128,7 @@ def test_a_kill_after_the_end_is_reported(
 ) -> None:
     simulate(job("until={steps: 2}"), cluster, tmp_path, shown.append, [("laptop-2", 1e5)])
     (warning,) = [event["text"] for event in shown if event["kind"] == "warning"]
-    assert "laptop-2 was not killed at 100,000 s: the run had ended after" in warning
+    assert "laptop-2 was not killed at 100,000 s, because the run ended after" in warning
 
 
 def test_a_failed_run_has_a_reason(
@@ -138,7 +138,7 @@ def test_a_failed_run_has_a_reason(
     kills = [("desktop", 0.2)]
     code, figures = simulate(job("until={epochs: 9}"), alone, tmp_path, shown.append, kills)
     assert code == 1
-    assert "all have failed" in figures["error"]
+    assert "All agents have failed" in figures["error"]
 
 
 def test_a_checkpoint_of_a_large_cluster_holds_the_states_of_the_first_machines() -> None:
@@ -157,7 +157,7 @@ def test_jobs_that_share_a_cluster_are_planned_without_their_code() -> None:
         ("narrow", 1.0),
     ]
     assert all(each.machines for each in allocation.jobs)
-    with pytest.raises(JobError, match="different names, found narrow twice; name each job once"):
+    with pytest.raises(JobError, match=r"Two jobs are called narrow\. Name each job once"):
         plan_several([narrow, narrow], cluster)
     with pytest.raises(JobError, match="The job narrow is missing from the cluster"):
         plan_several(
@@ -170,7 +170,11 @@ def test_jobs_that_share_a_cluster_are_planned_without_their_code() -> None:
     ("overrides", "kill", "message"),
     [
         (["batch=4"], (), "batch size 4 is too small for 7 agents"),
-        ([], (("laptop", 1.0),), "a machine of the cluster, such as desktop, laptop-1, laptop-2"),
+        (
+            [],
+            (("laptop", 1.0),),
+            "a machine of the cluster. Name one such as desktop, laptop-1, laptop-2",
+        ),
     ],
 )
 def test_what_cannot_be_simulated_is_refused_and_leaves_no_folder(
@@ -187,13 +191,13 @@ def test_what_cannot_be_simulated_is_refused_and_leaves_no_folder(
 
 def test_more_agents_than_this_memory_holds_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plan_and_simulate, "memory_available_bytes", lambda: 10**6)
-    with pytest.raises(JobError, match="expected memory for 1,000 agents with 1,000 parameters"):
+    with pytest.raises(JobError, match="Simulating 1,000 agents with 1,000 parameters"):
         plan_and_simulate._check_memory(1_000, 1_000)
 
 
 @pytest.mark.parametrize("text", ["pi", "pi@", "@3", "pi@soon", "pi@-1", f"pi@{math.inf}"])
 def test_a_kill_without_a_name_or_a_second_is_refused(text: str) -> None:
-    with pytest.raises(JobError, match="expected --kill NAME@SECONDS"):
+    with pytest.raises(JobError, match="--kill takes NAME@SECONDS"):
         parse_kill(text)
 
 

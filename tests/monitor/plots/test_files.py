@@ -74,7 +74,7 @@ def test_runs_of_one_name_are_told_apart(plot, results):
     [
         (["--out", "a.xlsx"], ".png, .svg"),
         (["--metric", "los"], "Did you mean loss?"),
-        (["nose"], "the newest there are"),
+        (["nose"], "The newest runs there are"),
         (["."], "Wait for the first steps"),
         (["--out", "events.jsonl/a.csv"], "Cannot write"),
     ],

@@ -1,4 +1,4 @@
-"""The best weights of a run: which ones members send, and what has arrived of them."""
+"""Tells agents when to send their weights as the best, and collects those weights."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from coterie.transport.control import messages
 
 
 def wanted_weights(run: Run) -> WantedWeights:
-    """Which weights a member is to send after it has scored them.
+    """Describe the weights that an agent should send after it has evaluated them.
 
-    It does so after the issued rounds, unless it is asynchronous.
+    A synchronous agent evaluates after the issued rounds, and an asynchronous one at once.
     """
     ledger, results = run.progress.ledger, run.results
     awaited, is_now = results.awaited_best, run.planning.is_asynchronous
@@ -28,17 +28,17 @@ def wanted_weights(run: Run) -> WantedWeights:
 
 
 def can_best_wait(run: Run) -> bool:
-    """Whether the best weights can wait for the next copy of an agent that trains alone.
+    """Return whether an agent that trains alone may send best weights with its next copy.
 
-    If it is lost, the run returns to the last copy and learns them again. Large ones would take
-    memory meanwhile, and frozen ones would travel twice.
+    If that agent is lost, the run returns to the last copy and trains them again. Large weights
+    cannot wait, because they would take memory meanwhile, and frozen ones would be sent twice.
     """
     is_copied = run.results.standby_copy is not None and bool(run.planning.left_out)
     return is_copied and not (has_large_weights(run) or run.planning.is_asynchronous)
 
 
 def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
-    """Log a member's scores, and expect its weights if it sends them."""
+    """Log an agent's metrics, and await its weights if they are the best."""
     if not run.speaks_for_all(name):
         return
     results = run.results
@@ -57,7 +57,7 @@ def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
 
 
 def handle_best_chunk(run: Run, name: str, chunk: messages.StateChunk) -> None:
-    """Add a part of the best weights; complete ones are written."""
+    """Add a chunk of the best weights, and have them written once they are complete."""
     if not run.speaks_for_all(name):
         return
     results = run.results

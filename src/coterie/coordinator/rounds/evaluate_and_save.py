@@ -1,4 +1,4 @@
-"""What happens between rounds: comparisons, evaluation and checkpoints."""
+"""The work between rounds: baselines, evaluations, checkpoints and the ends of epochs."""
 
 from __future__ import annotations
 
@@ -26,27 +26,28 @@ from coterie.runs.checkpoint import describe_layout
 from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.transport.control import messages
 
-MAX_EVALUATION_FRACTION = 0.02  # of the time, for scores within an epoch
-EVALUATION_INTERVAL_S = 60.0  # between these
-NEAR_END_FRACTION = 0.25  # of that interval: so soon before the end of an epoch, its scores suffice
-MAX_SENDING_FRACTION = 0.25  # of the time, in which checkpoints occupy links
-COMPARISON_S = 2.5  # of each comparison: short and often, since the speed of machines varies
+MAX_EVALUATION_FRACTION = 0.02  # the largest share of time for evaluations within an epoch
+EVALUATION_INTERVAL_S = 60.0  # between evaluations within an epoch
+# Skip such an evaluation if the epoch ends within this part of the interval.
+NEAR_END_FRACTION = 0.25
+MAX_SENDING_FRACTION = 0.25  # the largest share of time in which checkpoints occupy the links
+COMPARISON_S = 2.5  # baselines are measured briefly and repeatedly, because speeds vary
 
 
 def run_comparisons(run: Run) -> Steps:
-    """Measure what the run is compared with: members alone, and equal shares."""
+    """Measure the job's baselines: each agent alone, and equal shares."""
     yield from drain_rounds(run)
     for arm in run.job.baselines:
         if run.is_interrupted:
             break
         yield from (measure_solo(run) if arm == "solo" else measure_equal_shares(run))
     run.measurements.member_timings.clear()
-    if not run.membership.is_aborted:  # else the recovery begins the next arm
+    if not run.membership.is_aborted:  # otherwise the recovery restarts the measurement
         run.measurements.throughput.begin("ours", run.planning.decisions[-1].number)
 
 
 def measure_solo(run: Run) -> Steps:
-    """Have every member train alone on the whole batch, on a copy of the model."""
+    """Have every agent train a copy of the model alone, on the whole batch."""
     measurements, membership = run.measurements, run.membership
     measurements.throughput.begin("solo", 0)
     rounds_before = {n: flow.num_rounds for n, flow in measurements.solo_throughput.items()}
@@ -55,14 +56,14 @@ def measure_solo(run: Run) -> Steps:
     began_s = run.now_s
 
     def missing() -> list[str]:
-        """Lost members excepted: the others finish before they can form another group."""
+        """Return the agents that are still measuring, without those that were lost."""
         members = (n for n in membership.group.members if n in membership.up_to_date)
         solo = measurements.solo_throughput
         return [
             n for n in members if n not in solo or solo[n].num_rounds <= rounds_before.get(n, 0)
         ]
 
-    yield Wait(lambda: not missing(), "members to time their steps alone", missing)
+    yield Wait(lambda: not missing(), "agents to time their steps alone", missing)
     run.progress.non_training_times.append((began_s, run.now_s))
     present = [name for name in membership.group.members if name in membership.members]
     solo_per_s = sum(map(measurements.solo_per_s, present))
@@ -70,7 +71,7 @@ def measure_solo(run: Run) -> Steps:
 
 
 def measure_equal_shares(run: Run) -> Steps:
-    """Train with equal shares for a while, at the speed of the slowest member."""
+    """Train with equal shares for a while, at the pace of the slowest agent."""
     assert run.planning.strategy is not None
     run.measurements.throughput.begin("equal", 0)
     yield from train_for(
@@ -81,7 +82,10 @@ def measure_equal_shares(run: Run) -> Steps:
 
 
 def is_evaluation_due(run: Run) -> bool:
-    """As often as the job says, and each minute of a long epoch; scripts evaluate by themselves."""
+    """Return whether to evaluate: every `score_every` epochs, and each minute of a long one.
+
+    Scripts evaluate by themselves.
+    """
     if run.job.script is not None:
         return False
     if is_score_due_after(run, run.progress.ledger.num_whole_epochs_learned):
@@ -93,7 +97,7 @@ def is_evaluation_due(run: Run) -> bool:
 
 
 def _until_epoch_scores_s(run: Run) -> float:
-    """Predicted seconds from the issued rounds to the end of the next epoch that is scored."""
+    """Predict the time from the issued rounds to the next end-of-epoch evaluation."""
     ledger, plan = run.progress.ledger, run.planning.plan
     assert plan is not None
     num_epochs = run.results.last_scored_epoch + run.job.score_every - ledger.num_epochs_issued
@@ -101,12 +105,12 @@ def _until_epoch_scores_s(run: Run) -> float:
 
 
 def is_score_due_after(run: Run, num_epochs: int) -> bool:
-    """Whether the model is to be scored once this many epochs are learned."""
+    """Return whether the model is to be evaluated after this many epochs."""
     return num_epochs - run.results.last_scored_epoch >= run.job.score_every
 
 
 def is_epoch_end_due(run: Run) -> bool:
-    """Whether members are to finish an epoch before the next one, to score what it has brought."""
+    """Return whether agents must finish an epoch, to be evaluated, before the next one."""
     ledger = run.progress.ledger
     if run.job.script is not None or run.planning.is_asynchronous or ledger.is_idle:
         return False
@@ -115,10 +119,11 @@ def is_epoch_end_due(run: Run) -> bool:
 
 
 def evaluate(run: Run, trains_on: bool = False) -> Steps:
-    """Have the fastest member evaluate the global parameters; asynchronous ones may train on.
+    """Have the fastest agent evaluate the model. With `trains_on`, the others keep training.
 
-    Others wait for the scores. So the order is sent behind the issued rounds, and the plan is
-    checked while the member scores.
+    Otherwise they wait for the result. To shorten that wait, the request is queued behind the
+    issued
+    rounds, and the plan is checked during the evaluation.
     """
     if run.membership.is_aborted or not run.membership.group.members:
         return
@@ -142,7 +147,7 @@ def evaluate(run: Run, trains_on: bool = False) -> Steps:
 
 
 def _request_scores(run: Run) -> Wait:
-    """Order the fastest member to score the model after the issued rounds; the wait for that."""
+    """Request an evaluation after the issued rounds, and return the wait for it."""
     world = run.world.subset(tuple(filter(run.speaks_for_all, run.membership.group.members)))
     fastest = min(world.devices, key=lambda d: (d.per_sample_s, d.name)).name
     results, old_scores = run.results, run.results.scores
@@ -163,14 +168,14 @@ def _request_scores(run: Run) -> Wait:
 
     return Wait(
         lambda: run.membership.is_aborted or is_done(),
-        "a member to evaluate the model",
+        "an agent to evaluate the model",
         lambda: [fastest],
         expected_s=2 * old_scores.seconds if old_scores else 0.0,
     )
 
 
 def is_save_due(run: Run) -> bool:
-    """Whether a checkpoint is due: at an interval, if anything was trained since the last."""
+    """Return whether a checkpoint is due and anything was trained since the last one."""
     results, membership = run.results, run.membership
     has_news = run.progress.ledger.next_round - 1 > results.last_saved_round
     if results.partial_checkpoint is not None or not has_news:
@@ -193,10 +198,10 @@ def is_save_due(run: Run) -> bool:
 
 
 def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = False) -> None:
-    """Ask every member for its state after the issued rounds; training continues meanwhile.
+    """Ask every agent for its state after the issued rounds, while training continues.
 
-    The final state is that after the end of the last epoch; users' loops end theirs themselves. One
-    on standby is kept in memory only.
+    A final checkpoint includes the end of the last epoch, except for scripts, which end their own
+    epochs. A standby checkpoint is kept only in memory.
     """
     if not is_standby:
         run.results.last_saved_s, run.results.has_shrunk_since_save = run.now_s, False
@@ -223,7 +228,7 @@ def request_checkpoint(run: Run, is_final: bool = False, is_standby: bool = Fals
 
 
 def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
-    """What a checkpoint stores beside the members' files."""
+    """Return the metadata that a checkpoint stores beside the agents' files."""
     ledger, layout = run.progress.ledger, run.layout
     assert layout is not None
     return {
@@ -247,12 +252,12 @@ def checkpoint_meta(run: Run, after_round: int) -> dict[str, Any]:
 
 
 def end_epoch(run: Run) -> Steps:
-    """Wait for the losses of the last epoch, and evaluate the model if its scores are awaited."""
+    """Wait for the epoch's losses, and evaluate the model if the scheduler needs metrics."""
     ledger, progress = run.progress.ledger, run.progress
     yield from drain_rounds(run)
     yield from _await_reports(run)
     if run.is_interrupted or not run.is_epoch_end_awaited:
-        return  # a lost member has freed samples of this epoch
+        return  # a lost agent has freed samples of this epoch
     scores = run.results.scores
     is_scored = scores is not None and scores.round >= ledger.committed
     if run.schedule_follows == "scores" and not is_scored:
@@ -262,17 +267,17 @@ def end_epoch(run: Run) -> Steps:
 
 
 def take_last_loss(run: Run) -> Steps:
-    """The same at the end of the run, where everything is drained and evaluated."""
+    """Collect the last epoch's loss at the end of the run, when all rounds are done."""
     if run.is_epoch_end_awaited and not run.is_interrupted:
         yield from _await_reports(run)
         run.progress.take_epoch_loss(run.progress.ledger.next_epoch - 1)
 
 
 def _await_reports(run: Run) -> Steps:
-    """Wait until every member that trained has reported its losses."""
+    """Wait until every agent that trained has reported its losses."""
     if run.planning.is_asynchronous:
-        return  # each round is of one member, which has reported it
+        return  # each round belongs to one agent, which has already reported it
     missing = partial(missing_reports, run, run.progress.ledger.committed)
     yield Wait(
-        lambda: run.is_interrupted or not missing(), "members to report an epoch's losses", missing
+        lambda: run.is_interrupted or not missing(), "agents to report an epoch's losses", missing
     )

@@ -1,8 +1,8 @@
 """Coordinates agents that train separate tasks: which agent trains which task, and until when.
 
-Agents do not synchronise. Each one trains the tasks assigned to it, and sends their states every
-2 s. If it fails, its tasks continue on other agents from these states; if this coordinator fails,
-agents continue, and report to the next one.
+The agents do not synchronise. Each trains its assigned tasks and sends their states every 2 s. If
+an agent fails, its tasks continue from these states on other agents. If the coordinator fails, the
+agents continue and report to the next one.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ from coterie.transport.control.task_messages import (
 )
 
 CHECKPOINT_INTERVAL_S = 2.0
-GOODBYE_TIMEOUT_S = 10.0  # of silence, after which agents' last states are not awaited
-IDENTITY_QUERY_S = 1.0  # between requests that an unknown agent identify itself
+GOODBYE_TIMEOUT_S = 10.0  # agents that are silent this long at the end are no longer awaited
+IDENTITY_QUERY_S = 1.0  # between requests to an unknown agent to introduce itself
 
 
 class SeparateCoordinator(BaseCoordinator[SeparateRun]):
-    """Coordinates one run. `past_events` are those of a coordinator that was killed.
+    """Coordinates one run. `past_events` restore the state of a killed coordinator.
 
     >>> from coterie.config.task_specs import SeparateSpec, SeparateTask
     >>> greek = SeparateTask(model="m:net", train="m:train", test="m:test")
@@ -54,8 +54,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
     >>> coordinator = SeparateCoordinator(job, num_agents=2)
     >>> coordinator.start(now_s=0.0)
     >>> coordinator.tick(now_s=61.0)
-    >>> coordinator.run.failure[:42]
-    'expected 2 agents within 60 s, found none;'
+    >>> coordinator.run.failure[:43]
+    'None of the 2 agents was ready within 60 s.'
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         self._last_progress_s = self._ending_since_s = self._last_saved_s = 0.0
         self._has_unsaved_state = False
         self._waits = WaitMonitor(self.run.membership, self.run.outbox)
-        self._last_queried_s: dict[str, float] = {}  # by agent that was asked to identify itself
+        self._last_queried_s: dict[str, float] = {}  # by agent
         if resume is not None:
             for learner in self.run.learners.values():
                 learner.files = files_of(learner.name, resume.files)
@@ -106,7 +106,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             self._advance()
 
     def _is_routine(self, message: Any) -> bool:
-        """Whether a message changes neither the end nor assignments, which concern all learners."""
+        """Return whether a message can affect neither the run's end nor the assignments."""
         run = self.run
         if isinstance(message, LearnerProgress) and (learner := run.learners.get(message.pupil)):
             is_last = replace(learner, last_report=message).has_reached_limit(run.limits)
@@ -155,7 +155,6 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
                 self._remove_agent(name, reason or "it left")
 
     def handle_loss(self, name: str, reason: str, now_s: float) -> None:
-        """Continue without an agent or a server that has failed."""
         run = self.run
         run.now_s = now_s
         if name == SERVER:
@@ -166,7 +165,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         self._advance()
 
     def tick(self, now_s: float) -> None:
-        """Do what is due at this time."""
+        """Check for failures, log progress, and do whatever else is due."""
         run = self.run
         run.now_s = now_s
         for name, agent in [*run.membership.members.items(), *run.membership.suspects.items()]:
@@ -189,7 +188,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
     # -- agents -----------------------------------------------------------------------------------
 
     def _check_agent(self, name: str, agent: AgentRecord) -> None:
-        """Continue without an agent that is silent, and end it after a long silence."""
+        """Continue without a silent agent, and evict it after a long silence."""
         run, membership = self.run, self.run.membership
         liveness = membership.liveness(name, run.now_s)
         is_member = name in membership.members
@@ -205,7 +204,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             run.outbox.evicted.append(name)
 
     def _handle_leave_request(self, name: str) -> None:
-        """Have an agent send its last states and leave; one that has none is dismissed at once."""
+        """Have an agent send its last states and leave, or dismiss it if it has none."""
         run, reason = self.run, messages.LeaveRequest.REASON
         if name in run.capabilities:
             run.membership.members[name].is_leaving = True
@@ -215,7 +214,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             self._remove_agent(name, reason)
 
     def _query_identity(self, name: str) -> None:
-        """Ask an agent that was given up, and is alive, to identify itself and report its state."""
+        """Ask a living agent that was given up to introduce itself again."""
         now_s = self.run.now_s
         if now_s - self._last_queried_s.get(name, -IDENTITY_QUERY_S) >= IDENTITY_QUERY_S:
             self._last_queried_s[name] = now_s
@@ -301,7 +300,10 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
                 learner.failure, learner.moving_to = reason, ""
                 run.failure_traceback = message.traceback
                 if any(not other.failure for other in run.learners.values()):
-                    text = f"{learner.name} on {name} failed: {reason}; the other tasks continue"
+                    text = (
+                        f"{learner.name} on {name} failed: {reason.removesuffix('.')}. The other "
+                        "tasks continue."
+                    )
                     run.outbox.log(events.RunWarning(text=text, pupil=learner.name))
                     for line in message.traceback.splitlines():
                         run.outbox.log(events.ScriptOutput(member=name, text=line))
@@ -341,7 +343,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
     # -- the end ----------------------------------------------------------------------------------
 
     def _advance(self) -> None:
-        """Start, continue or end the run, by what is known now."""
+        """Start, continue or end the run, depending on its current state."""
         run = self.run
         if run.is_done:
             return
@@ -357,7 +359,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             return
         if run.has_begun and all(r.failure for r in run.learners.values()):
             failures = "; ".join(f"{r.name}: {r.failure}" for r in run.learners.values())
-            run.fail(f"expected a task that can be trained, found none ({failures}); correct one")
+            run.fail(f"No task can be trained ({failures}). Fix at least one of them.")
         elif run.stop_reason or (run.has_begun and run.reached_limit()):
             self._begin_ending()
         elif run.has_begun and (reason := run.why_unreachable()):
@@ -367,13 +369,16 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             run.send_assignments()
 
     def _start_late(self) -> bool:
-        """Start with the agents that are ready; False if there are none, and the run fails."""
+        """Start with the agents that are ready. If none is, fail and return False."""
         run = self.run
         if run.capabilities:
             self._placement.update("late agents are no longer awaited")
         elif not self._is_restarted:
-            expected = f"{run.num_agents} agents within {run.job.agents.join_timeout_s:.0f} s"
-            run.fail(f"expected {expected}, found none; see their logs, or start them sooner")
+            problem = (
+                f"None of the {run.num_agents} agents was ready within "
+                f"{run.job.agents.join_timeout_s:.0f} s."
+            )
+            run.fail(f"{problem} See their logs, or start them sooner.")
             return False
         return True
 
@@ -388,7 +393,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
 
 
 def restore(run: SeparateRun, event: Mapping[str, Any]) -> None:
-    """Apply one event of a coordinator that was killed; agents report the rest."""
+    """Replay one event of a coordinator that was killed. The agents report everything else."""
     learner = run.learners.get(str(event.get("pupil", "")))
     match event["kind"]:
         case "progress":

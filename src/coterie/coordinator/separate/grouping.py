@@ -9,11 +9,11 @@ from coterie.knowledge.affinity_graph import build_affinity_graph
 from coterie.runs import events
 from coterie.transport.control.task_messages import AffinityReport
 
-PATIENCE_S = 30.0  # for other learners' affinities, after the first one has reported
+PATIENCE_S = 30.0  # the wait for other learners' affinities after the first report
 
 
 def record_affinity(run: SeparateRun, message: AffinityReport) -> None:
-    """Record what a learner gains from the others' models, and warn where that is unknown."""
+    """Record a learner's affinities to the others, and warn about unknown ones."""
     student, row = message.pupil, dict(message.affinities)
     if not run.affinities:
         run.first_affinity_s = run.now_s
@@ -26,21 +26,22 @@ def record_affinity(run: SeparateRun, message: AffinityReport) -> None:
     ]
     text = ""
     if message.reason:
-        text = f"it is unknown which tasks are related to {student}: {message.reason}"
+        text = f"It is unknown which tasks are related to {student}: {message.reason}"
     elif row and unknown:
         text = (
-            f"it is unknown whether {student} is related to {', '.join(unknown)}: their models "
-            "cannot be compared, or no transfer method suits both; if they are to exchange "
-            "knowledge, name them in knowledge.groups, with a method for different models"
+            f"It is unknown whether {student} is related to {', '.join(unknown)}, because their "
+            "models cannot be compared or no transfer method suits both. To let them exchange "
+            "knowledge, name them in `knowledge.groups`, and choose a `knowledge.method` that "
+            "works for different models."
         )
     if text:
         run.outbox.log(events.RunWarning(text=text, pupil=student))
 
 
 def update_groups(run: SeparateRun) -> bool:
-    """Group the learners that have reported affinities; returns whether the groups have changed.
+    """Group the learners that have reported affinities, and return whether groups changed.
 
-    Slow learners join a group once they have reported as well.
+    Slow learners join a group later, once they have reported too.
     """
     rows = {name: row for name, row in run.affinities.items() if not run.learners[name].failure}
     if run.is_ending or not (run.has_auto_groups and rows):

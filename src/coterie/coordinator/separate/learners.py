@@ -1,4 +1,4 @@
-"""One learner of a task of its own: where it runs, how far it is, and its last saved state."""
+"""The state of one separate task's learner: its agent, its progress and its last saved state."""
 
 from __future__ import annotations
 
@@ -22,29 +22,29 @@ class LearnerState:
     placed_at_s: float = 0.0
     last_report: LearnerProgress | None = None
     files: Mapping[str, bytes] = field(default_factory=dict)  # its saved state
-    num_saved_steps: int = 0  # of that state
+    num_saved_steps: int = 0  # the steps of the saved state
     failure: str = ""  # why it cannot continue
     num_accepted: int = 0  # knowledge updates
     num_rejected: int = 0
 
     @property
     def num_steps(self) -> int:
-        """Steps by the last report."""
+        """The number of steps in the last report."""
         return self.last_report.num_steps if self.last_report else self.num_saved_steps
 
     @property
     def metrics(self) -> Mapping[str, float]:
-        """The last scores."""
+        """The metrics of the last evaluation."""
         return self.last_report.metrics if self.last_report else {}
 
     def has_reached_limit(self, limits: Limits) -> bool:
-        """Whether it has done all steps or epochs of the job."""
+        """Return whether it has done all of the job's steps or epochs."""
         report = self.last_report
         done = {"steps": report.num_steps, "epochs": report.num_epochs} if report else {}
         return bool(limits.reached(done))
 
     def to_row(self) -> dict[str, Any]:
-        """The learner in the progress events."""
+        """Return the learner's row for `progress` and `summary` events."""
         report = self.last_report
         return {
             "agent": self.agent,
@@ -64,7 +64,7 @@ class LearnerState:
 
 
 def files_of(learner: str, files: Mapping[str, bytes]) -> dict[str, bytes]:
-    """The files of one learner's state.
+    """Return the files that belong to one learner's state.
 
     >>> files_of("greek", {"greek/model": b"", "greek-2/model": b""})
     {'greek/model': b''}
@@ -73,7 +73,7 @@ def files_of(learner: str, files: Mapping[str, bytes]) -> dict[str, bytes]:
 
 
 def describe_placement(learners: Sequence[LearnerState]) -> str:
-    """Which learner runs where.
+    """Describe which learner runs on which agent.
 
     >>> learners = [LearnerState(name, name, agent="pi" * (name != "c")) for name in "abc"]
     >>> describe_placement(learners)

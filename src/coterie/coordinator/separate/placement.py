@@ -1,4 +1,4 @@
-"""Places learners on agents: when training begins, when agents come or go, and when a move pays."""
+"""Places learners on agents at the start, when agents come or go, and when a move is worthwhile."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from coterie.planner.placement.learners import (
 )
 from coterie.runs import events
 
-PLACEMENT_INTERVAL_S = 30.0  # between checks whether a move pays
-PLACEMENT_DELAY_S = 2.0  # after a learner is done: others may be done soon
-RECONNECT_TIMEOUT_S = 5.0  # of silence, after which a restarted coordinator awaits no agent
+PLACEMENT_INTERVAL_S = 30.0  # between checks whether a move is worthwhile
+PLACEMENT_DELAY_S = 2.0  # the wait after a learner finishes, since others may finish soon
+RECONNECT_TIMEOUT_S = 5.0  # a restarted coordinator gives up on agents that are silent this long
 
 
 class LearnerPlacement:
@@ -22,14 +22,15 @@ class LearnerPlacement:
     def __init__(self, run: SeparateRun, is_restarted: bool) -> None:
         self._run, self._is_restarted = run, is_restarted
         self._last_update_s = 0.0
-        self._utility_loss = 0.0  # accepted to place related tasks together
+        self._utility_loss = 0.0  # the cost of placing related tasks together
 
     @property
     def has_join_timed_out(self) -> bool:
         """Whether missing agents are no longer awaited.
 
-        Tasks are independent: if one agent is ready, others may begin later. The first one, and
-        those that have learned under an earlier coordinator, are awaited as long as they live.
+        Tasks are independent, so once one agent is ready, the others may start later. The first
+        agent,
+        and agents that trained under an earlier coordinator, are awaited as long as they are alive.
         """
         run, since_s = self._run, self._run.started_s
         if self._is_restarted or not run.capabilities:
@@ -38,19 +39,19 @@ class LearnerPlacement:
         return run.now_s > since_s + timeout_s
 
     def check(self) -> None:
-        """Place learners again if that is due and none is moving."""
+        """Place the learners again if that is due and none of them is moving."""
         run = self._run
         is_due = run.now_s - self._last_update_s >= PLACEMENT_INTERVAL_S
         if run.has_begun and is_due and not any(r.moving_to for r in run.learners.values()):
-            self.update("a move would pay by now")
+            self.update("a move has become worthwhile")
 
     def check_soon(self) -> None:
-        """Have the next check follow shortly, because a learner is done."""
+        """Bring the next check forward, because a learner has finished."""
         due_s = self._run.now_s - PLACEMENT_INTERVAL_S + PLACEMENT_DELAY_S
         self._last_update_s = min(self._last_update_s, due_s)
 
     def update(self, cause: str) -> None:
-        """Place learners where they gain most; the first time, start the training."""
+        """Place the learners where they progress fastest. The first call starts training."""
         run = self._run
         if run.is_ending or not (run.has_begun or self._can_begin()):
             return
@@ -71,7 +72,7 @@ class LearnerPlacement:
         self._log(cause)
 
     def finish_move(self, learner: LearnerState) -> None:
-        """Start a learner that its agent has released on the agent that it moves to."""
+        """Start a learner on its new agent, after the old one has released it."""
         if learner.moving_to in self._run.capabilities:
             self._place(learner, learner.moving_to)
             self._log(f"{learner.name} has moved")
@@ -106,7 +107,7 @@ class LearnerPlacement:
         learner.agent, learner.moving_to, learner.placed_at_s = agent, "", run.now_s
 
     def _fail_untrainable(self, assignment: LearnerAssignment) -> None:
-        """Give up tasks that every agent refuses."""
+        """Fail the tasks that every agent refuses."""
         run = self._run
         for name in assignment.unplaced:
             learner = run.learners[name]
@@ -117,11 +118,14 @@ class LearnerPlacement:
             ]
             if reasons and len(reasons) == len(run.capabilities) and not learner.failure:
                 learner.failure = reasons[0]
-                text = f"no agent can train {name}: {reasons[0]}; the other tasks continue"
+                text = (
+                    f"No agent can train {name}: {reasons[0].removesuffix('.')}. The other tasks "
+                    "continue."
+                )
                 run.outbox.log(events.RunWarning(text=text, pupil=name))
 
     def _log(self, cause: str) -> None:
-        """Log the placement where it has changed."""
+        """Log the placement if it has changed."""
         run = self._run
         learners = [r for r in run.learners.values() if not r.failure]
         placement = {r.name: r.agent for r in learners}

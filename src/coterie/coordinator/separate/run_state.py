@@ -1,6 +1,6 @@
-"""A run of separate tasks as its coordinator knows it: agents, learners, groups of related tasks.
+"""The coordinator's state for separate tasks: agents, learners and groups of related tasks.
 
-It uses no sockets, clocks or files: the engine carries out what is in the outbox.
+It uses no sockets, clocks or files. The engine carries out what is in the outbox.
 """
 
 from __future__ import annotations
@@ -59,17 +59,17 @@ class SeparateRun(BaseRun):
 
     @property
     def has_begun(self) -> bool:
-        """Whether learners were placed."""
+        """Whether the learners have been placed."""
         return self.placement is not None
 
     @property
     def late_agents(self) -> list[str]:
-        """Agents that load, or build their tasks."""
+        """The agents that are still starting or building their tasks."""
         building = self.membership.members.keys() - self.capabilities.keys()
         return [*self.membership.loading_names, *building]
 
     def is_fenced(self, hello: Hello) -> bool:
-        """Whether this is a second server: the first one stays."""
+        """Return whether this is a second server, which is refused."""
         current = self.membership.server.hello
         return hello.name == SERVER and current is not None and hello.pid != current.pid
 
@@ -77,14 +77,14 @@ class SeparateRun(BaseRun):
 
     @property
     def elapsed_s(self) -> float:
-        """Seconds since training began, those under earlier coordinators included."""
+        """The time since training started, including the time before a resume."""
         return self.elapsed_before_s + (
             self.now_s - self.training_began_s if self.has_begun else 0.0
         )
 
     @property
     def active_learners(self) -> list[LearnerState]:
-        """Learners that are not done."""
+        """The learners that have neither finished nor failed."""
         return list(filter(self._is_active, self.learners.values()))
 
     def _is_active(self, learner: LearnerState) -> bool:
@@ -92,7 +92,7 @@ class SeparateRun(BaseRun):
 
     @property
     def metrics(self) -> dict[str, float]:
-        """METRIC is the mean over tasks, TASK/METRIC the mean over the task's learners."""
+        """The metrics. METRIC averages over tasks, and TASK/METRIC over a task's learners."""
         values_of: dict[str, dict[str, list[float]]] = {}
         for learner in (r for r in self.learners.values() if not r.failure):
             for metric, value in learner.metrics.items():
@@ -103,7 +103,7 @@ class SeparateRun(BaseRun):
         return means
 
     def done(self) -> dict[str, float]:
-        """The epochs and steps of the learner that has done least, and the run's minutes."""
+        """Return the epochs and steps of the slowest learner, and the run's minutes."""
         learners = [learner for learner in self.learners.values() if not learner.failure]
         reports = [learner.last_report for learner in learners]
         return {
@@ -113,11 +113,11 @@ class SeparateRun(BaseRun):
         }
 
     def fraction(self) -> float:
-        """How far the run is, 0..1, by the first of its limits."""
+        """Return how much of its nearest limit the run has reached, from 0 to 1."""
         return self.limits.fraction(self.done()) or 0.0
 
     def reached_limit(self) -> str:
-        """Which limit or metric of `until` is reached; empty while none is."""
+        """Describe the limit of `until` that is reached, or return ""."""
         if self.end_reason:
             return self.end_reason
         metrics = self.metrics if self.limits.has_goals else {}
@@ -130,7 +130,7 @@ class SeparateRun(BaseRun):
         return f"every task has reached its limit{but}"
 
     def why_unreachable(self) -> str:
-        """Why no goal of `until` can be reached any more; empty while one can."""
+        """Explain why no limit of `until` can be reached any more, or return ""."""
         failed = [learner for learner in self.learners.values() if learner.failure]
         if not failed:
             return ""
@@ -141,12 +141,13 @@ class SeparateRun(BaseRun):
             return ""
         reasons = "; ".join(f"{learner.name}: {learner.failure}" for learner in failed)
         return (
-            f"expected a goal of a task that still trains, found only {', '.join(self.job.until)} "
-            f"({reasons}); correct the task, or add steps, epochs or minutes to until"
+            f"The run can never end, because `until` has only {', '.join(self.job.until)} of "
+            f"tasks that have failed ({reasons}). Fix these tasks, or add steps, epochs or "
+            "minutes to `until`."
         )
 
     def progress_report(self) -> events.Progress:
-        """How far the run is, as an event."""
+        """Return the next `progress` event."""
         reports = [r.last_report for r in self.learners.values() if r.last_report]
         losses = [t.loss for t in reports if t.loss == t.loss]
         rates = {report.learning_rate for report in reports}
@@ -171,7 +172,7 @@ class SeparateRun(BaseRun):
         )
 
     def summary(self) -> events.Summary:
-        """The results of the run."""
+        """Return the results of the run."""
         published: dict[str, int] = {}
         for report in (r.last_report for r in self.learners.values() if r.last_report):
             for transfer_method, num in report.published_bytes.items():
@@ -195,7 +196,7 @@ class SeparateRun(BaseRun):
     # -- files ------------------------------------------------------------------------------------
 
     def add_chunk(self, agent: str, chunk: StateChunk) -> None:
-        """Add a part of a learner's state, or of the best weights of a task."""
+        """Add a chunk of a learner's state or of a task's best weights."""
         files = self.incoming_states.setdefault(agent, FileAssembler())
         files.add(chunk)
         if chunk.file in self._best_files and chunk.file in files.files:
@@ -204,12 +205,12 @@ class SeparateRun(BaseRun):
     # -- placement --------------------------------------------------------------------------------
 
     def add_agent(self, hello: Hello) -> None:
-        """Note an agent that has connected."""
+        """Register an agent that has connected."""
         self.membership.members[hello.name] = AgentRecord(hello, FailureDetector(self.now_s))
         self.joined_at_s[hello.name] = self.now_s
 
     def available_agents(self) -> list[AgentProfile]:
-        """The agents that can train, with their speeds and failure rates."""
+        """Return the agents that can train, with their speeds and failure rates."""
         found = []
         for name, capabilities in self.capabilities.items():
             if name in self.membership.members:
@@ -219,7 +220,7 @@ class SeparateRun(BaseRun):
         return found
 
     def learners_to_place(self) -> list[LearnerRequest]:
-        """Active learners and their present agents; those of priority 0 wait for the others."""
+        """Return the active learners. Those of priority 0 wait for the others."""
         active = self.active_learners
         lowest = 0.0 if any(r.priority for r in active) else 1.0
         return [
@@ -231,12 +232,12 @@ class SeparateRun(BaseRun):
 
     @property
     def affinity_weights(self) -> Affinities:
-        """How much learners gain from one another, as far as that is known."""
+        """The known benefit that each learner gets from each other one."""
         return affinities_of(self.groups, self.spec.students, self.affinities)
 
     @property
     def idle_learners(self) -> tuple[str, ...]:
-        """Learners that failed, are done or have no agent yet."""
+        """The learners that have failed, have finished or have no agent yet."""
         training = {learner.name for learner in self.active_learners if learner.agent}
         return tuple(name for name in self.learners if name not in training)
 
@@ -247,14 +248,14 @@ class SeparateRun(BaseRun):
 
     @property
     def seeking_affinity(self) -> tuple[str, ...]:
-        """Learners that have yet to measure their affinity to others."""
+        """The learners that have yet to measure their affinities."""
         if not self.has_auto_groups:
             return ()
         known = {*self.idle_learners, *self.affinities}
         return tuple(name for name in self.learners if name not in known)
 
     def assignment_for(self, agent: str) -> AssignLearners:
-        """All learners of an agent, and the groups that exchange updates."""
+        """Return an agent's learners, and the groups that exchange updates."""
         held = {
             r.name: r.num_saved_steps
             for r in self.learners.values()
@@ -270,7 +271,7 @@ class SeparateRun(BaseRun):
         )
 
     def send_assignments(self) -> None:
-        """Send agents their assignments where these changed, after the states of new learners."""
+        """Send each changed assignment, preceded by the states of its new learners."""
         for agent in [name for name in self.capabilities if name in self.membership.members]:
             assignment, before = self.assignment_for(agent), self.sent_assignments.get(agent)
             if assignment == before:

@@ -1,4 +1,4 @@
-"""One agent as the coordinator knows it."""
+"""What the coordinator knows about each agent, and which exceptions agents have raised."""
 
 from __future__ import annotations
 
@@ -19,46 +19,47 @@ MEMORY_S, MEMORY_ROUNDS = 60.0, 10  # an exception is forgotten after both
 
 @dataclass(frozen=True)
 class StageBaseline:
-    """How long a member's pipeline stage takes, relative to its prediction.
+    """The time of an agent's pipeline stage, relative to its prediction.
 
     >>> StageBaseline("pipeline(8, ('2',))", first_round=4).with_report(1.5).with_report(1.2).ratio
     1.2
     """
 
     strategy: str
-    first_round: int  # the first one that surely used this strategy
+    first_round: int  # the first round that certainly used this strategy
     num_reports: int = 0
-    ratio: float = math.inf  # the lowest one: the first rounds are slow
+    ratio: float = math.inf  # the lowest ratio so far, because the first rounds are slow
 
     def with_report(self, ratio: float) -> StageBaseline:
-        """The same after another report."""
+        """Return the baseline updated with another measured ratio."""
         return replace(self, num_reports=self.num_reports + 1, ratio=min(self.ratio, ratio))
 
 
 @dataclass
 class AgentRecord:
-    """An agent's messages, its measured device, and whether it is alive."""
+    """An agent's introduction, its measured device, and its failure detector."""
 
     hello: Hello
     detector: FailureDetector
     ready: TaskReady | None = None  # once it has built the task
     device: Device | None = None  # once it has timed its steps
     step_time_model: OnlineRegression | None = None  # learned from its reports
-    granted_cores: float | None = None  # by its machine, where it differs from `hello`
+    granted_cores: float | None = None  # set if it differs from the cores in `hello`
     stage_baseline: StageBaseline | None = None
     step_time_noise: float = 0.0  # relative
-    last_log_error: float | None = None  # of its last measured step time, against the estimate
+    # The log ratio of its last measured and estimated step times.
+    last_log_error: float | None = None
     frozen_digest: str = ""  # see StepProfile
     frozen_bytes: int = 0
     is_leaving: bool = False  # it has received SIGTERM, and waits to be dismissed
-    # After it reconnected:
-    last_round: int = 0  # that it committed
+    # An agent reports the following when it reconnects.
+    last_round: int = 0  # the last round that it committed
     has_state: bool = False  # whether it holds the parameters of that round
     is_outdated: bool = False  # its reports are ignored until it has joined the group again
 
 
 def torch_mismatch(hello: Hello, others: Iterable[Hello]) -> str:
-    """A warning about an agent whose torch differs from that of others; empty if none does.
+    """Return a warning if an agent's torch release differs from the others', or else "".
 
     Process groups, kernels and optimizer states change from one release series to the next.
     """
@@ -66,9 +67,9 @@ def torch_mismatch(hello: Hello, others: Iterable[Hello]) -> str:
         versions = (hello.torch_version, other.torch_version)
         if all(versions) and len(set(map(release_series, versions))) > 1:
             return (
-                f"expected torch {release_series(other.torch_version)} on every agent, as "
-                f"{other.name} has ({other.torch_version}), found {hello.torch_version} on "
-                f"{hello.name}, which takes part all the same; if it fails, install the same there"
+                f"{hello.name} has torch {hello.torch_version}, but {other.name} has "
+                f"{other.torch_version}. It takes part anyway. If it fails, install torch "
+                f"{release_series(other.torch_version)} on every agent."
             )
     return ""
 
@@ -84,8 +85,9 @@ class _Occurrences:
 class RaisedErrors:
     """Recent exceptions of the user's code, by the place that raised them.
 
-    The samples of an agent that raised go to others at once: if the code or the data is at fault,
-    these raise the same. Later ones are a coincidence, such as two machines that lost a network.
+    They tell a faulty task from a faulty machine. The samples of a failed agent go to others at
+    once, and these raise the same exception if the code or the data is at fault. A much later
+    repetition is a coincidence, such as two machines losing their network.
 
     >>> errors = RaisedErrors()
     >>> errors.add("a", "shop.py:7", now_s=0.0, round_number=1)
@@ -99,7 +101,7 @@ class RaisedErrors:
     _by_place: dict[str, _Occurrences] = field(default_factory=dict)
 
     def add(self, agent: str, place: str, now_s: float, round_number: int) -> tuple[str, ...]:
-        """Note an exception; the agent of each time that it was raised lately, with this one."""
+        """Record an exception, and return the agent of each recent occurrence at this place."""
         known = self._by_place.get(place)
         is_recent = known is not None and (
             now_s <= known.last_s + MEMORY_S or round_number <= known.last_round + MEMORY_ROUNDS

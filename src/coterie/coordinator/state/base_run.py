@@ -1,4 +1,4 @@
-"""What runs of one model and runs of separate tasks have in common."""
+"""The state and behaviour that runs of one model share with runs of separate tasks."""
 
 from __future__ import annotations
 
@@ -21,30 +21,31 @@ class BaseRun:
 
     def __init__(self, job: Job, num_agents: int) -> None:
         self.job, self.num_agents = job, num_agents
-        self.own_agents: Collection[str] | None = None  # those that the run starts; None: all
+        # The agents that the run starts; None means all.
+        self.own_agents: Collection[str] | None = None
         self.source_files: dict[str, str] = {}  # the user's code, by path
         self.outbox = Outbox()
         self.now_s = self.started_s = self.training_began_s = 0.0
-        self.elapsed_before_s = 0.0  # under an earlier coordinator
+        self.elapsed_before_s = 0.0  # the time before a restart of the coordinator
         self.limits = Limits(job.until)
         self.stop_reason = ""  # why it ends early, with a checkpoint
-        self.is_save_requested = False  # by the user; separate tasks are saved all the time
-        self.failure = self.failure_traceback = ""  # the latter of the user's own code
+        self.is_save_requested = False  # separate tasks ignore this, as they are saved continually
+        self.failure = self.failure_traceback = ""  # a traceback is kept only for the user's code
         self.is_model_lost = False  # no living agent holds the trained model
-        self.is_auto_resumed = False  # after such a loss, with the agents that return
+        self.is_auto_resumed = False  # the run has restarted by itself after losing the model
         self.is_ending = False  # all agents were asked to stop
         self.is_done = False
 
     def is_remote(self, name: str) -> bool:
-        """Whether an agent was started by somebody else."""
+        """Return whether an agent joined by itself, instead of being started by the run."""
         return name != SERVER and self.own_agents is not None and name not in self.own_agents
 
     def is_fenced(self, hello: Hello) -> bool:
-        """Whether this is a server that was replaced."""
+        """Return whether this is a server that has been replaced."""
         return hello.name == SERVER and hello.pid in self.membership.server.fenced_pids
 
     def expel(self, name: str, reason: str) -> None:
-        """Have an agent end whose messages cannot be right, and its process with it."""
+        """Stop and evict an agent that has sent invalid messages."""
         self.outbox.log(events.Offence(member=name, reason=reason))
         self.outbox.send(name, Stop(reason=reason, at_once=True))
         self.outbox.evicted.append(name)
@@ -55,7 +56,7 @@ class BaseRun:
             self.outbox.send(name, message)
 
     def fail(self, reason: str) -> None:
-        """End the run now; earlier checkpoints remain."""
+        """End the run at once. Earlier checkpoints are kept."""
         if not self.failure and not self.is_done:
             self.failure = reason
             self.outbox.log(events.Error(text=reason))

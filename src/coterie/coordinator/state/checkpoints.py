@@ -1,4 +1,4 @@
-"""Checkpoints on their way from agents to disk, and the one that a run resumes from."""
+"""Checkpoints and best weights that are still arriving from the agents."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from coterie.transport.control.messages import StateChunk
 
 
 class ArrivingFiles:
-    """Joins files from chunks; large ones wait on disk, as those of all members arrive at once."""
+    """Assembles files from chunks. Large ones go to disk, as all agents send at once."""
 
     def __init__(self) -> None:
         self.files: dict[str, FileData] = {}  # the complete ones
         self._partial: dict[tuple[str, int], FileAssembler | SpooledChunks] = {}
 
     def add(self, chunk: StateChunk) -> None:
-        """Add a chunk; a complete file appears in `files`."""
+        """Add a chunk. Once its file is complete, the file appears in `files`."""
         key = chunk.file, chunk.total
         if key not in self._partial:
             is_small = chunk.total * len(chunk.blob) <= MAX_MEMORY_BYTES
@@ -38,11 +38,11 @@ class ArrivingFiles:
 
 @dataclass(frozen=True)
 class AwaitedBest:
-    """The best weights so far, which a member has scored and still sends."""
+    """New best weights that an agent has evaluated and is still sending."""
 
     member: str
     round: int
-    value: float  # of the metric that chooses them
+    value: float  # the value of the metric that selects the best weights
 
 
 @dataclass
@@ -53,13 +53,14 @@ class PartialCheckpoint:
     meta: Mapping[str, Any]  # stored beside the files
     files: ArrivingFiles = field(default_factory=ArrivingFiles)
     pause_s: float = 0.0
-    is_standby: bool = False  # for idle agents: it is not written
+    is_standby: bool = False  # a copy for idle agents, which is not written to disk
     began_s: float = 0.0
-    completed: dict[str, FileData] = field(default_factory=dict)  # with their frozen weights
+    # Files with their frozen weights added.
+    completed: dict[str, FileData] = field(default_factory=dict)
 
     @property
     def after_round(self) -> int:
-        """The round that its state follows; messages call it the ticket."""
+        """The last round that the checkpoint includes. Messages call it the ticket."""
         after_round: int = self.meta["round"]
         return after_round
 
@@ -69,6 +70,6 @@ class PartialCheckpoint:
         return len(self.files.files) == self.num_files
 
     def to_data(self) -> CheckpointData:
-        """The checkpoint as it is written."""
+        """Return the complete checkpoint for writing."""
         files = {**self.files.files, **self.completed}
         return CheckpointData(self.meta["num_steps"], files, self.meta, self.pause_s)

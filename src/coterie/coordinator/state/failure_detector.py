@@ -10,13 +10,13 @@ from coterie.transport.control.messages import HEARTBEAT_S
 
 MIN_MISSED_HEARTBEATS = 3  # before an agent is suspected
 NUM_DEVIATIONS = 8.0
-EVICT_AFTER_S = 60.0  # of silence
-STUCK_ROUNDS = 10  # so many times longer than a round takes
+EVICT_AFTER_S = 60.0
+STUCK_ROUNDS = 10  # an operation is stuck if it takes as long as this many rounds
 STUCK_S = 10.0  # and at least this long
 
 
 class Liveness(Enum):
-    """What the silence of an agent means."""
+    """The state of an agent, judged by how long it has been silent."""
 
     ALIVE = auto()
     SUSPECTED = auto()
@@ -25,10 +25,10 @@ class Liveness(Enum):
 
 @dataclass
 class FailureDetector:
-    """One agent's heartbeats. Time is an argument, so that it runs in virtual time as well.
+    """Tracks one agent's heartbeats. Time is an argument, so it also works in simulations.
 
-    An agent is suspected after a silence of 3 heartbeats, or of the mean interval and 8 standard
-    deviations if that is longer (Chen, Toueg and Aguilera 2002); after 60 s it has failed.
+    An agent is suspected after a silence of 3 heartbeats, or of the mean interval plus 8 standard
+    deviations if that is longer (Chen, Toueg and Aguilera 2002). After 60 s, it has failed.
 
     >>> detector = FailureDetector(last_heard_s=100.0)
     >>> [detector.liveness(now_s).name for now_s in (101.5, 101.6, 160.1)]
@@ -38,14 +38,14 @@ class FailureDetector:
     last_heard_s: float
     mean_gap_s: float = HEARTBEAT_S
     gap_variance_s2: float = 0.0
-    computing_s: float = 0.0  # on one operation, by the last heartbeat
+    computing_s: float = 0.0  # the time spent on one operation, from the last heartbeat
     last_busy_s: float = 0.0
 
     def record(self, now_s: float) -> None:
-        """Note that a message arrived.
+        """Record the arrival of a message.
 
-        Messages that follow faster than heartbeats count as one interval: after them the agent may
-        send heartbeats only.
+        Gaps shorter than a heartbeat count as a full interval, because the agent may send only
+        heartbeats after a burst of messages.
         """
         gap_s = max(HEARTBEAT_S, now_s - self.last_heard_s)
         self.last_heard_s = now_s
@@ -53,12 +53,12 @@ class FailureDetector:
         self.mean_gap_s += 0.1 * (gap_s - self.mean_gap_s)
 
     def record_computing(self, seconds: float, now_s: float) -> None:
-        """Note how long the agent has computed on one operation; 0 while it waits."""
+        """Record how long the agent has spent on one operation, or 0 if it waits."""
         self.computing_s = seconds
         self.last_busy_s = now_s if seconds else self.last_busy_s
 
     def silence_s(self, now_s: float) -> float:
-        """Seconds since the last message."""
+        """Return the time since the last message."""
         return now_s - self.last_heard_s
 
     @property
@@ -68,24 +68,24 @@ class FailureDetector:
         return min(EVICT_AFTER_S, max(MIN_MISSED_HEARTBEATS * HEARTBEAT_S, usual_s))
 
     def liveness(self, now_s: float) -> Liveness:
-        """What the present silence means."""
-        # Compared as moments: a difference of large floats would be off by a rounding error.
+        """Return the agent's state, judged by its current silence."""
+        # Compare points in time, because a difference of large floats has a rounding error.
         if now_s > self.last_heard_s + EVICT_AFTER_S:
             return Liveness.FAILED
         is_suspected = now_s > self.last_heard_s + self.patience_s
         return Liveness.SUSPECTED if is_suspected else Liveness.ALIVE
 
     def confirms_loss(self, since_s: float, now_s: float) -> bool | None:
-        """Whether an agent that its engine cannot see since `since_s` is lost; None if unclear.
+        """Return whether an agent unreachable since `since_s` is lost, or None if unclear.
 
-        A machine may be cut off from its cluster, and still reach the coordinator.
+        A machine may be cut off from its cluster and still reach the coordinator.
         """
         if self.last_heard_s > since_s:
             return False
         return None if self.liveness(now_s) is Liveness.ALIVE else True
 
     def is_stuck(self, longest_s: float) -> bool:
-        """Whether it computes for far longer than a round or an evaluation takes.
+        """Return whether one operation takes far longer than a round or an evaluation.
 
         >>> detector = FailureDetector(last_heard_s=0.0, computing_s=12.0)
         >>> detector.is_stuck(longest_s=1.0), detector.is_stuck(longest_s=2.0)

@@ -16,15 +16,16 @@ from coterie.world import Device
 
 @dataclass
 class ServerState:
-    """The server process: of parameters for a group, of knowledge updates for separate tasks."""
+    """The server process. It holds a group's parameters, or the updates of separate tasks."""
 
     is_used: bool = False
     hello: Hello | None = None  # once it is connected
     detector: FailureDetector = field(default_factory=lambda: FailureDetector(0.0))
-    pid: int = 0  # of the last one that connected
+    pid: int = 0  # the last server that connected
     awaited_since_s: float = 0.0
-    startup_s: float = 0.0  # from then until it connected
-    fenced_pids: set[int] = field(default_factory=set)  # replaced, perhaps alive: ignored
+    startup_s: float = 0.0  # the time from being awaited until it connected
+    # Replaced servers, which are ignored even if they are alive.
+    fenced_pids: set[int] = field(default_factory=set)
 
     @property
     def is_missing(self) -> bool:
@@ -32,7 +33,7 @@ class ServerState:
         return self.is_used and self.hello is None
 
     def await_another(self, now_s: float) -> None:
-        """Note that the server is gone, and that another one is to start."""
+        """Record that the server is gone, and that a new one is awaited."""
         self.hello, self.awaited_since_s = None, now_s
 
 
@@ -46,7 +47,7 @@ class AgentRegistry:
         self.awaiting_reconnect: set[str] = set()  # asked what they did during a long silence
         self.failure_counts: Counter[str] = Counter()  # by agent
         self.server = ServerState()
-        # By name, also of agents that cannot send anything yet: when their process last computed.
+        # When each process last used CPU time, including agents that have not connected yet.
         self.signs_of_life_s: dict[str, float] = {}
 
     @property
@@ -56,25 +57,25 @@ class AgentRegistry:
 
     @property
     def loading_names(self) -> list[str]:
-        """Agents that live and have not connected yet."""
+        """The agents that are alive but have not connected yet."""
         known = self.members.keys() | self.suspects.keys() | {SERVER}
         return sorted(self.signs_of_life_s.keys() - known)
 
     @property
     def leaving_names(self) -> list[str]:
-        """Connected agents that wait to be dismissed."""
+        """The connected agents that wait to be dismissed."""
         return [name for name, member in self.members.items() if member.is_leaving]
 
     def find(self, name: str) -> AgentRecord | None:
-        """An agent that is connected or suspected."""
+        """Return a connected or suspected agent, or None."""
         return self.members.get(name) or self.suspects.get(name)
 
     def record_signs_of_life(self, names: Iterable[str], now_s: float) -> None:
-        """Note agents that live although they may be silent: they load, or one call takes long."""
+        """Record agents that are alive, even if a long call keeps them silent."""
         self.signs_of_life_s |= dict.fromkeys(names, now_s)
 
     def last_sign_s(self, *names: str) -> float:
-        """When one of these agents, or the server, last showed that it lives; 0 if none did."""
+        """Return when any of the named processes last showed life, or 0 if none did."""
         agents = [agent for name in names if (agent := self.find(name)) is not None]
         detectors = [agent.detector for agent in agents]
         detectors += [self.server.detector] if SERVER in names else []
@@ -82,7 +83,7 @@ class AgentRegistry:
         return max([0.0, *signs_s, *(detector.last_heard_s for detector in detectors)])
 
     def liveness(self, name: str, now_s: float) -> Liveness:
-        """What the silence of a connected agent means: one that computes has not failed."""
+        """Return a connected agent's state. One that uses CPU time has not failed."""
         agent = self.find(name)
         assert agent is not None
         is_over = now_s > self.last_sign_s(name) + EVICT_AFTER_S
@@ -90,7 +91,7 @@ class AgentRegistry:
         return Liveness.SUSPECTED if found is Liveness.FAILED and not is_over else found
 
     def unacknowledged(self) -> list[tuple[str, Membership]]:
-        """Messages to repeat to agents that have not acknowledged them."""
+        """Return the messages to repeat to agents that have not acknowledged them."""
         return []
 
 
@@ -101,7 +102,7 @@ class GroupMembership(AgentRegistry):
         super().__init__()
         self.server.is_used = uses_server
         self.has_equal_optimizers = has_equal_optimizers  # whether all hold the same state
-        self.is_reconnecting = False  # to a coordinator that was restarted
+        self.is_reconnecting = False  # the coordinator has restarted, and waits for its agents
         self._init_group()
         self._init_history()
 
@@ -110,16 +111,16 @@ class GroupMembership(AgentRegistry):
         self.group_acks: dict[str, GroupFormed] = {}  # by member that has joined the group
         self.up_to_date: set[str] = set()  # members that hold the newest parameters
         self.is_aborted = False  # a member was lost, or a synchronisation was aborted
-        self.abort_reason = ""  # where no member was lost
+        self.abort_reason = ""  # set if the abort was not caused by a lost agent
         self.abort_reported_at_s: float | None = None
-        self.recovered_version = 0  # the last group formed at once: earlier aborts are resolved
-        self.digests: dict[int, dict[str, int]] = {}  # of members' parameters, by round
+        self.recovered_version = 0  # the group of the last recovery, which resolved earlier aborts
+        self.digests: dict[int, dict[str, int]] = {}  # the agents' parameter digests by round
         self.last_digest_s = 0.0  # when they were requested
 
     def _init_history(self) -> None:
-        self.last_pids: dict[str, int] = {}  # by name of every agent that ever connected
+        self.last_pids: dict[str, int] = {}  # for every agent that has ever connected
         self.reported_dead: set[str] = set()
-        self.known_devices: dict[str, Device] = {}  # of lost agents, in case they return
+        self.known_devices: dict[str, Device] = {}  # kept for lost agents, in case they return
         self.known_machines: dict[str, tuple[str, float]] = {}  # by agent: host and cores
         self.dial_results: dict[tuple[str, str], bool] = {}  # whether one host reaches another
         self.at_work_s: dict[str, float] = {}  # by agent
@@ -128,32 +129,32 @@ class GroupMembership(AgentRegistry):
 
     @property
     def total_work_s(self) -> float:
-        """The time that all agents have worked, summed."""
+        """The sum of all agents' working time."""
         return sum(self.at_work_s.values())
 
     def count_work_time(self, now_s: float) -> None:
-        """Add the time since the last tick to the members of the group."""
+        """Add the time since the last tick to the agents of the group."""
         for name in self.members.keys() & set(self.group.members):
             self.at_work_s[name] = self.at_work_s.get(name, 0.0) + now_s - self.last_tick_s
 
     def abort(self, reason: str) -> None:
-        """Have the group formed again although no member was lost."""
+        """Have the group formed again, although no agent was lost."""
         self.is_aborted, self.abort_reason = True, reason
 
     def host_of(self, name: str) -> str:
-        """An agent's machine: its address, and an id where several machines share one."""
+        """Return an agent's address, with a machine ID in case machines share it."""
         hello = self.members[name].hello
         return "/".join(filter(None, (hello.endpoint.rpartition(":")[0], hello.machine_id)))
 
     def unreachable_pairs(self, names: Collection[str]) -> tuple[tuple[str, str], ...]:
-        """Pairs of connected agents of which one cannot connect to the other, as far as tried."""
+        """Return the pairs of agents that are known to be unable to connect."""
         if all(self.dial_results.values()):
-            return ()  # asked often, also with a thousand devices
+            return ()  # a fast path, as this is called often even with a thousand agents
         hosts = {name: self.host_of(name) for name in names if name in self.members}
         return unreachable_pairs(self.dial_results, hosts)
 
     def as_observed(self, device: Device) -> Device:
-        """A device with its observed failure rate, and the cores that its machine grants now."""
+        """Return a device with its observed failure rate and its current cores."""
         name = device.name
         rate = failures_per_s(self.failure_counts[name], self.at_work_s.get(name, 0.0))
         member = self.members.get(name)
@@ -161,12 +162,12 @@ class GroupMembership(AgentRegistry):
         return replace(device, failures_per_s=rate, cores=cores if cores > 0 else 1.0)
 
     def unacknowledged(self) -> list[tuple[str, Membership]]:
-        """The group, for members that have not joined it yet."""
+        """Return the group's message for each agent that has not joined it yet."""
         missing_acks = (name for name in self.group.members if name not in self.group_acks)
         return [(name, self.group_message_for(name)) for name in missing_acks]
 
     def group_message_for(self, name: str) -> Membership:
-        """The group for one agent: one that was given up may not know the groups before it."""
+        """Return the group's message. An outdated agent must discard its work at once."""
         member = self.members.get(name)
         if member is None or not member.is_outdated:
             return self.group

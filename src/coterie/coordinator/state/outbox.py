@@ -1,4 +1,4 @@
-"""What a coordinator asks its engine to do."""
+"""The actions that a coordinator asks its engine to perform."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from coterie.transport.control import messages
 
 
 class Outbox:
-    """Messages, events, files and evictions; the engine carries them out and clears them.
+    """Messages, events, files and evictions, which the engine carries out and then clears.
 
     >>> outbox = Outbox()
     >>> outbox.log(RunWarning(text="slow disk"))
@@ -36,7 +36,7 @@ class Outbox:
         self.events.append((event.kind, event.fields()))
 
     def log_problem(self, message: messages.Rejection | messages.DataWarning) -> None:
-        """Log a rejected contribution, or a warning about data, which several agents may send."""
+        """Log a rejected contribution, or a data warning unless it was logged before."""
         if isinstance(message, messages.Rejection):
             self.log(Offence(member=message.member, reason=message.reason))
         elif message.text not in self._logged_warnings:
@@ -44,7 +44,7 @@ class Outbox:
             self.log(RunWarning(text=message.text))
 
     def clear(self) -> None:
-        """Forget what the engine has carried out."""
+        """Empty the outbox after the engine has carried it out."""
         for done in (self.messages, self.events, self.evicted):
             done.clear()
         self.checkpoints.clear()

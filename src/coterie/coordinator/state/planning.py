@@ -1,4 +1,4 @@
-"""The plan in force, the decisions that led to it, and what was measured for them."""
+"""The current plan, the decisions that led to it, and the measurements behind them."""
 
 from __future__ import annotations
 
@@ -15,32 +15,32 @@ from coterie.sync.strategy import Strategy
 from coterie.types import Layout
 from coterie.world import FIRST_SYNC_OVERHEAD_S, Decision, Layer, Link, Option
 
-# A synchronisation takes as long as predicted, give or take 20 ms, and as much again for its bytes.
+# The prior cost of a synchronisation is as predicted, ± 20 ms and ± 100 % of its transfer time.
 SYNC_COST_PRIOR = OnlineRegression(
     intercept=0.0, slope=1.0, intercept_variance=0.02**2, slope_variance=1.0
 )
-LINK_PROBE_INTERVAL_S = 10.0  # at first; doubled where probing explained nothing
+LINK_PROBE_INTERVAL_S = 10.0  # doubled whenever probing finds no change
 
 _parse = lru_cache(maxsize=64)(parse)
 
 
 class PlanningState:
-    """The plan in force, the decisions that led to it, and members that take no full part."""
+    """The current plan, the decisions that led to it, and the agents that it leaves out."""
 
     def __init__(self, requested: Strategy | None) -> None:
-        self.requested_strategy = requested  # by the job; None for "auto"
+        self.requested_strategy = requested  # None for "auto"
         self.plan: Option | None = None
         self.decisions: list[Decision] = []
         self.equal_shares_per_s: float | None = None  # predicted for equal shares under the plan
         self.logged_quorum = 0
         self.last_replan_check_s = 0.0
-        self.report_delay_s = 0.0  # of the members, while they send files
+        self.report_delay_s = 0.0  # how late agents report while they send files
         self.replan_cause = ""  # why to decide again before the next block
         self.waiting_reason = ""  # why the connected agents cannot train without others
         self.left_out: set[str] = set()  # connected agents without a share
-        self.reprobe_waits: dict[str, Exclusion] = {}  # when those time their steps again
-        self.trust: dict[str, float] = {}  # weights of members' samples, where not 1
-        self.exclusions: dict[str, Exclusion] = {}  # members left out for deviating updates
+        self.reprobe_waits: dict[str, Exclusion] = {}  # when idle agents time their steps again
+        self.trust: dict[str, float] = {}  # the weights of agents' samples that are not 1
+        self.exclusions: dict[str, Exclusion] = {}  # agents that are excluded for outlying updates
         self.task_parts: tuple[EpochPart, ...] = ()  # who trains on what, where tasks have owners
         self.task_owners: dict[str, dict[str, float]] = {}  # by task: each owner's fraction
 
@@ -51,17 +51,17 @@ class PlanningState:
 
     @property
     def is_asynchronous(self) -> bool:
-        """Whether each member synchronises with the server alone, whenever it is ready."""
+        """Whether each agent synchronises with the server on its own schedule."""
         return self.strategy is not None and self.strategy.exchange.asynchronous
 
     @property
     def requests_server(self) -> bool:
-        """Whether the strategy in force, or else the requested one, needs a parameter server."""
+        """Whether the current or else the requested strategy needs a parameter server."""
         strategy = self.strategy or self.requested_strategy
         return strategy is not None and uses_server(strategy)
 
     def needs_equal_optimizers(self, layout: Layout | None) -> bool:
-        """Whether all optimizers must hold the same state: each steps on one shared gradient."""
+        """Return whether all optimizers step on one shared gradient and must agree."""
         strategy = self.strategy or self.requested_strategy
         if strategy is None or layout is None:
             return False
@@ -70,12 +70,12 @@ class PlanningState:
         return shares_all and strategy.exchange.has_consensus and not is_local
 
     def excluded_members(self, now_s: float) -> set[str]:
-        """Members that are left out for deviating updates."""
+        """Return the agents that are excluded for sending outlying updates."""
         return {name for name, exclusion in self.exclusions.items() if exclusion.until_s > now_s}
 
 
 def uses_server(strategy: Strategy) -> bool:
-    """Whether a strategy synchronises through a parameter server.
+    """Return whether a strategy synchronises through a parameter server.
 
     >>> uses_server(parse("parameter-server()")), uses_server(parse("all-reduce"))
     (True, False)
@@ -84,7 +84,7 @@ def uses_server(strategy: Strategy) -> bool:
 
 
 class Measurements:
-    """What was measured of devices, links, synchronisations and learning progress."""
+    """The measurements of devices, links, synchronisations and training progress."""
 
     def __init__(self) -> None:
         self.model_layers: tuple[Layer, ...] = ()
@@ -98,25 +98,26 @@ class Measurements:
         self.has_doubtful_links = False  # synchronisation times contradict them
         self.next_link_probe_s = 0.0
         self.link_probe_interval_s = LINK_PROBE_INTERVAL_S
-        self.sync_cost = SYNC_COST_PRIOR  # measured against predicted seconds
+        self.sync_cost = SYNC_COST_PRIOR  # regresses measured on predicted times
         self.first_sync_overhead_s = FIRST_SYNC_OVERHEAD_S
         self.bandit = Bandit()  # results of strategy trials
         self.total_trial_s = 0.0
         self.update_stats: dict[str, UpdateStats] = {}  # by member: deviation from the others
-        self.efficiency = EfficiencyTracker()  # of strategies, as far as losses show it
+        # The statistical efficiency of strategies, from the losses.
+        self.efficiency = EfficiencyTracker()
 
     @property
     def sync_overhead_s(self) -> float:
-        """Seconds that each synchronisation takes beyond its prediction."""
+        """The time that each synchronisation takes beyond its prediction."""
         is_guess = self.sync_cost is SYNC_COST_PRIOR
         return self.first_sync_overhead_s if is_guess else self.sync_cost.intercept
 
     @property
     def has_learned_sync_cost(self) -> bool:
-        """Whether a synchronisation was measured; its predicted time is a guess before."""
+        """Whether a synchronisation was measured. Until then, its cost is a guess."""
         return self.sync_cost.intercept_variance != SYNC_COST_PRIOR.intercept_variance
 
     def solo_per_s(self, name: str) -> float:
-        """Samples per second of a member that trains alone on the whole batch; 0 if unknown."""
+        """Return an agent's speed alone on the whole batch, or 0 if it is unknown."""
         throughput = self.solo_throughput.get(name)
         return (throughput.samples_per_s if throughput else None) or 0.0

@@ -1,4 +1,4 @@
-"""How far a run is: samples, losses, users' training loops, scores and checkpoints."""
+"""The progress of a run: samples, losses, users' scripts, evaluations and checkpoints."""
 
 from __future__ import annotations
 
@@ -19,32 +19,33 @@ MAX_KEPT_BREAKS = 8  # only those between two rounds can overlap a recovery
 
 
 class TrainingProgress:
-    """Samples leased and trained on, losses, and the state of users' training loops."""
+    """The sample ledger, the losses, and the state of users' training loops."""
 
     def __init__(self, strategy: str) -> None:
         self.ledger = SampleLedger(num_train=0)
-        self.issued_strategy = strategy  # of the newest block
+        self.issued_strategy = strategy  # the strategy of the newest block
         self.reported_rounds: dict[str, int] = {}  # the newest one, by member
         self.last_cohort: tuple[str, ...] = ()  # the members of the newest reported round
         self.recent_loss = RecentLoss()
         self.learning_rate: float | None = None  # from the newest report
-        self.loss_sum, self.num_loss_samples = 0.0, 0  # of the epoch in progress
+        self.loss_sum, self.num_loss_samples = 0.0, 0  # in the current epoch
         self.epoch_loss: float | None = None  # the mean of the last complete epoch
-        self.num_ended_epochs = 0  # those whose loss was taken
+        self.num_ended_epochs = 0  # epochs whose mean loss has been taken
         self.non_training_times: deque[tuple[float, float]] = deque(maxlen=MAX_KEPT_BREAKS)
         self.interrupted_round_s = 0.0  # the usual time of the round that a recovery interrupted
-        self.recovery_pauses: list[dict[str, float]] = []  # of each loss, by surviving member
+        self.recovery_pauses: list[dict[str, float]] = []  # for each failure, by surviving agent
         # Users' training loops.
-        self.num_script_epochs = 0  # that were started
+        self.num_script_epochs = 0  # epochs that the scripts have started
         self.edits_gradients = False  # whether a loop changes computed gradients
         self.awaited_scripts: set[str] = set()  # members whose loops may start another epoch
-        self.ended_guests: set[str] = set()  # whose scripts ended while others may go on
-        self.finished_guests: set[str] = set()  # that were told to leave for this reason
-        self.shared_values: dict[str, str] = {}  # that scripts agreed on
+        # Remote agents whose scripts have ended before the others.
+        self.ended_guests: set[str] = set()
+        self.finished_guests: set[str] = set()  # those of them that were told to leave
+        self.shared_values: dict[str, str] = {}  # values that the scripts have agreed on
         self.script_end_reason = ""  # once a loop has ended
 
     def commit_reports(self, reports: Iterable[RoundReport]) -> None:
-        """Commit the issued rounds that members report."""
+        """Commit the issued rounds that agents have reported."""
         for report in reports:
             reported = range(report.first_round, report.last_round + 1)
             for number in sorted(n for n in self.ledger.issued if n in reported):
@@ -62,10 +63,10 @@ class TrainingProgress:
         self.interrupted_round_s = 0.0 if self.ledger.is_idle else usual_round_s
 
     def add_recovery_pause(self, name: str, since_s: float, now_s: float, work_s: float) -> float:
-        """Record and return how long a member paused between its last round and the next one.
+        """Record and return how long an agent paused between two rounds.
 
         Evaluations, baselines and the next round itself do not count as a pause. `work_s` is the
-        member's own time for that round, which lacks its wait in an aborted synchronisation.
+        agent's own time for that round, without its wait in an aborted synchronisation.
         """
         round_s = max(work_s, self.interrupted_round_s)
         others = ((max(begin, since_s), end) for begin, end in self.non_training_times)
@@ -76,7 +77,7 @@ class TrainingProgress:
         return pause_s
 
     def take_epoch_loss(self, data_epoch: int) -> float | None:
-        """The mean loss of an epoch that is complete; the next one starts at zero."""
+        """Return the mean loss of a complete epoch, and start the next epoch's mean."""
         if data_epoch >= self.num_ended_epochs:
             num_samples = self.num_loss_samples
             self.epoch_loss = self.loss_sum / num_samples if num_samples else None
@@ -86,7 +87,7 @@ class TrainingProgress:
 
 
 class RunResults:
-    """Scores and checkpoints."""
+    """The evaluations, checkpoints and best weights of a run."""
 
     def __init__(self) -> None:
         self.scores: Scores | None = None
@@ -94,12 +95,13 @@ class RunResults:
         self.partial_checkpoint: PartialCheckpoint | None = None
         self.last_saved_s, self.last_saved_round = 0.0, 0
         self.last_save_pause_s = 0.0
-        self.standby_copy: CheckpointData | None = None  # from which an idle agent can go on
+        # The state from which an idle agent can take over.
+        self.standby_copy: CheckpointData | None = None
         self.last_copied_s = self.copy_took_s = 0.0
         self.keeps_final_state = False  # for the scripts of idle agents
         self.final_state: CheckpointData | None = None
         self.has_shrunk_since_save = False  # whether the group lost or left out members
-        self.best_value: float | None = None  # of the best weights that are stored
+        self.best_value: float | None = None  # the metric of the stored best weights
         self.awaited_best: AwaitedBest | None = None
         self.incoming_best: dict[str, ArrivingFiles] = {}  # by member
         self.frozen_file: WeightsFile | None = None  # completes files without frozen weights
@@ -107,11 +109,11 @@ class RunResults:
 
     @property
     def held_frozen(self) -> str:
-        """The digest of the frozen weights that agents need not send; empty if there are none."""
+        """The digest of the frozen weights that agents need not send, or ""."""
         return self.frozen_file.frozen.digest if self.frozen_file else ""
 
     def drop_files_of(self, name: str) -> None:
-        """Drop a partial checkpoint, or best weights, that wait for a lost member."""
+        """Drop a partial checkpoint and best weights that wait for a lost agent."""
         self.incoming_best.pop(name, None)
         if self.incoming_frozen is not None and self.incoming_frozen[0] == name:
             self.incoming_frozen = None
@@ -121,7 +123,7 @@ class RunResults:
             self.partial_checkpoint = None
 
     def complete_checkpoint(self, outbox: Outbox, now_s: float) -> None:
-        """Have a checkpoint written that has arrived; one of a single agent is kept for others."""
+        """Have an arrived checkpoint written. That of a lone agent is also kept on standby."""
         partial, self.partial_checkpoint = self.partial_checkpoint, None
         assert partial is not None
         data = partial.to_data()
@@ -135,14 +137,15 @@ class RunResults:
 
     @property
     def is_saved(self) -> bool:
-        """Whether no member still sends a part of a checkpoint, or the best weights."""
+        """Whether no agent is still sending a checkpoint or the best weights."""
         return self.partial_checkpoint is None and self.awaited_best is None
 
     @property
     def missing_members(self) -> list[str]:
-        """Members whose part of a checkpoint, or whose best weights, have not arrived."""
+        """The agents whose checkpoint files or best weights have not arrived."""
         if self.partial_checkpoint is None:
             return [self.awaited_best.member] if self.awaited_best else []
         members, files = self.partial_checkpoint.meta["members"], self.partial_checkpoint.files
         arrived = {Path(name).stem for name in files.files}
-        return [name for name in members if name not in arrived] or members[:1]  # it sends "model"
+        # The first agent also sends the model.
+        return [name for name in members if name not in arrived] or members[:1]

@@ -15,7 +15,7 @@ from coterie.world import Decision, Device, EfficiencyEstimate, Layer, Link, Opt
 
 
 def progress_report(run: Run) -> events.Progress:
-    """The fields of the next `progress` event."""
+    """Return the next `progress` event."""
     done, throughput = run.done(), run.measurements.throughput
     in_group = set(run.membership.group.members)
     members = [name for name in run.membership.members if name in in_group]
@@ -47,7 +47,7 @@ def _ideal_per_s(run: Run, names: Iterable[str]) -> float | None:
 
 
 def _measured_vs_equal(run: Run) -> float | None:
-    """The speed with the planned shares, divided by that of the baseline with equal shares.
+    """Return the measured speed of the plan divided by that with equal shares.
 
     The baseline runs no evaluations, so their time is left out.
     """
@@ -65,7 +65,7 @@ def _predicted_vs_equal(planning: PlanningState) -> float | None:
 
 
 def summary(run: Run) -> events.Summary:
-    """The results of the run."""
+    """Return the results of the run."""
     ours = run.measurements.throughput.by_arm["ours"].samples_per_s
     solo = _ideal_per_s(run, run.measurements.solo_throughput)
     metrics = run.results.scores.metrics if run.results.scores else {}
@@ -91,13 +91,13 @@ def summary(run: Run) -> events.Summary:
 
 
 def _all_agents_decision(planning: PlanningState, num_agents: int) -> Decision | None:
-    """The last decision that gave every agent a share, or else the first one."""
+    """Return the last decision that gave every agent a share, or else the first one."""
     full = [d for d in planning.decisions if len(d.chosen.shares) == num_agents]
     return next(iter([*full[-1:], *planning.decisions]), None)
 
 
 def decision_from_event(event: Mapping[str, Any]) -> Decision:
-    """The decision that `decision_to_event` has described.
+    """Rebuild a decision from its event.
 
     >>> from coterie.world import Device
     >>> world = World((Device("a", 0.1, 0.01, 8),), (), 8, 100)
@@ -123,7 +123,7 @@ def decision_from_event(event: Mapping[str, Any]) -> Decision:
 
 
 def world_from_event(stored: Mapping[str, Any]) -> World:
-    """The estimates that the event of a decision holds."""
+    """Rebuild the planner's estimates from the `world` of a `decision` event."""
     parts = {
         "devices": tuple(Device(**device) for device in stored["devices"]),
         "links": tuple(Link(**link) for link in stored["links"]),
@@ -138,7 +138,7 @@ def world_from_event(stored: Mapping[str, Any]) -> World:
 
 
 def decision_to_event(decision: Decision) -> dict[str, Any]:
-    """The fields of a decision's event: its inputs, options and reasons."""
+    """Return the fields of a `decision` event: its inputs, options and reasons."""
 
     def option(o: Option) -> dict[str, Any]:
         rates = {"throughput_per_s": o.throughput_per_s, "goodput_per_s": o.goodput_per_s}
@@ -155,7 +155,7 @@ def decision_to_event(decision: Decision) -> dict[str, Any]:
 
 
 def log_final(run: Run) -> None:
-    """Log rounds that are final, with each member's samples, and complete epochs."""
+    """Log the rounds that have become final, with each agent's samples, and complete epochs."""
     final, finished = run.progress.ledger.take_unlogged()
     for number, done in final:
         leases = {m: lease.spans for m, lease in done.leases.items() if lease.num_samples}
@@ -177,7 +177,7 @@ def log_final(run: Run) -> None:
 
 
 def log_ledger(run: Run) -> None:
-    """Log the whole sample ledger; final rounds go first, since it does not contain them."""
+    """Log the whole sample ledger, after the final rounds, which it no longer contains."""
     log_final(run)
     run.outbox.log(events.Ledger(**run.progress.ledger.to_event()))
     run.progress.ledger.has_unlogged_release = False

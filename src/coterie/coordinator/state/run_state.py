@@ -1,8 +1,8 @@
-"""A run that trains one model, as its coordinator knows it.
+"""The coordinator's state for a run that trains one model.
 
-Its state is split by what changes together. A function takes the parts that it needs, so that its
-signature says what it may change; only functions that coordinate several parts take the whole run.
-No part uses sockets, clocks or files: the engine carries out what is in the outbox.
+The state is split into parts that change together. A function takes only the parts that it needs,
+so its signature shows what it may change. No part uses sockets, clocks or files. The engine carries
+out what is in the outbox.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from coterie.transport.control.data_fingerprint import DataFingerprint
 from coterie.types import Layout
 from coterie.world import World
 
-PROBE_S = 0.6  # for which agents time their steps
+PROBE_S = 0.6  # how long agents time their steps
 
 
 class Run(BaseRun):
-    """The job and the parts: membership, planning, measurements, progress, results, outbox."""
+    """The job with its membership, planning, measurements, progress, results and outbox."""
 
     membership: GroupMembership
 
@@ -49,7 +49,7 @@ class Run(BaseRun):
             check_script_strategy(requested)
         if requested is not None:
             check_owner_strategy(job, requested)
-        self.layout: Layout | None = None  # of the model's parameters
+        self.layout: Layout | None = None
         self.task_sources: tuple[tuple[tuple[str, ...], int], ...] = ()  # see TaskReady
         self.data_fingerprint: DataFingerprint | None = None  # of a script's training data
         self.membership = GroupMembership(
@@ -75,7 +75,7 @@ class Run(BaseRun):
 
     @property
     def schedule_follows(self) -> Literal["nothing", "loss", "scores"]:
-        """What the schedule of the learning rate has to know of each epoch."""
+        """What the learning-rate scheduler needs at the end of each epoch."""
         for member in self.membership.members.values():
             if member.ready is not None:
                 return member.ready.schedule_follows
@@ -83,13 +83,13 @@ class Run(BaseRun):
 
     @property
     def epoch_scores(self) -> dict[str, float]:
-        """The last scores, where the schedule follows them."""
+        """The last metrics, if the scheduler needs them."""
         scores = self.results.scores
         return scores.metrics if scores and self.schedule_follows == "scores" else {}
 
     @property
     def is_epoch_end_awaited(self) -> bool:
-        """Whether the next round would begin an epoch before the schedule knows the last one."""
+        """Whether the next epoch must wait until the scheduler has the last one's results."""
         ledger = self.progress.ledger
         is_new = ledger.next_epoch not in ledger.free
         is_known = ledger.next_epoch <= self.progress.num_ended_epochs
@@ -104,7 +104,7 @@ class Run(BaseRun):
 
     @property
     def probed_world(self) -> World:
-        """The same with links as they were probed, before synchronisations were measured."""
+        """The estimated devices with the links as probed, not corrected by synchronisations."""
         measured = [m.device for m in self.membership.members.values() if m.device is not None]
         devices = [self.membership.as_observed(device) for device in measured]
         names = frozenset(device.name for device in devices)
@@ -122,11 +122,11 @@ class Run(BaseRun):
 
     @property
     def elapsed_s(self) -> float:
-        """Seconds since the first plan."""
+        """The time since the first plan."""
         return self.now_s - self.training_began_s if self.has_begun else 0.0
 
     def done(self) -> dict[str, float]:
-        """The epochs, steps and minutes that are done, as `until` counts them."""
+        """Return the epochs, steps and minutes so far, as `until` counts them."""
         ledger = self.progress.ledger
         return {
             "epochs": ledger.num_epochs_learned,
@@ -135,7 +135,7 @@ class Run(BaseRun):
         }
 
     def fraction(self) -> float:
-        """How far the run is, 0..1, by the first of its limits; metrics predict nothing."""
+        """Return how much of its nearest limit the run has reached, from 0 to 1."""
         return self.limits.fraction(self.done()) or 0.0
 
     def note_evaluation(self, seconds: float) -> None:
@@ -144,53 +144,54 @@ class Run(BaseRun):
         self.measurements.throughput.note_evaluation(seconds)
 
     def reached_limit(self) -> str:
-        """Which limit or metric of `until` is reached; empty while none is."""
+        """Describe the limit of `until` that is reached, or return ""."""
         metrics = self.results.scores.metrics if self.results.scores else {}
         if goal := self.limits.reached({}, metrics):
             return goal
         is_nobody_awaited = self.membership.members.keys().isdisjoint(self.progress.awaited_scripts)
-        if self.progress.script_end_reason and is_nobody_awaited:  # else one may still evaluate
+        # An awaited script may still be evaluating.
+        if self.progress.script_end_reason and is_nobody_awaited:
             return self.progress.script_end_reason
         return self.limits.reached(self.done())
 
     def speaks_for_all(self, name: str) -> bool:
-        """Whether an agent's word on the whole run counts, such as its score of the model.
+        """Return whether an agent's reports on the whole run, such as its metrics, count.
 
-        That of a guest does only where no agent of the owner's is in the group.
+        Those of a remote agent count only if the group contains no agent that the run has started.
         """
         membership = self.membership
         present = membership.members.keys() & set(membership.group.members)
         return not self.is_remote(name) or all(map(self.is_remote, present))
 
     def has_work(self, name: str) -> bool:
-        """Whether an agent belongs to the group, or has rounds of the one before."""
+        """Return whether an agent is in the group, or has uncommitted rounds of an earlier one."""
         in_group = name in self.membership.group.members
         return in_group or self.progress.ledger.has_leases(name)
 
     def make_step_probe(self) -> messages.ProbeSteps:
-        """A request to time steps at two batch sizes."""
+        """Return a request to time steps at two batch sizes."""
         sizes, cuts = sizes_to_time(self.job.batch), cuts_of(self.planning.requested_strategy)
         return messages.ProbeSteps(batch_sizes=sizes, seconds=PROBE_S, cuts=cuts)
 
     def stop_message(self) -> messages.Stop:
-        """That the run is over, and why."""
+        """Return the message that tells agents why the run is over."""
         reason = self.stop_reason or self.reached_limit()
         return messages.Stop(reason=reason, at_once=bool(self.final_failure))
 
     def has_final_weights(self, name: str) -> bool:
-        """Whether an agent holds the trained weights by itself, once training is over."""
+        """Return whether an agent holds the trained weights at the end of training."""
         membership = self.membership
         return self.has_begun and name in membership.up_to_date and name in membership.group.members
 
     def stop_message_for(self, name: str) -> messages.Stop:
-        """Tell one agent that the run is over. A script with outdated weights ends at once."""
+        """Return one agent's stop message. A script with outdated weights stops at once."""
         stop = self.stop_message()
         if self.job.script is None or name == messages.SERVER or self.has_final_weights(name):
             return stop
         return stop.model_copy(update={"at_once": True})
 
     def fail_after_saving(self, reason: str, traceback: str = "") -> None:
-        """End the run, with a checkpoint if anything was learned; agents compute no more."""
+        """Stop training, save a checkpoint if anything was trained, and then fail."""
         self.failure_traceback = traceback
         if not self.has_begun:
             self.fail(reason)
@@ -200,19 +201,19 @@ class Run(BaseRun):
         self.membership.abort(reason)
 
     def status_message_for(self, name: str) -> messages.Membership | messages.Stop:
-        """What an agent that returns must know: the group without it, or that the run is over."""
+        """Return the current group for a returning agent, or a stop message at the end."""
         if self.is_ending:
             return self.stop_message_for(name)
         return self.membership.group_message_for(name)
 
     def reject_agent(self, name: str, reason: str) -> None:
-        """Send away an agent that cannot take part."""
+        """Refuse an agent that cannot take part."""
         self.outbox.send(name, messages.Stop(reason=reason, at_once=True))
         self.outbox.log(events.Agent(member=name, state="refused", reason=reason))
         del self.membership.members[name]
 
     def dismiss(self, name: str) -> None:
-        """Let an agent go that has asked to leave."""
+        """Dismiss an agent that has asked to leave."""
         self.outbox.send(name, messages.Dismissal())
         self.lose_agent(name, messages.LeaveRequest.REASON)
 
@@ -236,7 +237,7 @@ class Run(BaseRun):
         membership.failure_counts[name] += was_needed
 
     def remove_member(self, name: str) -> bool:
-        """Continue without a member; returns whether it had work."""
+        """Remove an agent, and return whether it had work."""
         membership = self.membership
         if membership.members.pop(name, None) is None:
             return False
@@ -249,7 +250,7 @@ class Run(BaseRun):
         return had_work
 
     def send_to_group(self, message: messages.WireMessage) -> None:
-        """Send a message to every connected member of the group, and to its server."""
+        """Send a message to every connected agent of the group, and to its server."""
         if self.membership.server.hello is not None:
             self.outbox.send(messages.SERVER, message)
         for name in self.membership.group.members:
@@ -258,6 +259,6 @@ class Run(BaseRun):
 
 
 def _do_optimizers_start_equal(resume: ResumeState | None) -> bool:
-    """Whether all optimizers start with the same state: local steps make them differ."""
+    """Return whether all optimizers start equal. Local steps make them differ."""
     strategy_text = str(resume.meta.get("strategy", "")) if resume else ""
     return not strategy_text.startswith("chain") or not parse(strategy_text).has_local_steps

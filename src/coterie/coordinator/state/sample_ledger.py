@@ -1,7 +1,7 @@
 """Records which samples are leased, trained on or free, so that each is used once per epoch.
 
-A committed round stays provisional until a later one is committed, or a new group agrees on it: the
-only member that has committed it may fail before the others have.
+A committed round stays provisional until a later one is committed or a new group agrees on it,
+because the only agent that has committed it may fail before the others do.
 """
 
 from __future__ import annotations
@@ -37,24 +37,24 @@ class LeasedBlock:
     last_round: int
     data_epoch: int
     spans: tuple[Span, ...]
-    parts: tuple[EpochPart, ...] = ()  # of the epoch, where members own different tasks
+    parts: tuple[EpochPart, ...] = ()  # set if agents own different tasks
 
 
 @dataclass(frozen=True)
 class RoundLeases:
-    """One round's leases, by member."""
+    """One round's leases, by agent."""
 
     data_epoch: int
     leases: Mapping[str, Lease]
 
     @property
     def num_samples(self) -> int:
-        """Samples over all members."""
+        """The number of samples over all agents."""
         return sum(lease.num_samples for lease in self.leases.values())
 
     @cached_property
     def num_steps(self) -> int:
-        """Optimizer steps of the member that takes most."""
+        """The largest number of optimizer steps that an agent takes."""
         return max((lease.num_steps for lease in self.leases.values()), default=0)
 
 
@@ -83,7 +83,7 @@ def _to_spans(spans: Sequence[Sequence[int]]) -> tuple[Span, ...]:
 
 @dataclass
 class SampleLedger:
-    """The samples of a run.
+    """Tracks every sample of a run from its lease until its round is final.
 
     >>> ledger = SampleLedger(num_train=10)
     >>> ledger.lease_rounds({"a": 3, "b": 1}, steps_per_sync=1, num_rounds=2).spans
@@ -96,8 +96,8 @@ class SampleLedger:
     num_train: int
     committed: int = 0  # the newest committed round
     next_round: int = 1
-    num_steps: int = 0  # of committed rounds
-    num_samples: int = 0  # of committed rounds
+    num_steps: int = 0  # in committed rounds
+    num_samples: int = 0  # in committed rounds
     free: dict[int, tuple[Span, ...]] = field(default_factory=dict)  # by epoch in progress
     partitioned_epochs: set[int] = field(default_factory=set)  # those that are split among owners
     issued: dict[int, RoundLeases] = field(default_factory=dict)
@@ -105,9 +105,7 @@ class SampleLedger:
     unlogged_rounds: list[tuple[int, RoundLeases]] = field(default_factory=list)
     unlogged_epochs: list[int] = field(default_factory=list)
     num_epochs: int = 0  # complete
-    has_unlogged_release: bool = field(
-        default=False, compare=False
-    )  # of samples of a provisional round
+    has_unlogged_release: bool = field(default=False, compare=False)
 
     @property
     def is_idle(self) -> bool:
@@ -116,25 +114,25 @@ class SampleLedger:
 
     @property
     def num_issued_steps(self) -> int:
-        """Optimizer steps of all rounds, committed or not."""
+        """The optimizer steps of all issued rounds, committed or not."""
         return self.num_steps + sum(issued.num_steps for issued in self.issued.values())
 
     @property
     def num_epochs_issued(self) -> float:
-        """Epochs that are trained once all issued rounds are committed, with fractions."""
+        """The fractional number of epochs once all issued rounds are committed."""
         num_train = max(1, self.num_train)  # 0 until an agent has built the task
         begun = sum(1 - count_positions(spans) / num_train for spans in self.free.values())
         return self.num_epochs + begun
 
     @property
     def num_epochs_learned(self) -> float:
-        """Epochs trained, with fractions of those in progress; issued rounds do not count."""
+        """The fractional number of epochs in committed rounds."""
         num_under_way = sum(r.num_samples for r in self.issued.values())
         return self.num_epochs_issued - num_under_way / max(1, self.num_train)
 
     @property
     def num_whole_epochs_learned(self) -> int:
-        """Epochs of which every sample is trained, final or not."""
+        """The number of complete epochs in committed rounds, final or not."""
         return math.floor(self.num_epochs_learned + 1e-9)
 
     def lease_rounds(
@@ -147,7 +145,7 @@ class SampleLedger:
         parts: tuple[EpochPart, ...] = (),
         min_samples: int = MIN_MEMBER_SAMPLES,
     ) -> LeasedBlock | None:
-        """Lease rounds of the earliest epoch with free samples; None if no epoch has any.
+        """Lease rounds of the earliest epoch with free samples, or return None if there is none.
 
         A block never spans two epochs, and its last round may be shorter. A new epoch is split
         into `parts` where these have different owners.
@@ -181,11 +179,11 @@ class SampleLedger:
         return self.num_epochs + len(self.free) if begun is None else begun
 
     def has_leases(self, member: str) -> bool:
-        """Whether a member has samples of a round that is not committed."""
+        """Return whether an agent has samples in an uncommitted round."""
         return any(member in issued.leases for issued in self.issued.values())
 
     def commit(self, number: int, cohort: Collection[str]) -> None:
-        """Commit a round with the contributions of `cohort`; a second time, nothing happens."""
+        """Commit a round with the contributions of `cohort`. A repeated call does nothing."""
         if number not in self.issued:
             return
         self._finalize_before(before=number)
@@ -200,7 +198,7 @@ class SampleLedger:
         self.num_samples += kept.num_samples
 
     def skip_member(self, number: int, member: str) -> None:
-        """Free a member's samples of a round that is not final, because it skips the round.
+        """Free the samples of an agent that skips a round that is not final yet.
 
         >>> ledger = SampleLedger(num_train=8)
         >>> grant = ledger.lease_rounds({"a": 3, "b": 1}, 1, 1)
@@ -217,7 +215,7 @@ class SampleLedger:
             rounds[number] = self._release(rounds[number], rounds[number].leases.keys() - {member})
 
     def release_members(self, members: Collection[str]) -> None:
-        """Free the samples of these members in rounds that are not committed."""
+        """Free the samples of these agents in uncommitted rounds."""
         for number in sorted(self.issued):
             keep = self.issued[number].leases.keys() - set(members)
             self.issued[number] = self._release(self.issued[number], keep)
@@ -227,8 +225,9 @@ class SampleLedger:
     def roll_back(self, number: int, last_held: int, members: Collection[str]) -> None:
         """Return to round `number`, on which a new group has agreed.
 
-        `members` keep their samples of the rounds up to `last_held`. Later rounds are void, and a
-        round that only lost members had committed is open again.
+        `members` keep their samples of the rounds up to `last_held`. Later rounds are cancelled,
+        and a
+        round that only lost agents had committed is open again.
         """
         for later in [n for n in self.provisional if n > number]:
             self.issued[later] = self.provisional.pop(later)
@@ -244,7 +243,7 @@ class SampleLedger:
         self.next_round = max(self.issued, default=number) + 1
 
     def commit_up_to(self, number: int) -> None:
-        """Commit all rounds up to `number`, whether they were reported or not, for good."""
+        """Commit and finalise all rounds up to `number`, whether reported or not."""
         for each in sorted(n for n in self.issued if n <= number):
             self.commit(each, self.issued[each].leases)
         self.finalize()
@@ -256,7 +255,7 @@ class SampleLedger:
     # -- events -----------------------------------------------------------------------------------
 
     def to_event(self) -> dict[str, Any]:
-        """The whole ledger as fields of an event.
+        """Return the whole ledger as the fields of an event.
 
         >>> ledger = SampleLedger(num_train=4, committed=2)
         >>> SampleLedger.from_event(ledger.to_event()) == ledger
@@ -272,7 +271,7 @@ class SampleLedger:
 
     @classmethod
     def from_event(cls, event: Mapping[str, Any]) -> SampleLedger:
-        """The ledger that `to_event` has described."""
+        """Rebuild a ledger from the result of `to_event`."""
         return cls(
             **{name: event[name] for name in _STORED_COUNTS},
             free={int(epoch): _to_spans(spans) for epoch, spans in event["free"].items()},
@@ -283,7 +282,7 @@ class SampleLedger:
 
     @classmethod
     def from_checkpoint(cls, meta: Mapping[str, Any], num_train: int) -> SampleLedger:
-        """The ledger of a run that goes on from a checkpoint.
+        """Create the ledger of a run that resumes from a checkpoint.
 
         >>> meta = {"num_train": 9, "num_epochs": 2, "free": {"2": [[4, 9]]}}
         >>> ledger = SampleLedger.from_checkpoint({**meta, "round": 7, "num_steps": 7}, 9)
@@ -302,7 +301,7 @@ class SampleLedger:
         )
 
     def replay(self, event: Mapping[str, Any]) -> None:
-        """Apply an event that was logged after the ledger: a block, a final round, an epoch."""
+        """Apply a `block`, `committed` or `epoch` event that was logged after the ledger."""
         match event["kind"]:
             case "block":
                 self._replay_block(event)
@@ -334,20 +333,20 @@ class SampleLedger:
         self.next_round = event["first_round"] + len(rounds)
 
     def finish_learned_epochs(self) -> None:
-        """Finish complete epochs whose events are missing because the log broke off."""
+        """Finish complete epochs whose events are missing because the log was cut short."""
         for data_epoch in sorted(self.free):
             self._finish_epoch(data_epoch)
 
     def take_unlogged(self) -> tuple[list[tuple[int, RoundLeases]], list[int]]:
-        """Rounds and epochs that have become final since the last call."""
+        """Return the rounds and epochs that have become final since the last call."""
         final, finished = self.unlogged_rounds, self.unlogged_epochs
         self.unlogged_rounds, self.unlogged_epochs = [], []
         return final, finished
 
     def _release(self, issued: RoundLeases, keep: Collection[str]) -> RoundLeases:
-        """Free the samples of a round that belong to others than `keep`."""
+        """Free the samples of a round, except those of the agents in `keep`."""
         freed = [s for m, lease in issued.leases.items() if m not in keep for s in lease.spans]
-        if freed:  # else the epoch may be complete, and no longer in `free`
+        if freed:  # without freed samples, the epoch may be complete and no longer in `free`
             self.free[issued.data_epoch] = merge_spans((*self.free[issued.data_epoch], *freed))
         return RoundLeases(issued.data_epoch, {m: k for m, k in issued.leases.items() if m in keep})
 

@@ -1,6 +1,6 @@
-"""Whether processes compute: a sign of life of those that cannot send any message yet.
+"""Detects whether a process uses CPU time, as a sign of life when it cannot send messages.
 
-A process that loads torch, or a large data set in one call, is silent for long on a busy machine.
+On a busy machine, importing torch or loading a data set can keep a process silent for long.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import time
 import psutil
 
 POLL_S = 0.2
-MIN_CPU_S = 0.05  # that a process has to compute: one that only waits needs less in a minute
+MIN_CPU_S = 0.05  # an idle process uses less CPU time than this in a minute
 
 
 class ActivityMonitor:
-    """Remembers how long each process has computed.
+    """Tracks the CPU time of processes.
 
     >>> import os
     >>> monitor = ActivityMonitor()
@@ -27,7 +27,7 @@ class ActivityMonitor:
         self._cpu_s: dict[int, float] = {}
 
     def has_computed(self, pid: int) -> bool:
-        """Whether a process has computed since this was last so; false if it has ended."""
+        """Return whether a process has used CPU time since this last returned True."""
         cpu_s = cpu_seconds(pid)
         if cpu_s < self._cpu_s.get(pid, 0.0) + MIN_CPU_S:
             return False
@@ -36,7 +36,7 @@ class ActivityMonitor:
 
 
 def cpu_seconds(pid: int) -> float:
-    """How long a process and its ended children have computed; 0 if there is none."""
+    """Return the CPU time of a process and its finished children, or 0 if it has ended."""
     try:
         times = psutil.Process(pid).cpu_times()
     except psutil.Error:
@@ -45,9 +45,9 @@ def cpu_seconds(pid: int) -> float:
 
 
 def read_to_end(process: subprocess.Popen[str], max_silence_s: float) -> tuple[str, str]:
-    """What a process writes to its pipes until it ends.
+    """Wait for a process to end, and return its stdout and stderr.
 
-    One that neither ends nor computes for `max_silence_s` is killed: raises TimeoutExpired.
+    A process that uses no CPU time for `max_silence_s` is killed, and TimeoutExpired is raised.
 
     >>> pipe = subprocess.PIPE
     >>> read_to_end(subprocess.Popen(["echo", "a"], stdout=pipe, text=True), max_silence_s=9.0)

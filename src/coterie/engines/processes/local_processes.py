@@ -1,4 +1,4 @@
-"""Agents and the parameter server as processes of this machine."""
+"""Runs agents and the parameter server as processes on this machine."""
 
 from __future__ import annotations
 
@@ -33,23 +33,23 @@ from coterie.machine.throttle import DutyCycle, Throttle, make_throttles, remove
 from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.messages import SERVER
 
-THROTTLED_FRACTION = 0.5  # of the machine's cores for all throttled agents together
+THROTTLED_FRACTION = 0.5  # the share of the machine's cores that all throttled agents get
 # torch looks up the name of each address that it connects to; a slow DNS would delay each group.
 FAST_DNS_ENV = {"RES_OPTIONS": "timeout:1 attempts:1"}
 NO_PID = 0  # no process has this number
-LOWEST_PRIORITY = 19  # of a spare until it is needed
-CAP_SYS_NICE = 23  # the bit of this right among a process's capabilities
+LOWEST_PRIORITY = 19  # the nice value of a spare until it is needed
+CAP_SYS_NICE = 23  # a bit of the Linux capability mask
 
 
 def local_agent_names(job: Job) -> list[str]:
-    """The names of the agents that are started on this machine."""
+    """Return the names of the agents that are started on this machine."""
     num_agents = job.agents.local
     assert isinstance(num_agents, int)
     return [f"agent-{i}" for i in range(num_agents)]
 
 
 def can_raise_priority() -> bool:
-    """Whether this process may raise a priority that it lowered; usually only root may."""
+    """Return whether this process may raise priorities. Usually only root may."""
     try:
         status_text = Path("/proc/self/status").read_text()
     except OSError:  # not Linux
@@ -60,7 +60,7 @@ def can_raise_priority() -> bool:
 
 @dataclass
 class AgentProcess:
-    """One agent's process, and how often it was started."""
+    """One agent's process and its restart state."""
 
     name: str
     popen: ProcessHandle
@@ -71,9 +71,9 @@ class AgentProcess:
 
 @dataclass
 class LocalAgents(AgentSupervisor):
-    """Agents on this machine, and spares that take the name of one that died.
+    """The agents on this machine, and spare processes that replace an agent that dies.
 
-    They end when `launcher_pid`, the user's command, has ended.
+    All of them exit when the user's command, `launcher_pid`, has ended.
     """
 
     job: Job
@@ -86,7 +86,6 @@ class LocalAgents(AgentSupervisor):
     activity: ActivityMonitor = field(default_factory=ActivityMonitor)
 
     def start(self) -> None:
-        """Start all local agents."""
         for name, throttle in self._choose_throttles().items():
             self.processes[name] = AgentProcess(name, self._start_agent(name, throttle), throttle)
 
@@ -100,7 +99,7 @@ class LocalAgents(AgentSupervisor):
             self.processes[name] = AgentProcess(name, popen, throttle)
             if is_ours:
                 self.apply_throttle(name)
-        remove_orphan_groups()  # of the earlier coordinator: they are empty now
+        remove_orphan_groups()  # the earlier coordinator's control groups are empty now
 
     def _choose_throttles(self) -> dict[str, Throttle | None]:
         names = local_agent_names(self.job)
@@ -114,12 +113,12 @@ class LocalAgents(AgentSupervisor):
         return [usable_cores * speed / sum(speeds) for speed in speeds]
 
     def _num_threads(self) -> int:
-        """Each agent's part of the cores; one if throttled, as waiting threads use up a quota."""
+        """Return each agent's threads. Throttled agents get one, as waiting uses up quota."""
         is_throttled = self.job.agents.speeds is not None
         return 1 if is_throttled else max(1, int(granted_cores()) // int(self.job.agents.local))
 
     def _gpu_environment(self, index: int) -> dict[str, str]:
-        """The environment that shows one GPU to each of several agents."""
+        """Return the environment that gives each of several agents one GPU."""
         is_single = int(self.job.agents.local) + self.job.agents.spares == 1
         if is_single or not self.gpus:
             return {}
@@ -146,7 +145,7 @@ class LocalAgents(AgentSupervisor):
         return self.run_folder / f"{name}.log"
 
     def ensure_spares(self) -> None:
-        """Keep as many spares ready as the job asks for: they use memory, but no agent's time."""
+        """Keep the job's number of spares ready, at low priority where possible."""
         self.spares = [spare for spare in self.spares if spare.poll() is None]
         for _ in range(self.job.agents.spares - len(self.spares)):
             arguments = ["stand-by", str(self.run_folder / "job.yaml"), self.endpoint]
@@ -161,23 +160,20 @@ class LocalAgents(AgentSupervisor):
             self.spares.append(spare)
 
     def apply_throttle(self, name: str) -> None:
-        """Slow an agent down once it has loaded its modules, which it does at full speed."""
+        """Throttle an agent. This is called after it has imported its modules."""
         process = self.processes.get(name)
         if process is not None and process.throttle is not None:
             process.throttle.apply(process.popen.pid)
 
     def active_agents(self) -> set[str]:
-        """Agents whose processes have computed since the last call."""
         pids = {name: process.popen.pid for name, process in self.processes.items()}
         return {name for name, pid in pids.items() if self.activity.has_computed(pid)}
 
     def kill(self, name: str) -> None:
-        """Kill an agent with signal 9."""
         if name in self.processes:
             self.processes[name].popen.kill()
 
     def reap(self, now_s: float, restart_after_s: float) -> Iterator[AgentExit]:
-        """Agents that ended since the last call; those that are due are started again."""
         for name, process in self.processes.items():
             if process.restart_at_s is None and (exit_code := process.popen.poll()) is not None:
                 process.restart_at_s = float("inf")
@@ -220,7 +216,7 @@ class LocalAgents(AgentSupervisor):
 
 
 def _command_line(pid: int) -> list[str]:
-    """Empty for a process that has ended, or is another user's."""
+    """Return a process's command line, or [] if it has ended or belongs to another user."""
     try:
         return psutil.Process(pid).cmdline()
     except psutil.Error:
@@ -233,7 +229,7 @@ def _duty_cycle(throttle: Throttle | None) -> DutyCycle:
 
 @dataclass
 class ServerProcess:
-    """The parameter server's process, beside the coordinator's."""
+    """The process of the parameter server, on the coordinator's machine."""
 
     run_folder: Path
     endpoint: str
@@ -258,11 +254,11 @@ class ServerProcess:
         self.popen = AdoptedProcess(pid)
 
     def is_active(self) -> bool:
-        """Whether the server has computed since the last call."""
+        """Return whether the server has used CPU time since the last call."""
         return self.popen is not None and self.activity.has_computed(self.popen.pid)
 
     def take_exit_code(self) -> int | None:
-        """The exit code, once, after the server has ended."""
+        """Return the exit code once after the server has ended, and otherwise None."""
         exit_code = self.popen.poll() if self.popen else None
         if exit_code is not None:
             self.popen = None
@@ -274,6 +270,6 @@ class ServerProcess:
             self.popen.kill()
 
     def close(self) -> None:
-        """Leave no process behind."""
+        """Kill the server, and wait until it has ended."""
         if self.popen is not None:
             kill_and_wait(self.popen)

@@ -1,9 +1,10 @@
 """Starts agents on the nodes of a Ray cluster.
 
-It runs as a process of its own, `python -m coterie.engines.ray place RUN ENDPOINT PID`, since a
-client of Ray ends with its cluster and the coordinator must not. On each node an actor starts an
-agent and watches it; the agent connects to the coordinator by itself, and outlives actor and Ray.
-Commands are read from stdin and reports written to stdout, each a line of JSON.
+This runs as its own process, `python -m coterie.engines.ray place RUN ENDPOINT PID`, because a Ray
+client exits with its cluster and the coordinator must not. On each node, an actor starts and
+watches
+an agent. The agent connects to the coordinator by itself, and outlives both the actor and Ray.
+Commands arrive on stdin and reports go to stdout, each as one line of JSON.
 """
 
 from __future__ import annotations
@@ -37,15 +38,15 @@ from coterie.transport.control.admission import OWN_KEY_FILE
 from coterie.transport.control.keys import JoinKey
 
 TICK_S, NODE_CHECK_S = 0.2, 1.0  # between two checks of the agents, and of the nodes
-ACTOR_TIMEOUT_S = 2.0  # for an actor to answer which process it watches
+ACTOR_TIMEOUT_S = 2.0  # the wait for an actor to return its agent's process ID
 SHUTDOWN_TIMEOUT_S = 3.0  # for all agents together
 ACCESS_TIMEOUT_S = 5.0
-OBJECT_STORE_BYTES = 100_000_000  # of a cluster that is started here; only data sets use it
+OBJECT_STORE_BYTES = 100_000_000  # for a local cluster, where only data sets use the object store
 SPREAD_STRATEGY = "STRICT_SPREAD"
 
 
 def check_access(address: str) -> str:
-    """Whether the head node accepts this process's token: accepted or refused."""
+    """Return "accepted" or "refused", depending on how the head treats this token."""
     from ray._raylet import GcsClient
 
     try:
@@ -58,7 +59,7 @@ def check_access(address: str) -> str:
 
 
 def connect(address: str) -> str:
-    """Connect to a cluster, or start one here; its address."""
+    """Connect to a cluster or start a local one, and return its address."""
     options = {"log_to_driver": False, "logging_level": "ERROR"}
     if address == LOCAL:
         os.umask(0o077)  # without it, all users can read the token that Ray writes
@@ -106,7 +107,7 @@ class AgentPlacer:
         print(json.dumps({"kind": kind, **fields}), file=self._out, flush=True)
 
     def _refresh_nodes(self) -> None:
-        """Read the node table; report agents on lost nodes and on nodes that have no room."""
+        """Read the node table, and report agents whose nodes are lost or full."""
         now_s = time.monotonic()
         self._next_node_check_s = now_s + NODE_CHECK_S
         previous_ids = {node.id for node in self._nodes}
@@ -126,8 +127,8 @@ class AgentPlacer:
                 and agent_placement.slot.node_id in living_ids
             ):
                 self._slow_starts_reported.add(name)
-                text = f"the node of {name} has had no room for it for {SLOW_START_S:.0f} s"
-                self._report("warning", text=f"{text}; see ray status")
+                text = f"The node of {name} has had no room for it for {SLOW_START_S:.0f} s."
+                self._report("warning", text=f"{text} Check the cluster with ray status.")
 
     def _place_agents(self) -> None:
         plan = placement.plan_placements(
@@ -161,7 +162,7 @@ class AgentPlacer:
         self._exit_refs[actor.watch.remote()] = slot.name
 
     def _request_nodes(self, num_missing: int) -> None:
-        """Request more nodes from an autoscaler, by a placement group that excludes known nodes."""
+        """Ask an autoscaler for nodes, with a placement group that excludes known ones."""
         ids = ",".join(node.id for node in self._nodes)
         requested = (num_missing, ids) if num_missing else None
         if requested == self._requested_nodes:

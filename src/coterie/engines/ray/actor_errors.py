@@ -1,4 +1,4 @@
-"""Finds the reason in what Ray raises when an actor fails."""
+"""Extracts the cause from the exception that Ray raises when an actor fails."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ COLOR_PATTERN = re.compile(r"\x1b\[[0-9;]*m")
 
 
 def failure_reason(error: BaseException) -> str:
-    """The actor's own error in one line, without the header and traceback that Ray puts before it.
+    """Return the actor's own error in one line, without Ray's header and traceback.
 
     >>> failure_reason(RuntimeError("ray::watch()\\n  File a.py\\nValueError: too small"))
     'ValueError: too small'

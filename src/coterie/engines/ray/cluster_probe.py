@@ -1,7 +1,7 @@
-"""Checks in seconds whether a Ray cluster can be reached, and whether it asks for a token.
+"""Checks quickly whether a Ray cluster is reachable and requires a token.
 
-Ray's own client tries for half a minute and ends with a traceback. Here the port is tried first;
-then two clients connect, one with this machine's token and one with a random token.
+Ray's own client retries for half a minute and then prints a traceback. This module tries the port
+first. Then it connects two clients, one with this machine's token and one with a random token.
 """
 
 from __future__ import annotations
@@ -44,14 +44,14 @@ AUTOSCALE_TIMEOUT_S = 600.0  # for nodes that an autoscaler starts, unless the j
 
 
 def resolve_ray_job(job: Job) -> Job:
-    """A job for a Ray cluster, with values in place of each `auto` that is known before the run.
+    """Replace each `auto` of a Ray job that is known before the run.
 
     Raises JobError or JoinError if the cluster cannot be used.
     """
     if find_spec("ray") is None:
         raise JobError(
-            "expected Ray for engine.kind: ray, found none installed; "
-            "pip install 'coterie[ray]', here and on the nodes"
+            "`engine.kind: ray` needs Ray, which is not installed. Run pip install "
+            "'coterie[ray]' here and on the nodes."
         )
     engine, agents, listen = job.engine, job.agents, job.listen
     if engine.address == LOCAL:
@@ -66,9 +66,9 @@ def resolve_ray_job(job: Job) -> Job:
         )
         if num_fitting == 0 and agents.local == AUTO:
             raise JobError(
-                f"expected a node of {engine.address} with the resources that engine asks for, "
-                f"found none among {len(parse_node_table(node_rows))}; ask for less, or set agents "
-                "to the number of agents to wait for"
+                f"None of the {len(parse_node_table(node_rows))} nodes of {engine.address} has "
+                "the resources that `engine` asks for. Ask for less, or set `agents` to the "
+                "number of agents to wait for."
             )
         listen = listen_address(engine.address, listen)
     num_wanted = ALL if agents.local == AUTO else agents.local
@@ -87,7 +87,7 @@ def resolve_ray_job(job: Job) -> Job:
 
 
 def _fit_on_this_machine(engine: Engine, num_agents: int | Literal["auto"]) -> int:
-    """The number of agents of a cluster that is started here; JobError if they do not fit."""
+    """Return the number of agents for a local cluster. Raise JobError if too many."""
     num_cpus, num_gpus = local_cpus(), len(visible_gpus())
     num_wanted = (num_gpus or 1) if num_agents == AUTO else num_agents
     resources = {CPU: float(num_cpus)} | ({GPU: float(num_gpus)} if num_gpus else {})
@@ -96,21 +96,21 @@ def _fit_on_this_machine(engine: Engine, num_agents: int | Literal["auto"]) -> i
     )
     if num_fitting < num_wanted:
         raise JobError(
-            f"expected room for {num_wanted} agents on the Ray cluster that is started on this "
-            f"machine ({num_cpus} CPUs, {num_gpus} GPUs, no resources or labels of your own), "
-            f"found room for {num_fitting}; ask for fewer agents or less for each in engine, or "
-            "start a cluster with ray start --head"
+            f"The Ray cluster that is started on this machine ({num_cpus} CPUs, {num_gpus} GPUs, "
+            f"no custom resources or labels) has room for {num_fitting} of {num_wanted} agents. "
+            "Ask for fewer agents or for less per agent in `engine`, or start a cluster with ray "
+            "start --head."
         )
     return num_wanted
 
 
 def local_cpus() -> int:
-    """The number of CPUs of a cluster that is started here."""
+    """Return the number of CPUs of a cluster that is started on this machine."""
     return max(1, math.ceil(granted_cores()))
 
 
 def find_cluster(address: str, env: Mapping[str, str], option: str = "engine.address") -> str:
-    """The address of the cluster that is meant; raises JobError where there is none.
+    """Resolve a cluster's address, which may be `auto`. Raise JobError if there is none.
 
     >>> find_cluster("auto", {"RAY_ADDRESS": "192.0.2.7:6379"})
     '192.0.2.7:6379'
@@ -125,9 +125,9 @@ def find_cluster(address: str, env: Mapping[str, str], option: str = "engine.add
             found = address_file.read_text().strip()
         except OSError:
             raise JobError(
-                "expected a Ray cluster that this machine is a node of, found none; join it with "
-                f"ray start --address=HOST:PORT, name it with {option}, or set "
-                f"{option}=local to start one here"
+                "This machine is not a node of a Ray cluster. Join one with ray start "
+                f"--address=HOST:PORT, name one with {option}, or set {option}=local to start one "
+                "here."
             ) from None
     return Engine(kind="ray", address=found).address
 
@@ -145,7 +145,7 @@ def verify_access(address: str) -> None:
 
 
 def has_token(env: Mapping[str, str]) -> bool:
-    """Whether this machine has a token, or is set to use none."""
+    """Return whether this machine has a token, or has authentication disabled."""
     return (
         bool(env.get(AUTH_TOKEN_VAR))
         or _token_file(env).is_file()
@@ -164,8 +164,8 @@ def check_listening(address: str) -> None:
         socket.create_connection((host, int(port)), DIAL_TIMEOUT_S).close()
     except OSError as error:
         raise JoinError(
-            f"expected a Ray head at {address}, found none there ({error}); check the address "
-            "and that the cluster runs: ray start --head prints its address"
+            f"There is no Ray head at {address} ({error}). Check that the cluster is running, and "
+            "use the address that ray start --head prints."
         ) from error
 
 
@@ -178,29 +178,30 @@ def check_replies(
     """
     if "silent" in (own_reply, foreign_reply):
         raise JoinError(
-            f"expected a Ray head at {address}, found a listener that does not answer as one "
-            f"within {ACCESS_TIMEOUT_S:.0f} s; check the port, and that all nodes have the same "
-            "version of Ray"
+            f"The server at {address} did not respond as a Ray head within {ACCESS_TIMEOUT_S:.0f} "
+            "s. Check the port, and that all nodes have the same version of Ray."
         )
     if own_reply == "refused":
         where = AUTH_TOKEN_VAR if env.get(AUTH_TOKEN_VAR) else _token_file(env)
-        found = f"another one in {where}" if has_token(env) else f"none in {where}"
+        found = (
+            f"it refused the token in {where}" if has_token(env) else f"there is none in {where}"
+        )
         if env.get(AUTH_MODE_VAR) == "disabled":
-            found = f"none, because of {AUTH_MODE_VAR}=disabled"
+            found = f"none is sent because of {AUTH_MODE_VAR}=disabled"
         raise JoinError(
-            f"expected the token of the Ray cluster at {address}, found {found}; copy "
-            f"~/.ray/auth_token from its head, or name a copy with {AUTH_TOKEN_PATH_VAR}"
+            f"The Ray cluster at {address} requires its token, but {found}. Copy "
+            f"~/.ray/auth_token from its head, or name a copy with {AUTH_TOKEN_PATH_VAR}."
         )
     if foreign_reply == "accepted" and env.get(AUTH_MODE_VAR) != "disabled":
         raise JoinError(
-            f"expected the Ray cluster at {address} to ask for a token, found that anybody who "
-            f"reaches it can run code on it; start it with {AUTH_MODE_VAR}=token, or set "
-            f"{AUTH_MODE_VAR}=disabled here to use it nevertheless"
+            f"The Ray cluster at {address} does not require a token, so anybody who reaches it "
+            f"can run code on it. Start it with {AUTH_MODE_VAR}=token, or set "
+            f"{AUTH_MODE_VAR}=disabled here to use it anyway."
         )
 
 
 def with_token_auth(env: Mapping[str, str]) -> dict[str, str]:
-    """An environment in which Ray uses tokens, unless it is set otherwise, and no telemetry.
+    """Return the environment with Ray's telemetry off, and tokens on by default.
 
     >>> with_token_auth({"RAY_AUTH_MODE": "disabled"})["RAY_AUTH_MODE"]
     'disabled'
@@ -209,7 +210,7 @@ def with_token_auth(env: Mapping[str, str]) -> dict[str, str]:
 
 
 def listen_address(address: str, listen: str) -> str:
-    """Where to listen for agents on the nodes: this machine's address on the route to the head."""
+    """Return where to listen for agents. Loopback becomes the address facing the head."""
     host, _, port = listen.rpartition(":")
     if host not in LOOPBACK_HOSTS:
         return listen
@@ -245,7 +246,7 @@ def _read_reply(probe: subprocess.Popen[str]) -> AccessReply:
 
 
 def _query_cluster(action: str, address: str, max_silence_s: float) -> str:
-    """The output of a client of the cluster; JoinError if it fails."""
+    """Run a client of the cluster and return its output. Raise JoinError if it fails."""
     client = subprocess.Popen(
         _client_command(action, address),
         env=with_token_auth(os.environ),
@@ -258,10 +259,10 @@ def _query_cluster(action: str, address: str, max_silence_s: float) -> str:
         output, error_output = read_to_end(client, max_silence_s)
         found = (error_output.strip() or f"code {client.returncode}").rpartition("\n")[2]
     except subprocess.TimeoutExpired:
-        output, found = "", f"no answer within {max_silence_s:.0f} s"
+        output, found = "", f"no response within {max_silence_s:.0f} s"
     if client.returncode != 0:
         raise JoinError(
-            f"expected to connect to the Ray cluster at {address}, found: {found}; run this on "
-            f"one of its nodes: ray start --address={address}"
+            f"Cannot connect to the Ray cluster at {address}: {found}. Run this command on one of "
+            f"its nodes. To make this machine a node, use: ray start --address={address}"
         )
     return output.strip().rpartition("\n")[2]

@@ -1,7 +1,7 @@
 """Starts, watches and ends one agent on a node of a Ray cluster.
 
-The actor that watches may end at any time, with the cluster's own processes; the agent outlives it
-and is found again. Ray kills the children of its workers, so a shell is the agent's parent.
+The watching actor may die at any time with Ray's own processes. The agent outlives it, and the next
+actor adopts it. Ray kills the children of its workers, so the agent's parent is a shell.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from coterie.errors import JoinError
 from coterie.machine.child_process import EXIT_UNKNOWN, AdoptedProcess, last_log_line
 from coterie.transport.control.keys import JoinKey
 
-# It prints the agent's process number first, and its exit code last.
+# The script prints the agent's process ID first, and its exit code last.
 LAUNCH_SCRIPT = '"$@" >&2 & echo $!; wait $!; echo $?'
 CLIENT_ENV_PATTERN = re.compile(r"RAY_(AUTH_|USE_TLS|TLS_|TMPDIR)")  # a client needs these
 
@@ -43,7 +43,7 @@ class AgentLaunchSpec:
     cluster: str = ""  # the cluster's address, for its data sets
 
     def command(self, key_file: Path) -> list[str]:
-        """The command that starts the agent."""
+        """Return the command that starts the agent."""
         command = [sys.executable, "-m", "coterie.cli", "join", self.endpoint, "--name", self.name]
         command += ["--key", str(key_file), "--root", self.root]
         command += ["--threads", str(self.num_threads), "--allow", "*"]
@@ -51,7 +51,7 @@ class AgentLaunchSpec:
 
 
 def agent_environment(base_env: Mapping[str, str], cluster: str) -> dict[str, str]:
-    """An agent's environment: of Ray's variables only those by which a client finds the cluster.
+    """Return an agent's environment, keeping only those Ray variables a client needs.
 
     >>> environment = agent_environment({"RAY_JOB_ID": "1", "RAY_AUTH_MODE": "token"}, "h:6379")
     >>> sorted(name for name in environment if name.startswith("RAY_"))
@@ -68,7 +68,7 @@ def agent_environment(base_env: Mapping[str, str], cluster: str) -> dict[str, st
 
 
 class NodeAgent:
-    """An agent on this machine; as a Ray actor it runs on the agent's node.
+    """Controls one agent on this machine. It runs as a Ray actor on the agent's node.
 
     >>> spec = AgentLaunchSpec("run", "pi", "192.0.2.7:7000", "coterie:...")
     >>> NodeAgent(spec).pid()
@@ -81,11 +81,11 @@ class NodeAgent:
         self._pid = 0
 
     def pid(self) -> int:
-        """The agent's process number; 0 before it has started."""
+        """Return the agent's process ID, or 0 before it has started."""
         return self._pid
 
     def watch(self) -> tuple[int, str]:
-        """Start the agent or adopt a running one; its exit code and last log line once it ended."""
+        """Start or adopt the agent, wait for it, and return its exit code and last log line."""
         self._secure_folder()
         exit_code = EXIT_UNKNOWN if self._running_pid() else self._run_agent()
         if running_pid := self._running_pid():  # adopted, or its shell ended first
@@ -95,12 +95,12 @@ class NodeAgent:
         return exit_code, last_log_line(self._folder / "agent.log")
 
     def kill(self, pid: int) -> None:
-        """Kill the agent with signal 9, if it still has this process number."""
+        """Kill the agent with signal 9, if it still has this process ID."""
         if pid == self._running_pid():
             AdoptedProcess(pid).kill()
 
     def end(self) -> None:
-        """End the agent: its run is over."""
+        """Kill the agent and remove its files, because the run is over."""
         if pid := self._running_pid():
             AdoptedProcess(pid).kill()
         self._remove_files()
@@ -111,8 +111,8 @@ class NodeAgent:
         for folder in (self._folder.parents[1], self._folder.parent, self._folder):
             if folder.stat().st_uid != os.getuid():
                 raise JoinError(
-                    f"expected {folder} to belong to the user that Ray runs as, found another; "
-                    "remove it, or set TMPDIR"
+                    f"{folder} belongs to another user than the one that Ray runs as. Remove it, "
+                    "or set TMPDIR."
                 )
             folder.chmod(0o700)
 
@@ -143,7 +143,7 @@ class NodeAgent:
         )  # a shell adds 128 to signals
 
     def _running_pid(self) -> int:
-        """The number of the agent's process, whichever actor started it; 0 if none runs."""
+        """Return the agent's process ID, whichever actor started it, or 0."""
         try:
             pid, began_s = (self._folder / "agent.pid").read_text().split()
             process = psutil.Process(int(pid))

@@ -1,7 +1,7 @@
-"""Decides on which nodes of a cluster agents run, and when one that ended is started again.
+"""Decides on which nodes of a cluster agents run, and when they are restarted.
 
-An agent has the name of its node, so that a node which was lost and returns is recognised. Its
-agent may have outlived Ray there; it is then adopted, not started a second time.
+An agent is named after its node, so a lost node is recognised when it returns. If its agent has
+outlived Ray there, the agent is adopted instead of being started twice.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from coterie.machine.child_process import EXIT_DONE, RestartCounter
 from coterie.transport.control.agent_name import to_agent_name
 
 RESTART_DELAY_S = 1.0  # until an agent that died is started again
-SLOW_START_S = 15.0  # that a node may take to have room for an agent, without a warning
+SLOW_START_S = 15.0  # warn if a node has had no room for its agent for this long
 EXIT_LOST = EXIT_FAILED  # stands for the exit code of an agent whose node was lost
 CPU, GPU = "CPU", "GPU"
 ROUNDING = 1e-6  # 0.3 / 0.1 is a little less than 3
-CPU_PARTS = 1000  # Ray counts CPUs in parts
-MAX_NODE_NAME_LENGTH = 55  # in an agent's name, which may also have a number of its own
+CPU_PARTS = 1000  # Ray accepts fractional CPUs
+MAX_NODE_NAME_LENGTH = 55  # leaves room for a number in the agent's name
 
 
 @dataclass(frozen=True)
@@ -39,16 +39,16 @@ class Node:
 class AgentSlot:
     """A node, or a part of one, on which an agent can run."""
 
-    name: str  # of the agent
+    name: str  # the agent's name
     node_id: str
     num_gpus: int
     num_threads: int
-    num_cpus: float = 1.0  # that Ray reserves
+    num_cpus: float = 1.0  # the CPUs that Ray reserves
 
 
 @dataclass
 class AgentPlacement:
-    """An agent that was placed: where, how often it was started, and when it is started again."""
+    """A placed agent, with its slot and its restart state."""
 
     slot: AgentSlot
     starts: RestartCounter
@@ -56,12 +56,11 @@ class AgentPlacement:
     pid: int = 0  # once it runs
 
     def record_exit(self, exit_code: int, now_s: float) -> None:
-        """The agent has ended."""
+        """Record that the agent has ended, and schedule its restart if it gets one."""
         may_restart = self.starts.record_exit(now_s) and exit_code not in (EXIT_DONE, EXIT_REFUSED)
         self.restart_at_s = now_s + RESTART_DELAY_S if may_restart else math.inf
 
     def is_restart_due(self, now_s: float) -> bool:
-        """Whether the agent has ended and is to be started again now."""
         return self.restart_at_s is not None and now_s >= self.restart_at_s
 
 
@@ -74,7 +73,7 @@ class AgentPlacementPlan:
 
 
 def parse_node_table(rows: Iterable[Mapping[str, Any]]) -> tuple[Node, ...]:
-    """The living nodes of a node table, in order of their names.
+    """Return the living nodes of Ray's node table, sorted by name.
 
     >>> row = {"NodeID": "f0", "Alive": True, "NodeName": "pi", "Resources": {"CPU": 4.0}}
     >>> parse_node_table([row, {**row, "Alive": False}])
@@ -96,12 +95,11 @@ def parse_node_table(rows: Iterable[Mapping[str, Any]]) -> tuple[Node, ...]:
 def agent_slots(
     nodes: Sequence[Node], engine: Engine, held_names: Mapping[str, str]
 ) -> Iterator[AgentSlot]:
-    """All slots for agents: one on each node, or one for each GPU of a node that has some.
+    """Yield all slots for agents: one per node, or one per GPU of a node that has GPUs.
 
-    All agents share the one node of a cluster that is started for the run.
-
-    `held_names` maps agents to the ids of their nodes: a living node keeps its name, and another
-    node of the same name gets a number after it.
+    On a cluster that is started for the run, all agents share its only node. `held_names` maps
+    agents to the IDs of their nodes. A living node keeps its name, and another node with the same
+    name gets a number appended.
 
     >>> nodes = Node("f0", "pi", {"CPU": 4.0}), Node("f1", "box", {"CPU": 8.0, "GPU": 2.0})
     >>> [(s.name, s.num_gpus, s.num_threads) for s in agent_slots(nodes, Engine(kind="ray"), {})]
@@ -126,7 +124,7 @@ def agent_slots(
 
 
 def num_fitting_agents(node: Node, engine: Engine) -> int:
-    """How many agents a node has room for: one, or one for each GPU, as far as the rest suffices.
+    """Return how many agents fit on a node: one, or one per GPU, if resources allow.
 
     >>> box = Node("f1", "box", {"CPU": 3.0, "GPU": 4.0})
     >>> num_fitting_agents(box, Engine(kind="ray"))
@@ -148,14 +146,14 @@ def num_fitting_agents(node: Node, engine: Engine) -> int:
 
 
 def required_cpus(engine: Engine) -> float:
-    """The number of CPUs that a node needs for an agent."""
+    """Return the number of CPUs that a node needs for one agent."""
     return 1.0 if engine.cpus == AUTO else engine.cpus
 
 
 def reserved_cpus(engine: Engine, node: Node, num_agents: int) -> float:
-    """The number of CPUs that Ray reserves for each agent of a node.
+    """Return the number of CPUs that Ray reserves for each agent of a node.
 
-    One, unless none would be left: `ray.data` reads an agent's data in tasks that need a CPU.
+    This is 1, unless no CPU would be left for the tasks in which `ray.data` reads the agent's data.
 
     >>> [reserved_cpus(Engine(kind="ray"), Node("f0", "pi", {"CPU": n}), 1) for n in (1.0, 4.0)]
     [0.0, 1.0]
@@ -169,10 +167,10 @@ def reserved_cpus(engine: Engine, node: Node, num_agents: int) -> float:
 def plan_placements(
     nodes: Sequence[Node], placements: Mapping[str, AgentPlacement], engine: Engine, now_s: float
 ) -> AgentPlacementPlan:
-    """Fill free slots until as many agents run as the engine's settings ask for.
+    """Choose free slots until as many agents run as the engine's settings ask for.
 
-    Agents that run, or are about to be started again, stay. The agent of a node that is gone is
-    replaced on a node without one.
+    Agents that are running or about to be restarted keep their slots. The agent of a lost node is
+    replaced on a node that has none.
 
     >>> nodes = Node("f0", "a", {"CPU": 1.0}), Node("f1", "b", {"CPU": 1.0})
     >>> running = {"a": next_placement(AgentSlot("a", "f0", 0, 1), None, now_s=0.0)}
@@ -203,7 +201,7 @@ def plan_placements(
 def next_placement(
     slot: AgentSlot, previous: AgentPlacement | None, now_s: float
 ) -> AgentPlacement:
-    """The placement of an agent that is started now, for the first time or again."""
+    """Return the placement of an agent that is being started or restarted."""
     num_starts = previous.starts.num_starts if previous and previous.slot == slot else 0
     return AgentPlacement(slot, RestartCounter(now_s, num_starts + 1))
 

@@ -1,7 +1,7 @@
-"""Agents on the nodes of a Ray cluster, as the coordinator's process sees them.
+"""Supervises agents on a Ray cluster from the coordinator's process.
 
-A process of its own, the placer, is the client of the cluster. It may end with the cluster and is
-then started again; running agents are adopted.
+A separate process, the placer, is the cluster's client. If it exits with the cluster, it is
+restarted and adopts the running agents.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SHUTDOWN_TIMEOUT_S = 6.0
 
 @dataclass
 class RayAgents(AgentSupervisor):
-    """Passes orders to the placer, and its reports to the coordinator."""
+    """Sends commands to the placer, and passes its reports to the coordinator."""
 
     run_folder: Path
     endpoint: str
@@ -60,15 +60,15 @@ class RayAgents(AgentSupervisor):
         self._send_command(kill=name)
 
     def reap(self, now_s: float, restart_after_s: float) -> Iterator[AgentExit]:
-        """Agents that ended since the last call; the placer starts them again by itself."""
+        """Yield the agents that have ended since the last call. The placer restarts them."""
         for line in self._read_lines():
             yield from self._handle_report(json.loads(line), now_s)
         if self.placer is not None and (exit_code := self.placer.poll()) is not None:
             self.placer, self.restart_at_s = None, now_s + RESTART_DELAY_S
             last_line = last_log_line(self.run_folder / f"{PLACER_LOG_NAME}.log")
-            text = f"the client of the Ray cluster ended with code {exit_code}: {last_line}"
+            text = f"The Ray client ended with code {exit_code}: {last_line.removesuffix('.')}."
             self.startup_error = "" if self.cluster else text
-            self.log(events.RunWarning(text=f"{text}; the agents continue"))
+            self.log(events.RunWarning(text=f"{text} The agents continue."))
         elif self.placer is None and now_s >= self.restart_at_s:
             self.start()
 

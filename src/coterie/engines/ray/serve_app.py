@@ -1,4 +1,4 @@
-"""Deploys a trained model through Ray Serve, which places, watches and restarts its replicas.
+"""Deploys a trained model with Ray Serve, which places, watches and restarts its replicas.
 
 `coterie.engines.ray.serve_app:build` is the `import_path` in a file of Ray Serve or of KubeRay.
 """
@@ -26,33 +26,43 @@ from coterie.errors import JobError, JoinError
 from coterie.serving.http.access import Access
 from coterie.serving.http.app import ServingApp
 
-DEPLOYMENT = "model"  # under which files of Ray Serve set replicas and their resources
-MAX_ONGOING = 1024  # of a replica, and again in a proxy's queue; Ray's 5 would allow no batches
+DEPLOYMENT = "model"  # the name by which Ray Serve files configure the replicas
+MAX_ONGOING = 1024  # requests per replica and per proxy queue; Ray's default of 5 prevents batching
 LOGGING = {"enable_access_log": False, "log_level": "WARNING"}
 
 
 def build(args: Mapping[str, Any]) -> Any:
-    """The application of Ray Serve; `args` has the keys of `ServeArguments`."""
+    """Build the Ray Serve application that serves a trained model.
+
+    Args:
+        args: The `args` of the application in a Ray Serve file, with the keys of `ServeArguments`.
+
+    Returns:
+        The bound deployment.
+
+    Raises:
+        JobError: If an argument is invalid, or `token_file` is missing.
+    """
     arguments = validate(ServeArguments, dict(args), "args", "args", "correct them")
     if not arguments.token_file:
         raise JobError(
-            "expected token_file in args, since other machines reach Ray Serve, found none; name "
-            "a file on the nodes that holds the token for clients"
+            "`token_file` is missing from args. Other machines can reach Ray Serve, so name a "
+            "file on the nodes that contains the clients' token."
         )
     return _deployment(arguments).bind()
 
 
 @contextmanager
 def connected(address: str, http_options: Mapping[str, Any]) -> Iterator[None]:
-    """Run Ray Serve on a cluster as long as the context lasts; JobError if it runs already."""
+    """Run Ray Serve on a cluster within the context. Raise JobError if it is already running."""
     try:
         connect(address)
         logging.getLogger("ray.serve").disabled = True
         if (status := serve.status()).proxies or status.applications:
-            # It would keep its address, whatever was asked for, and others may depend on it.
+            # A running Ray Serve would ignore the requested address, and others may depend on it.
             raise JobError(
-                f"expected to start Ray Serve at {address}, found it running; end it with: serve "
-                f"shutdown, or add {__name__}:build to its applications"
+                f"Ray Serve is already running at {address}. Stop it with `serve shutdown`, or "
+                f"add {__name__}:build to its applications."
             )
         with ExitStack() as stack:
             stack.callback(serve.shutdown)
@@ -60,7 +70,8 @@ def connected(address: str, http_options: Mapping[str, Any]) -> Iterator[None]:
             yield
     except (RayError, ConnectionError, TimeoutError) as error:
         raise JoinError(
-            f"expected Ray Serve at {address}, found: {failure_reason(error)}; see ray status"
+            f"Ray Serve failed at {address}: {failure_reason(error)}. Check the cluster with ray "
+            "status."
         ) from None
     finally:
         ray.shutdown()
@@ -70,7 +81,7 @@ def connected(address: str, http_options: Mapping[str, Any]) -> Iterator[None]:
 def deployed(
     arguments: ServeArguments, access: Access, host: RunHost, num_replicas: int
 ) -> Iterator[AskHost]:
-    """Let replicas answer as long as the context lasts; they finish what they have accepted."""
+    """Run replicas within the context. At its end, they finish the requests they have accepted."""
     resources = _resources(arguments.device, num_replicas)
     here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=False)
     placed = ray.remote(RunHost).options(num_cpus=0, scheduling_strategy=here, max_restarts=-1)
@@ -83,22 +94,23 @@ def deployed(
     except RuntimeError as error:
         application = serve.status().applications.get(arguments.name)
         status = application and application.deployments.get(DEPLOYMENT)
-        cause = RuntimeError(status.message) if status else error  # only that has the traceback
+        # Only the status has the traceback.
+        cause = RuntimeError(status.message) if status else error
         reason = re.sub(r"^coterie\.errors\.\w+: ", "", failure_reason(cause))
-        raise JobError(f"a replica on Ray could not open the model: {reason}") from None
+        raise JobError(f"A replica on Ray could not open the model: {reason}") from None
     yield ask_host
     serve.delete(arguments.name)
 
 
 def _resources(device: str, num_replicas: int) -> dict[str, int]:
-    """What a replica reserves: a CPU, and a GPU if there are any. Ray would wait without a word."""
+    """Return a replica's CPU and GPU reservation, checked because Ray would wait silently."""
     free = ray.available_resources()
     needed = [CPU, GPU] if free.get(GPU) and device != "cpu" else [CPU]
     for kind in needed:
         if free.get(kind, 0) < num_replicas:
             raise JobError(
-                f"expected a free {kind} for each of {num_replicas} replicas on the Ray cluster, "
-                f"found {free.get(kind, 0):g}; add nodes, or choose fewer --replicas"
+                f"Each of the {num_replicas} replicas needs a free {kind}, but the Ray cluster "
+                f"has {free.get(kind, 0):g}. Add nodes, or choose fewer --replicas."
             )
     return {"num_cpus": 1, "num_gpus": int(GPU in needed)}
 
@@ -116,10 +128,10 @@ def _deployment(
         return opened[-1]
 
     class Replica:
-        """Ray Serve calls `__del__` after the last answer."""
+        """A replica. Ray Serve calls `__del__` after its last response."""
 
         def check_health(self) -> None:
-            """Ray Serve replaces a replica for which this raises."""
+            """Raise an error if the model hangs, so that Ray Serve replaces the replica."""
             if any(app.is_hung for app in opened):
                 raise RuntimeError("The model hangs.")
 

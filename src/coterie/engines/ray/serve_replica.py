@@ -1,4 +1,4 @@
-"""What a replica of Ray Serve runs: the application of `coterie serve`. Ray is not imported."""
+"""Runs the application of `coterie serve` in a Ray Serve replica, without importing Ray."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ AskHost = Callable[..., Any]  # calls a method of a `RunHost` by name
 
 
 class ServeArguments(BaseModel):
-    """The `args` of an application in a file of Ray Serve: options of `coterie serve`."""
+    """The `args` of an application in a Ray Serve file: options of `coterie serve`."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, coerce_numbers_to_str=True)
 
@@ -45,18 +45,18 @@ class ServeArguments(BaseModel):
     max_wait_s: NonNegativeFloat = Limits.max_wait_s
 
     def access(self) -> Access:
-        """What clients need. The file is not made: each node would make another token."""
+        """Read the clients' token. The file must exist, or each node would create its own."""
         if not Path(self.token_file).is_file():
             raise JobError(
-                f"expected a file with the clients' token on every node, found {self.token_file!r} "
-                "missing; name it as token_file in args"
+                f"The token file {self.token_file!r} is missing on this node. Put a file with the "
+                "clients' token on every node, and name it as `token_file` in args."
             )
         return Access.choose("", Path(self.token_file))
 
 
 @dataclass
 class RunHost:
-    """Stays on the node of the command: gives replicas its run, and takes their figures."""
+    """An actor on the command's node that sends the run to replicas and collects their reports."""
 
     source: Source
     step: str
@@ -65,35 +65,35 @@ class RunHost:
     _obstacle: str = ""
 
     def describe(self) -> tuple[dict[str, Any], dict[str, str]] | None:
-        """The job, and its code if that is shipped; None where nodes open the source themselves."""
+        """Return the job and its shipped code, or None if nodes open the source themselves."""
         if (job := self.source.job) is None:
             return None
         code = check_shippable(read_sources(job)) if self.ships_code else {}
         return job.model_dump(by_alias=True, mode="json"), code
 
     def newest_version(self) -> str:
-        """That of `files`; cheap."""
+        """Return the version that `files` would return, without reading the weights."""
         return self.source.newest_version(self.step)
 
     def files(self) -> ModelFiles:
-        """The weights as they are now."""
+        """Return the current weights."""
         found = ModelFiles.read(self.source, self.step)
         return replace(found, files={name: bytes(each) for name, each in found.files.items()})
 
     def report(self, replica: str, fields: dict[str, Any]) -> None:
-        """Keep what a replica has done."""
+        """Store a replica's report."""
         self._reports.setdefault(replica, []).append(fields)
 
     def report_obstacle(self, obstacle: str) -> None:
-        """Keep the reason why a replica runs each request alone."""
+        """Store the reason why a replica cannot batch requests."""
         self._obstacle = obstacle
 
     def obstacle(self) -> str:
-        """That reason, for the command to print: users do not see the logs of replicas."""
+        """Return why replicas cannot batch requests, since users do not see their logs."""
         return self._obstacle
 
     def take_reports(self) -> dict[str, list[dict[str, Any]]]:
-        """What each has reported since the last call."""
+        """Return each replica's reports since the last call."""
         taken, self._reports = self._reports, {}
         return taken
 
@@ -102,7 +102,7 @@ class RunHost:
 def open_replica(
     arguments: ServeArguments, access: Access, ask_host: AskHost | None = None, name: str = ""
 ) -> Iterator[ServingApp]:
-    """The application of a replica, with newer weights as soon as there are."""
+    """Open a replica's application, which loads newer weights as soon as they appear."""
     limits = Limits(arguments.max_batch, arguments.max_wait_s, arguments.max_body_mb << 20)
     with ExitStack() as stack:
         newer = _models(arguments, ask_host, stack)

@@ -29,7 +29,7 @@ class AgentCoroutine:
     generator: Generator[Any, Any, Any]
     waits_for: Literal["", "message", "data", "collective", "result", "background sync"] = ""
     schedule_version: int = 0  # events that were scheduled for an earlier version are ignored
-    channel: str = ""  # of the data that it waits for
+    channel: str = ""  # the channel that it waits on
     result: Any = None  # once it is done
     is_done: bool = False
     convert_answer: Callable[[Any], Any] | None = None  # applied to the next answer
@@ -37,7 +37,7 @@ class AgentCoroutine:
 
 @dataclass
 class SimulatedAgent:
-    """A simulated agent process; the parameter server is one without a device."""
+    """A simulated agent process. The parameter server is an agent without a device."""
 
     device: Device | None
     inbox: deque[Any] = field(default_factory=deque)
@@ -54,7 +54,7 @@ class SimulatedAgent:
 
     @property
     def coroutines(self) -> list[AgentCoroutine]:
-        """The coroutines that run."""
+        """The running coroutines."""
         return [
             coroutine
             for coroutine in (self.main_coroutine, self.background_sync)
@@ -62,11 +62,11 @@ class SimulatedAgent:
         ]
 
     def has_abort_order(self) -> bool:
-        """Whether a message waits that aborts collective operations."""
+        """Return whether a queued message aborts collective operations."""
         return any(getattr(message, "at_once", False) for message in self.inbox)
 
     def take_server_message(self, channel: str) -> tuple[str, bytes] | None:
-        """The next data on a channel, as (origin, data)."""
+        """Remove and return the next (origin, data) on a channel, if any."""
         for index, (origin, message_channel, data) in enumerate(self.server_messages):
             if message_channel == channel:
                 del self.server_messages[index]
@@ -75,7 +75,7 @@ class SimulatedAgent:
 
 
 def collective_call(name: str, membership_version: int, effect: Any) -> PendingCollective:
-    """The collective operation that an effect takes part in."""
+    """Return the collective operation that an effect takes part in."""
     match effect:
         case effects.FormGroup():
             return PendingCollective(membership_version, "form")
@@ -97,7 +97,7 @@ def collective_call(name: str, membership_version: int, effect: Any) -> PendingC
 def collective_cost_s(
     call: PendingCollective, members: tuple[str, ...], links: tuple[Link, ...]
 ) -> float:
-    """Seconds that a collective operation takes on the links among its members."""
+    """Return the duration of a collective operation on the links among its agents."""
     if call.op == "form":
         return GROUP_SETUP_S
     vectors = call.parts if call.op == "shuffle" else (call.vector_N,)
@@ -113,7 +113,7 @@ def collective_cost_s(
 
 
 def value_or_error(run: Callable[[], Any]) -> Any:
-    """The value of a computation, or the error to raise in the worker."""
+    """Return the result of a computation, or the error to raise in the worker."""
     try:
         return run()
     except CoterieError as error:
@@ -121,7 +121,7 @@ def value_or_error(run: Callable[[], Any]) -> Any:
 
 
 def free_memory_bytes(name: str, world: World) -> int:
-    """The free memory that a machine's agent reports; practically unlimited if it is unknown."""
+    """Return the free memory that an agent reports, or 1 TiB if it is not described."""
     reported_bytes = next(
         (device.memory_bytes for device in world.devices if device.name == name), None
     )
@@ -131,9 +131,9 @@ def free_memory_bytes(name: str, world: World) -> int:
 def pipeline_pass(
     agent: SimulatedAgent, effect: effects.RunPipeline, name: str, world: World
 ) -> tuple[float, Any]:
-    """Seconds of a batch in a pipeline, and one worker's loss with the seconds of its own stage.
+    """Return the time of a batch in a pipeline, and one stage's loss and own time.
 
-    Without known layers all stages are taken to be equally long, and transfers to take no time.
+    If the layers are unknown, all stages take equally long and transfers take no time.
     """
     assert agent.worker is not None
     assert agent.device is not None

@@ -41,7 +41,7 @@ class ClusterSimulation(Simulation):
         self._links_by_reporter = lru_cache(maxsize=2)(self._group_by_reporter)
 
     def enable_failures(self, rate_factor: float) -> None:
-        """From now on machines fail `rate_factor` times as often as described, and restart."""
+        """Make machines fail `rate_factor` times as often as described, and restart them."""
         for device in self._world.devices:
             generator = random.Random(f"{self.coordinator.run.job.seed} {device.name}")
             self._schedule_failure(
@@ -99,7 +99,7 @@ class ClusterSimulation(Simulation):
         )
 
     def _unreported_links(self, name: str) -> tuple[tuple[str, float, float], ...]:
-        """A member's links that the coordinator has no measurements of yet."""
+        """Return an agent's links that the coordinator has no measurements of."""
         return tuple(
             (link.b if name == link.a else link.a, link.latency_s, link.bytes_per_s)
             for link in self._links_by_reporter(self.coordinator.run.membership.group.version).get(
@@ -109,7 +109,7 @@ class ClusterSimulation(Simulation):
         )
 
     def _group_by_reporter(self, version: int) -> Mapping[str, Sequence[Link]]:
-        """The links that each member of the group reports, each link once."""
+        """Assign each link to one agent of the group, which reports it."""
         members = self.coordinator.run.membership.group.members
         member_set = frozenset(members)
         everyone = (device.name for device in self._world.devices)

@@ -1,4 +1,4 @@
-"""Carries out what simulated agents ask for: computing, sending, receiving, collectives."""
+"""Performs the effects of simulated agents: computing, messages and collective operations."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class EffectEngine(VirtualTimeEngine):
         self._last_sum: tuple[World, tuple[tuple[str, ...], int], float] | None = None
 
     def _send_via_server(self, sender: str, receiver: str, channel: str, data: bytes) -> None:
-        """Data to or from the parameter server arrives after its time on the member's link."""
+        """Deliver data to or from the parameter server after its transfer time."""
         member = sender if receiver == messages.SERVER else receiver
         links = [link for link in self._world.links if member in (link.a, link.b)]
         seconds = min(
@@ -58,7 +58,8 @@ class EffectEngine(VirtualTimeEngine):
         server = self._agents.get(messages.SERVER)
 
         def arrive() -> None:
-            if server is self._agents.get(messages.SERVER):  # else the server died meanwhile
+            # Otherwise the server has died in the meantime.
+            if server is self._agents.get(messages.SERVER):
                 self._run_in_agent(
                     receiver, lambda: self._deliver_data(receiver, sender, channel, data)
                 )
@@ -118,7 +119,7 @@ class EffectEngine(VirtualTimeEngine):
     def _perform_effect(
         self, name: str, agent: SimulatedAgent, coroutine: AgentCoroutine, effect: Any
     ) -> Any:
-        """The result of an effect, or PENDING if it takes time or needs other agents."""
+        """Return an effect's result, or PENDING if it takes time or needs other agents."""
         match effect:
             case effects.Now():
                 return self._now_s
@@ -209,7 +210,7 @@ class EffectEngine(VirtualTimeEngine):
         run: Any,
         batches: tuple[int, ...],
     ) -> None:
-        """Sum all parts at once, from the time at which the first would have been sent."""
+        """Sum all gradient buckets at once, starting when the first would be sent."""
         assert agent.device is not None
         parts: list[Tensor] = []
         value = value_or_error(lambda: run(parts.append))
@@ -239,7 +240,7 @@ class EffectEngine(VirtualTimeEngine):
         )
 
     def _sum_s(self, name: str, total: effects.AllReduce) -> float:
-        """Seconds of a sum over a member's group, found once for all members."""
+        """Return the time of an all-reduce in an agent's group, cached for the others."""
         members = self._memberships[name].members
         key = members, total.vector_N.nbytes
         if (
@@ -258,7 +259,7 @@ class EffectEngine(VirtualTimeEngine):
         coroutine: AgentCoroutine,
         effect: effects.RunPipeline,
     ) -> None:
-        """One stage's part of a batch, which ends when the batch has passed all stages and back."""
+        """Run one stage of a batch, which ends after the whole backward pass."""
         world = replace(
             self._world, chain=self._world.chain or self.coordinator.run.measurements.model_layers
         )

@@ -10,14 +10,19 @@ from coterie.world import Device, World
 
 @dataclass(frozen=True)
 class Fault:
-    """A fault, the virtual time at which it begins, and how long it lasts (None: for ever).
+    """A fault that starts at a virtual time and lasts `recover_after_s`, or forever if None.
 
-    kill: the agent ends, and is started again. stop: it neither computes nor communicates.
-    cut: it computes, but its messages and collective operations wait. stuck: it sends heartbeats,
-    but no computation ends. slow: its computations take `factor` times as long. quota: likewise,
-    by a CPU quota that its machine reports. narrow: transfers between it and `peer`, or all
-    others, take `factor` times as long. coordinator: the coordinator is killed, and another one
-    continues from the event log. store: the store of knowledge updates cannot be reached.
+    The kinds are:
+
+    - kill: The agent exits, and is restarted when it recovers.
+    - stop: The agent neither computes nor communicates.
+    - cut: The agent computes, but its messages and collective operations are held back.
+    - stuck: The agent sends heartbeats, but no computation finishes.
+    - slow: The agent's computations take `factor` times as long.
+    - quota: The agent is slowed in the same way by a CPU quota, which its machine reports.
+    - narrow: Transfers between the agent and `peer`, or all others, take `factor` times as long.
+    - coordinator: The coordinator is killed, and a new one continues from the event log.
+    - store: The store of knowledge updates is unreachable.
     """
 
     member: str  # ignored for the coordinator and the store
@@ -31,7 +36,7 @@ class Fault:
 
 
 def slowed(device: Device, factor: float) -> Device:
-    """A device that takes `factor` times as long.
+    """Return a device that takes `factor` times as long.
 
     >>> slowed(Device("pi", 0.25, 0.5, 64), 2.0).step_s(2)
     2.5
@@ -44,7 +49,7 @@ def slowed(device: Device, factor: float) -> Device:
 
 
 def degraded(world: World, fault: Fault) -> World:
-    """The world with the device, or the links, that a fault makes slower."""
+    """Return the world with the device or the links slowed down by a fault."""
     if fault.kind in ("slow", "quota"):
         return world.with_device(slowed(world.device(fault.member), fault.factor))
     return world.with_links(

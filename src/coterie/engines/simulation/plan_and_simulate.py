@@ -50,8 +50,8 @@ if TYPE_CHECKING:
 MEASURE_S = 0.6  # at each of two batch sizes
 BYTES_PER_PARAMETER = 32  # weights, gradient, optimizer state, global parameters, messages
 NUM_TENSORS = 24  # assumed for a model of which only the number of parameters is known
-NEVER_S = 1e9  # between two checkpoints of a simulated run, as their cost is not known
-MAX_SHOWN_MACHINES = 24  # the events of single machines are shown for at most this many
+NEVER_S = 1e9  # a checkpoint interval for simulations, which cannot price checkpoints
+MAX_SHOWN_MACHINES = 24  # larger clusters show no events of single machines
 PER_MACHINE_EVENTS = ("agent", "link", "measured", "pause", "work", "pace")
 
 
@@ -67,7 +67,7 @@ def plan(job: Job, cluster: Cluster, load: JobStepCost | None = None) -> Forecas
 def plan_within(
     job: Job, cluster: Cluster, budget_per_h: float, load: JobStepCost | None = None
 ) -> BudgetPlan:
-    """Choose the machines of a described cluster that pay off for a job."""
+    """Choose the machines of a described cluster that are worth their cost for a job."""
     _check_has_agents(job)
     _check_names(cluster)
     return plan_budget(cluster, _job_request(job, cluster, load), budget_per_h)
@@ -80,8 +80,8 @@ def plan_several(
     names = [job.name for job in jobs]
     if duplicate := next((name for name in names if names.count(name) > 1), None):
         raise JobError(
-            f"expected jobs of different names, found {duplicate} twice; name each job once, or "
-            "rename one of them in its file"
+            f"Two jobs are called {duplicate}. Name each job once, or rename one of them in its "
+            "file."
         )
     _check_names(cluster)
     paired = zip(jobs, loads or [None] * len(jobs), strict=True)
@@ -89,7 +89,7 @@ def plan_several(
 
 
 def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobRequest:
-    """What the allocation needs to know of a job."""
+    """Describe a job for the allocation of machines."""
     known, strategy = cluster.for_job(job.name).task, _requested_strategy(job)
     selects_parameters = strategy is not None and any(
         isinstance(transform, Only) for transform in strategy.transforms
@@ -111,7 +111,7 @@ def _job_request(job: Job, cluster: Cluster, load: JobStepCost | None) -> JobReq
 
 
 def approximate_layout(num_values: int) -> Layout:
-    """A plausible layout of a model with so many parameters; strategies split it by tensors.
+    """Return a plausible layout with this many parameters, for per-tensor strategies.
 
     >>> approximate_layout(250).shapes[:2], approximate_layout(250).size
     (((3, 3), (3, 3)), 250)
@@ -128,7 +128,7 @@ def _requested_strategy(job: Job) -> Strategy | None:
 
 
 def measure_stages(job: Job) -> tuple[Layer, ...]:
-    """The cost of each stage, if the job's strategy is a pipeline."""
+    """Measure the cost of each stage, if the job's strategy is a pipeline."""
     return measure(job, seconds=0.0).chain if cuts_of(_requested_strategy(job)) else ()
 
 
@@ -162,10 +162,10 @@ def simulate(
     kills: Sequence[tuple[str, float]] = (),
     failure_rate_factor: float = 0.0,
 ) -> RunEnd:
-    """Run a job on a described cluster in virtual time; the exit code and the summary.
+    """Run a job on a described cluster in virtual time, and record it in a run folder.
 
-    `kills` are machines with virtual seconds. With a factor, machines also fail by themselves, so
-    many times as often as described.
+    `kills` lists machines with the virtual seconds at which they are killed. With a
+    `failure_rate_factor`, machines also fail at random, that many times as often as described.
     """
     from coterie.engines.simulation.described_cluster import ClusterSimulation
 
@@ -241,7 +241,7 @@ def _summary(result: SimulationResult, folder: Path) -> events.Summary:
 
 @contextmanager
 def _torch_threads(num: int) -> Iterator[None]:
-    """Compute with so many threads within the block."""
+    """Use this number of torch threads within the block."""
     import torch
 
     before = torch.get_num_threads()
@@ -254,18 +254,18 @@ def _torch_threads(num: int) -> Iterator[None]:
 
 @contextmanager
 def _single_threaded() -> Iterator[None]:
-    """Compute with one thread: simulated agents take turns on small batches."""
+    """Use one torch thread, because simulated agents take turns on small batches."""
     with _torch_threads(1), fork_random_state():
         yield
 
 
 def on_all_machines(job: Job, cluster: Cluster) -> Job:
-    """The job with every machine of the cluster as an agent, without settings for this machine."""
+    """Return the job with one agent per machine, without settings for local agents."""
     _check_has_agents(job)
     _check_names(cluster)
     data = job.model_dump(by_alias=True, mode="json")
     kept = {key: data["agents"][key] for key in ("join_timeout_s", "use_all")}
-    # Remote agents, so that the job may use the cluster's names for its machines.
+    # The agents are remote, so that the job can use the names of the cluster's machines.
     data["agents"] = {"local": 0, "remote": cluster.num_machines, **kept}
     return parse_job({**data, "baselines": [], "drill": None, "checkpoint_every_s": NEVER_S})
 
@@ -278,7 +278,7 @@ def _check_has_agents(job: Job) -> None:
 def _check_names(cluster: Cluster) -> None:
     if SERVER in (machine.name for machine in cluster.machines):
         raise JobError(
-            f"expected no machine called {SERVER} as parameter servers are, found one; rename it"
+            f"A machine is called {SERVER}, which is reserved for the parameter server. Rename it."
         )
 
 
@@ -295,9 +295,9 @@ def _check_memory(num_agents: int, num_values: int) -> None:
     free_bytes = memory_available_bytes()
     if needed_bytes > free_bytes:
         raise JobError(
-            f"expected memory for {num_agents:,} agents with {num_values:,} parameters each, "
-            f"which is about {needed_bytes / 1e9:,.3g} GB, found {free_bytes / 1e9:,.3g} GB; "
-            "simulate fewer machines or a smaller model"
+            f"Simulating {num_agents:,} agents with {num_values:,} parameters each needs about "
+            f"{needed_bytes / 1e9:,.3g} GB of memory, but only {free_bytes / 1e9:,.3g} GB are "
+            "free. Simulate fewer machines or a smaller model."
         )
 
 
@@ -310,22 +310,23 @@ def _faults(
         if name not in names:
             known = ", ".join(sorted(names)[:3])
             raise JobError(
-                f"expected --kill to name a machine of the cluster, such as {known}, found {name!r}"
+                f"--kill names {name!r}, which is not a machine of the cluster. Name one such as "
+                f"{known}."
             )
     return tuple(Fault(name, at_s, cluster.restart_s) for name, at_s in kills)
 
 
 def _missed_kills(kills: Sequence[tuple[str, float]], end_s: float) -> Iterator[str]:
-    """What to say of machines that were to be killed after the end.
+    """Yield a warning for each kill that was scheduled after the end of the run.
 
     >>> print(*_missed_kills([("pi-2", 20.0), ("pi-3", 4.0)], 8.04))
-    pi-2 was not killed at 20 s: the run had ended after 8.0 s; choose an earlier time
+    pi-2 was not killed at 20 s, because the run ended after 8.0 s. Choose an earlier time.
     """
     for name, at_s in kills:
         if at_s >= end_s:
             yield (
-                f"{name} was not killed at {at_s:,g} s: the run had ended after {end_s:.1f} s; "
-                "choose an earlier time"
+                f"{name} was not killed at {at_s:,g} s, because the run ended after {end_s:.1f} "
+                "s. Choose an earlier time."
             )
 
 
@@ -341,7 +342,7 @@ def _start_event(job: Job, world: World) -> events.Run:
 
 
 def parse_kill(text: str) -> tuple[str, float]:
-    """A machine and the virtual second at which it is killed, as NAME@SECONDS.
+    """Parse NAME@SECONDS into a machine and the virtual time at which it is killed.
 
     >>> parse_kill("pi-3@12.5")
     ('pi-3', 12.5)
@@ -352,12 +353,12 @@ def parse_kill(text: str) -> tuple[str, float]:
     except ValueError:
         at_s = -1.0
     if not (name and separator and 0 <= at_s < float("inf")):
-        raise JobError(f"expected --kill NAME@SECONDS, such as pi-3@12.5, found {text!r}")
+        raise JobError(f"--kill takes NAME@SECONDS, such as pi-3@12.5, but it got {text!r}.")
     return name, at_s
 
 
 def plan_answers(job: Job, cluster: Cluster) -> ServingPlan:
-    """How the cluster answers its requests with a job's model; JobError if it cannot."""
+    """Plan how a cluster serves a job's model. Raise JobError if it cannot."""
     model = build_learner(job).model
     model_bytes = sum(values.nbytes for values in model.state_dict().values())
     return plan_serving(cluster, model_bytes, measure(job, seconds=0.0).chain)

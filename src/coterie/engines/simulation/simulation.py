@@ -1,7 +1,7 @@
-"""Simulates a whole run in one process: real gradients and decisions, in virtual time.
+"""Simulates a whole run in one process, with real gradients and decisions in virtual time.
 
-The coordinator and the workers are those of a real run. Clocks, networks and failures are
-simulated, from a `World` that holds the speeds of machines and links.
+The coordinator and the workers are the real ones. Clocks, networks and failures are simulated from
+a `World`, which holds the speeds of machines and links.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class SimulationResult:
     summary: dict[str, Any]
     checkpoints: list[CheckpointData]
     workers: dict[str, Worker]  # except those of agents that died
-    seconds: float  # of virtual time
+    seconds: float  # virtual time
 
 
 class Simulation(EffectEngine):
@@ -81,7 +81,7 @@ class Simulation(EffectEngine):
 
     def _process_next_event(self) -> bool:
         if self.coordinator.run.membership.server.is_used and not self._is_server_started:
-            self._is_server_started = True  # one that dies is replaced once it is evicted
+            self._is_server_started = True  # a server that dies is replaced when it is evicted
             self._start_agent(messages.SERVER)
         return super()._process_next_event()
 
@@ -104,7 +104,7 @@ class Simulation(EffectEngine):
         self._send_to_coordinator(name, hello)
 
     def _remove_agent(self, member: str) -> None:
-        """Withdraw the results of collectives that other members have not received yet."""
+        """Withdraw the results of collectives that other agents have not received yet."""
         self._transport.withdraw(member)
         membership = self._memberships.get(member)
         for name, agent in self._agents.items():
@@ -114,7 +114,7 @@ class Simulation(EffectEngine):
                     coroutine.waits_for = "collective"
 
     def _apply_slowdown(self, fault: Fault) -> None:
-        """Change speeds from now on; computations and transfers that have begun keep theirs."""
+        """Change speeds from now on. Computations and transfers in progress keep theirs."""
         self._world = degraded(self._world, fault)
         if fault.kind == "quota":
             self._granted_cores[fault.member] /= fault.factor
@@ -177,6 +177,6 @@ def simulate(
     faults: Sequence[Fault] = (),
     resume: ResumeState | None = None,
 ) -> SimulationResult:
-    """Run a job on a described world; the same arguments give the same result, bit for bit."""
+    """Run a job on a described world. The same arguments give bitwise the same result."""
     with fork_random_state():
         return Simulation(job, setup, world, faults, resume).run()

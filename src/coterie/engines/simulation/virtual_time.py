@@ -15,7 +15,7 @@ from coterie.engines.simulation.faults import Fault
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.transport.control import messages
 
-MESSAGE_LATENCY_S = 0.001  # of a control message
+MESSAGE_LATENCY_S = 0.001  # for control messages
 DEATH_DETECTION_S = 0.01  # until the engine reports a death
 HEARTBEAT_S = 0.25
 SERVER_RESTART_S = 0.5  # until an evicted server is replaced
@@ -35,13 +35,13 @@ class CoordinatorDriver:
         self.coordinator = make_coordinator(())
         self.is_running = True
         self.incarnation = 1  # counts coordinators: the messages of a dead one are lost
-        self._pids: dict[str, int] = {}  # of the agents that are known
+        self._pids: dict[str, int] = {}
         self._identity_queries = IdentityQueries()
         self.events: list[dict[str, Any]] = []
         self.checkpoints: list[CheckpointData] = []
 
     def receive(self, name: str, message: Any, now_s: float) -> None:
-        """Pass on an agent's message; ask an unknown agent for its identity."""
+        """Pass on an agent's message, or ask an unknown agent to introduce itself."""
         if not self.is_running:
             return
         hello = message.hello if isinstance(message, messages.Reconnected) else message
@@ -50,7 +50,7 @@ class CoordinatorDriver:
                 name in self.coordinator.run.membership.members
                 and self._pids.get(name) == hello.pid
             ):
-                return  # it answered two queries
+                return  # a duplicate response to two queries
             self._pids[name] = hello.pid
         if name in self._pids:
             self.coordinator.receive(name, message, now_s)
@@ -60,12 +60,11 @@ class CoordinatorDriver:
             self._send_to_agent(name, messages.WhoAreYou())
 
     def report_death(self, name: str, now_s: float) -> None:
-        """The engine reports that an agent died."""
+        """Tell the coordinator that an agent has died."""
         if self.is_running:
             self.coordinator.handle_loss(name, "killed", now_s)
 
     def tick(self, now_s: float) -> None:
-        """Time has passed."""
         if self.is_running:
             self.coordinator.tick(now_s)
 
@@ -87,14 +86,13 @@ class CoordinatorDriver:
         run.outbox.clear()
 
     def log_event(self, now_s: float, kind: str, fields: Mapping[str, Any]) -> None:
-        """Record an event."""
         stamp = {"seq": len(self.events), "time_s": now_s, "kind": kind}
         self.events.append({**stamp, **fields})
 
     def kill_coordinator(self) -> bool:
-        """Kill the coordinator; False if there is none, or before its first decision.
+        """Kill the coordinator, and return whether it was killed.
 
-        Until then the launcher does not start another one.
+        It is not killed before its first decision, because a real run would not restart it then.
         """
         if not self.is_running or not self.coordinator.run.has_begun:
             return False
@@ -104,7 +102,7 @@ class CoordinatorDriver:
         return True
 
     def restart_coordinator(self, now_s: float) -> None:
-        """Start another coordinator, which knows the events but no agents yet."""
+        """Start a new coordinator, which knows the events but no agents yet."""
         self.coordinator, self.is_running = self._make_coordinator(self.events), True
         self.coordinator.start(now_s)
 
@@ -126,7 +124,7 @@ class VirtualTimeEngine(ABC):
 
     @property
     def coordinator(self) -> Coordinator:
-        """The present coordinator, or the last one."""
+        """The current coordinator, or the last one if it was killed."""
         return self._driver.coordinator
 
     @abstractmethod
@@ -135,7 +133,7 @@ class VirtualTimeEngine(ABC):
 
     @abstractmethod
     def _remove_agent(self, member: str) -> None:
-        """Abort what other agents wait for from an agent that died."""
+        """Abort the operations in which other agents wait for a dead agent."""
 
     @abstractmethod
     def _apply_slowdown(self, fault: Fault) -> None:
@@ -150,7 +148,7 @@ class VirtualTimeEngine(ABC):
         heapq.heappush(self._queue, (self._now_s + seconds, self._num_scheduled, action))
 
     def _process_next_event(self) -> bool:
-        """Execute the next action; False if there is none."""
+        """Execute the next action. Return False if there is none."""
         if not self._queue:
             return False
         self._now_s, _, action = heapq.heappop(self._queue)
@@ -171,10 +169,11 @@ class VirtualTimeEngine(ABC):
     def _run_in_agent(
         self, name: str, action: Callable[[], None], is_internal: bool = False
     ) -> None:
-        """Execute an action in an agent at once, or once its fault is over.
+        """Execute an action in an agent now, or when its fault is over.
 
-        A stopped agent does nothing; one that is cut off only what is internal; one that is stuck
-        only what is not.
+        A stopped agent executes nothing. An agent that is cut off executes only internal actions,
+        and
+        a stuck agent executes only the others.
         """
         agent = self._agents.get(name)
         if agent is not None and is_internal and agent.stuck_actions is not None:
