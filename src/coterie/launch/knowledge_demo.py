@@ -15,9 +15,10 @@ from typing import Any
 from coterie.config.installed import check_installed
 from coterie.config.job import Job, parse_job
 from coterie.errors import TrainingError
-from coterie.launch.separate_tasks_run import SeparateTasksRun
+from coterie.launch.separate_tasks import train_separate_tasks
 from coterie.runs.event_text import EventCallback
 from coterie.runs.folders import reserve_folder
+from coterie.runs.recorder import RunRecorder
 from coterie.runs.run_lock import exclusive_use
 
 NUM_AGENTS, LABELS_PER_CLASS, NUM_CLASSES = 5, 5, 10
@@ -126,11 +127,10 @@ def _step_cost_s(agent: str, batches: Sequence[int]) -> float:
 def _run_job(job: Job, runs: Path, show: EventCallback) -> dict[str, Any]:
     folder = reserve_folder(runs, job.name)
     names = [f"agent-{number}" for number in range(NUM_AGENTS)]
-    with exclusive_use(folder):
-        run = SeparateTasksRun(job, folder, show, names, compute_cost=_step_cost_s)
-        summary, failure = run.run_to_end()
-    if run.stop_reason:  # A stopped run cannot be compared with the others.
+    with exclusive_use(folder), RunRecorder(folder, job, show) as run:
+        end = train_separate_tasks(job, run, names, compute_cost=_step_cost_s)
+    if run.is_interrupted:  # A stopped run cannot be compared with the others.
         raise KeyboardInterrupt
-    if failure:
-        raise TrainingError(failure)
-    return summary
+    if end.exit_code:
+        raise TrainingError(end.summary["error"])
+    return end.summary

@@ -51,6 +51,7 @@ def train_separate_tasks(
     agent_names: Sequence[str],
     setups: Mapping[str, LearnerSetup] | None = None,
     resume_point: ResumePoint | None = None,
+    compute_cost: ComputeCost = measured_cost,
 ) -> RunEnd:
     """Train a job's separate tasks in this process until the run ends."""
 
@@ -63,7 +64,7 @@ def train_separate_tasks(
     try:
         saved = checkpoint.load(resume_point.checkpoint_folder) if resume_point else None
         resume = ResumeState(saved.files, saved.meta) if saved else None
-        engine = SeparateTasksEngine(job, agent_names, record, setups, resume=resume)
+        engine = SeparateTasksEngine(job, agent_names, record, setups, compute_cost, resume)
     except CoterieError as error:
         raise RunRefused(str(error)) from None
     with call_on_interrupt(run.interrupt):
