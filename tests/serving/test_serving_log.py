@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from coterie.runs import events
 from coterie.runs.event_log import read
 from coterie.runs.requests import send_request
 from coterie.serving import serving_log
@@ -16,9 +17,9 @@ from coterie.serving.serving_log import ServingLog, ServingReport
 
 def test_a_log_is_continued_unless_its_server_still_answers(tmp_path):
     with ServingLog.open(tmp_path, "digits") as first:
-        first.write("run", name="digits")
+        first.write(events.Run(name="digits"))
         with ServingLog.open(tmp_path, "digits") as second:
-            second.write("run", name="digits")
+            second.write(events.Run(name="digits"))
     with ServingLog.open(tmp_path, "digits"):
         pass
     kinds = {
@@ -34,7 +35,7 @@ def test_a_log_is_continued_unless_its_server_still_answers(tmp_path):
 def test_where_nothing_can_be_written_the_server_goes_on(tmp_path, caplog):
     (tmp_path / "runs").write_text("a file")
     with ServingLog.open(tmp_path / "runs", "digits") as log:
-        log.write("run", name="digits")
+        log.write(events.Run(name="digits"))
     assert "The server runs without an event log" in caplog.text
 
 

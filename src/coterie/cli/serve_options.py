@@ -13,6 +13,7 @@ from coterie.cli.dashboard import WithDashboard
 from coterie.cli.model_options import ModelOptions
 from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
+from coterie.runs import events
 
 if TYPE_CHECKING:
     from coterie.serving.http.access import Access
@@ -176,7 +177,7 @@ class ServeSession:
     def report(self, name: str, version: str) -> None:
         """Log and print the server's address and the token that clients need."""
         url, token = self.endpoint.url, self.access.token
-        self.log.write("run", name=name, model=name, version=version, url=url)
+        self.log.write(events.Run(name=name, model=name, version=version, url=url))
         lines = [
             f"Serving {name} (step {version}) at {url} (open it in a browser to try it)",
             f"Send requests to {url}/v2/models/{name}/infer (press Ctrl-C to stop)",
@@ -189,6 +190,6 @@ class ServeSession:
 
     def tell(self, name: str, state: str, reason: str) -> None:
         """Log and print that a replica has joined or left."""
-        self.log.write("agent", member=name, state=state, reason=reason)
+        self.log.write(events.Agent(member=name, state=state, reason=reason))
         if state != "ready" or not name.startswith(OWN_REPLICAS):
             print(f"{name} {state}{reason and f': {reason}'}", file=sys.stderr, flush=True)

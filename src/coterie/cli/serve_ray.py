@@ -14,6 +14,7 @@ from coterie.config.engine import AUTO, LOCAL, Engine
 from coterie.config.installed import require_package
 from coterie.engines.ray.cluster_probe import find_cluster, verify_access, with_token_auth
 from coterie.engines.ray.serve_replica import RunHost, ServeArguments
+from coterie.runs import events
 from coterie.serving.http.app import RUNS_ALONE
 from coterie.serving.http.endpoint import Endpoint
 from coterie.serving.serving_log import REPORT_S, merge_reports
@@ -44,7 +45,7 @@ def serve_on_ray(session: ServeSession, source: Source) -> None:
         session.report(arguments.name, version)
         while not is_ended.wait(REPORT_S):
             if reports := ask_host("take_reports"):
-                session.log.write("serving", **merge_reports(reports))
+                session.log.write(events.Serving(**merge_reports(reports)))
 
 
 def _host(source: Source, options: ServeOptions) -> RunHost:

@@ -744,7 +744,7 @@ class Baseline(Record, kind="window"):
 
     arm: str
     """The baseline: "solo" or "equal"."""
-    per_s: float
+    per_s: float | None
     """Its speed in samples per second."""
     seconds: float
     """The duration of the measurement."""

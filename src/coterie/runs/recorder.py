@@ -277,7 +277,8 @@ class RunRecorder:
             summary: The results. The paths of the folder and of the weights are added.
             failure: The error that ended the run, which the caller has already logged.
         """
-        saved, results = self.newest_checkpoint(), {}
+        results: dict[str, Any] = {}
+        saved = self.newest_checkpoint()
         self._is_running = False
         if self.write_error and not failure:
             failure = self.write_error

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from coterie.errors import CoterieError
+from coterie.runs import events
 from coterie.runs.folders import reserve_folder
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.requests import drop_requests, take_request
@@ -55,12 +56,12 @@ class ServingLog:
                 with opened._lock, suppress(CoterieError):
                     opened._log.finish("the server has ended")
 
-    def write(self, kind: str, **fields: Any) -> None:
+    def write(self, event: events.Record) -> None:
         """Append an event."""
         with self._lock:
             try:
                 if self._log is not None:
-                    self._log.write(kind, **fields)
+                    self._log.log(event)
             except CoterieError as error:
                 _LOGGER.warning("%s", error)
 
@@ -68,7 +69,7 @@ class ServingLog:
         self, figures: ServingFigures, replicas: Replicas = dict
     ) -> AbstractContextManager[None]:
         """Log the server's statistics periodically until the context exits."""
-        return reporting(lambda fields: self.write("serving", **fields), figures, replicas)
+        return reporting(lambda fields: self.write(events.Serving(**fields)), figures, replicas)
 
 
 def reporting(

@@ -14,6 +14,7 @@ from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.machine.resources import MEMORY_FRACTION
+from coterie.runs.events import FaultInjected
 from coterie.training.learner import LearnerSetup
 from coterie.transport.control import messages
 from coterie.world import Link, World
@@ -57,9 +58,7 @@ class ClusterSimulation(Simulation):
 
     def _inject_fault(self, fault: Fault) -> None:
         if fault.member in self._agents:
-            self._driver.log_event(
-                self._now_s, "fault", {"action": fault.kind, "member": fault.member}
-            )
+            self._driver.log(self._now_s, FaultInjected(action=fault.kind, member=fault.member))
         super()._inject_fault(fault)
 
     def _process_next_event(self) -> bool:

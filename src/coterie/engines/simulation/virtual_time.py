@@ -13,6 +13,7 @@ from coterie.coordinator.coordinator import Coordinator
 from coterie.engines.simulation.agent import SimulatedAgent
 from coterie.engines.simulation.faults import Fault
 from coterie.runs.checkpoint_writer import CheckpointData
+from coterie.runs.events import Checkpoint, Record
 from coterie.transport.control import messages
 
 MESSAGE_LATENCY_S = 0.001  # for control messages
@@ -72,20 +73,22 @@ class CoordinatorDriver:
         """Record the coordinator's events and checkpoints, and send its messages."""
         run = self.coordinator.run
         for kind, fields in run.outbox.events:
-            self.log_event(now_s, kind, fields)
+            self._append(now_s, kind, fields)
         for name, message in run.outbox.messages:
             self._send_to_agent(name, message)
         for checkpoint in run.outbox.checkpoints:
-            self.log_event(
-                now_s, "checkpoint", {"step": checkpoint.step, "round": checkpoint.meta["round"]}
-            )
+            self.log(now_s, Checkpoint(step=checkpoint.step, round=checkpoint.meta["round"]))
         self.checkpoints += run.outbox.checkpoints
         for name in run.outbox.evicted:  # if it sends again, it is asked for its identity
             self._pids.pop(name, None)
             self._end_agent(name)
         run.outbox.clear()
 
-    def log_event(self, now_s: float, kind: str, fields: Mapping[str, Any]) -> None:
+    def log(self, now_s: float, event: Record) -> None:
+        """Record an event that does not come from the coordinator."""
+        self._append(now_s, event.kind, event.fields())
+
+    def _append(self, now_s: float, kind: str, fields: Mapping[str, Any]) -> None:
         stamp = {"seq": len(self.events), "time_s": now_s, "kind": kind}
         self.events.append({**stamp, **fields})
 
