@@ -1,6 +1,8 @@
-"""Says how many machines of each kind pay off for a job, at a price an hour.
+"""Finds the machines that are worth renting for a job within an hourly budget.
 
-Few sets are all predicted. Of many, each kind by itself is, then the neighbours of the best.
+If there are few combinations, all of them are predicted. Otherwise a local search starts from each
+kind of
+machine by itself.
 """
 
 from __future__ import annotations
@@ -18,33 +20,32 @@ from coterie.config.cluster_schema import MachineSpec
 from coterie.errors import JobError
 from coterie.runs.event_text import format_duration, format_number
 
-TOLERANCE = 0.05  # of goodput, which predictions cannot tell apart
-MAX_SETS = 128  # that are all predicted
-NUM_SHOWN = 5  # cheaper sets
+TOLERANCE = 0.05  # smaller differences in goodput are within the prediction error
+MAX_SETS = 128  # up to this many combinations, the search is exhaustive
+NUM_SHOWN = 5  # cheaper alternatives to print
 
-Counts = tuple[int, ...]  # of each kind, in the order of the cluster file
+Counts = tuple[int, ...]  # machines of each kind, in the order of the cluster file
 
 
 @dataclass(frozen=True)
 class Offer:
-    """Machines, their price, and what they are predicted to reach."""
+    """A combination of machines with its price and predicted goodput."""
 
     machines: Mapping[str, int]
     price_per_h: float
     goodput_per_s: float
     strategy: str
-    run_s: float | None  # until the first limit of the job that is no metric
+    run_s: float | None  # time until the job's first limit on epochs, steps or minutes
 
     def describe(self) -> str:
-        """Machines, price and goodput."""
         machines = ", ".join(f"{num} × {name}" for name, num in self.machines.items() if num)
         goodput = format_number(self.goodput_per_s)
-        return f"{machines} for {self.price_per_h:g} an hour: goodput {goodput} samples/s"
+        return f"{machines} at {self.price_per_h:g} per hour, with a goodput of {goodput} samples/s"
 
 
 @dataclass(frozen=True)
 class BudgetPlan:
-    """The cheapest machines that are about as fast as any within a budget."""
+    """The cheapest machines that are about as fast as the fastest ones within a budget."""
 
     budget_per_h: float
     chosen: Offer
@@ -54,21 +55,23 @@ class BudgetPlan:
     is_exhaustive: bool
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields of the JSON output."""
+        """Return the fields of the JSON output."""
         return asdict(self)
 
 
 def plan_budget(
     cluster: Cluster, request: JobRequest, budget_per_h: float, max_sets: int = MAX_SETS
 ) -> BudgetPlan:
-    """Choose among a cluster's machines; JobError if none that can run the job are affordable."""
+    """Choose machines within a budget, and raise JobError if no affordable ones can run the job."""
     if not 0 <= budget_per_h < math.inf:
         raise JobError(
-            f"expected a --budget of 0 or more an hour, found {budget_per_h}; correct it"
+            f"--budget must be a finite price per hour of at least 0, but is {budget_per_h}."
         )
     if not any(kind.price_per_h for kind in cluster.machines):
-        raise JobError("expected prices for --budget, found none; add price_per_h to the machines")
-    request.build_world(cluster, None)  # a mistake in the file is not just a set that cannot run
+        raise JobError(
+            "--budget needs prices. Add `price_per_h` to the machines in the cluster file."
+        )
+    request.build_world(cluster, None)  # report errors in the cluster file before the search
     search = _Search(cluster, request, budget_per_h)
     is_exhaustive = math.prod(most + 1 for most in search.limits) <= max_sets
     if is_exhaustive:
@@ -79,8 +82,8 @@ def plan_budget(
         search.improve(_cheapest_of_the_fast)
     if not (offers := search.offers):
         raise JobError(
-            f"expected machines for {budget_per_h:g} an hour that can run the job, found none "
-            f"({search.refusal}); raise --budget"
+            f"No machines for {budget_per_h:g} per hour can run the job. {search.refusal} Raise "
+            "--budget."
         )
     steps = [_cheapest_of_the_fast(offers)]
     while cheaper := [each for each in offers if each.price_per_h < steps[-1].price_per_h]:
@@ -92,25 +95,25 @@ def plan_budget(
 
 
 def describe_budget_plan(plan: BudgetPlan) -> Iterator[str]:
-    """A plan in sentences."""
+    """Yield the lines that `coterie plan --budget` prints."""
     chosen = plan.chosen
 
     def compared(other: Offer) -> str:
         change = other.goodput_per_s / chosen.goodput_per_s - 1
-        return f"{other.describe()} ({100 * change:+.0f} %)."
+        return f"{other.describe()} ({change:+.0%})."
 
     yield f"Chosen: {chosen.describe()}."
     yield (
-        f"Because: they are the cheapest within {100 * TOLERANCE:g} % of the highest goodput for "
-        f"{plan.budget_per_h:g} an hour, of {'all ' * plan.is_exhaustive}{plan.num_compared} sets"
-        f"{'' if plan.is_exhaustive else ' that a search has tried'}."
+        f"Because: this is the cheapest combination within {TOLERANCE:.0%} of the highest goodput "
+        f"for {plan.budget_per_h:g} per hour. {'All ' * plan.is_exhaustive}{plan.num_compared} "
+        f"combinations were compared{'' if plan.is_exhaustive else ' in a local search'}."
     )
     yield f"Strategy: {chosen.strategy}."
     if chosen.run_s is not None:
         price = chosen.price_per_h * chosen.run_s / 3600
-        yield f"Run: at most {format_duration(chosen.run_s)}, for {price:,.2f}."
+        yield f"Run: at most {format_duration(chosen.run_s)}, at a total cost of {price:,.2f}."
     if plan.fastest != chosen:
-        yield f"Does not pay: {compared(plan.fastest)}"
+        yield f"Not worth the price: {compared(plan.fastest)}"
     every = max(1, math.ceil(len(plan.cheaper) / NUM_SHOWN))
     for offer in reversed(plan.cheaper[::-every]):
         yield f"Cheaper: {compared(offer)}"
@@ -127,7 +130,7 @@ def _cheapest_of_the_fast(offers: Sequence[Offer]) -> Offer:
 
 
 class _Search:
-    """The affordable sets that have been predicted."""
+    """The affordable combinations that have been predicted so far."""
 
     def __init__(self, cluster: Cluster, request: JobRequest, budget_per_h: float) -> None:
         self._cluster, self._request, self._budget_per_h = cluster, request, budget_per_h
@@ -135,7 +138,7 @@ class _Search:
         self._tried: set[Counts] = set()
         self.limits = [_affordable(kind, budget_per_h) for kind in self._kinds]
         self.offers: list[Offer] = []
-        self.refusal = f"the cheapest costs {min(kind.price_per_h for kind in self._kinds):g}"
+        self.refusal = f"The cheapest costs {min(kind.price_per_h for kind in self._kinds):g}."
 
     def predict(self, sets: Iterable[Counts]) -> None:
         for counts in sets:
@@ -149,7 +152,9 @@ class _Search:
                     self.refusal = str(error)
 
     def starts(self) -> Iterator[Counts]:
-        """1, 2, 4 and so on of each kind: alone, with what is free, and with all that is left."""
+        """Yield 1, 2, 4, ... machines of each kind, alone and with free ones, and then fill the
+        budget.
+        """
         free = tuple(0 if kind.price_per_h else kind.count for kind in self._kinds)
         yield free
         for index, most in enumerate(self.limits):
@@ -161,7 +166,7 @@ class _Search:
                 yield (filled := self._filled(filled, other, self._budget_per_h))
 
     def improve(self, choose: Callable[[Sequence[Offer]], Offer]) -> None:
-        """Predict the neighbours of the best set until none is better."""
+        """Predict the neighbours of the best combination until none is better."""
         before = None
         while self.offers and (best := choose(self.offers)) is not before:
             before = best
@@ -178,7 +183,7 @@ class _Search:
                     yield self._filled(changed, other, self._price(counts) - 1e-6)
 
     def _filled(self, counts: Counts, index: int, price_per_h: float) -> Counts:
-        """With as many of one kind as the others leave money for."""
+        """Add as many machines of one kind as the remaining money buys."""
         left = price_per_h - self._price(_with(counts, index, 0))
         return _with(counts, index, _affordable(self._kinds[index], left))
 

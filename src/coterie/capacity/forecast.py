@@ -1,7 +1,4 @@
-"""Predicts how a job would run on a described cluster, and what another cluster would change.
-
-until epochs: epochs · num_train / throughput     until steps: steps / steps_per_sync · round_s
-"""
+"""Predicts how a job would run on a described cluster and on variants of it."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ from coterie.world import Decision, Option, World
 if TYPE_CHECKING:
     from coterie.sync.strategy import Strategy
 
-LINK_SPEEDUP = 10.0  # of the links in link variants
+LINK_SPEEDUP = 10.0
 DEFAULT_CAUSE = "a described cluster"
 
 MakeWorld = Callable[[Cluster], World]
@@ -38,7 +35,7 @@ MakeWorld = Callable[[Cluster], World]
 
 @dataclass(frozen=True)
 class JobOutline:
-    """What planning needs to know of a job."""
+    """The properties of a job that planning needs."""
 
     layout: Layout
     until: Mapping[str, float]
@@ -47,7 +44,7 @@ class JobOutline:
 
 @dataclass(frozen=True)
 class Forecast:
-    """The decision on a cluster, the predicted times, and the variants."""
+    """The plan for a cluster, its predicted times, and the results for its variants."""
 
     decision: Decision
     epoch_s: float
@@ -57,12 +54,12 @@ class Forecast:
 
     @property
     def bottleneck(self) -> Variant | None:
-        """The link variant with the highest notable gain, if there is one."""
+        """The link whose speed-up would gain the most, or None if no gain is notable."""
         notable = [each for each in self.link_variants if (each.gain or 0.0) >= MIN_NOTABLE_GAIN]
         return max(notable, key=lambda variant: variant.gain or 0.0, default=None)
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields of the JSON output."""
+        """Return the fields of the JSON output."""
         return {
             "decision": decision_to_event(self.decision),
             "epoch_s": self.epoch_s,
@@ -78,10 +75,11 @@ def _variant_fields(variant: Variant) -> dict[str, Any]:
 
 
 def forecast(cluster: Cluster, make_world: MakeWorld, outline: JobOutline) -> Forecast:
-    """Decide on the described cluster and on its variants.
+    """Plan a job on a described cluster and on its variants.
 
     `make_world` estimates the job's devices and links on a cluster. Raises JobError if the job
-    cannot run on the described one.
+    cannot run on the
+    described one.
 
     >>> from coterie.config.cluster_schema import ClusterLinks, LinkSpec, MachineSpec
     >>> pc = MachineSpec(name="pc", count=2, overhead_ms=10, per_sample_ms=1)
@@ -114,7 +112,7 @@ def forecast(cluster: Cluster, make_world: MakeWorld, outline: JobOutline) -> Fo
 def forecast_world(
     world: World, outline: JobOutline, number: int = 1, cause: str = DEFAULT_CAUSE
 ) -> Forecast:
-    """The decision and the predicted times, without variants."""
+    """Plan a job and predict its times, without variants."""
     decision = _decide_at_start(world, outline, number, cause)
     chosen = decision.chosen
     return Forecast(
@@ -125,16 +123,16 @@ def forecast_world(
 
 
 def describe_forecast(result: Forecast) -> Iterator[str]:
-    """A forecast in sentences."""
+    """Yield the lines that `coterie plan` prints for one job."""
     event = {"kind": "decision", **decision_to_event(result.decision)}
     lines = explain.describe_decisions(explain.explain([event]))
     yield from lines[:-1]  # without the outcome
     num_train = result.decision.world.num_train
-    yield f"Time: {format_duration(result.epoch_s)} for a data epoch of {num_train:,} samples."
+    yield f"Time: {format_duration(result.epoch_s)} per epoch of {num_train:,} samples."
     yield _describe_failures(result.decision)
     for key, seconds in result.until_s.items():
         if seconds is None:
-            yield f"Until {key}: the number of epochs is not known in advance; simulate the run."
+            yield f"Until {key}: this cannot be predicted. Use `coterie simulate` to find out."
         else:
             yield f"Until {key}: {format_duration(seconds)}."
     for variant in result.machine_variants:
@@ -145,7 +143,7 @@ def describe_forecast(result: Forecast) -> Iterator[str]:
 def _decide_at_start(
     world: World, outline: JobOutline, number: int = 1, cause: str = DEFAULT_CAUSE
 ) -> Decision:
-    """The first decision of a run."""
+    """Make the decision that a real run would make first."""
     strategy = outline.requested_strategy
     candidates = (with_reachable_quorum(strategy, len(world.devices)),) if strategy else None
     best = decide(world, outline.layout, number, cause, candidates)
@@ -171,19 +169,19 @@ def _describe_failures(decision: Decision) -> str:
     members = decision.world.subset(tuple(decision.chosen.shares)).devices
     interval_s = 1 / sum(device.failures_per_s for device in members)
     return (
-        f"Failures: a member fails every {format_duration(interval_s)} on average; the others take "
-        "over its samples."
+        f"Failures: an agent fails every {format_duration(interval_s)} on average, and the others "
+        "take over its samples."
     )
 
 
 def _describe_gain(variant: Variant) -> str:
-    """The goodput, and the time for the same progress: progress per epoch differs by strategy."""
+    """Describe a variant's goodput, and its time for the same training progress."""
     assert variant.gain is not None
     speedup = max(0.0, 1 + variant.gain)
-    duration = f"{1 / speedup:.2f} of the time" if speedup > 1e-3 else "over 1,000 times the time"
+    duration = f"{1 / speedup:.2f} times as long" if speedup > 1e-3 else "over 1,000 times as long"
     return (
-        f"goodput {format_number(variant.value)} samples/s ({100 * variant.gain:+.0f} %), the same "
-        f"progress in {duration}"
+        f"goodput {format_number(variant.value)} samples/s ({variant.gain:+.0%}), so training "
+        f"takes {duration}"
     )
 
 
@@ -191,8 +189,11 @@ def _describe_bottleneck(result: Forecast) -> Iterator[str]:
     bottleneck = result.bottleneck
     if bottleneck is not None:
         yield (
-            f"Bottleneck: {bottleneck.what}; {LINK_SPEEDUP:g} times as fast, "
+            f"Bottleneck: {bottleneck.what}. With {LINK_SPEEDUP:g} times the speed: "
             f"{_describe_gain(bottleneck)}."
         )
     elif result.link_variants:
-        yield f"Bottleneck: no link; {LINK_SPEEDUP:g} times as fast, none would change anything."
+        yield (
+            f"Bottleneck: not the network. Links {LINK_SPEEDUP:g} times as fast would change "
+            "nothing."
+        )

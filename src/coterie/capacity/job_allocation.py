@@ -1,9 +1,10 @@
-"""Assigns the machines of a described cluster to several jobs.
+"""Assigns the machines of a described cluster to several jobs, and describes the result.
 
-U = Σ priority · √(goodput / goodput with all machines)
+    total utility = Σ priority · √(goodput / goodput with all machines)
 
-The root is Sia's power of 0.5 (Jayaram Subramanya et al. 2023): half of the speed counts 0.71, so a
-job gets its first machine before another gets its last.
+The square root follows Sia (Jayaram Subramanya et al. 2023). Half of the speed is worth 0.71, so
+one job gets
+its first machine before another gets its last.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ AllocationFilter = Callable[[str, DeviceNames], bool]
 
 @dataclass(frozen=True)
 class JobAllocation:
-    """The machines of one job, and its forecast there."""
+    """The machines of one job, with its forecast on them."""
 
     job_name: str
     priority: float
@@ -48,22 +49,20 @@ class JobAllocation:
 
     @property
     def machines(self) -> DeviceNames:
-        """The machines that it uses."""
         return tuple(self.forecast.decision.chosen.shares) if self.forecast else ()
 
     @property
     def goodput_fraction(self) -> float:
-        """Its goodput relative to that with all machines."""
+        """The job's goodput relative to what it would reach with all machines."""
         goodput_per_s = self.forecast.decision.chosen.goodput_per_s if self.forecast else 0.0
         return min(1.0, goodput_per_s / self.solo_goodput_per_s) if self.solo_goodput_per_s else 0.0
 
     @property
     def utility(self) -> float:
-        """Its contribution to U."""
         return self.priority * math.sqrt(self.goodput_fraction)
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields of the JSON output."""
+        """Return the fields of the JSON output."""
         return {
             "priority": self.priority,
             "machines": list(self.machines),
@@ -77,7 +76,7 @@ class JobAllocation:
 
 @dataclass(frozen=True)
 class AllocationAlternative:
-    """Another assignment on the same cluster, and its utility."""
+    """Another assignment on the same cluster, with its total utility."""
 
     placed: Mapping[str, DeviceNames]
     utility: float
@@ -94,16 +93,15 @@ class ClusterAllocation:
 
     @property
     def utility(self) -> float:
-        """U."""
         return math.fsum(each.utility for each in self.jobs)
 
     @property
     def max_utility(self) -> float:
-        """U if every job had all machines."""
+        """The total utility if every job had all machines."""
         return math.fsum(each.priority for each in self.jobs if each.solo_goodput_per_s)
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields of the JSON output."""
+        """Return the fields of the JSON output."""
         return {
             "utility": self.utility,
             "most": self.max_utility,
@@ -115,22 +113,22 @@ class ClusterAllocation:
 
 
 def describe_allocation(allocation: ClusterAllocation) -> Iterator[str]:
-    """An allocation in sentences, then the forecast of each job."""
+    """Yield the lines that describe an allocation, followed by each job's forecast."""
     placed = {job.job_name: job.machines for job in allocation.jobs}
     unused = allocation.unused_machines
     unused_text = f"{format_names(unused)} {'is' if len(unused) == 1 else 'are'} unused"
     yield f"Machines: {_describe_machines(placed)}{f'; {unused_text}' if unused else ''}."
     yield (
-        f"Utility: {allocation.utility:.2f} of at most {allocation.max_utility:.2f}: the sum of "
-        "priority × √(goodput / goodput with all machines)."
+        f"Utility: {allocation.utility:.2f} of at most {allocation.max_utility:.2f}. It is the "
+        "sum of priority × √(goodput / goodput with all machines) over all jobs."
     )
     for job in allocation.jobs:
         yield _describe_job(job)
     if unused:
-        yield f"Because: {unused_text}: no job would train faster with more machines."
+        yield f"Because: {unused_text}, since no job would train faster with more machines."
     for alternative in allocation.alternatives:
         lost = 1 - alternative.utility / allocation.utility
-        comparison = f"{100 * lost:.0f} % less" if lost >= MIN_NOTABLE_GAIN / 2 else "as much"
+        comparison = f"{lost:.0%} less" if lost >= MIN_NOTABLE_GAIN / 2 else "about the same"
         machines_text = _describe_machines(
             {job.job_name: alternative.placed.get(job.job_name, ()) for job in allocation.jobs}
         )
@@ -143,7 +141,7 @@ def describe_allocation(allocation: ClusterAllocation) -> Iterator[str]:
 
 
 def _describe_machines(placed: Mapping[str, DeviceNames]) -> str:
-    """The machines of each job; jobs without machines wait.
+    """List the machines of each job. A job without machines waits.
 
     >>> _describe_machines({"digits": ("a", "b"), "cats": ()})
     'digits on a, b; cats waits'
@@ -155,19 +153,19 @@ def _describe_machines(placed: Mapping[str, DeviceNames]) -> str:
 
 
 def _describe_job(job: JobAllocation) -> str:
-    lead = f"Because: {job.job_name}, of priority {job.priority:g},"
+    lead = f"Because: {job.job_name} (priority {job.priority:g})"
     if job.forecast is None:
         return f"{lead} gets no machines: {job.refusal_reason.rstrip('.')}."
     goodput_per_s = job.forecast.decision.chosen.goodput_per_s
     return (
         f"{lead} reaches {format_number(goodput_per_s)} of the "
-        f"{format_number(job.solo_goodput_per_s)} samples/s with all machines: utility "
-        f"{job.priority:g} × √{job.goodput_fraction:.2f} = {job.utility:.2f}."
+        f"{format_number(job.solo_goodput_per_s)} samples/s that it would with all machines. Its "
+        f"utility is {job.priority:g} × √{job.goodput_fraction:.2f} = {job.utility:.2f}."
     )
 
 
 def _describe_utility(variant: Variant) -> str:
-    return f"utility {variant.value:.2f} ({100 * (variant.gain or 0.0):+.0f} %)"
+    return f"utility {variant.value:.2f} ({variant.gain or 0.0:+.0%})"
 
 
 class WorldBuilder(Protocol):
@@ -187,7 +185,7 @@ class JobRequest:
 
 
 def allocate_machines(cluster: Cluster, requests: Sequence[JobRequest]) -> ClusterAllocation:
-    """Assign machines to jobs so that U is largest, then decide for each job on its machines.
+    """Assign machines to jobs to maximise the total utility, and plan each job on its machines.
 
     Raises JobError for invalid priorities, and if no job can run on any machine.
 
@@ -208,9 +206,7 @@ def allocate_machines(cluster: Cluster, requests: Sequence[JobRequest]) -> Clust
     table = cache.table_for(cluster, requests)
     if not any(table.solo_goodput_per_s.values()):
         job_name, reason = next(iter(table.refusal_reasons.items()))
-        raise JobError(
-            f"expected machines on which one of the jobs can run, found none: {job_name}: {reason}"
-        )
+        raise JobError(f"None of the jobs can run on these machines. {job_name}: {reason}")
     best = table.best_assignment()
     jobs = tuple(
         _allocate_job(cluster, request, table, best, number)
@@ -229,7 +225,7 @@ def allocate_machines(cluster: Cluster, requests: Sequence[JobRequest]) -> Clust
 
 @dataclass(frozen=True)
 class _GoodputTable:
-    """The goodput of each job on every considered set of machines of a cluster."""
+    """The goodput of each job on every candidate set of machines."""
 
     cluster: Cluster
     requests: Sequence[JobRequest]
@@ -241,7 +237,7 @@ class _GoodputTable:
     def best_assignment(
         self, is_allowed: AllocationFilter = lambda job_name, machines: True
     ) -> DeviceAssignment:
-        """The assignment with the largest U of those that are allowed."""
+        """Return the allowed assignment with the highest total utility."""
 
         def utility(job_name: str, machines: DeviceNames) -> float:
             solo_per_s = self.solo_goodput_per_s[job_name]
@@ -259,13 +255,12 @@ class _GoodputTable:
 
 
 class _GoodputCache:
-    """Computes goodputs once for each job and number of machines of each kind, for all clusters."""
+    """Caches goodputs by job and by the number of machines of each kind, across clusters."""
 
     def __init__(self) -> None:
         self._goodputs: dict[tuple[str, tuple[tuple[str, int], ...]], float] = {}
 
     def table_for(self, cluster: Cluster, requests: Sequence[JobRequest]) -> _GoodputTable:
-        """The goodputs of all jobs on a cluster."""
         machine_world = cluster.world(1, 1, 0, JobStepCost(0.0, 1.0))
         sets = device_sets(machine_world, find_fast_link_groups(machine_world))
         goodput_per_s, solo_goodput_per_s, refusal_reasons = {}, {}, {}
@@ -294,7 +289,7 @@ class _GoodputCache:
 
 
 def _joint_goodput_per_s(cluster: Cluster, request: JobRequest, machines: DeviceNames) -> float:
-    """The goodput of a job on all of these machines; 0 if it does not fit on them."""
+    """Return a job's goodput on all of these machines, or 0 if it does not fit."""
     outline = request.outline
     candidates = (outline.requested_strategy,) if outline.requested_strategy else None
     try:
@@ -307,9 +302,9 @@ def _joint_goodput_per_s(cluster: Cluster, request: JobRequest, machines: Device
 
 
 def _solo_goodput(cluster: Cluster, request: JobRequest) -> tuple[dict[DeviceNames, float], str]:
-    """The machines that a job would use if it had all, with its goodput; or why it cannot run.
+    """Return the machines and goodput of a job that has the whole cluster, or why it cannot run.
 
-    Raises JobError if the speed of a machine is unknown for this job.
+    Raises JobError if a machine's speed is unknown for this job.
     """
     outline = request.outline
     candidates = (outline.requested_strategy,) if outline.requested_strategy else None
@@ -340,7 +335,7 @@ def _allocate_job(
 def _alternatives(
     table: _GoodputTable, best: DeviceAssignment
 ) -> tuple[AllocationAlternative, ...]:
-    """The best assignments in which one job gets other machines, or its favourite ones."""
+    """Return the best assignments in which one job gets other machines or its first choice."""
     kinds = table.cluster.count_kinds
 
     def on_other_machines(job_name: str) -> AllocationFilter:
@@ -376,7 +371,7 @@ def _alternatives(
 def _machine_variants(
     table: _GoodputTable, best: DeviceAssignment, cache: _GoodputCache
 ) -> tuple[Variant, ...]:
-    """U with one machine more and one less of each kind, relative to the same solo goodputs."""
+    """Compute the total utility with one machine more or fewer, against the same baselines."""
 
     def evaluate(what: str, other: Cluster) -> Variant:
         changed_table = cache.table_for(other, table.requests)
@@ -388,18 +383,15 @@ def _machine_variants(
 
 
 def _check_requests(cluster: Cluster, requests: Sequence[JobRequest]) -> None:
-    """Raise JobError for fields of a single job if there are several.
-
-    `assign_devices` checks the priorities.
-    """
+    """Raise JobError if a cluster for several jobs has fields that describe a single job."""
     if len(requests) > 1 and cluster.task != KnownJob():
         raise JobError(
-            "expected the properties of several jobs under tasks, by job name, found task, which "
-            "describes a single job; move it there"
+            "`task` in the cluster file describes a single job, but there are several. Move it "
+            "under `tasks`, by job name."
         )
     for kind in cluster.machines:
         if len(requests) > 1 and kind.per_sample_ms is not None:
             raise JobError(
-                f"expected the speed of {kind.name} for several jobs, found per_sample_ms, which "
-                "describes a single job; set speed, and the step of each job under tasks"
+                f"`per_sample_ms` of {kind.name} describes a single job, but there are several. "
+                "Set the machine's `speed`, and each job's step time under `tasks`."
             )

@@ -1,4 +1,4 @@
-"""What a privacy budget means: the noise, the guests that it takes, and its cost on digits."""
+"""Translates a privacy budget into noise, a number of guests, and a measured loss of accuracy."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from coterie.config.yaml_io import read_mapping
 from coterie.sync.privacy.accountant import Budget, Releases, budget_of, calibrate, noise_of
 from coterie.sync.privacy.ledger import LedgerFile
 
-COSTS_FILE = Path(__file__).with_name("privacy_costs.yaml")  # written by bench_privacy.py
+COSTS_FILE = Path(__file__).with_name("privacy_costs.yaml")  # written by a benchmark
 MEASURED_ROUNDS, MEASURED_BATCH, MEASURED_DELTA = 30, 32, 1e-5
 SMALL_COST = 0.05  # of accuracy
 _MAX_ROUNDS = 2**17
@@ -22,7 +22,7 @@ _MAX_ROUNDS = 2**17
 
 @dataclass(frozen=True)
 class MeasuredCost:
-    """Mean accuracies on digits."""
+    """The mean accuracy on digits with and without privacy."""
 
     unit: str
     epsilon: float
@@ -34,18 +34,18 @@ class MeasuredCost:
 
 @dataclass(frozen=True)
 class NoisePlan:
-    """The noise for so many guests, or for so many records of one guest."""
+    """The noise for a number of guests, or for a number of records of one guest."""
 
     unit: str
     size: int
-    drawn: int  # for one sum, on average
+    drawn: int  # mean number sampled for one sum
     noise: float
-    rounds: int  # that the budget allows
+    rounds: int  # rounds that the budget allows
 
 
 @dataclass(frozen=True)
 class PrivacyPlan:
-    """The answer of `coterie plan --epsilon`."""
+    """The result of `coterie plan --epsilon`."""
 
     budget: Budget
     noise: list[NoisePlan]
@@ -54,11 +54,11 @@ class PrivacyPlan:
 
 
 def plan_privacy(privacy: Privacy, job: Job | None = None) -> PrivacyPlan:
-    """The plan for a job with guests; without one, for typical sizes and both units."""
+    """Plan the noise for a federated job, or without one for typical sizes and both units."""
     budget = budget_of(privacy)
     costs = [MeasuredCost(**row) for row in read_mapping(COSTS_FILE, "costs")["digits"]]
     nearest = min((c.epsilon for c in costs), key=lambda e: abs(math.log(e / budget.epsilon)))
-    # The noise in a mean is that of one release over the number of guests.
+    # The noise of a mean is that of the sum divided by the number of guests.
     bearable = max(
         calibrate(Budget(cost.epsilon, MEASURED_DELTA), 1.0, 1) / cost.guests
         for cost in costs
@@ -70,13 +70,18 @@ def plan_privacy(privacy: Privacy, job: Job | None = None) -> PrivacyPlan:
 
 
 def describe_privacy_plan(plan: PrivacyPlan) -> Iterator[str]:
-    """The plan as lines."""
-    yield f"Noise for epsilon {plan.budget.epsilon:g}, delta {plan.budget.delta:g}, in clip norms:"
-    yield f"  {'hides one of':<16}{'drawn':>7}{'rounds':>9}{'in the sum':>12}{'in the mean':>13}"
+    """Yield the lines that `coterie plan --epsilon` prints."""
+    yield (
+        f"Noise for epsilon {plan.budget.epsilon:g} and delta {plan.budget.delta:g}, as a "
+        "multiple of the clipping norm:"
+    )
+    yield (
+        f"  {'protects one of':<16}{'sampled':>8}{'rounds':>9}{'in the sum':>12}{'in the mean':>13}"
+    )
     for row in plan.noise:
         among = f"{row.size:,} {row.unit}s"
         yield (
-            f"  {among:<16}{row.drawn:>7,}{row.rounds:>9,}{row.noise:>12.4g}"
+            f"  {among:<16}{row.drawn:>8,}{row.rounds:>9,}{row.noise:>12.4g}"
             f"{row.noise / row.drawn:>13.2g}"
         )
     yield ""
@@ -90,10 +95,10 @@ def describe_privacy_plan(plan: PrivacyPlan) -> Iterator[str]:
         yield f"  {cost.unit:<8}{cost.guests:>7,}{accuracy:>16}{cost.without_privacy:>9.3f}"
     yield ""
     yield (
-        f"On such data, hiding whole guests costs at most {SMALL_COST:g} of accuracy with about "
-        f"{plan.guests_needed:,} guests."
+        f"On such data, guest-level privacy needs about {plan.guests_needed:,} guests to lose at "
+        f"most {SMALL_COST:g} of accuracy."
     )
-    yield "With far fewer, take privacy.unit: record. Larger models need more."
+    yield "Larger models need more guests. With far fewer, set `privacy.unit: record`."
     yield "Measure your own job with: coterie federate JOB.yaml --simulate"
 
 
@@ -126,6 +131,6 @@ def _rounds_allowed(budget: Budget, each: Releases, limit: int) -> int:
         return rounds > limit or not ledger.allows(releases)
 
     high = 1
-    while not is_too_many(high):  # from below: far too many are slow to account for
+    while not is_too_many(high):  # search upwards, since accounting for many rounds is slow
         high *= 2
     return bisect.bisect_left(range(1, high), True, key=is_too_many)

@@ -1,9 +1,10 @@
-"""Decides which machines of a described cluster answer which part of its requests.
+"""Decides which machines of a described cluster serve which fraction of its requests.
 
-A request takes 2·latency + bytes / bandwidth on the network, and the machine's time for an answer.
-Data that it needs from other machines is fetched from one after another. Both machines and links
-process one request at a time: requests queue at the slower of the two (see `offload`), the other
-adds a constant time.
+A request takes 2 · latency + bytes / bandwidth on the network, plus the machine's inference time.
+Data from other
+machines is fetched sequentially. Machines and links each handle one request at a time. Requests
+queue at the
+slower of the two, and the other adds a constant delay.
 """
 
 from __future__ import annotations
@@ -23,28 +24,28 @@ from coterie.runs.event_text import format_duration, format_number
 
 @dataclass(frozen=True)
 class ServingMachines:
-    """One kind of machine that can answer requests."""
+    """One kind of machine that can serve requests."""
 
     kind: str
     num_machines: int
     answer_s: float
-    transfer_s: float  # of the request, its answer and the data it needs from other machines
+    transfer_s: float  # for the request, the response and data from other machines
     site: ServingSite  # where requests queue: at the machines, or at the links to them
 
     @property
     def capacity_per_s(self) -> float:
-        """The most requests a second that these machines can answer."""
+        """The most requests per second that these machines can serve."""
         return self.site.num_sites * self.site.served_per_s
 
     @property
     def is_link_bound(self) -> bool:
-        """Whether requests queue at the links, not at the machines."""
+        """Whether requests queue at the links rather than at the machines."""
         return self.site.name != self.kind
 
 
 @dataclass(frozen=True)
 class RequestPlacement:
-    """Each kind of machine's part of the requests, with alternatives and variants."""
+    """The fraction of the requests for each kind of machine, with alternatives and variants."""
 
     requests: RequestStream
     num_clients: int
@@ -57,15 +58,15 @@ class RequestPlacement:
 
     @property
     def requests_per_s(self) -> float:
-        """Requests a second of all clients."""
+        """The total request rate of all clients."""
         return self.num_clients * self.requests.per_s
 
     def utilization(self, server: ServingMachines) -> float:
-        """The fraction of time in which the machines of a kind, or the links to them, are busy."""
+        """Return the fraction of time in which these machines, or their links, are busy."""
         return self.requests_per_s * self.fractions[server.kind] / server.capacity_per_s
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields of the JSON output."""
+        """Return the fields of the JSON output."""
         return {
             "asked_per_s": self.requests_per_s,
             "expected_s": self.expected_s,
@@ -88,10 +89,11 @@ class RequestPlacement:
 
 
 def place_requests(cluster: Cluster) -> RequestPlacement:
-    """Distribute the requests among the kinds of machines so that the mean response is fastest.
+    """Distribute the requests among the kinds of machines to minimise the mean response time.
 
-    Raises JobError if the cluster describes no requests, if there are more than all machines can
-    answer, or if the time of an answer is unknown.
+    Raises JobError if the cluster describes no requests, if they exceed the total capacity, or if
+    an inference
+    time is unknown.
 
     >>> from coterie.config.cluster_schema import ClusterLinks, LinkSpec
     >>> machines = [MachineSpec(name="camera", count=2), MachineSpec(name="cloud")]
@@ -121,7 +123,7 @@ def place_requests(cluster: Cluster) -> RequestPlacement:
 
 
 def answer_times_s(cluster: Cluster) -> dict[str, float]:
-    """Seconds of an answer on each kind of machine that can give one."""
+    """Return the inference time on each kind of machine that can serve requests."""
     requests = _requests_of(cluster)
     times_s = {kind.name: _answer_s(requests, kind) for kind in cluster.machines}
     return {name: seconds for name, seconds in times_s.items() if seconds is not None}
@@ -130,9 +132,8 @@ def answer_times_s(cluster: Cluster) -> dict[str, float]:
 def _requests_of(cluster: Cluster) -> RequestStream:
     if cluster.requests is None:
         raise JobError(
-            "expected requests for the cluster to answer, found none; set under requests the "
-            "machines that send them (asked_by), their rate (per_s) and the time of an answer "
-            "(seconds)"
+            "The cluster file describes no requests. Under `requests`, set the machines that "
+            "send them (`asked_by`), their rate (`per_s`) and the inference time (`seconds`)."
         )
     return cluster.requests
 
@@ -144,7 +145,7 @@ def _compare(what: str, expected_s: float, best: Offloading) -> Variant:
 def _best_offloading(
     cluster: Cluster, requests: RequestStream
 ) -> tuple[int, tuple[ServingMachines, ...], Offloading]:
-    """The number of clients, the machines that can answer, and their parts of the requests."""
+    """Return the number of clients, the serving machines and the best distribution of requests."""
     client = next(kind for kind in cluster.machines if kind.name == requests.asked_by)
     servers = tuple(_servers(cluster, client, requests))
     requests_per_s = client.count * requests.per_s
@@ -161,7 +162,7 @@ def _servers(
         if seconds is None:
             continue
         fetched_s = math.fsum(_fetch_times_s(cluster, kind, requests))
-        if kind is client:  # each answers its own requests
+        if kind is client:  # each client serves its own requests
             own_site = ServingSite(kind.name, 1 / seconds, fetched_s, kind.count)
             yield ServingMachines(kind.name, kind.count, seconds, fetched_s, own_site)
             continue
@@ -176,7 +177,7 @@ def _servers(
 
 
 def _fetch_times_s(cluster: Cluster, kind: MachineSpec, requests: RequestStream) -> Iterator[float]:
-    """Seconds to fetch the data that a request needs from each other kind of machine."""
+    """Yield the seconds to fetch a request's data from each other kind of machine."""
     for other in cluster.machines:
         if other is not kind and (num_bytes := requests.needs.get(other.name)):
             link = cluster.link_between(other, kind)
@@ -192,13 +193,13 @@ def _transfer_s(link: LinkSpec, num_bytes: float) -> float:
 
 
 def _answer_s(requests: RequestStream, kind: MachineSpec) -> float | None:
-    """Seconds of an answer on such a machine; None if it does not answer."""
+    """Return the inference time on a kind of machine, or None if it serves no requests."""
     if isinstance(requests.seconds, dict):
         return requests.seconds.get(kind.name)
     if kind.speed is None:
         raise JobError(
-            f"expected the speed of {kind.name}, by which requests.seconds is divided, found none; "
-            "set its speed, or the time of each kind of machine under requests.seconds"
+            f"{kind.name} has no `speed`, which is needed to scale `requests.seconds`. Set its "
+            "speed, or give the time of each kind of machine under `requests.seconds`."
         )
     return requests.seconds / kind.speed
 
@@ -210,16 +211,16 @@ def _check_capacity(servers: Sequence[ServingMachines], requests_per_s: float) -
             f"{server.kind} {format_number(server.capacity_per_s)}" for server in servers
         )
         raise JobError(
-            "expected fewer requests than all machines can answer, which is "
-            f"{format_number(capacity_per_s)} a second ({listed}), found "
-            f"{format_number(requests_per_s)}; add machines, or send fewer requests"
+            f"The machines can serve {format_number(capacity_per_s)} requests per second "
+            f"({listed}), which is not enough for {format_number(requests_per_s)}. Add machines, "
+            "or send fewer requests."
         )
 
 
 def _alternatives(
     servers: Sequence[ServingMachines], requests_per_s: float, best: Offloading
 ) -> Iterator[Variant]:
-    """All requests to one kind of machine, or to all kinds in proportion to their capacity."""
+    """Predict sending all requests to one kind of machine, or to all in proportion to capacity."""
     if len(servers) == 1:
         return
     for server in servers:
@@ -228,7 +229,7 @@ def _alternatives(
             yield _compare(what, offload([server.site], requests_per_s).expected_s, best)
         else:
             capacity_text = format_number(server.capacity_per_s)
-            reason = f"it answers at most {capacity_text} requests a second"
+            reason = f"it serves at most {capacity_text} requests per second"
             yield Variant(what, None, refused=reason)
     sites = [server.site for server in servers]
     capacity_per_s = sum(server.capacity_per_s for server in servers)
@@ -238,12 +239,12 @@ def _alternatives(
 
 
 def describe_placement(placement: RequestPlacement) -> Iterator[str]:
-    """A placement in sentences."""
+    """Yield the lines that describe a placement."""
     requests, num_clients = placement.requests, placement.num_clients
     clients = f"{num_clients:,} × {requests.asked_by}" if num_clients > 1 else requests.asked_by
     yield (
-        f"Requests: {format_number(placement.requests_per_s)} a second from {clients}, "
-        f"{requests.in_bytes:,.0f} bytes each, answers {requests.out_bytes:,.0f} bytes."
+        f"Requests: {format_number(placement.requests_per_s)} per second from {clients}, with "
+        f"{requests.in_bytes:,.0f} bytes per request and {requests.out_bytes:,.0f} per response."
     )
     yield from (_describe_server(server) for server in placement.servers)
     used_servers = [server for server in placement.servers if placement.fractions[server.kind] > 0]
@@ -252,13 +253,14 @@ def describe_placement(placement: RequestPlacement) -> Iterator[str]:
         for server in used_servers
     )
     yield (
-        f"Chosen: {shares_text}: predicted {format_duration(placement.expected_s)} a request, "
-        f"{format_duration(placement.no_load_s)} without waiting."
+        f"Chosen: {shares_text}. A request is predicted to take "
+        f"{format_duration(placement.expected_s)}, or {format_duration(placement.no_load_s)} "
+        "without queueing."
     )
     fastest = min(placement.servers, key=lambda server: server.site.unloaded_s)
     yield (
-        f"Because: {fastest.kind} is the fastest without load, with "
-        f"{format_duration(fastest.site.unloaded_s)} a request."
+        f"Because: {fastest.kind} is the fastest without load, at "
+        f"{format_duration(fastest.site.unloaded_s)} per request."
     )
     for server in used_servers:
         subject = f"the links to {server.kind} are" if server.is_link_bound else f"{server.kind} is"
@@ -271,24 +273,27 @@ def describe_placement(placement: RequestPlacement) -> Iterator[str]:
 
 
 def _describe_server(server: ServingMachines) -> str:
-    transfer = f" + {format_duration(server.transfer_s)} transfer" if server.transfer_s else ""
+    transfer = (
+        f" plus {format_duration(server.transfer_s)} of transfer" if server.transfer_s else ""
+    )
     limit = ", limited by its links" if server.is_link_bound else ""
     return (
-        f"Estimated: {server.kind}: {format_duration(server.answer_s)} an answer{transfer}, "
-        f"at most {format_number(server.capacity_per_s)} requests a second{limit}."
+        f"Estimated: {server.kind} takes {format_duration(server.answer_s)} per "
+        f"request{transfer}, and serves at most {format_number(server.capacity_per_s)} per "
+        f"second{limit}."
     )
 
 
 def _describe_time(variant: Variant) -> str:
     gain = variant.gain or 0.0
     comparison = "slower" if gain > 0 else "faster"
-    return f"{format_duration(variant.value)} a request, {100 * abs(gain):.0f} % {comparison}"
+    return f"{format_duration(variant.value)} per request, {abs(gain):.0%} {comparison}"
 
 
 def _format_percent(fraction: float) -> str:
-    """A fraction in percent, with more digits if it is small.
+    """Format a fraction as a percentage, with more digits if it is small.
 
     >>> _format_percent(0.25), _format_percent(0.0004)
-    ('25 %', '0.04 %')
+    ('25%', '0.04%')
     """
-    return f"{100 * fraction:.{0 if fraction >= 0.1 else 2 if fraction < 0.01 else 1}f} %"
+    return f"{100 * fraction:.{0 if fraction >= 0.1 else 2 if fraction < 0.01 else 1}f}%"

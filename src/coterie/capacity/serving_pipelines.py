@@ -1,6 +1,6 @@
-"""Decides which of a server's machines compute which layers, by what was measured on them.
+"""Assigns a served model's layers to machines, based on measurements on those machines.
 
-Machines connect to the server only, so what one stage passes to the next crosses both their links.
+Machines connect only to the server, so data between two stages crosses both of their links.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from coterie.world import Device, Layer, Link, World
 
 @dataclass(frozen=True)
 class MeasuredMachine:
-    """A machine, and its link to the server."""
+    """A machine's measurements, including its link to the server."""
 
     name: str
     free_bytes: float
@@ -31,7 +31,7 @@ class MeasuredMachine:
     bytes_per_s: float
 
     def describe(self) -> str:
-        """What was measured.
+        """Describe the measurements in one line.
 
         >>> MeasuredMachine("pi", 2e9, (0.25, 0.0), 0.02, 1e6).describe()
         '2,000 MB free, 250 ms for 1 of 2 layers, 8 Mbit/s, 20.0 ms away'
@@ -45,7 +45,7 @@ class MeasuredMachine:
 
 @dataclass(frozen=True)
 class PipelinePlan:
-    """Machines that hold the model together, in the order of their stages; or one with all."""
+    """The machines that hold a model together in the order of their stages, or a single machine."""
 
     machines: tuple[str, ...]
     stages: tuple[tuple[str, ...], ...]  # the layers of each
@@ -53,14 +53,14 @@ class PipelinePlan:
 
     @property
     def name(self) -> str:
-        """What it is called among replicas."""
+        """The pipeline's name in the list of replicas."""
         return "+".join(self.machines)
 
     def describe(self) -> str:
-        """Which machine computes what, and why.
+        """Describe which machine computes which layers, and why.
 
-        >>> PipelinePlan(("pi", "pc"), (("0",), ("2", "4")), "2 stages were asked for").describe()
-        "pi from '0' on, pc from '2' on; 2 stages were asked for"
+        >>> PipelinePlan(("pi", "pc"), (("0",), ("2", "4")), "2 stages were requested").describe()
+        "pi from '0' on, pc from '2' on; 2 stages were requested"
         """
         parts = [f"{m} from {s[0]!r} on" for m, s in zip(self.machines, self.stages, strict=True)]
         return f"{', '.join(parts) if len(parts) > 1 else 'the whole model'}; {self.reason}"
@@ -72,13 +72,15 @@ def plan_pipelines(
     in_bytes: float,
     num_stages: int | None,
 ) -> list[PipelinePlan]:
-    """The best pipeline, the best of the other machines, and so on; JobError if there is none.
+    """Form the best pipeline, and then further ones from the remaining machines.
 
-    Without `num_stages` the model is split where `plan --serve` would split it.
+    Without `num_stages`, the model is split where `coterie plan --serve` would split it. Raises
+    JobError if no
+    pipeline is possible.
     """
     left = sorted(machines, key=lambda machine: machine.name)
     if len(left) < (num_stages or 1):
-        raise JobError(f"expected {num_stages or 1} or more machines, found {len(left)}")
+        raise JobError(f"The model needs {num_stages or 1} or more machines, but has {len(left)}.")
     layers_s = min((each.layers_s for each in left), key=lambda times_s: times_s.count(0))
     timed = [replace(layer, per_sample_s=s) for layer, s in zip(chain, layers_s, strict=True)]
     plans: list[PipelinePlan] = []
@@ -91,8 +93,8 @@ def plan_pipelines(
     if not plans:
         sizes = ", ".join(f"{MEMORY_FRACTION * m.free_bytes / 1e6:,.0f} on {m.name}" for m in left)
         raise JobError(
-            f"expected memory for the model's {sum(each.num_bytes for each in chain) / 1e6:,.0f} "
-            f"MB in whole layers, found {sizes}"
+            f"The model's {sum(each.num_bytes for each in chain) / 1e6:,.0f} MB do not fit in "
+            f"whole layers. The available memory in MB is {sizes}."
         )
     return plans
 
@@ -100,12 +102,12 @@ def plan_pipelines(
 def _in_stages(
     machines: Sequence[MeasuredMachine], chain: Sequence[Layer], num: int
 ) -> PipelinePlan | None:
-    """The quickest pipeline of the fastest machines, or of those with most memory."""
+    """Plan `num` stages on the fastest machines, or failing that on those with the most memory."""
     fastest = sorted(machines, key=lambda each: _model_s(each, chain) + 2 * each.latency_s)[:num]
     largest = sorted(machines, key=lambda each: -each.free_bytes)[:num]
     for chosen in (fastest, largest):
         devices = tuple(Device(each.name, 0.0, _model_s(each, chain)) for each in chosen)
-        # The planner counts several values for each parameter, and hand-overs in both directions.
+        # Undo the training planner's factors for optimizer state and the backward transfer.
         memory = {m.name: TRAINING_MEMORY_FACTOR * MEMORY_FRACTION * m.free_bytes for m in chosen}
         links = tuple(Link(k.a, k.b, k.latency_s / 2, 2 * k.bytes_per_s) for k in _links(chosen))
         world = World(devices, links, num, 1, chain=tuple(chain))
@@ -113,14 +115,14 @@ def _in_stages(
             found = quickest_split(world, num, memory, min_stages=num)
         except JobError:
             continue
-        return PipelinePlan(found.devices, found.stages, f"{num} stages were asked for")
+        return PipelinePlan(found.devices, found.stages, f"{num} stages were requested")
     return None
 
 
 def _best(
     machines: Sequence[MeasuredMachine], chain: Sequence[Layer], in_bytes: float
 ) -> PipelinePlan | None:
-    """The machine or the machines that answer a request soonest."""
+    """Plan the single machine or the pipeline with the shortest response time."""
     model_bytes = sum(layer.num_bytes for layer in chain)
     try:
         plan = plan_serving(_as_cluster(machines, chain, in_bytes), model_bytes, chain)
@@ -128,25 +130,29 @@ def _best(
         return None
     whole, split = plan.whole, plan.split
     if split is not None and plan.is_split:
-        other = format_duration(whole.expected_s) if whole else "it fits on none of them"
+        other = (
+            f"unsplit: {format_duration(whole.expected_s)}"
+            if whole
+            else "unsplit, it fits on no machine"
+        )
         return PipelinePlan(
             tuple(stage.kind for stage in split.stages),
             tuple(stage.layers for stage in split.stages),
-            f"predicted {format_duration(split.expected_s)} a request, whole {other}",
+            f"predicted {format_duration(split.expected_s)} per request ({other})",
         )
     assert whole is not None
-    other = f", split {format_duration(split.expected_s)}" if split else ""
+    other = f" (split: {format_duration(split.expected_s)})" if split else ""
     return PipelinePlan(
         (max(whole.fractions, key=whole.fractions.__getitem__),),
         (tuple(layer.name for layer in chain),),
-        f"predicted {format_duration(whole.expected_s)} a request{other}",
+        f"predicted {format_duration(whole.expected_s)} per request{other}",
     )
 
 
 def _as_cluster(
     machines: Sequence[MeasuredMachine], chain: Sequence[Layer], in_bytes: float
 ) -> Cluster:
-    """The cluster file that describes the machines; requests come from the server."""
+    """Describe the machines as a cluster whose requests come from the server."""
     seconds = {each.name: _model_s(each, chain) for each in machines}
     server = next(name for n in range(len(seconds) + 1) if (name := f"server{n}") not in seconds)
     links = [
@@ -176,7 +182,7 @@ def _links(machines: Sequence[MeasuredMachine]) -> list[Link]:
 
 
 def _model_s(machine: MeasuredMachine, chain: Sequence[Layer]) -> float:
-    """A machine's time for the whole model, judged by the layers that it can hold."""
+    """Extrapolate a machine's time for the whole model from the layers that it can hold."""
     all_s = [layer.per_sample_s for layer in chain]
     held_s = math.fsum(s for s, own_s in zip(all_s, machine.layers_s, strict=True) if own_s)
     return math.fsum(all_s) * (math.fsum(machine.layers_s) / held_s if held_s else 1.0)

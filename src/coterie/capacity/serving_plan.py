@@ -1,4 +1,11 @@
-"""Decides how a described cluster answers requests to a model: whole on each machine, or split."""
+"""Decides whether a described cluster should replicate a served model or split it into stages.
+
+The stages of a split are queues in series. With λ requests per second, n machines for a stage of s
+seconds, and
+transfer times c:
+
+    expected_s = Σ 1 / (1/s − λ/n) + Σ c
+"""
 
 from __future__ import annotations
 
@@ -21,9 +28,9 @@ from coterie.machine.resources import MEMORY_FRACTION
 from coterie.runs.event_text import format_duration
 from coterie.world import Device, Layer, Link, World
 
-MAX_MACHINES = 10  # that a split is chosen from
+MAX_MACHINES = 10  # candidates for a split
 INPUT, PINNED_BYTES = "", 10**15  # the input as a layer that only the client can hold
-MICRO_BATCH_COUNTS = (1, 4, 16)  # few for short ways, many for short stages
+MICRO_BATCH_COUNTS = (1, 4, 16)  # few favour low latency, and many favour short stages
 
 
 @dataclass(frozen=True)
@@ -33,19 +40,19 @@ class ServingStage:
     kind: str
     layers: tuple[str, ...]
     seconds: float
-    num_machines: int  # alike, which share the requests
+    num_machines: int  # identical machines that share the requests
 
 
 @dataclass(frozen=True)
 class ServingSplit:
-    """The stages of a model, and the predicted time of a request."""
+    """The stages of a model, with the predicted response time."""
 
     stages: tuple[ServingStage, ...]
     transfer_s: float
-    expected_s: float  # infinite if there are more requests than can be answered
+    expected_s: float  # infinite if the machines are overloaded
 
     def describe(self) -> str:
-        """Which machines compute which layers.
+        """Describe which machines compute which layers.
 
         >>> stages = ServingStage("camera", ("0", "1"), 0.1, 2), ServingStage("cloud", ("2",), 1, 1)
         >>> ServingSplit(stages, 0.1, 2.0).describe()
@@ -57,17 +64,18 @@ class ServingSplit:
 
 
 def capacity_bytes(machine: MachineSpec) -> float:
-    """The memory that a machine has for a model; unknown memory counts as enough."""
+    """Return the memory that a machine has for a model. Unknown memory counts as unlimited."""
     return math.inf if machine.memory_gb is None else MEMORY_FRACTION * machine.memory_gb * 1e9
 
 
 def best_serving_split(
     cluster: Cluster, chain: Sequence[Layer], answer_s: Mapping[str, float]
 ) -> ServingSplit | None:
-    """The split with the shortest expected time; `answer_s` is the whole model's, by kind.
+    """Find the split with the shortest expected response time.
 
-    None if there is one kind of machine, which answers sooner with the whole model. Raises JobError
-    if the machines cannot hold the model together.
+    `answer_s` is the whole model's inference time on each kind of machine. Returns None if the only
+    kind of machine
+    is faster with the whole model. Raises JobError if the machines cannot hold the model together.
     """
     from coterie.planner.partition.pipeline_split import quickest_split  # loads numpy
 
@@ -90,8 +98,8 @@ def best_serving_split(
     if not splits and not is_possible:
         model_bytes = sum(layer.num_bytes for layer in chain)
         raise JobError(
-            f"expected machines that hold the model's {model_bytes / 1e9:,.3g} GB together, each "
-            "some of its layers, found none; add memory or machines"
+            f"The model's {model_bytes / 1e9:,.3g} GB do not fit on these machines, even when it "
+            "is split into layers. Add memory or machines."
         )
     return min(splits, key=lambda split: split.expected_s, default=None)
 
@@ -99,7 +107,9 @@ def best_serving_split(
 def _in_two_stages(
     cluster: Cluster, chain: Sequence[Layer], answer_s: Mapping[str, float]
 ) -> Iterator[ServingSplit]:
-    """All splits in two: the quickest way of one request may be too narrow for all of them."""
+    """Yield every two-stage split, since the fastest path for one request may not carry all of
+    them.
+    """
     kinds = [kind for kind in cluster.machines if kind.name in answer_s]
     for (a, b), cut in product(permutations(kinds, 2), range(1, len(chain))):
         parts = [(a, chain[:cut]), (b, chain[cut:])]
@@ -111,10 +121,11 @@ def _in_two_stages(
 def _world_of_request(
     cluster: Cluster, chain: Sequence[Layer], answer_s: Mapping[str, float]
 ) -> tuple[World, dict[str, MachineSpec], dict[str, float]]:
-    """The client of one request and all machines, each with its kind and its memory.
+    """Describe one client and all machines for the pipeline planner, with their kinds and memory.
 
-    The first layer is the input. It is so large that only the client can hold it, so a split counts
-    the way from there.
+    The input is modelled as a first layer that is so large that only the client can hold it. Every
+    split
+    therefore includes the transfer from the client.
     """
     from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR
 
@@ -128,7 +139,7 @@ def _world_of_request(
     devices = tuple(
         Device(name, 0.0, answer_s.get(kind.name, slowest_s)) for name, kind in kind_of.items()
     )
-    # Training keeps several values for each parameter, and hands over in both directions.
+    # Undo the training planner's factors for optimizer state and for the backward transfer.
     memory_bytes = {
         name: TRAINING_MEMORY_FACTOR
         * (
@@ -154,7 +165,7 @@ def _evaluate(
     chain: Sequence[Layer],
     answer_s: Mapping[str, float],
 ) -> ServingSplit:
-    """The expected time of a request through stages on machines of these kinds."""
+    """Predict the response time for stages on these kinds of machines."""
     client, requests = _client_of(cluster), _requests_of(cluster)
     requests_per_s = client.count * requests.per_s
     order = [kind for kind, _ in stages]
@@ -204,7 +215,7 @@ def _transfer_s(
     requests_per_s: float,
     is_own: bool,
 ) -> float:
-    """Seconds from one machine to the next; infinite if the links cannot carry all requests."""
+    """Return the transfer time between two machines, or inf if their links are overloaded."""
     if a is b and is_own:  # a client's own machine
         return 0.0
     link, num_links = cluster.link_between(a, b), min(a.count, b.count)
@@ -216,23 +227,23 @@ def _transfer_s(
 
 @dataclass(frozen=True)
 class ServingPlan:
-    """The better of two ways, with the reason against the other."""
+    """The comparison of replicating a model with splitting it."""
 
     model_bytes: int
     num_layers: int  # 0 if the model cannot be split
     whole: RequestPlacement | None
     split: ServingSplit | None
-    refusal: str  # of the way that is impossible; empty if both were compared
+    refusal: str  # why one alternative is impossible, or empty
 
     @property
     def is_split(self) -> bool:
-        """Whether the model is to be split."""
+        """Whether the model should be split."""
         if self.whole is None or self.split is None:
             return self.whole is None
         return self.split.expected_s < self.whole.expected_s
 
     def as_dict(self) -> dict[str, Any]:
-        """The fields of the JSON output."""
+        """Return the fields of the JSON output."""
         split = self.split and {
             "expected_s": _finite(self.split.expected_s),
             "stages": [
@@ -250,9 +261,9 @@ class ServingPlan:
 
 
 def plan_serving(cluster: Cluster, model_bytes: int, chain: Sequence[Layer]) -> ServingPlan:
-    """Compare the whole model on each machine with a split; `chain` is empty if there is none.
+    """Compare replicating a model with splitting it. `chain` is empty if it cannot be split.
 
-    Raises JobError if the machines can answer neither way.
+    Raises JobError if neither can serve the requests.
     """
     answer_s = answer_times_s(cluster)
     fitting = {
@@ -271,7 +282,7 @@ def plan_serving(cluster: Cluster, model_bytes: int, chain: Sequence[Layer]) -> 
             raise
         refusal = str(error)
     if not chain:
-        refusal = "the model is small, or no chain of layers"
+        refusal = "the model is small, or is not a sequence of layers"
     else:
         try:
             split = best_serving_split(cluster, chain, answer_s)
@@ -280,52 +291,61 @@ def plan_serving(cluster: Cluster, model_bytes: int, chain: Sequence[Layer]) -> 
                 raise
             refusal = str(error)
     if whole is None and (split is None or not math.isfinite(split.expected_s)):
-        raise JobError(f"{refusal}; split among the machines it cannot answer all requests either")
+        raise JobError(f"{refusal} Splitting the model does not give enough capacity either.")
     return ServingPlan(model_bytes, len(chain), whole, split, refusal)
 
 
 def describe_serving_plan(plan: ServingPlan) -> Iterator[str]:
-    """A plan in sentences."""
+    """Yield the lines that `coterie plan --serve` prints."""
     layers = f" in {plan.num_layers} layers" if plan.num_layers else ""
     yield f"Model: {plan.model_bytes / 1e6:,.1f} MB{layers}."
     stages = " --stages auto" if plan.is_split else ""
-    yield f"Run it where requests arise: coterie serve RUN --listen HOST:PORT{stages}"
+    yield (
+        "Run this on the machine that gets the requests: coterie serve RUN --listen "
+        f"HOST:PORT{stages}"
+    )
     if plan.is_split:
         assert plan.split is not None
         yield (
-            f"Chosen: split: {plan.split.describe()}: predicted "
-            f"{format_duration(plan.split.expected_s)} a request."
+            f"Chosen: split the model, with {plan.split.describe()}. A request is predicted to "
+            f"take {format_duration(plan.split.expected_s)}."
         )
         for stage in plan.split.stages:
             machines = f"{stage.num_machines:,} × " if stage.num_machines > 1 else ""
             num = f"{len(stage.layers)} layers" if len(stage.layers) > 1 else "one layer"
-            yield f"Estimated: {machines}{stage.kind}: {format_duration(stage.seconds)} for {num}."
-        yield f"Estimated: {format_duration(plan.split.transfer_s)} between machines."
+            yield (
+                f"Estimated: {machines}{stage.kind} takes {format_duration(stage.seconds)} for "
+                f"{num}."
+            )
+        yield f"Estimated: transfers between machines take {format_duration(plan.split.transfer_s)}."
         if plan.whole is None:
-            yield f"Rejected: the whole model on each machine: {plan.refusal}."
+            yield f"Rejected: the whole model on each machine. {plan.refusal}"
         else:
             whole_s = format_duration(plan.whole.expected_s)
-            yield f"Rejected: the whole model on each machine: {whole_s} a request."
+            yield f"Rejected: the whole model on each machine, at {whole_s} per request."
         return
     assert plan.whole is not None
-    yield "Chosen: the whole model on each machine that answers."
+    yield "Chosen: the whole model on each serving machine."
     yield from describe_placement(plan.whole)
     if plan.split is not None:
         found = (
-            f"{format_duration(plan.split.expected_s)} a request"
+            f"{format_duration(plan.split.expected_s)} per request"
             if math.isfinite(plan.split.expected_s)
-            else "it cannot answer all requests"
+            else "it cannot serve all requests"
         )
-        yield f"Rejected: split: {plan.split.describe()}: {found}."
+        yield f"Rejected: splitting the model, with {plan.split.describe()}: {found}."
     else:
-        yield f"Rejected: split: {plan.refusal or 'one machine answers sooner than several'}."
+        yield (
+            "Rejected: splitting the model: "
+            f"{plan.refusal.rstrip('.') or 'one machine is faster than several'}."
+        )
 
 
 def _too_large(cluster: Cluster, model_bytes: int) -> str:
     largest = max(cluster.machines, key=capacity_bytes)
     return (
-        f"expected a machine that holds the model's {model_bytes / 1e9:,.3g} GB, found at most "
-        f"{capacity_bytes(largest) / 1e9:,.3g} GB on {largest.name}"
+        f"The model needs {model_bytes / 1e9:,.3g} GB, but the largest machine, {largest.name}, "
+        f"has {capacity_bytes(largest) / 1e9:,.3g} GB for it."
     )
 
 

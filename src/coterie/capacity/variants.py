@@ -1,4 +1,4 @@
-"""Answers what-if questions: the same prediction for a slightly different cluster."""
+"""Answers what-if questions by repeating a prediction for a slightly different cluster."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Variant:
     epoch_s: float | None = None  # of a job
 
     def as_dict(self, value_name: str) -> dict[str, Any]:
-        """The fields of the JSON output.
+        """Return the fields of the JSON output.
 
         >>> Variant("one more pc", 2.0, 0.5).as_dict("utility")
         {'what': 'one more pc', 'utility': 2.0, 'gain': 0.5, 'refused': ''}
@@ -32,7 +32,7 @@ class Variant:
         return {**fields, "refused": self.refused}
 
     def describe(self, text: Callable[[Variant], str]) -> str:
-        """The result in words; `text` describes a notable change.
+        """Describe the result, using `text` for a notable change.
 
         >>> Variant("one more pc", 2.0, 0.001).describe(str)
         'no change'
@@ -62,7 +62,7 @@ def evaluate_variants(
 
 
 def capitalized(text: str) -> str:
-    """The text with a capital first letter, all others as they are.
+    """Capitalize the first letter, and leave the others unchanged.
 
     >>> capitalized("one more PC")
     'One more PC'

@@ -1,4 +1,5 @@
-"""Coordinates a run: which agents take part, what they train on, and by which plan.
+"""Coordinates a run: which agents take part, what they train on, and with which plan.
 
-It uses no torch, sockets, clocks or files, so that decisions take milliseconds in tests.
+This package uses no torch, sockets, clocks or files, so its decisions take milliseconds in tests.
+A "member" is an agent in the group that currently trains together.
 """

@@ -1,4 +1,4 @@
-"""Admits agents and the server to a run: new ones, and those that return."""
+"""Admits new and returning agents, and the parameter server, to a run."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from coterie.types import Layout
 
 MAX_PARAMETERS = 1 << 50
 TASK_MISMATCH = (
-    "expected the same model and data on every agent, found others on {name}{differs}; "
-    "give each machine the same code and dataset"
+    "The model or data on {name} differs from that of the other agents{differs}. Give each "
+    "machine the same code and dataset."
 )
 ORDER_MISMATCH = (
-    "expected the same order of shuffled samples on every agent, found another on {name}; install "
-    "the same numpy there, and have the dataset list its samples in one order everywhere"
+    "{name} shuffles the samples in a different order from the other agents. Install the same "
+    "version of NumPy there, and make the dataset list its samples in the same order everywhere."
 )
 DATA_MISMATCH = (
     "The training data on {{name}} differs from that of the other agents: {difference}. Agents "
@@ -54,10 +54,14 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
     known = membership.members.get(hello.name)
     is_same = known is not None and known.hello.pid == hello.pid
     if known and is_same and known.hello.endpoint != hello.endpoint:
-        known.hello = hello  # it listens for other agents now
+        known.hello = hello  # the agent now listens for its peers
         return
     if run.is_ending or known:
-        reason = "the run ends" if run.is_ending else f"an agent {hello.name} is already connected"
+        reason = (
+            "the run is ending"
+            if run.is_ending
+            else f"an agent named {hello.name} is already connected"
+        )
         outbox.send(hello.name, messages.Stop(reason=reason, at_once=True))
         return
     if warning := torch_mismatch(hello, (m.hello for m in membership.members.values())):
@@ -81,9 +85,9 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
 
 def _admit_server(run: Run, hello: messages.Hello) -> None:
     server = run.membership.server
-    if run.is_fenced(hello) or server.hello == hello:  # the latter if it was asked twice
+    if run.is_fenced(hello) or server.hello == hello:  # a repeated query gives a duplicate hello
         return
-    if hello.pid != server.pid:  # else it connected to an earlier coordinator already
+    if hello.pid != server.pid:  # otherwise it survived a coordinator restart
         server.pid, server.startup_s = hello.pid, run.now_s - server.awaited_since_s
     server.hello, server.detector = hello, FailureDetector(run.now_s)
     run.outbox.log(events.Server(state="joined", pid=hello.pid, seconds=server.startup_s))
@@ -91,17 +95,17 @@ def _admit_server(run: Run, hello: messages.Hello) -> None:
 
 
 def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
-    """Note that an agent has built the task, and have it time its steps if that is due."""
+    """Record that an agent has built the task, and ask it to time its steps if necessary."""
     membership = run.membership
     num_parameters = Layout(ready.names, ready.shapes).size
     if len(ready.names) != len(ready.shapes) or num_parameters > MAX_PARAMETERS:
         raise BadMessage(
-            f"expected the names and shapes of a model's parameters, found {len(ready.names)} "
-            f"names and the shapes {ready.shapes!r:.80}"
+            f"The model's layout is invalid or too large: it has {len(ready.names)} parameter "
+            f"names and the shapes {ready.shapes!r:.80}."
         )
     mismatch = _find_mismatch(run, ready)
     if mismatch and not run.is_remote(name):
-        _dismiss_guests(run, mismatch)
+        _dismiss_remote_agents(run, mismatch)
         mismatch = _find_mismatch(run, ready)
     if mismatch:
         _reject_mismatch(run, name, ready, mismatch)
@@ -115,13 +119,13 @@ def handle_ready(run: Run, name: str, ready: messages.TaskReady) -> None:
     is_same_machine = membership.known_machines.get(name) == machine
     membership.known_machines[name] = machine
     if run.has_begun and is_same_machine and name in membership.known_devices:
-        member.device = membership.known_devices[name]  # its reports will correct it
+        member.device = membership.known_devices[name]  # later reports refine this estimate
     elif run.measurements.is_probing:
         run.outbox.send(name, run.make_step_probe())
 
 
 def handle_refused(run: Run, name: str, message: messages.JobRefused) -> None:
-    """Continue without an agent that cannot build the task; at first, that ends the run."""
+    """Drop an agent that cannot build the task. Before training has begun, end the run instead."""
     if not run.has_begun:
         report_output(run, name, message.traceback)
         raise JobError(f"{name}: {message.reason}")
@@ -130,12 +134,12 @@ def handle_refused(run: Run, name: str, message: messages.JobRefused) -> None:
 
 
 def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
-    """Take over the task as the first agent has built it."""
+    """Adopt the task of the first agent that is ready as the run's task."""
     num_agents = run.job.agents.num_requested or 1
     if ready.batch is not None and ready.batch < num_agents:
         raise JobError(
-            f"expected a loader whose batch has at least one sample for each of {num_agents} "
-            f"agents, found {ready.batch}; raise its batch_size or use fewer agents"
+            f"The loader's batch size of {ready.batch} is too small for {num_agents} agents, "
+            "which each need a sample. Raise `batch_size`, or use fewer agents."
         )
     if ready.batch is None:  # torch has checked the loader of a user's script
         check_batch(run.job.batch, ready.num_train)
@@ -155,7 +159,7 @@ def _adopt_task(run: Run, ready: messages.TaskReady) -> None:
 
 
 def _find_mismatch(run: Run, ready: messages.TaskReady) -> str:
-    """In what an agent's task differs from that of the others; empty if in nothing."""
+    """Return an error template if an agent's task differs from the run's, and otherwise ""."""
     if run.layout is not None and not _has_same_task(run, ready):
         return TASK_MISMATCH
     if difference := _data_difference(ready.data, run.data_fingerprint):
@@ -170,15 +174,15 @@ def _data_difference(one: DataFingerprint | None, other: DataFingerprint | None)
 
 
 def _adopt_data(run: Run, found: DataFingerprint | None) -> None:
-    """Note what a script trains on, and warn if the run was trained on other data so far."""
+    """Record a script's data fingerprint, and warn if it differs from that of the checkpoint."""
     run.data_fingerprint = found
     stored = run.resume.meta.get("data") if run.resume else None
     if stored and (difference := _data_difference(found, DataFingerprint.model_validate(stored))):
         run.outbox.log(events.RunWarning(text=CHANGED_DATA_WARNING.format(difference=difference)))
 
 
-def _dismiss_guests(run: Run, mismatch: str) -> None:
-    """Before training begins, the run's own agents say what the task is, not earlier guests."""
+def _dismiss_remote_agents(run: Run, mismatch: str) -> None:
+    """Reject remote agents that defined the task before any of the run's own agents was ready."""
     members = run.membership.members
     ready_names = [name for name, member in members.items() if member.ready]
     if not run.membership.group.members and all(map(run.is_remote, ready_names)):
@@ -188,14 +192,14 @@ def _dismiss_guests(run: Run, mismatch: str) -> None:
 
 
 def _has_same_task(run: Run, ready: messages.TaskReady) -> bool:
-    """Whether an agent has built the same task as the first one."""
+    """Return whether an agent has built the same task as the first one."""
     known = (run.layout, run.progress.ledger.num_train, run.task_sources, run.job.batch)
     layout = Layout(ready.names, ready.shapes)
     return known == (layout, ready.num_train, ready.sources, ready.batch or run.job.batch)
 
 
 def _reject_mismatch(run: Run, name: str, ready: messages.TaskReady, expected: str) -> None:
-    """Reject an agent that has built another task; before training begins, that ends the run."""
+    """Reject an agent with a different task. Before training has begun, end the run instead."""
     differs = Layout(ready.names, ready.shapes).difference(run.layout) if run.layout else ""
     reason = expected.format(name=name, differs=differs)
     if not run.has_begun:
@@ -204,10 +208,10 @@ def _reject_mismatch(run: Run, name: str, ready: messages.TaskReady, expected: s
 
 
 def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> None:
-    """Admit an agent that this coordinator does not know, or had given up."""
+    """Admit an agent that reconnects after it was suspected, or after a coordinator restart."""
     membership = run.membership
     if name in membership.members:
-        if name in membership.awaiting_reconnect:  # else it was asked twice
+        if name in membership.awaiting_reconnect:  # otherwise this is a duplicate
             membership.awaiting_reconnect.discard(name)
             run.progress.commit_reports(message.reports)
             membership.abort(f"{name} was silent for a while")
@@ -237,13 +241,13 @@ def handle_reconnected(run: Run, name: str, message: messages.Reconnected) -> No
         membership.missing.add(name)
         member.is_outdated = True
         run.outbox.send(name, run.status_message_for(name))
-    elif member.has_state:  # else others may have trained on its samples since
+    elif member.has_state:  # otherwise its samples may have been reassigned
         run.progress.commit_reports(message.reports)
 
 
 @dataclass
 class IdentityQueries:
-    """When each unknown sender was last asked for its identity.
+    """Limits how often each unknown sender is asked to identify itself.
 
     >>> queries = IdentityQueries()
     >>> [queries.is_due("pi", now_s) for now_s in (5.0, 5.5, 6.0)]
@@ -253,7 +257,7 @@ class IdentityQueries:
     _asked_at_s: dict[Hashable, float] = field(default_factory=dict)
 
     def is_due(self, sender: Hashable, now_s: float) -> bool:
-        """Whether to ask a sender now; the answer is remembered."""
+        """Return whether to ask a sender now, and if so, record the time."""
         if now_s < self._asked_at_s.get(sender, float("-inf")) + QUERY_INTERVAL_S:
             return False
         self._asked_at_s[sender] = now_s

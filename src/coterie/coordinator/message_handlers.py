@@ -1,4 +1,4 @@
-"""Updates the state of a run by the messages of its agents."""
+"""Updates the state of a run with the messages of its agents."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ MAX_SKIPPED_ROUNDS = 3  # in a row
 
 
 def handle_message(run: Run, name: str, message: Any) -> None:
-    """Handle a message from an agent or the server. Raises CoterieError where the run must end."""
+    """Handle a message from an agent or the server, and raise CoterieError if the run must end."""
     match message:
         case messages.Heartbeat():
             if name in run.membership.members:
@@ -84,7 +84,7 @@ def handle_message(run: Run, name: str, message: Any) -> None:
 
 
 def _handle_reply(run: Run, name: str, message: Any) -> None:
-    """Handle what an agent or the server answers to a request."""
+    """Handle a response to one of the coordinator's requests."""
     membership, outbox = run.membership, run.outbox
     match message:
         case messages.StepProfile():
@@ -119,7 +119,7 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
     member.frozen_digest, member.frozen_bytes = profile.frozen_digest, profile.frozen_bytes
     if member.device is None:
         send_withheld_checkpoint(run, name)
-    # Members that train are estimated by their reports.
+    # Agents that are training are estimated from their reports instead.
     if member.device is None or name in run.planning.left_out:
         memory = _memory_share_bytes(run.membership, name)
         has_one_size = len({batch for batch, _ in profile.timings}) == 1
@@ -132,7 +132,7 @@ def _handle_step_profile(run: Run, name: str, profile: messages.StepProfile) -> 
     solo = measurements.solo_throughput.setdefault(name, Throughput())
     largest = max((batch for batch, _ in profile.timings), default=0)
     whole = min(run.job.batch, member.device.max_batch)
-    if largest < whole:  # its steps take too long to be timed on whole batches
+    if largest < whole:  # the agent is too slow to be timed on a whole batch
         solo.add(whole, 1, member.device.step_s(whole))
     for batch, seconds in profile.timings:
         if batch == largest >= whole:
@@ -150,7 +150,7 @@ def _fastest_device(run: Run) -> Device | None:
 
 
 def _memory_share_bytes(membership: GroupMembership, name: str) -> int:
-    """An agent's part of the memory of its machine or GPU."""
+    """Return an agent's share of the memory of its machine or GPU."""
 
     def device_of(hello: messages.Hello) -> tuple[str, str]:
         return hello.endpoint.rpartition(":")[0], hello.device
@@ -178,7 +178,7 @@ def _handle_links(
 def _handle_round_aborted(
     membership: GroupMembership, name: str, message: messages.RoundAborted, now_s: float
 ) -> None:
-    """Note the abort; unless a loss explains it soon, the group is formed again."""
+    """Record an aborted round. The group is formed again unless a failure explains it soon."""
     if name in membership.members and membership.members[name].is_outdated:
         return
     # Rounds of an earlier group may still be in progress, unless it was replaced at once.
@@ -194,7 +194,10 @@ def _handle_group_formed(run: Run, name: str, ack: messages.GroupFormed) -> None
     last_issued = run.progress.ledger.next_round - 1
     is_possible = 0 <= ack.round <= last_issued and ack.last_valid_round <= last_issued
     if name != SERVER and not is_possible:
-        reason = f"expected a round up to {last_issued} when joining the group, found {ack!r}"
+        reason = (
+            f"{name} joined the group with an impossible round, since the last one issued is "
+            f"{last_issued}: {ack!r}"
+        )
         run.expel(name, reason)
         return
     membership.group_acks[name] = ack
@@ -207,7 +210,7 @@ def _handle_group_formed(run: Run, name: str, ack: messages.GroupFormed) -> None
     if has_returned or ack.has_restored_state:
         membership.missing.discard(name)
         membership.num_rejoined += has_returned
-        state = "rejoined" if has_returned else "healed"  # new, or left out before
+        state = "rejoined" if has_returned else "healed"  # healed means new or previously idle
         action = "received the parameters" if ack.has_restored_state else "joined the group"
         reason = f"{action} in {ack.seconds:.2f} s"
         outbox.log(events.Agent(member=name, state=state, reason=reason))
@@ -231,7 +234,7 @@ def _handle_round_skipped(run: Run, name: str, message: messages.RoundSkipped) -
 def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
     membership, progress = run.membership, run.progress
     if not run.has_begun:
-        raise BadMessage(f"expected no report before the first round, found {report!r:.80}")
+        raise BadMessage(f"{name} sent a report before the first round: {report!r:.80}")
     if name != SERVER and report.last_round < progress.ledger.next_round:
         if report.last_round > max(progress.reported_rounds.values(), default=0):
             progress.last_cohort = report.cohort
@@ -240,7 +243,7 @@ def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
         return  # its samples were given to others
     progress.edits_gradients |= report.edits_gradients
     progress.commit_reports([report])
-    log_final(run)  # first, since these measurements belong to the epoch in progress
+    log_final(run)  # must come first, since the report belongs to the current epoch
     record_report(run, name, report)
     if report.digest is not None and report.group_version == membership.group.version:
         _compare_digests(membership, run.outbox, name, (report.last_round, report.digest))
@@ -252,13 +255,13 @@ def _handle_report(run: Run, name: str, report: messages.RoundReport) -> None:
 def _compare_digests(
     membership: GroupMembership, outbox: Outbox, name: str, digest: tuple[int, int]
 ) -> None:
-    """Have the group formed again if members' parameters differ: the majority's are kept."""
+    """Form the group again if the agents' parameters differ. The majority's are kept."""
     number, value = digest
     digests = membership.digests.setdefault(number, {})
     digests[name] = value
     if len(set(digests.values())) > 1 and not membership.is_aborted:
         outbox.log(events.Disagreement(round=number, digests=digests))
-        membership.abort(f"members differed after round {number}")
+        membership.abort(f"the agents' parameters differed after round {number}")
     for old in [n for n in membership.digests if n < number]:
         del membership.digests[old]
 
@@ -267,7 +270,7 @@ def _compare_digests(
 
 
 def _handle_state_copied(results: RunResults, message: messages.StateCopied) -> None:
-    """Record the pause: since members synchronise, the longest one delays all."""
+    """Record the longest checkpoint pause of any agent, since it delays all of them."""
     partial = results.partial_checkpoint
     if partial is not None and message.ticket == partial.after_round:
         partial.pause_s = results.last_save_pause_s = max(partial.pause_s, message.pause_s)
@@ -283,11 +286,11 @@ def _handle_state_chunk(
     is_own_state = folder == "state" and file.removesuffix(".safetensors") == name
     is_model = not folder and name == partial.meta["members"][0]
     if not (is_own_state or is_model):
-        raise BadMessage(f"expected the state of {name}, found the file {chunk.file!r:.80}")
+        raise BadMessage(f"{name} sent a checkpoint file that is not its own: {chunk.file!r:.80}")
     partial.files.add(chunk)
     if is_model and chunk.file in partial.files.files:
         if (whole := completed(results, partial.files.files[chunk.file])) is None:
-            results.partial_checkpoint = None  # an earlier coordinator had asked for it
+            results.partial_checkpoint = None  # an earlier coordinator requested it
             return
         partial.completed[chunk.file] = whole
     if partial.is_complete:

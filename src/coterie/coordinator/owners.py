@@ -1,8 +1,9 @@
-"""Assigns tasks to owners: which members train which task, within the shares that they have.
+"""Decides which agents own which tasks of a multi-task model.
 
-Shares are decided first, so that all members finish together. Tasks are then assigned by priority:
-to their present owners, else to members that fail least and have most capacity; whole where they
-fit, else split. A task may exceed a member's share slightly rather than be split.
+Batch shares are decided first, so that all agents finish a step together. Tasks are then assigned
+in
+order of priority. They go to their current owners if possible, and otherwise to the agents with the
+fewest failures and the most capacity. A task is split only if it clearly exceeds an agent's share.
 """
 
 from __future__ import annotations
@@ -28,18 +29,18 @@ if TYPE_CHECKING:
     from coterie.types import Layout
     from coterie.world import Decision, Option, World
 
-TaskSources = Sequence[tuple[tuple[str, ...], int]]  # by source: its tasks and number of samples
+TaskSources = Sequence[tuple[tuple[str, ...], int]]  # each source's tasks and number of samples
 
-SHARE_SLACK = 0.1  # of a member's share, by which it may be exceeded
+SHARE_SLACK = 0.1  # fraction by which a task may exceed an agent's share
 
 
 @dataclass(frozen=True)
 class OwnerPreference:
-    """What is preferred for the owners of one source's tasks."""
+    """Preferences for the owners of the tasks that share one data source."""
 
     wanted: Sequence[str] = ()  # agents that the job names; empty for any
     priority: float = 1.0
-    before: Sequence[str] = ()  # the present owners
+    before: Sequence[str] = ()  # the current owners
 
 
 def assign_tasks(
@@ -48,9 +49,16 @@ def assign_tasks(
     wishes: Sequence[OwnerPreference],
     order: Sequence[str],
 ) -> tuple[EpochPart, ...]:
-    """Assign each source's samples to owners, so that members have about their shares of all.
+    """Assign each data source's samples to owners, keeping each agent close to its batch share.
 
-    `order` lists the members; the first ones get the tasks of the highest priority.
+    Args:
+        sources: The number of samples in each source.
+        shares: Each agent's share of a batch.
+        wishes: The preferences for each source.
+        order: The agents. The first ones get the tasks with the highest priority.
+
+    Returns:
+        One part of the epoch for each source, with the number of samples of each owner.
 
     >>> parts = assign_tasks([60, 30, 10], {"a": 5, "b": 5}, [OwnerPreference()] * 3, ["a", "b"])
     >>> [dict(part.shares) for part in parts]
@@ -88,9 +96,9 @@ def _split_samples(
     capacities: dict[str, int],
     slack: Mapping[str, float],
 ) -> Iterator[tuple[str, int]]:
-    """Assign samples to one member if they fit, else to as few as possible.
+    """Assign samples to one agent if they fit, and otherwise to as few agents as possible.
 
-    The first `num_current` of the preferred members are the present owners.
+    The first `num_current` agents in `preferred` are the current owners.
     """
     while num:
         fitting = [
@@ -108,20 +116,21 @@ def _split_samples(
 
 
 def check_sources(job: Job, sources: TaskSources, num_train: int) -> None:
-    """Raise JobError if an agent's samples belong to other tasks than the job's."""
+    """Raise JobError if an agent's data sources do not match the job's tasks."""
     if not isinstance(job.task, MultiSpec) or job.task.place == "everywhere":
         return
     found = sorted(task for tasks, _ in sources for task in tasks)
     expected = sorted(task for task in job.task.tasks if task in found)  # some may be left out
     if found != expected or sum(size for _, size in sources) != num_train:
         raise JobError(
-            f"expected {num_train} samples of {', '.join(sorted(job.task.tasks))}, found sources "
-            f"{tuple(sources)}; give each machine the same code and dataset"
+            f"The job has {num_train} samples of {', '.join(sorted(job.task.tasks))}, but an "
+            f"agent has the data sources {tuple(sources)}. Give each machine the same code and "
+            "dataset."
         )
 
 
 def parts_for_shares(run: Run, shares: Mapping[str, int]) -> tuple[EpochPart, ...]:
-    """Which members train on which positions: the owners of tasks, or all by their shares."""
+    """Divide an epoch among the task owners, or by batch shares if tasks have no owners."""
     if run.planning.task_parts or len(run.task_sources) < 2:
         return run.planning.task_parts
     return tuple(EpochPart(stop, shares) for stop in accumulate(n for _, n in run.task_sources))
@@ -130,13 +139,13 @@ def parts_for_shares(run: Run, shares: Mapping[str, int]) -> tuple[EpochPart, ..
 def assign_owners(
     run: Run, world: World, layout: Layout, option: Option
 ) -> tuple[Option, tuple[EpochPart, ...]]:
-    """An option with the shares that follow from the owners of its tasks, and these owners."""
+    """Assign owners for an option, and return it with the resulting shares and epoch parts."""
     task = run.job.task
     if not isinstance(task, MultiSpec) or task.place == "everywhere":
         return option, ()
     strategy, shares = parse(option.strategy), dict(option.shares)
     if not isinstance(task.place, str) and len(shares) < len(world.devices):
-        shares = shares_for(world, layout, strategy)  # named owners keep their tasks, however slow
+        shares = shares_for(world, layout, strategy)  # named owners keep tasks even if slow
     failure_counts = run.membership.failure_counts
     parts = assign_tasks(
         [size for _, size in run.task_sources],
@@ -163,7 +172,7 @@ def _preference(
 
 
 def add_owners(run: Run, decision: Decision) -> Decision:
-    """The decision with the owners of tasks, where the job has any, and the reasons for them."""
+    """Add the task owners and their explanation to a decision, if the job has any."""
     if not isinstance(run.job.task, MultiSpec) or run.job.task.place == "everywhere":
         return decision
     assert run.layout is not None
@@ -179,14 +188,14 @@ def add_owners(run: Run, decision: Decision) -> Decision:
     ]
     if option.shares != before.shares:
         reasons.append(
-            f"So members have {format_shares(option.shares)} of each step's samples, and a round "
+            f"With these owners, the batch sizes are {format_shares(option.shares)}, and a round "
             f"takes {1e3 * option.round_s:.1f} ms instead of {1e3 * before.round_s:.1f} ms."
         )
     return replace(decision, chosen=option, reasons=(*decision.reasons, *reasons))
 
 
 def log_owners(run: Run, decision: Decision) -> None:
-    """Log the owners of tasks where they change, and which tasks are handed over."""
+    """Log changes of task owners, and each task that is handed over."""
     before = run.planning.task_owners
     if not run.planning.task_parts:
         return
@@ -216,7 +225,7 @@ def log_owners(run: Run, decision: Decision) -> None:
 def _owner_fractions(
     sources: TaskSources, parts: Sequence[EpochPart]
 ) -> dict[str, dict[str, float]]:
-    """By task: the fraction of its samples that each owner has."""
+    """Return the fraction of each task's samples that each owner trains on."""
     return {
         task: {name: num / size for name, num in part.shares.items()}
         for (tasks, size), part in zip(sources, parts, strict=True)
@@ -227,22 +236,21 @@ def _owner_fractions(
 def _explain_owners(
     task: str, owners: Mapping[str, float], place: TaskOwners, before: Mapping[str, float]
 ) -> str:
-    """Why a task has these owners."""
     names = ", ".join(
         name if len(owners) == 1 else f"{name} ({part:.0%})" for name, part in owners.items()
     )
     wanted = () if isinstance(place, str) else place[task]
     if set(owners) <= set(wanted):
-        reason = "as the job says"
+        reason = "as the job specifies"
     elif wanted:
         are = "is" if len(wanted) == 1 else "are"
         reason = f"because {format_names(wanted)} {are} not connected"
     elif before and set(before) == set(owners):
         reason = "as before"
     elif len(owners) > 1:
-        reason = "because it exceeds the share of one member"
+        reason = "because it is too large for one agent's share"
     else:
-        reason = "whose share has room for it"
+        reason = "which has capacity for it"
     return f"{task} is trained by {names}, {reason}."
 
 

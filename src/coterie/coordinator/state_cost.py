@@ -1,6 +1,6 @@
-"""Estimates what it costs to copy the members' state, before any copy was timed.
+"""Estimates the cost of copying the agents' state before any copy has been timed.
 
-Small states are simply copied. That of a language model takes minutes on a slow link.
+The cost of a small state is negligible, but a language model takes minutes on a slow link.
 """
 
 from __future__ import annotations
@@ -14,40 +14,41 @@ from coterie.coordinator.state.run_state import Run
 from coterie.transport.control.messages import CHUNK_BYTES, MAX_CHUNK_BYTES
 
 LARGE_STATE_BYTES = 32 << 20
-BYTES_PER_PARAMETER = 16  # weights, agreed parameters, and two moments of an optimizer
+BYTES_PER_PARAMETER = 16  # local weights, global weights and two optimizer moments
 COPY_BYTES_PER_S = 1e9  # within an agent, which pauses meanwhile
 LOCAL_BYTES_PER_S = 2e8  # to a coordinator on the same machine
 NUM_QUEUED_CHUNKS = 3  # in the queues of an agent and of ZeroMQ
-IN_FLIGHT_BYTES = 1 << 16  # in the kernel and the queue of a slow link, or sent again
+IN_FLIGHT_BYTES = 1 << 16  # in socket buffers and link queues, or retransmitted
 CHUNK_S, MIN_CHUNK_BYTES = 0.05, 1 << 12  # on a slow link
 
 
 class StateCost(NamedTuple):
-    """Seconds for which a copy pauses a member, and until it has reached the coordinator."""
+    """How long a copy pauses an agent, and how long it takes to reach the coordinator."""
 
     pause_s: float = 0.0
     send_s: float = 0.0
 
 
 def has_large_weights(run: Run) -> bool:
-    """Whether the next weights that a member sends are large, with frozen ones that are lacking."""
+    """Return whether the next weights file is large, or must include frozen weights."""
     return has_large_state(run) or lacking_frozen_bytes(run) > 0
 
 
 def has_large_state(run: Run) -> bool:
-    """Whether a member's state is worth not sending."""
+    """Return whether an agent's state is large enough to avoid unnecessary transfers."""
     return _trained_bytes(run) + _frozen_bytes(run) > LARGE_STATE_BYTES
 
 
 def estimate_state_cost(run: Run) -> StateCost:
-    """The cost of a checkpoint; none if the state is small."""
+    """Estimate the cost of a checkpoint, which counts as zero for a small state."""
     return estimate_copy_cost(run) if has_large_state(run) else StateCost()
 
 
 def estimate_copy_cost(run: Run) -> StateCost:
-    """The cost of a copy of the group's state.
+    """Estimate the cost of copying the group's state to the coordinator.
 
-    Links to the coordinator are not measured: they are taken to be as slow as those among members.
+    Links to the coordinator are not measured, so they are assumed to match those between the
+    agents.
     """
     trained_bytes, frozen_bytes = _trained_bytes(run), _frozen_bytes(run)
     remote = set(run.membership.group.members) - set(run.own_agents or ())
@@ -60,15 +61,16 @@ def estimate_copy_cost(run: Run) -> StateCost:
 
 
 def lacking_frozen_bytes(run: Run) -> int:
-    """The frozen weights that the next file of a member has to carry."""
+    """Return the size of the frozen weights that the coordinator does not have yet."""
     return 0 if run.results.frozen_file or run.results.incoming_frozen else _frozen_bytes(run)
 
 
 def chunk_sizes_bytes(run: Run, names: Collection[str]) -> dict[str, int]:
-    """The size of the chunks in which each of these agents is to send files.
+    """Return the chunk size in which each agent should send files.
 
-    Large ones take less processor time, and reports wait for less behind small ones. Only for this
-    machine is it certain that heartbeats get past the largest.
+    Large chunks cost less CPU time, but delay the reports and heartbeats behind them. Only local
+    agents
+    use the largest size.
     """
     own = set(run.own_agents or ())
     return {
@@ -80,7 +82,7 @@ def chunk_sizes_bytes(run: Run, names: Collection[str]) -> dict[str, int]:
 
 
 def report_delay_s(run: Run, names: Collection[str]) -> float:
-    """For how long a report of one of these agents may queue behind a file that it sends."""
+    """Return how long an agent's report may be queued behind a file that it sends."""
     chunk_bytes = chunk_sizes_bytes(run, names)
     return max(
         (NUM_QUEUED_CHUNKS * chunk_bytes[name] + IN_FLIGHT_BYTES) / bytes_per_s
@@ -89,7 +91,7 @@ def report_delay_s(run: Run, names: Collection[str]) -> float:
 
 
 def _upload_bytes_per_s(run: Run, names: Collection[str]) -> dict[str, float]:
-    """An agent's link to the coordinator is taken to be as fast as its best one."""
+    """Estimate each agent's bandwidth to the coordinator as that of its fastest link."""
     remote, rates = set(names) - set(run.own_agents or ()), dict[str, float]()
     for pair, link in run.measurements.links.items():
         for name in pair & remote:
@@ -98,7 +100,7 @@ def _upload_bytes_per_s(run: Run, names: Collection[str]) -> dict[str, float]:
 
 
 def handover_fraction(run: Run, names: Collection[str]) -> float:
-    """The part of the remaining time that it takes until these agents hold the state."""
+    """Return the fraction of the remaining time needed to send the state to these agents."""
     lacking = set(names) - run.membership.up_to_date
     if not (lacking and run.progress.ledger.committed):
         return 0.0
@@ -107,7 +109,7 @@ def handover_fraction(run: Run, names: Collection[str]) -> float:
     handover_s = len(lacking) * _trained_bytes(run) / min(rates, default=LOCAL_BYTES_PER_S)
     done = run.fraction()
     remaining_s = run.elapsed_s * (1 - done) / done if done else math.inf
-    if run.job.until.keys() - set(BUDGETS) or not done:  # its end is unknown: take it as half over
+    if run.job.until.keys() - set(BUDGETS) or not done:  # assume that the run is half over
         remaining_s = min(remaining_s, run.elapsed_s)
     return handover_s / max(remaining_s, 1e-9)
 
@@ -117,7 +119,7 @@ def _trained_bytes(run: Run) -> int:
 
 
 def _frozen_bytes(run: Run) -> int:
-    """As the first member of the group has told them."""
+    """Return the size of the frozen weights, as the group's first member reported it."""
     members = run.membership.members
     first = (members[name] for name in run.membership.group.members if name in members)
     return next((member.frozen_bytes for member in first), 0)

@@ -1,7 +1,8 @@
-"""Decides what an exception of the user's own code costs: one agent, or the run.
+"""Decides whether an exception in the user's code stops one agent or the whole run.
 
-An exception that another agent raises as well is the task's: then the run ends, with a last
-checkpoint. Until then it may be this machine's, and the others go on.
+If two agents raise the same exception, the task is at fault, and the run ends with a final
+checkpoint.
+Until then the machine may be at fault, so the other agents continue.
 """
 
 from __future__ import annotations
@@ -13,15 +14,15 @@ from coterie.transport.control.messages import OUT_OF_MEMORY, CodeRaised, Stop
 
 
 def handle_raised(run: Run, name: str, raised: CodeRaised) -> None:
-    """End the run, or let this agent go."""
+    """Stop the agent that raised an exception, or end the run."""
     if run.final_failure or name not in run.membership.members:
-        return  # it is awaited for its state, or has left
+        return  # the run is already ending, or the agent has left
     raised_by: tuple[str, ...] = (name,)
     is_certain = False
-    if not run.is_remote(name):  # whose word would end a run of others
+    if not run.is_remote(name):  # a remote agent must not be able to end the run
         number = run.progress.ledger.committed
         raised_by = run.raised_errors.add(name, raised.place, run.now_s, number)
-        # Before the first round, an agent that starts again and fails again keeps all waiting.
+        # Before the first round, an agent that fails repeatedly would keep all others waiting.
         is_certain = raised.is_certain_elsewhere or (
             not run.has_begun and raised_by.count(name) > 1
         )
@@ -34,7 +35,7 @@ def handle_raised(run: Run, name: str, raised: CodeRaised) -> None:
 
 
 def _can_others_continue(run: Run, name: str) -> bool:
-    """Whether the run goes on without an agent, from a checkpoint if only a guest has the model."""
+    """Return whether the run can continue without an agent, if necessary from a checkpoint."""
     membership = run.membership
     if run.is_remote(name):
         return len(membership.members) > 1
@@ -45,20 +46,20 @@ def _can_others_continue(run: Run, name: str) -> bool:
 
 
 def failure_text(job: Job, agents: str, raised: CodeRaised) -> str:
-    """Why a run ends after an exception on these agents, and what to do."""
+    """Explain why a run ends after an exception on these agents, and what to do about it."""
     if raised.place == OUT_OF_MEMORY:
-        return f"memory ran out on {agents}; {_batch_advice(job, raised.fitting_fraction)}"
+        return f"Memory ran out on {agents}. {_batch_advice(job, raised.fitting_fraction)}"
     remedy = raised.remedy or "correct it, then resume"
     return f"{agents}: {raised.reason.rstrip('.')}; {remedy}"
 
 
 def _batch_advice(job: Job, fitting_fraction: float | None) -> str:
-    """A batch that fits, by what was measured on an agent."""
+    """Suggest a batch size that fits into memory, based on an agent's measurement."""
     batch = job.batch
     if fitting_fraction is None or batch < 2:
-        return "free some, or use a smaller model"
+        return "Free some memory, or use a smaller model."
     where = "the loader's batch_size" if job.script else "batch"
     if not fitting_fraction:
-        return f"lower {where} from {batch:,} to {batch // 2:,} or less"
+        return f"Lower {where} from {batch:,} to {batch // 2:,} or less."
     fitting = max(1, min(batch - 1, int(batch * fitting_fraction)))
-    return f"lower {where} from {batch:,} to {fitting:,}, which fits by what was measured"
+    return f"Lower {where} from {batch:,} to {fitting:,}, which fits according to the measurements."

@@ -1,4 +1,8 @@
-"""Handles messages of users' training scripts: epochs, output, and how they end."""
+"""Handles the messages of users' training scripts, and decides which scripts run to their end.
+
+A script may evaluate and save its model after the training loop, so it continues only if it has the
+final weights. `Stop(at_once=True)` ends a script immediately.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ ScriptMessage = (
 
 
 def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
-    """Handle a script's message. Raises TrainingError where it ends the run."""
+    """Handle a script's message, and raise TrainingError if it ends the run."""
     match message:
         case messages.ScriptOutput():
             run.outbox.log(events.ScriptOutput(member=name, text=message.text))
@@ -42,19 +46,21 @@ def handle_script_message(run: Run, name: str, message: ScriptMessage) -> None:
 
 
 def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
-    """Trackers use the owner's accounts, so only agents that the run has started may name them."""
+    """Start the requested trackers. They use the owner's accounts, so remote agents are ignored."""
     trackers = sorted({*message.trackers})
     if not run.is_remote(name):
         run.outbox.log(events.Track(member=name, trackers=trackers))
     elif not run.own_agents and not run.job.track:
-        advice = f"start the run with --set track={','.join(trackers)}"
+        advice = f"Start the run with --set track={','.join(trackers)} instead."
         run.outbox.log(
-            events.RunWarning(text=f"{name} has joined and cannot name trackers; {advice}")
+            events.RunWarning(
+                text=f"{name} joined remotely, so it cannot start experiment trackers. {advice}"
+            )
         )
 
 
 def _share_value(run: Run, name: str, message: SharedValue) -> None:
-    """Send the first agent's value to all; where it has left, that of the next one."""
+    """Broadcast the value of the first connected member to the group."""
     values, members = run.progress.shared_values, run.membership.members
     if message.key in values:
         run.outbox.send(name, message.model_copy(update={"value": values[message.key]}))
@@ -66,7 +72,7 @@ def _share_value(run: Run, name: str, message: SharedValue) -> None:
 
 def _handle_epoch_started(run: Run, data_epoch: int) -> None:
     progress = run.progress
-    progress.awaited_scripts.clear()  # the others start it as well, or end at once
+    progress.awaited_scripts.clear()  # the other scripts either start it too or end
     next_epoch = progress.ledger.num_epochs + len(progress.ledger.free)  # the latest possible one
     progress.num_script_epochs = max(progress.num_script_epochs, min(data_epoch, next_epoch) + 1)
     for name in sorted(progress.ended_guests):
@@ -75,13 +81,13 @@ def _handle_epoch_started(run: Run, data_epoch: int) -> None:
 
 
 def _send_away(run: Run, name: str) -> None:
-    """Continue without a guest whose script has ended."""
+    """Continue without a remote agent whose script has ended."""
     run.progress.finished_guests |= {name} & run.membership.members.keys()
     run.outbox.send(name, messages.Stop(reason="its script ended before the run", at_once=True))
 
 
 def _handle_loop_ended(run: Run, name: str) -> None:
-    """Drop the issued rounds: no loop trains on them."""
+    """Handle the end of a script's training loop, and discard rounds that nobody will train."""
     progress = run.progress
     progress.awaited_scripts.discard(name)
     if run.job.script is None:
@@ -106,7 +112,7 @@ def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
     """
     progress = run.progress
     if not message.reason:
-        continues = run.has_begun or (run.is_remote(name) and run.own_agents)  # with the others
+        continues = run.has_begun or (run.is_remote(name) and run.own_agents)  # without it
         if not continues and not progress.script_end_reason:
             log_script_output(run, name, message.output)
             progress.script_end_reason = f"the script of {name} ended"
@@ -115,13 +121,13 @@ def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
     have_others_trained = (progress.reported_rounds.keys() & run.membership.members.keys()) - {name}
     if not (have_others_trained or run.is_ending or run.stop_reason):
         report_output(run, name, message.output)
-        run.membership.members.pop(name, None)  # it leaves by itself, and is not lost
+        run.membership.members.pop(name, None)  # it exits by itself, which is not a failure
         raise TrainingError(warning)
     run.outbox.log(events.RunWarning(text=warning))
 
 
 def report_output(run: Run, name: str, text: str) -> None:
-    """Show the output of a script that ends the run: a traceback as the last word."""
+    """Log the output of a script that ends the run, or keep its traceback for the final error."""
     _, traceback = split_traceback(f"\n{text}")
     if traceback:
         run.failure_traceback = run.failure_traceback or traceback
@@ -130,7 +136,7 @@ def report_output(run: Run, name: str, text: str) -> None:
 
 
 def log_script_output(run: Run, name: str, text: str) -> None:
-    """Log the last output of a script, once: the other scripts print the same."""
+    """Log a script's last output once, since the other scripts print the same."""
     for line in () if run.is_done else text.splitlines():
         run.outbox.log(events.ScriptOutput(member=name, text=line))
 
@@ -152,11 +158,12 @@ def stop_scripts(run: Run) -> None:
 
 
 def _needs_final_state(run: Run, name: str) -> bool:
-    """Whether an idle agent's script is the only one that writes results on its machine.
+    """Return whether an idle agent's script should get the final weights and continue.
 
-    Beside an agent that has trained, it would overwrite that agent's files with results that lack
-    the epochs it missed, such as a history of losses or the best weights. An agent that joined by
-    itself may work in another folder, so its script always continues.
+    A local script does not if another local agent has trained, because it would overwrite that
+    agent's
+    files with results that lack the epochs it missed. A remote agent may use another folder, so its
+    script always continues.
     """
     membership = run.membership
     member = membership.members.get(name)

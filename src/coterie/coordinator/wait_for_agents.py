@@ -1,7 +1,7 @@
-"""Waits for agents, at the start of a run and when too few of them are left.
+"""Waits for agents at the start of a run or when too few are left, and lets agents leave.
 
-While an awaited agent loads, builds its task or sends heartbeats, it is only slow: time-outs count
-silence.
+Timeouts measure silence. An agent that is loading, building its task or sending heartbeats is only
+slow.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from coterie.planner.listing import format_names
 from coterie.runs import events
 from coterie.transport.control.messages import SERVER
 
-AUTO_RESUME_WAIT_S = 20.0  # of silence, after which a run that resumes by itself awaits no agent
+AUTO_RESUME_WAIT_S = 20.0  # an automatic resume stops waiting for agents after this much silence
 
 
 def wait_for_agents(run: Run) -> Steps:
@@ -49,7 +49,7 @@ def wait_for_agents(run: Run) -> Steps:
 
 
 def _late_agents(membership: GroupMembership) -> list[str]:
-    """Agents that load or build the task, and the server if it is missing."""
+    """Return the agents that are still loading or building the task, and a missing server."""
     building = [name for name, member in membership.members.items() if member.ready is None]
     server = [SERVER] if membership.server.is_missing else []
     return [*membership.loading_names, *building, *server]
@@ -60,34 +60,34 @@ def _ready_agents(membership: GroupMembership) -> list[str]:
 
 
 def _missing_text(run: Run) -> str:
-    """Why a run cannot begin: who is missing, although nobody who is awaited shows any activity."""
+    """Explain which agents are missing when a run cannot start."""
     membership, timeout_s = run.membership, run.job.agents.join_timeout_s
     if membership.server.is_missing:
         return (
-            f"expected the parameter server within {timeout_s:g} s, found none; see the run's "
-            "log, or raise agents.join_timeout_s"
+            f"The parameter server did not start within {timeout_s:g} s. Check the run's log, or "
+            "raise `agents.join_timeout_s`."
         )
     ready, late = _ready_agents(membership), _late_agents(membership)
-    late_text = f"{format_names(late)} did not build the task; " if late else ""
+    late_text = f"{format_names(late)} did not build the task. " if late else ""
     return (
-        f"expected {run.num_agents} agents within {timeout_s:g} s, found {len(ready)} "
-        f"({', '.join(ready) or 'none'}); {late_text}start the others, or raise "
-        "agents.join_timeout_s"
+        f"Only {len(ready)} of {run.num_agents} agents were ready within {timeout_s:g} s "
+        f"({', '.join(ready) or 'none'}). {late_text}Start the others, or raise "
+        "`agents.join_timeout_s`."
     )
 
 
 def wait_for_others(run: Run) -> Steps:
-    """Save what the present members hold, and wait for others: alone they cannot train."""
+    """Save a checkpoint and wait for more agents, because the connected ones cannot train alone."""
     yield from drain_rounds(run)
     if run.membership.is_aborted:
         return
     if run.progress.ledger.next_round - 1 > run.results.last_saved_round:
         request_checkpoint(run)
-    # A silent agent is restarted only once it is given up.
+    # A silent agent is restarted only after it has been evicted.
     evict_s = EVICT_AFTER_S if run.membership.suspects else 0.0
     timeout_s = run.job.agents.join_timeout_s + evict_s
     reason = run.planning.waiting_reason
-    text = f"waiting up to {timeout_s:g} s for other agents: {reason}"
+    text = f"Waiting up to {timeout_s:g} s for other agents. {reason}"
     run.outbox.log(events.RunWarning(text=text))
 
     def can_continue() -> bool:
@@ -99,19 +99,24 @@ def wait_for_others(run: Run) -> Steps:
         unmeasured = [name for name, member in members.items() if member.device is None]
         return [*run.membership.loading_names, *unmeasured]
 
-    yield Wait(can_continue, f"other agents ({reason})", joining, timeout_s=timeout_s)
+    yield Wait(can_continue, "other agents", joining, timeout_s=timeout_s)
     if not can_continue():
         raise JobError(reason)
 
 
 def save_for_leaving_agents(run: Run) -> Steps:
-    """Finish the issued rounds and save; an abort or a stop of the whole run takes precedence."""
+    """Finish the issued rounds and save, and then dismiss the agents that got SIGTERM.
+
+    The others may be about to get the signal too, so a checkpoint is saved even if they could
+    continue.
+    A failure or a stop of the whole run takes precedence.
+    """
     results = run.results
 
     def wait_until_saved() -> Wait:
         return Wait(
             lambda: run.is_interrupted or results.is_saved,
-            "members to send their state",
+            "agents to send their state",
             lambda: results.missing_members,
         )
 

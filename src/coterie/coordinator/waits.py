@@ -1,4 +1,4 @@
-"""What a run waits for before it continues, and which agents it waits for."""
+"""Describes what a run is waiting for, and reports long waits."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ REPORT_AFTER_S = 10.0
 
 @dataclass(frozen=True)
 class Wait:
-    """A condition that part of the lifecycle waits for."""
+    """A condition that a stage of the run waits for."""
 
     condition: Callable[[], bool]
     reason: str  # completes "waiting for"
     missing: Callable[[], Iterable[str]] = tuple  # the agents that are awaited
-    expected_s: float = 0.0  # how long it may take without being worth a report
-    timeout_s: float = math.inf  # of silence: then the lifecycle continues all the same
+    expected_s: float = 0.0  # the normal duration, which is not reported
+    timeout_s: float = math.inf  # the wait ends after this much silence
 
     def describe(self) -> str:
-        """What is awaited, and from which agents.
+        """Describe what the run is waiting for, and from which agents.
 
-        >>> Wait(lambda: False, "members to measure their links", lambda: {"b", "a"}).describe()
-        'waiting for members to measure their links: a, b'
+        >>> Wait(lambda: False, "agents to measure their links", lambda: {"b", "a"}).describe()
+        'waiting for agents to measure their links: a, b'
         """
         names = sorted(self.missing())
         return f"waiting for {self.reason}" + (f": {format_names(names)}" if names else "")
@@ -38,9 +38,9 @@ Steps = Generator[Wait, None, None]
 
 
 class WaitMonitor:
-    """The wait in progress: whether it is over, and a report once it takes long.
+    """Tracks the current wait, and logs it if it takes long.
 
-    Time-outs count silence: while an awaited agent computes or sends heartbeats, it is only slow.
+    Timeouts measure silence. An agent that is computing or sending heartbeats is only slow.
 
     >>> monitor = WaitMonitor(AgentRegistry(), outbox := Outbox())
     >>> monitor.begin(Wait(lambda: False, "a server", timeout_s=60.0), now_s=0.0)
@@ -58,12 +58,12 @@ class WaitMonitor:
         self._is_reported = False
 
     def begin(self, wait: Wait, now_s: float) -> None:
-        """Wait for something else from now on."""
+        """End the current wait and start another one."""
         self.end(now_s)
         self._wait, self._began_s = wait, now_s
 
     def end(self, now_s: float) -> None:
-        """Report that the run continues, if its wait was reported."""
+        """Log the end of the current wait if its start was logged."""
         if self._is_reported:
             self._is_reported = False
             seconds = now_s - self._began_s
@@ -71,7 +71,7 @@ class WaitMonitor:
             self._outbox.log(events.Waiting(text=text, members=[], seconds=seconds, over=True))
 
     def is_over(self, now_s: float) -> bool:
-        """Whether the condition holds, or all awaited agents have been silent for too long."""
+        """Return whether the condition holds, or all awaited agents have been silent too long."""
         if self._wait.condition():
             return True
         if now_s <= self._began_s + self._wait.timeout_s:
@@ -79,7 +79,7 @@ class WaitMonitor:
         return now_s > self._agents.last_sign_s(*self._wait.missing()) + self._wait.timeout_s
 
     def report(self, now_s: float) -> None:
-        """Log what is awaited, once that takes 10 s longer than expected."""
+        """Log the current wait once it has taken 10 s longer than expected."""
         seconds = now_s - self._began_s
         if self._is_reported or seconds <= REPORT_AFTER_S + self._wait.expected_s:
             return

@@ -1,10 +1,12 @@
-"""Lists the strategies to consider: few enough to price each of them for many sets of members.
+"""Lists the strategies and sets of agents to consider, few enough to predict every combination.
 
-Strategies that cannot win are left out: DyLU if the speeds are similar, fast-link groups if there
-are none, gossip with few members, and PowerSGD and sign compression, which made less progress than
-local steps with fewer bytes. So are single asynchronous updates, which lose too much progress. If
-some members cannot connect to each other, or latencies are high, each strategy that a server can
-run is offered with server transport as well, and so is Decoupled DiLoCo.
+Strategies that cannot win are left out: DyLU for similar speeds, fast-link groups if there are
+none,
+and gossip for few agents. PowerSGD, sign compression and single asynchronous updates are never
+offered,
+because they made less progress than local steps. If some agents cannot reach each other or
+latencies
+are high, the strategies are also offered with a server, together with Decoupled DiLoCo.
 """
 
 from __future__ import annotations
@@ -36,28 +38,29 @@ from coterie.planner.cost.goodput import solo_samples_per_s
 from coterie.planner.partition.fast_link_groups import probe_time_s
 from coterie.world import Link
 
-MAX_LOCAL_STEPS = 512  # the priors of efficiency are not measured beyond
-MIN_DILOCO_STEPS = 65  # with fewer local steps Nesterov momentum of the outer optimizer has no use
+MAX_LOCAL_STEPS = 512  # the efficiency priors were not measured beyond this
+MIN_DILOCO_STEPS = 65  # high outer momentum does not help with fewer local steps
 MIN_STREAMING_STEPS = 16
-UNEQUAL_SPEED_RATIO = 2.0  # of the fastest to the slowest device, from which on DyLU is offered
-MIN_SERVER_GAIN_S = 0.1  # of a synchronisation
-MIN_GOSSIP_MEMBERS = 16  # for whom exchanging with one partner is much cheaper than an all-reduce
+UNEQUAL_SPEED_RATIO = 2.0  # DyLU is offered above this ratio of fastest to slowest
+MIN_SERVER_GAIN_S = 0.1  # per synchronisation
+MIN_GOSSIP_MEMBERS = 16  # from here on, gossip is much cheaper than an all-reduce
 NUM_FRAGMENTS = 4
 CODECS = (ErrorFeedback(Int8()), ErrorFeedback(Int4()))
 LOW_MOMENTUM, HIGH_MOMENTUM = Outer(0.7, 0.5, nesterov=True), Outer(0.7, 0.9, nesterov=True)
-MAX_OVERLAP_FRACTION = 0.5  # of the steps between synchronisations; later updates are too stale
-MAX_ONE_BY_ONE = 12  # of more devices, similar ones are left out together
-SIMILARITY_TOLERANCE = 0.05  # relative, of speeds and link times
+MAX_OVERLAP_FRACTION = 0.5  # more overlap makes updates too stale
+MAX_ONE_BY_ONE = 12  # with more devices, similar ones are dropped together
+SIMILARITY_TOLERANCE = 0.05  # relative difference of speeds or link times
 FAILURE_PENALTY_S = 60  # a device that fails once in this time counts as half as fast
 
 Members = tuple[str, ...]
 
 
 def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple[Strategy, ...]:
-    """Strategies that synchronise every step or after 2, 4, 8, ... 512 steps, simpler ones first.
+    """List strategies that synchronise after 1, 2, 4, ... 512 steps, simplest first.
 
-    Members synchronise at least once in a data epoch. With `needs_local_steps`, each member's own
-    optimizer steps on its own gradients, even where an epoch is a single step.
+    Agents synchronise at least once per epoch. With `needs_local_steps`, only strategies in which
+    each
+    agent's optimizer steps on its own gradients are listed, even if an epoch is a single step.
 
     >>> strategies = candidate_strategies(World((), (), batch=64, num_train=160))
     >>> sorted({strategy.steps_per_sync for strategy in strategies})
@@ -73,7 +76,7 @@ def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple
 
 
 def steps_on_own_gradients(strategy: Strategy) -> bool:
-    """Whether each member takes whole steps by itself, which those of a worker group do not."""
+    """Return whether each agent takes whole steps by itself, outside any worker group."""
     return strategy.has_local_steps and strategy.worker_grouping is None
 
 
@@ -110,7 +113,7 @@ def _all_strategies(
 
 
 def with_server_transport(strategy: Strategy) -> Strategy | None:
-    """The same strategy with server transport; None if a server cannot run it.
+    """Return the strategy with server transport, or None if a server cannot run it.
 
     >>> with_server_transport(recipes.local_sgd(8))
     chain(Every(8), Reduce(transport='server'), Outer(1.0))
@@ -161,7 +164,7 @@ def _peer_to_peer_strategies(
 
 
 def _local_step_counts(world: World) -> list[int]:
-    """2, 4, 8, ..., and the number of steps in a data epoch."""
+    """Return the powers of two up to an epoch's steps, and that number itself."""
     steps_per_epoch = math.ceil(world.num_train / world.batch)
     step_counts = [2**k for k in range(1, MAX_LOCAL_STEPS.bit_length()) if 2**k <= steps_per_epoch]
     if step_counts and step_counts[-1] < steps_per_epoch < MAX_LOCAL_STEPS:
@@ -170,7 +173,7 @@ def _local_step_counts(world: World) -> list[int]:
 
 
 def _overlapping(num_steps: int) -> Iterator[Strategy]:
-    """Members continue with local steps during the synchronisation."""
+    """Yield strategies that keep training during the synchronisation."""
     for overlap in sorted({1, int(MAX_OVERLAP_FRACTION * num_steps)}) if num_steps > 2 else ():
         local_steps = Every(num_steps, overlap=overlap)
         yield chain(local_steps, CODECS[0], Reduce(), LOW_MOMENTUM)
@@ -195,9 +198,9 @@ def _has_unequal_speeds(world: World) -> bool:
 
 
 def _server_saves_time(world: World) -> bool:
-    """Whether a server would clearly save time: 2 instead of 2(n − 1) times the latency.
+    """Return whether a server clearly saves time, with 2 latencies instead of 2(n − 1).
 
-    The link to a server is not measured before it runs, so the gain has to be large.
+    The link to a server cannot be measured before it runs, so the gain must be large.
     """
     max_latency_s = max((link.latency_s for link in world.links), default=0.0)
     return 2 * (len(world.devices) - 2) * max_latency_s > MIN_SERVER_GAIN_S
@@ -207,12 +210,16 @@ def _server_saves_time(world: World) -> bool:
 
 
 def member_sets(world: World) -> Iterable[Members]:
-    """All devices; without those with the slowest links; each of these without the slowest devices.
+    """List the sets of agents to consider, by dropping the worst links and then the slowest
+    devices.
 
-    Only devices with memory for the model and a sample count. That gives at most n(n+1)/2 sets, not
-    2ⁿ. A slow processor does not delay a step, since its share is small: a member costs time only
-    in the synchronisation, by a slow link, as one more participant or by failing. Of many devices
-    at least an eighth is left out at a time, similar ones together: at most 36 sets.
+    That gives at most n(n+1)/2 sets instead of 2ⁿ. A slow device does not delay a step, because its
+    share
+    is small. It costs time only in the synchronisation, or by failing. With more than 12 devices,
+    at least
+    an eighth is dropped at a time, which gives at most 36 sets. Devices that cannot hold one sample
+    are
+    never used, and with `use_all` no other device is dropped.
 
     >>> from coterie.world import Device
     >>> pc, pi = Device("pc", 0.01, 0.001, 512), Device("pi", 0.02, 0.004, 512)
@@ -251,7 +258,7 @@ def member_sets(world: World) -> Iterable[Members]:
 def _drop_worst(
     world: World, members: Members, worst: Callable[[Members], Members]
 ) -> Iterator[Members]:
-    """Leave out the worst, one after the other, as long as the others can hold the batch."""
+    """Drop the worst devices repeatedly, for as long as the others can hold the batch."""
     capacity = {device.name: max(0, device.max_batch) for device in world.devices}
     while members and sum(capacity[name] for name in members) >= world.batch:
         yield members
@@ -260,13 +267,13 @@ def _drop_worst(
 
 
 def _worst_of_many(members: Members, cost: Mapping[str, float], num_all: int) -> Members:
-    """The worst eighth of all devices, and those that are similar to the last of these."""
+    """Return the worst eighth of all devices, and any that are about as bad."""
     threshold = sorted((cost[name] for name in members), reverse=True)[: -(-num_all // 8)][-1]
     return tuple(name for name in members if cost[name] * (1 + SIMILARITY_TOLERANCE) >= threshold)
 
 
 def _fastest_link_s(members: Members, links: Sequence[Link]) -> dict[str, float]:
-    """Seconds to send 1 MiB over each member's fastest link."""
+    """Return the seconds to send 1 MiB over each agent's fastest link."""
     fastest = dict.fromkeys(members, math.inf)
     for link in links:
         seconds = probe_time_s(link)
@@ -276,5 +283,5 @@ def _fastest_link_s(members: Members, links: Sequence[Link]) -> dict[str, float]
 
 
 def _total_link_s(name: str, links: Sequence[Link]) -> float:
-    """Seconds to send 1 MiB over all links of a member, one after another."""
+    """Return the seconds to send 1 MiB over each of an agent's links in turn."""
     return sum(probe_time_s(link) for link in links if name in (link.a, link.b))

@@ -1,6 +1,8 @@
-"""Chooses the strategy, the members and their shares: prices every option and takes the best.
+"""Chooses the strategy, the agents and their batch shares by predicting every option.
 
-The score is the goodput: samples a second × progress per sample × chance that a round is completed.
+The best option has the highest goodput, which is the product of samples per second, progress per
+sample
+and the probability that a round completes.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ AS_REQUESTED = "As requested, "
 
 @dataclass(frozen=True)
 class Refusal:
-    """Why members cannot use a strategy, and what the user can do about it."""
+    """Why some agents cannot use a strategy, and what the user can do about it."""
 
     reason: str
     remedy: str
@@ -51,11 +53,23 @@ def decide(
     candidates: Sequence[Strategy] | None = None,
     must_wait: bool = False,
 ) -> Decision:
-    """Choose the option of highest goodput, with the alternatives and the reasons.
+    """Choose the option with the highest goodput.
 
-    Only `candidates` are considered, if given: a single one is the strategy that the user asked
-    for. With `must_wait`, asynchronous ones are not. Raises JobError if the devices cannot hold the
-    batch, if members are not linked, or if no strategy fits into memory.
+    Args:
+        world: The devices and links, and the job's batch size and number of samples.
+        layout: The names and shapes of the model's parameters.
+        number: The number of this decision within its run.
+        cause: Why a decision is needed.
+        candidates: The strategies to consider instead of the default ones. A single one is treated
+            as
+            the user's request.
+        must_wait: Whether to leave out asynchronous strategies.
+
+    Returns:
+        The chosen option, with the rejected ones and the reasons.
+
+    Raises:
+        JobError: If the devices cannot hold the batch, are not linked, or fit no strategy.
 
     >>> from coterie.world import Device, Link
     >>> laptop, phone = Device("laptop", 0.01, 0.001, 512), Device("phone", 0.02, 0.004, 512)
@@ -68,7 +82,7 @@ def decide(
     strategies = tuple(candidate_strategies(world) if candidates is None else candidates)
     strategies = tuple(s for s in strategies if not (must_wait and s.exchange.asynchronous))
     if not strategies:
-        raise JobError("expected a strategy to choose from, found none; name one or use 'auto'")
+        raise JobError("There is no strategy to choose from. Name one, or use 'auto'.")
     priced = _price_member_subsets(world, layout, strategies)
     if candidates is None:
         priced += [
@@ -81,8 +95,8 @@ def decide(
     if not feasible:
         best = highest_goodput(priced)
         raise JobError(
-            f"expected a strategy that fits these devices, found none: {best.option.strategy} "
-            f"{best.option.refused}; {best.remedy}"
+            f"No strategy fits these devices: {best.option.strategy} {best.option.refused}. "
+            f"{best.remedy}"
         )
     is_requested = candidates is not None and len(strategies) == 1
     chosen = (highest_throughput if is_requested else highest_goodput)(feasible)
@@ -100,9 +114,9 @@ def decide(
 def best_on_all_devices(
     world: World, layout: Layout, candidates: Sequence[Strategy] | None = None
 ) -> Option | None:
-    """The best option that uses all devices of a world; None if there is none.
+    """Return the best option that uses every device, or None if there is none.
 
-    Raises JobError as `decide` does, if the devices cannot hold the batch or are not linked.
+    Raises JobError if the devices cannot hold the batch or are not linked.
 
     >>> from coterie.world import Device
     >>> world = World((Device("laptop", 0.25, 0.25, 64),), (), 3, 300)
@@ -122,33 +136,34 @@ def best_on_all_devices(
 
 
 def _check_world(world: World) -> None:
-    """Raise JobError for estimates with which no option is possible."""
+    """Raise JobError if the estimates allow no option at all."""
     check_devices(world.batch, world.devices)
     if world.num_train < 1:
         raise JobError(
-            f"expected at least 1 training sample, found {world.num_train}; check the data set"
+            f"The training set has {world.num_train} samples, but needs at least 1. Check the "
+            "dataset."
         )
     for device in world.devices:
         if not (math.isfinite(device.failures_per_s) and device.failures_per_s >= 0):
             raise JobError(
-                f"expected {device.name!r} to fail 0 or more times a second, found "
-                f"{device.failures_per_s}; correct its failure rate"
+                f"The failure rate of {device.name!r} must be finite and at least 0, but is "
+                f"{device.failures_per_s}."
             )
 
 
 def _check_makes_progress(option: Option) -> None:
     if not option.goodput_per_s > 0:
         raise JobError(
-            f"expected devices that make progress, found rounds of {option.round_s:.3g} s on "
-            f"{format_names(option.shares)}, of which {option.survival:.0%} are completed; measure "
-            "them again"
+            f"Training on {format_names(option.shares)} would make no progress: a round takes "
+            f"{option.round_s:.3g} s, and {option.survival:.0%} of the rounds complete. Measure "
+            "the devices again."
         )
 
 
 def _price_member_subsets(
     world: World, layout: Layout, strategies: Sequence[Strategy]
 ) -> list[PricedStrategy]:
-    """All strategies on all sets of members; only pipelines if no set holds the batch."""
+    """Predict all strategies on all sets of agents, or only pipelines if no set holds the batch."""
     profiles = [profile_of(strategy, layout) for strategy in strategies]
     if subsets := [world.subset(members) for members in member_sets(world)]:
         return [each for subset in subsets for each in _price_all(subset, profiles, world)]
@@ -157,7 +172,7 @@ def _price_member_subsets(
 
 
 def _price_pipelines(world: World, profile: StrategyProfile) -> Iterator[PricedStrategy]:
-    """A pipeline on all devices, then without those of least memory, whose stages may not fit."""
+    """Predict a pipeline on all devices, and then without those that have the least memory."""
     memory_bytes = {d.name: d.memory_bytes for d in world.devices if d.memory_bytes is not None}
     names = sorted(
         (d.name for d in world.devices), key=lambda name: memory_bytes.get(name, math.inf)
@@ -171,9 +186,9 @@ def _price_pipelines(world: World, profile: StrategyProfile) -> Iterator[PricedS
 def _price_all(
     world: World, profiles: Sequence[StrategyProfile], whole: World | None = None
 ) -> Iterator[PricedStrategy]:
-    """All strategies on all devices of a world, which is part of `whole`.
+    """Predict all strategies on all devices of `world`, which is a subset of `whole`.
 
-    Similar strategies share a cohort.
+    Strategies with the same rule for shares and the same memory reuse one cohort.
     """
     cohorts: dict[tuple[bool, bool, int], tuple[Cohort, Refusal | None]] = {}
     for each in profiles:
@@ -190,7 +205,7 @@ def _price_all(
 
 
 def _unconstrained_cohort(world: World, profile: StrategyProfile) -> Cohort:
-    """The members and shares if the strategy took no memory from samples."""
+    """Return the cohort that would result if the strategy needed no memory."""
     if displaced_bytes(world, profile):
         unlimited_devices = tuple(replace(device, spare_bytes=None) for device in world.devices)
         world = replace(world, devices=unlimited_devices)
@@ -201,14 +216,14 @@ def _unconstrained_cohort(world: World, profile: StrategyProfile) -> Cohort:
 def _constrained_cohort(
     world: World, profile: StrategyProfile, unconstrained: Cohort
 ) -> tuple[Cohort, Refusal | None]:
-    """The members and shares beside the strategy's memory, or why there is too little."""
+    """Return the cohort that fits beside the strategy's memory, with a refusal if none does."""
     constrained = with_strategy_memory(world, profile)
     max_batches = {device.name: device.max_batch for device in constrained.devices}
     if (capacity := batch_capacity(constrained.devices)) < world.batch:
         return unconstrained, Refusal(
             f"needs {displaced_bytes(world, profile) / 1e6:,.1f} MB beside the model, which leaves "
             f"memory for {capacity} of {world.batch} samples",
-            "lower the batch or leave that device out",
+            "Lower the batch size, or leave out the agent with the least memory.",
         )
     if not profile.has_dynamic_steps and all(
         max_batches[name] >= share for name, share in unconstrained.shares.items()
@@ -229,18 +244,18 @@ def _price_cohort(
 
 
 def find_refusal(profile: StrategyProfile, cohort: Cohort) -> Refusal | None:
-    """Why these members cannot use a strategy; None if they can."""
+    """Return why a cohort cannot use a strategy, or None if it can."""
     min_members, num_members = profile.min_members, cohort.num_members
     if num_members < min_members:
         return Refusal(
-            f"needs {min_members} members, found {num_members}",
-            "start more agents, or choose another strategy",
+            f"needs {min_members} agents, but has {num_members}",
+            "Start more agents, or choose another strategy.",
         )
     if num_members > 1 and profile.exchange.transport == "peer-to-peer" and cohort.world.cut_off:
         a, b = cohort.world.cut_off[0]
         return Refusal(
-            f"needs members that can connect to each other, found that {a} and {b} cannot",
-            "use strategy: auto, or a strategy through a server",
+            f"needs agents that can connect to each other, but {a} and {b} cannot",
+            "Use `strategy: auto`, or a strategy with a parameter server.",
         )
     capacity = batch_capacity(cohort.world.devices)
     if capacity >= cohort.batch:
@@ -249,11 +264,11 @@ def find_refusal(profile: StrategyProfile, cohort: Cohort) -> Refusal | None:
         if fits_in_memory(profile.worker_grouping, cohort.shares, cohort.world, profile.layout):
             return None
         return Refusal(
-            "has stages that are not known to fit into the memory of their devices",
-            "lower the batch or leave that device out",
+            "has stages that may not fit into the memory of their agents",
+            "Lower the batch size, or leave out the agent with the least memory.",
         )
     # With dynamic steps a slow device may get no step, and the others hold too few samples.
     return Refusal(
-        f"leaves no time for a step to some devices, and the others hold {capacity} samples",
-        "leave those devices out, or choose another strategy",
+        f"gives no steps to the slowest agents, and the others can hold only {capacity} samples",
+        "Leave the slowest agents out, or choose another strategy.",
     )

@@ -1,7 +1,4 @@
-"""Makes repeatable decisions, and checks whether a strategy suits a kind of job.
-
-A repeatable decision depends only on the members, not on measurements.
-"""
+"""Makes plans that do not depend on measurements, and checks whether a strategy suits a job."""
 
 from __future__ import annotations
 
@@ -45,7 +42,7 @@ def check_deterministic(strategy: Strategy) -> None:
 
 
 def check_owner_strategy(job: Job, strategy: Strategy) -> None:
-    """Raise StrategyError for a strategy that cannot synchronise the heads of tasks with owners."""
+    """Raise an error if a strategy cannot synchronise the heads of tasks that have owners."""
     if not isinstance(job.task, MultiSpec) or job.task.place == "everywhere":
         return
     shares_some = any(isinstance(transform, Only) for transform in strategy.transforms)
@@ -64,7 +61,7 @@ def check_owner_strategy(job: Job, strategy: Strategy) -> None:
 def fixed_shares(
     batch: int, members: Sequence[str], speeds: Sequence[float] | None
 ) -> dict[str, int]:
-    """Shares in proportion to the given speeds, or equal ones. Agents without a speed count as 1.
+    """Divide a batch in proportion to the given speeds. Agents without a speed count as 1.
 
     >>> fixed_shares(64, ["agent-0", "agent-1", "agent-2"], [4.0, 2.0, 1.0])
     {'agent-0': 37, 'agent-1': 18, 'agent-2': 9}
@@ -92,12 +89,12 @@ def fixed_decision(
     strategy: Strategy,
     speeds: Sequence[float] | None,
 ) -> Decision:
-    """The requested strategy on all members, with fixed shares."""
+    """Plan the requested strategy on all agents, with fixed batch shares."""
     names = [device.name for device in world.devices]
     if len(names) < strategy.min_members:
         raise JobError(
-            f"expected at least {strategy.min_members} members for {strategy!r}, found "
-            f"{len(names)}; start more agents, or choose another strategy"
+            f"{strategy!r} needs at least {strategy.min_members} agents, but the run has "
+            f"{len(names)}. Start more agents, or choose another strategy."
         )
     shares = fixed_shares(world.batch, names, speeds)
     option = predict(world, layout, strategy, shares)
@@ -109,7 +106,8 @@ def fixed_decision(
         world=world,
         chosen=option,
         reasons=(
-            f"As requested, {option.strategy} with fixed shares, {kind} ({format_shares(shares)}): "
-            "measurements are ignored, so that the run can be repeated bit for bit.",
+            f"As requested, {option.strategy} runs with fixed batch sizes that are {kind} "
+            f"({format_shares(shares)}). Measurements are ignored, so that the run can be "
+            "repeated bit for bit.",
         ),
     )

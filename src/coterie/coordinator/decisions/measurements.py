@@ -1,4 +1,4 @@
-"""Updates the estimates of devices and of synchronisation costs from members' reports."""
+"""Updates the estimated step times and synchronisation costs from the agents' reports."""
 
 from __future__ import annotations
 
@@ -31,24 +31,24 @@ from coterie.sync.groups import Pipeline
 from coterie.sync.strategy import Strategy
 from coterie.transport.control.messages import RoundReport
 
-MIN_STEPS = 24  # that also suffice for an update, in however few reports
-NOTABLE_ROUND_FRACTION = 0.1  # of a round: smaller changes of synchronisation times are ignored
-MIN_PROBED_FRACTION = 0.02  # of a round: shorter synchronisations are not worth a probe of links
-MIN_GRANT_CHANGE = 0.05  # of the granted cores: smaller changes are ignored
+MIN_STEPS = 24  # this many steps allow an update even with few reports
+NOTABLE_ROUND_FRACTION = 0.1  # smaller changes in synchronisation time are ignored
+MIN_PROBED_FRACTION = 0.02  # shorter synchronisations are not worth probing the links
+MIN_GRANT_CHANGE = 0.05  # smaller relative changes of the CPU quota are ignored
 MIN_SYNC_S = 1e-3  # shorter measurements say nothing about links
-UNLIMITED_BYTES_PER_S = 1e18  # to predict the part of a synchronisation that bytes do not explain
-MIN_COST_FACTOR = 0.05  # of the predicted time
-JUMP_NOISE_FACTOR = 0.3  # of a measurement's usual noise, so that sudden changes count at once
-MIN_REPORTS = 3  # before the estimates are updated
-NUM_AGREEING = 2  # measurements in a row that make a sudden change certain
+UNLIMITED_BYTES_PER_S = 1e18  # isolates the fixed part of a synchronisation
+MIN_COST_FACTOR = 0.05  # lower bound on measured / predicted transfer time
+JUMP_NOISE_FACTOR = 0.3  # lowers the assumed noise, so that a jump takes effect at once
+MIN_REPORTS = 3  # reports needed for an update
+NUM_AGREEING = 2  # consecutive measurements that confirm a jump
 MAX_NOISE_LOG_RATIO = 0.99 * JUMP_LOG_RATIO
-NOISE_SMOOTHING = 0.2  # of the noise of step times, with each update
-OBSERVATION_S = 2.0  # of steps, which count as one observation of a member's speed
-MAX_OBSERVATIONS = 8  # in one update: little of the old estimate is left after these
+NOISE_SMOOTHING = 0.2  # smoothing factor for the noise of step times
+OBSERVATION_S = 2.0  # this much training counts as one observation
+MAX_OBSERVATIONS = 8  # per update; more would hardly change the estimate
 
 
 def record_report(run: Run, name: str, report: RoundReport) -> None:
-    """Record a member's losses, timings, recovery pause and update norms."""
+    """Record an agent's loss, timings, recovery pause and update norms."""
     if report.num_samples > 0 and math.isfinite(report.loss):
         run.progress.add_loss(report.loss, report.num_samples, report.last_round)
         run.progress.learning_rate = report.learning_rate
@@ -71,7 +71,7 @@ def record_report(run: Run, name: str, report: RoundReport) -> None:
 
 
 def _is_storing(run: Run, name: str) -> bool:
-    """Whether an agent sends large weights within its machine, which slows it for a few steps."""
+    """Return whether a local agent is sending large weights, which slows it for a few steps."""
     awaited, is_own = run.results.awaited_best, name in (run.own_agents or ())
     return is_own and awaited is not None and awaited.member == name and has_large_weights(run)
 
@@ -99,7 +99,7 @@ def _record_timings(run: Run, name: str, report: RoundReport) -> None:
 
 
 def _is_pipelined(strategy: Strategy | None, members: Sequence[str]) -> bool:
-    """Whether each member computes one stage of the model."""
+    """Return whether each agent computes one stage of the model."""
     pipeline = strategy.worker_grouping if strategy else None
     return isinstance(pipeline, Pipeline) and len(members) >= pipeline.min_members
 
@@ -107,10 +107,11 @@ def _is_pipelined(strategy: Strategy | None, members: Sequence[str]) -> bool:
 def _to_whole_steps(
     run: Run, name: str, report: RoundReport, timings: Sequence[StepTiming]
 ) -> list[StepTiming]:
-    """Steps of a stage as steps of the whole model.
+    """Convert the timings of a pipeline stage to those of the whole model.
 
-    The times of layers are known roughly. So the first reports set a baseline for the stage, and
-    only differences from it are attributed to the device.
+    Layer times are only roughly known. The first reports therefore set a baseline for the stage,
+    and only
+    deviations from it are attributed to the device.
     """
     member = run.membership.members.get(name)
     ratios = list(_stage_time_ratios(run, name, report.cohort, timings))
@@ -120,7 +121,7 @@ def _to_whole_steps(
     if member.stage_baseline is None or member.stage_baseline.strategy != strategy_text:
         member.stage_baseline = StageBaseline(strategy_text, run.progress.ledger.next_round)
     baseline = member.stage_baseline
-    if report.first_round < baseline.first_round:  # perhaps by the strategy before
+    if report.first_round < baseline.first_round:  # the round may have used the previous strategy
         return []
     if baseline.num_reports < MIN_REPORTS:
         member.stage_baseline = baseline.with_report(min_ratio)
@@ -133,7 +134,7 @@ def _to_whole_steps(
 def _stage_time_ratios(
     run: Run, name: str, cohort: tuple[str, ...], timings: Sequence[StepTiming]
 ) -> Iterator[StepTiming]:
-    """By batch: how many times longer than predicted a stage took."""
+    """Yield each batch size with the ratio of a stage's measured to its predicted time."""
     strategy, world = run.planning.strategy, run.world
     pipeline = strategy.worker_grouping if strategy else None
     if not isinstance(pipeline, Pipeline):
@@ -149,7 +150,7 @@ def _stage_time_ratios(
 
 
 def update_estimates(run: Run) -> None:
-    """Update the estimates with members' timings where there are enough of them."""
+    """Update the estimates of all agents that have reported enough timings."""
     measurements = run.measurements
     measurements.has_new_core_grant = False
     jumped, changed_sync_s = _jumped_members(run.membership, measurements), _changed_sync_s(run)
@@ -194,12 +195,15 @@ def _learn_step_times(run: Run, due_timings: Mapping[str, MemberTimings], jumped
 
 
 def _exchange_itself_s(run: Run, syncs_s: Sequence[float]) -> float:
-    """From members' times: the last to arrive waits for no other, and no asynchronous one does."""
+    """Estimate the time of a synchronisation without waiting for other agents.
+
+    The last agent to arrive has the shortest time. Asynchronous agents never wait for each other.
+    """
     return fmean(syncs_s) if run.planning.is_asynchronous else min(syncs_s)
 
 
 def _are_all_timed(membership: GroupMembership, measurements: Measurements) -> bool:
-    """Whether every member has reported long steps: correcting only some would skew the shares."""
+    """Return whether all agents have reliable timings. Updating only some skews the shares."""
     members, timings = membership.members, measurements.member_timings
     names = members.keys() & set(membership.group.members)
     return bool(names) and all(
@@ -208,7 +212,7 @@ def _are_all_timed(membership: GroupMembership, measurements: Measurements) -> b
 
 
 def has_sudden_change(run: Run) -> bool:
-    """Whether the last reports agree that a member or the synchronisation changed its speed."""
+    """Return whether recent reports agree that a step or synchronisation time has jumped."""
     measurements = run.measurements
     return (
         measurements.has_new_core_grant
@@ -218,10 +222,11 @@ def has_sudden_change(run: Run) -> bool:
 
 
 def awaits_more_jumps(run: Run) -> bool:
-    """Whether a member has just jumped, and another one is about to report the same.
+    """Return whether one agent's step time has jumped, and another's is about to.
 
-    The first estimates of a script are made up, so all of them jump in the same round. A plan on
-    the first of these reports would take the work away from its sender.
+    A script's first estimates are guesses, so they all jump in the same round. Replanning after the
+    first
+    of these reports would wrongly take work away from its sender.
     """
     if run.job.script is None:
         return False
@@ -234,7 +239,7 @@ def awaits_more_jumps(run: Run) -> bool:
 
 
 def _jumped_members(membership: GroupMembership, measurements: Measurements) -> set[str]:
-    """Members whose steps suddenly take another time."""
+    """Return the agents whose step time has changed suddenly."""
     return {
         name
         for name, timings in measurements.member_timings.items()
@@ -243,21 +248,21 @@ def _jumped_members(membership: GroupMembership, measurements: Measurements) -> 
 
 
 def max_step_time_noise(membership: GroupMembership) -> float:
-    """The largest relative noise of members' step times."""
+    """Return the largest relative noise of any agent's step time."""
     return max((member.step_time_noise for member in membership.members.values()), default=0.0)
 
 
 def update_core_grant(run: Run, name: str, cores: float | None) -> bool:
-    """Rescale a member's step time to the cores that its machine grants; returns whether it did.
+    """Rescale an agent's step time if its CPU quota has changed, and return whether it has.
 
-    Later reports correct that, since not all of a step is computation.
+    Later reports refine the estimate, because only part of a step is computation.
     """
     member, plan = run.membership.members.get(name), run.planning.plan
     if member is None or member.device is None or not cores or not 0 < cores < math.inf:
         return False
     before = member.granted_cores or cores
     if abs(cores / before - 1) < MIN_GRANT_CHANGE:
-        member.granted_cores = before  # else a grant that falls gradually would go unnoticed
+        member.granted_cores = before  # keep the old value, so that gradual changes add up
         return False
     member.granted_cores = cores
     batch = max(1, plan.shares.get(name, 1)) if plan else 1
@@ -266,7 +271,7 @@ def update_core_grant(run: Run, name: str, cores: float | None) -> bool:
     member.device = with_step_times(member.device, member.step_time_model)
     run.measurements.member_timings.pop(name, None)
     run.measurements.has_new_core_grant = True
-    text = f"{name} is granted {cores:.3g} cores instead of {before:.3g}"
+    text = f"{name} now has {cores:.3g} cores instead of {before:.3g}"
     run.outbox.log(events.CoresChanged(member=name, before=before, cores=cores, text=text))
     return True
 
@@ -275,15 +280,15 @@ def update_core_grant(run: Run, name: str, cores: float | None) -> bool:
 
 
 def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> None:
-    """Learn what a synchronisation costs beside its bytes, and how long its bytes take.
+    """Update the model of a synchronisation's cost with a measured time.
 
-    sync_s = latencies and packing + a + c · seconds of its bytes on the links as probed
+        sync_s = latency and codec time + a + c · transfer time on the probed links
 
-    There are two unknowns. Until exchanges of another size were measured, a difference is
-    attributed to the one that is less certain: a few milliseconds, or a good part of the bytes.
-
-    Members that are late in turns all wait, whatever their links. So it is no change of these if
-    the `shortest_s` of any of them is as usual, or if more is saved than links take.
+    Until payloads of another size are measured, a deviation is attributed to the less certain of a
+    and c.
+    Agents that take turns at being late all wait, regardless of their links. The links are
+    therefore not
+    suspected if `shortest_s` is normal, or if more time is saved than the links can account for.
     """
     strategy, measurements = run.planning.strategy, run.measurements
     if strategy is None or strategy.overlap:
@@ -303,7 +308,7 @@ def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> N
     noise = expected_s * (JUMP_NOISE_FACTOR if is_sudden else 1.0)
     cost = measurements.sync_cost
     new_cost = cost.updated(bytes_s, sync_s - fixed_s, noise)
-    # An average that is summed while others still compute is hidden: the links are not faster.
+    # A bucketed all-reduce overlaps with computation, which must not look like a faster link.
     min_factor = min(1.0, cost.slope) if strategy.is_plain_average else MIN_COST_FACTOR
     measurements.sync_cost = replace(
         new_cost, intercept=max(0.0, new_cost.intercept), slope=max(min_factor, new_cost.slope)
@@ -311,7 +316,7 @@ def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> N
 
 
 def _changed_sync_s(run: Run) -> float | None:
-    """Seconds of a synchronisation, if all members' last reports agree that they have changed."""
+    """Return the new synchronisation time if all agents agree that it has jumped, or None."""
     strategy, plan, group = run.planning.strategy, run.planning.plan, run.membership.group
     timings = [run.measurements.member_timings.get(name) for name in group.members]
     recent_syncs_s = [
@@ -333,9 +338,10 @@ def _changed_sync_s(run: Run) -> float | None:
 
 
 def _can_judge_sync_cost(run: Run, strategy: Strategy) -> bool:
-    """Whether the cost of a synchronisation is known well enough to notice a change.
+    """Return whether the synchronisation cost is known well enough to detect a change.
 
-    Nothing is learned from one that overlaps with local steps: it is compared with probed links.
+    The cost of an overlapping synchronisation is never fitted, so it is compared with the probed
+    links.
     """
     return can_probe_links(run) if strategy.overlap else run.measurements.has_learned_sync_cost
 
@@ -345,14 +351,14 @@ def _expected_sync_s(measurements: Measurements, fixed_s: float, bytes_s: float)
 
 
 def can_probe_links(run: Run) -> bool:
-    """Whether members may measure their links again; not while their files take a part of them."""
+    """Return whether links may be measured again, which must not happen during a checkpoint."""
     is_synchronous = len(run.membership.group.members) > 1 and not run.planning.is_asynchronous
     is_due = run.now_s >= run.measurements.next_link_probe_s
     return is_due and is_synchronous and run.results.is_saved and not run.job.deterministic
 
 
 def should_probe_links(run: Run) -> bool:
-    """Whether synchronisation times contradict the links as they were probed."""
+    """Return whether the measured synchronisation times contradict the probed links."""
     measurements = run.measurements
     if not can_probe_links(run):
         return False
@@ -368,13 +374,13 @@ def should_probe_links(run: Run) -> bool:
 
 
 def _predicted_sync_s(run: Run) -> tuple[float, float]:
-    """Predicted seconds of a synchronisation: without its bytes, and of these on probed links."""
+    """Predict the fixed time of a synchronisation and its transfer time on the probed links."""
     fixed_s = _exchange_s(run, bytes_per_s=UNLIMITED_BYTES_PER_S)
     return fixed_s, _exchange_s(run) - fixed_s
 
 
 def _exchange_s(run: Run, **link_figures: Any) -> float:
-    """Predicted seconds of a synchronisation on the probed links, with some figures replaced."""
+    """Predict the visible synchronisation time, with some properties of the links overridden."""
     layout, strategy, plan = run.layout, run.planning.strategy, run.planning.plan
     assert layout is not None
     assert strategy is not None
@@ -389,9 +395,10 @@ def _exchange_s(run: Run, **link_figures: Any) -> float:
 
 
 def update_step_time(member: AgentRecord, timings: MemberTimings) -> float | None:
-    """Learn a member's step time: a sudden change at once, other differences gradually.
+    """Update an agent's step time, at once after a jump and gradually otherwise.
 
-    Returns the log ratio of this measurement to the one before, where they can be compared.
+    Returns the log ratio of this measurement to the previous one, or None if they are not
+    comparable.
     """
     assert member.device is not None
     model, change = _step_time_model(member, timings), None
@@ -415,28 +422,31 @@ def update_step_time(member: AgentRecord, timings: MemberTimings) -> float | Non
 
 
 def update_noise(changes: Sequence[tuple[AgentRecord, float]]) -> None:
-    """By how members' successive measurements differ, beyond a change that all have in common.
+    """Update each agent's noise estimate from the change between its successive measurements.
 
-    That one changes no shares, as where agents share a machine whose speed drifts.
+    A change that all agents share is left out, because it does not affect the batch shares. It
+    occurs when
+    agents run on one machine whose speed drifts.
     """
     num = len(changes)
     common = fmean(change for _, change in changes) if num > 1 else 0.0
-    deviations = math.sqrt(2 * (num - 1) / num if num > 1 else 2)  # of the rest, for a noise of 1
+    # Standard deviation for unit noise.
+    deviations = math.sqrt(2 * (num - 1) / num if num > 1 else 2)
     for member, change in changes:
         noise = min(MAX_NOISE_LOG_RATIO, abs(change - common) / deviations)
         member.step_time_noise += NOISE_SMOOTHING * (noise - member.step_time_noise)
 
 
 def num_observations(member: AgentRecord, timings: MemberTimings) -> int:
-    """How often timings count, by their duration: long rounds bring few reports, but exact ones.
+    """Return how many observations the timings are worth, based on their duration.
 
-    0 for those that may be noise: few steps, or an outlier.
+    Long rounds give few but precise reports. Timings of very few steps, and outliers, are worth 0.
     """
     if member.device is None or timings.num_steps < NUM_AGREEING:
         return 0
     if is_last_an_outlier(member, timings):
         return 0
-    # Steps that took longer than expected are no better evidence for it.
+    # A slow step must not get more weight just because it lasted longer.
     step_s = min(timings.step_s, _step_time_model(member, timings).predict(timings.batch))
     num = timings.num_steps * step_s / OBSERVATION_S
     return min(round(num), timings.num_steps, MAX_OBSERVATIONS) if num >= 1 else 0
@@ -448,13 +458,13 @@ def _step_time_model(member: AgentRecord, timings: MemberTimings) -> OnlineRegre
 
 
 def is_last_an_outlier(member: AgentRecord, timings: MemberTimings) -> bool:
-    """Whether the last step took a very different time than predicted."""
+    """Return whether the last step's time was far from its prediction."""
     ((batch, step_s),) = timings.latest_steps(1)
     return is_jump(step_s, _step_time_model(member, timings).predict(batch))
 
 
 def has_step_time_jumped(member: AgentRecord, timings: MemberTimings) -> bool:
-    """Whether the last two measurements agree on a sudden change; a single one may be noise."""
+    """Return whether the last two measurements agree on a sudden change in step time."""
     if member.device is None:
         return False
     model = _step_time_model(member, timings)
@@ -463,7 +473,7 @@ def has_step_time_jumped(member: AgentRecord, timings: MemberTimings) -> bool:
 
 
 def is_consistent_jump(measured: Sequence[tuple[float, float]]) -> bool:
-    """Whether pairs of measured and predicted seconds all differ much, by a similar factor.
+    """Return whether all (measured, predicted) pairs differ by a large and similar factor.
 
     >>> is_consistent_jump([(3.0, 1.0), (3.1, 1.0)]), is_consistent_jump([(3.0, 1.0), (1.0, 1.0)])
     (True, False)

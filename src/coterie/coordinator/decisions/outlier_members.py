@@ -1,4 +1,4 @@
-"""Reduces the weight of members whose updates deviate, or leaves them out for a while."""
+"""Down-weights agents whose updates deviate from the others', or excludes them for a while."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ from coterie.planner.partition.batch_shares import batch_capacity
 from coterie.runs import events
 from coterie.transport.control.messages import RoundReport
 
-FIRST_WAIT_S = 60.0  # before a member that was left out is tried again; doubled each time
-PROBATION_TRUST = 1 / 4  # the weight of its samples until enough reports have arrived
+FIRST_WAIT_S = 60.0  # until an excluded agent is retried; doubles each time
+PROBATION_TRUST = 1 / 4  # the weight of a readmitted agent until it has reported enough
 
 
 def record_norms(run: Run, name: str, report: RoundReport) -> None:
-    """Record how a member's update relates to the aggregated one."""
+    """Record how an agent's update relates to the aggregated update."""
     planning, measurements = run.planning, run.measurements
-    if have_distinct_owners(planning.task_parts):  # members with other tasks differ on purpose
+    if have_distinct_owners(planning.task_parts):  # different tasks have different updates
         return
     values = report.norms
     if values is None or not all(map(math.isfinite, values)):
@@ -38,7 +38,7 @@ def record_norms(run: Run, name: str, report: RoundReport) -> None:
 
 
 def update_trust(run: Run) -> str:
-    """Weight members by their last updates; returns why the plan must change, if it must."""
+    """Reweight agents by their recent updates, and return a reason to replan or ""."""
     planning, group = run.planning, run.membership.group
     strategy = planning.strategy
     if strategy is None or planning.is_asynchronous or run.job.deterministic:
@@ -57,24 +57,27 @@ def update_trust(run: Run) -> str:
     for name in sorted(stats.keys() - {*excluded, *readmitted}):
         _set_trust(run, name, *outliers.get(name, (1.0, "its updates no longer deviate")))
     if excluded:
-        run.measurements.update_stats.clear()  # others seemed to deviate beside it
-        return f"updates of {' and '.join(excluded)} deviated from the others"
-    return f"{' and '.join(readmitted)} is tried again" if readmitted else ""
+        run.measurements.update_stats.clear()  # the outlier has distorted the others' statistics
+        return f"the updates of {' and '.join(excluded)} deviated from the others'"
+    return f"{' and '.join(readmitted)} got another chance" if readmitted else ""
 
 
 def readmit_on_probation(run: Run, name: str) -> None:
-    """Readmit an excluded member; its samples count for little until it is judged again."""
+    """Readmit an excluded agent with a low weight, until it can be judged again."""
     run.planning.exclusions[name].until_s = 0.0
     run.measurements.update_stats.pop(name, None)
     run.planning.trust[name] = PROBATION_TRUST
-    run.outbox.log(events.Trust(member=name, trust=PROBATION_TRUST, reason="it is tried again"))
+    run.outbox.log(
+        events.Trust(member=name, trust=PROBATION_TRUST, reason="it gets another chance")
+    )
 
 
 def reprobe_left_out(run: Run) -> None:
-    """Have agents that the plan leaves out time their steps again, at growing intervals.
+    """Ask idle agents to time their steps again, at doubling intervals.
 
-    They may have been slow only for a while, and they send no reports. An agent that has trained
-    for longer than its interval starts with the first interval again.
+    Idle agents send no reports, but may have been slow only temporarily. The interval is reset once
+    an
+    agent has trained for longer than it.
     """
     planning = run.planning
     present = planning.left_out & run.membership.members.keys()
@@ -94,7 +97,7 @@ def reprobe_left_out(run: Run) -> None:
 
 
 def _try_exclude(run: Run, name: str, trust: float, reason: str) -> bool:
-    """Leave a member out if its weight is too low and the others suffice; returns whether."""
+    """Exclude an agent whose weight is too low if the others suffice, and return whether it was."""
     planning = run.planning
     if trust >= MIN_TRUST or not _are_others_enough(run, name):
         return False
@@ -102,13 +105,13 @@ def _try_exclude(run: Run, name: str, trust: float, reason: str) -> bool:
     wait_s = 2 * previous.wait_s if previous else FIRST_WAIT_S
     planning.exclusions[name] = Exclusion(run.now_s + wait_s, wait_s)
     planning.trust.pop(name, None)
-    full_reason = f"{reason}: it is left out, and tried again after {wait_s:.0f} s"
+    full_reason = f"{reason}, so it is left out for {wait_s:.0f} s"
     run.outbox.log(events.Trust(member=name, trust=0.0, reason=full_reason))
     return True
 
 
 def _are_others_enough(run: Run, name: str) -> bool:
-    """Whether the other members can hold the batch, and can be compared with each other."""
+    """Return whether the other agents can hold the batch and be compared with each other."""
     excluded, strategy = run.planning.excluded_members(run.now_s), run.planning.strategy
     others = tuple(n for n in run.membership.group.members if n != name and n not in excluded)
     assert run.layout is not None
@@ -120,7 +123,7 @@ def _are_others_enough(run: Run, name: str) -> bool:
 
 
 def _set_trust(run: Run, name: str, trust: float, reason: str) -> None:
-    """Set the weight of a member's samples, and log it if it changes."""
+    """Set the weight of an agent's samples, and log it if it changes."""
     planning = run.planning
     trust, old_trust = max(MIN_TRUST, trust), planning.trust.get(name, 1.0)
     stats = run.measurements.update_stats[name]

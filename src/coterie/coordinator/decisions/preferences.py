@@ -16,17 +16,18 @@ from coterie.sync.strategy import Strategy
 from coterie.types import Layout
 from coterie.world import Decision, Option, World
 
-MIN_CHANGE_GAIN = 0.05  # of goodput, for another strategy or other members
-UNMEASURED_SYNC_FACTOR = 1.5  # of its predicted time, which the first synchronisation may take
+MIN_CHANGE_GAIN = 0.05  # relative goodput that a change of strategy or agents must gain
+UNMEASURED_SYNC_FACTOR = 1.5  # safety factor until a synchronisation is measured
 
 
 def refine_first_decision(
     decision: Decision, layout: Layout, requested: Strategy | None = None
 ) -> Decision:
-    """Choose one device alone if a group gains little; else all devices if that costs little.
+    """Prefer one agent if a group gains little, and otherwise all agents if that costs little.
 
-    A device alone needs no synchronisation, whose cost is still uncertain. A requested strategy is
-    always followed.
+    A single agent needs no synchronisation, whose cost is still uncertain at the start. A strategy
+    that
+    the user requested is always used.
     """
     with_all = prefer_current(decision, layout, None)
     options = (decision.chosen, *decision.rejected)
@@ -41,7 +42,7 @@ def refine_first_decision(
 
 
 def cautious_goodput_per_s(option: Option) -> float:
-    """The goodput if synchronisations take longer than predicted, before any was measured.
+    """Return the goodput if synchronisations take 50% longer than predicted.
 
     >>> cautious_goodput_per_s(Option("", {"a": 1, "b": 1}, 3.0, 2.0, 12, 1.0, 1.0))
     3.0
@@ -51,9 +52,9 @@ def cautious_goodput_per_s(option: Option) -> float:
 
 
 def prefer_current(decision: Decision, layout: Layout, current: Strategy | None) -> Decision:
-    """Keep the current strategy with all members, unless a change gains at least 5 %.
+    """Keep the current strategy on all agents, unless a change gains at least 5%.
 
-    Measurements are noisy: neither a strategy nor a member is given up for less.
+    Measurements are too noisy to give up a strategy or an agent for less.
     """
     best = decision.chosen
     try:
@@ -69,7 +70,7 @@ def prefer_current(decision: Decision, layout: Layout, current: Strategy | None)
 
 
 def _option_with_all(decision: Decision, layout: Layout, current: Strategy | None) -> Option:
-    """All members with the current strategy; at first, with the best one for all."""
+    """Return the option that uses all agents with the current strategy, or with the best one."""
     best, world = decision.chosen, decision.world
     if current is None:
         allowed = [option for option in (best, *decision.rejected) if not option.refused]
@@ -81,7 +82,7 @@ def _option_with_all(decision: Decision, layout: Layout, current: Strategy | Non
 
 
 def _is_usable(option: Option, layout: Layout, world: World) -> bool:
-    """Whether the members can follow the strategy, and gain from its server if it has one."""
+    """Return whether the agents can run an option, and benefit from its server if it has one."""
     profile = profile_of(parse(option.strategy), layout)
     world = with_strategy_memory(world, profile)
     cohort = cohort_of(world, option.shares, profile.has_dynamic_steps)
@@ -92,17 +93,24 @@ def _is_usable(option: Option, layout: Layout, world: World) -> bool:
 
 
 def _choose_instead(decision: Decision, other: Option) -> Decision:
-    """The decision for another option, with the reason that the best one is hardly better."""
+    """Switch a decision to another option, and explain that the best one is hardly better."""
     best = decision.chosen
     if other == best:
         return decision
     gain = best.goodput_per_s / other.goodput_per_s - 1
-    doubt = " but with slower synchronisations than predicted" if gain >= MIN_CHANGE_GAIN else ""
-    reason = (
-        f"{best.strategy} on {format_names(best.shares)} would bring {gain:.1%} more,{doubt} less "
-        f"than the {MIN_CHANGE_GAIN:.0%} that a change must bring: {other.strategy} on "
-        f"{format_names(other.shares)} is chosen."
+    doubt = (
+        ", which would shrink if synchronising is slower than predicted"
+        if gain >= MIN_CHANGE_GAIN
+        else ""
     )
-    speed = f"A round takes {1e3 * other.round_s:.1f} ms: {other.throughput_per_s:,.0f} samples/s."
+    reason = (
+        f"{other.strategy} on {format_names(other.shares)} is chosen. {best.strategy} on "
+        f"{format_names(best.shares)} is predicted to gain {gain:.1%}{doubt}, and a change must "
+        f"gain at least {MIN_CHANGE_GAIN:.0%}."
+    )
+    speed = (
+        f"A round takes {1e3 * other.round_s:.1f} ms, which gives {other.throughput_per_s:,.0f} "
+        "samples/s."
+    )
     rest = tuple(option for option in decision.rejected if option != other)
     return replace(decision, chosen=other, rejected=(best, *rest), reasons=(reason, speed))

@@ -1,6 +1,6 @@
-"""Decides on a plan, and decides again when measurements or members have changed.
+"""Makes the first plan, and replans when measurements or agents change.
 
-The choice itself is arithmetic in `coterie.planner.decide`.
+The options themselves are compared in `coterie.planner.decide`.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from coterie.runs import events
 from coterie.sync.strategy import Strategy
 from coterie.world import Decision, Option, World
 
-REPLAN_INTERVAL_S = 2.0  # between two checks of the measurements
-MIN_SHARES_GAIN = 0.02  # for new shares of the same members: these cost nothing
-NOISE_FRACTION = 2 / 3  # two standard errors of an estimate, each a third of a report's noise
-MIN_TIMED_ROUNDS = 3  # before the outcome of a decision is logged
+REPLAN_INTERVAL_S = 2.0
+MIN_SHARES_GAIN = 0.02  # lower than for other changes, since new shares cost nothing
+NOISE_FRACTION = 2 / 3  # two standard errors, each a third of a report's noise
+MIN_TIMED_ROUNDS = 3  # rounds needed to log a plan's outcome
 
 
 def decide_plan(run: Run, cause: str) -> None:
-    """Decide by the present estimates; the plan holds from the next block on."""
+    """Make a plan from the current estimates. It applies from the next block of rounds."""
     if run.is_interrupted:
         return
     decision = _make_decision(run, cause)
@@ -62,15 +62,15 @@ def decide_plan(run: Run, cause: str) -> None:
 
 
 def _warn_if_strategy_is_unused(run: Run, decision: Decision) -> None:
-    """Warn where a requested strategy has nobody to exchange with, as one agent alone is faster."""
+    """Warn if the requested strategy has no effect because one agent trains alone."""
     planning, members = run.planning, tuple(decision.chosen.shares)
     was_alone = planning.plan is not None and len(planning.plan.shares) == 1
     if planning.requested_strategy is None or was_alone:
         return
     if len(members) == 1 and len(decision.world.devices) > 1:
         text = (
-            f"{run.job.strategy} exchanges nothing now: {members[0]} alone is faster than with the "
-            "others; to train on all agents all the same, set agents.use_all=true"
+            f"The strategy {run.job.strategy} has no effect, because {members[0]} is faster alone "
+            "than with the other agents. To train on all agents anyway, set agents.use_all=true."
         )
         run.outbox.log(events.RunWarning(text=text))
 
@@ -98,10 +98,11 @@ def _make_decision(run: Run, cause: str) -> Decision:
 
 
 def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
-    """The best option for `auto`.
+    """Choose the best option for `auto`.
 
-    Only the first plan can be asynchronous, and its strategy then stays: the server holds the
-    parameters, and rounds are committed in any order.
+    Only the first plan can choose an asynchronous strategy, and the run then keeps it, because the
+    server
+    holds the parameters and rounds are committed in any order.
     """
     current = run.planning.strategy
     assert run.layout is not None
@@ -114,7 +115,7 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
 
 
 def _needs_common_rounds(run: Run) -> bool:
-    """Whether asynchronous rounds would change what the job means: its steps, epochs or owners."""
+    """Return whether the job's steps, epochs or task owners need synchronous rounds."""
     job = run.job
     has_owners = isinstance(job.task, MultiSpec) and job.task.place != "everywhere"
     counts_in_common = "steps" in job.until or run.schedule_follows != "nothing"
@@ -122,9 +123,9 @@ def _needs_common_rounds(run: Run) -> bool:
 
 
 def plannable_world(run: Run) -> World:
-    """The group and the agents that the plan leaves out.
+    """Return the devices to plan for, which are the group and the idle agents.
 
-    Newcomers follow once their links are known; members with deviating updates are excluded.
+    Newcomers are added once their links are known. Agents with deviating updates are left out.
     """
     present = {*run.membership.group.members, *run.planning.left_out}
     present -= run.planning.excluded_members(run.now_s)
@@ -132,7 +133,7 @@ def plannable_world(run: Run) -> World:
 
 
 def apply_trial_results(measurements: Measurements, decision: Decision, now_s: float) -> Decision:
-    """The decision, unless another strategy for the same members was clearly better in a trial."""
+    """Switch to another strategy on the same agents if trials show it to be clearly better."""
 
     def goodput_per_s(option: Option) -> float:
         return option.goodput_per_s * measurements.bandit.correction(option.strategy, now_s)
@@ -144,16 +145,17 @@ def apply_trial_results(measurements: Measurements, decision: Decision, now_s: f
     if gain < MIN_CHANGE_GAIN:
         return decision
     others = (o for o in decision.rejected if o != best)
-    reason = f"{best.strategy} brings {gain:.0%} more than {chosen.strategy}, by their trials."
+    reason = f"In trials, {best.strategy} reached {gain:.0%} more goodput than {chosen.strategy}."
     reasons = (reason, *decision.reasons[1:])
     return replace(decision, chosen=best, rejected=(chosen, *others), reasons=reasons)
 
 
 def usable_strategies(run: Run) -> Sequence[Strategy] | None:
-    """Strategies that the optimizer supports; None where it supports all of them.
+    """Return the strategies that the optimizer supports, or None if it supports all.
 
-    An optimizer that needs a closure cannot step on a given gradient. One whose learning rate
-    falls cannot correct what momentum overshoots early.
+    An optimizer that needs a closure cannot step on a shared gradient. One with a decaying learning
+    rate
+    cannot correct the early overshoot of outer momentum.
     """
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
     if not (needs_local_steps or forbids_momentum):
@@ -163,7 +165,7 @@ def usable_strategies(run: Run) -> Sequence[Strategy] | None:
 
 
 def _optimizer_needs(run: Run) -> tuple[bool, bool]:
-    """Whether the optimizer needs local steps, and whether it forbids momentum."""
+    """Return whether the optimizer needs local steps, and whether it rules out outer momentum."""
     ready = [member.ready for member in run.membership.members.values() if member.ready]
     return any(r.needs_closure for r in ready), any(r.rates_fall for r in ready)
 
@@ -177,7 +179,7 @@ def _check_optimizer_needs(run: Run, requested: Strategy) -> None:
 
 
 def adopt_decision(run: Run, decision: Decision) -> None:
-    """Make a decision the plan."""
+    """Make a decision the run's current plan."""
     planning, option = run.planning, decision.chosen
     planning.plan, planning.replan_cause = option, ""
     planning.report_delay_s = report_delay_s(run, option.shares)
@@ -198,7 +200,7 @@ def adopt_decision(run: Run, decision: Decision) -> None:
 
 
 def track_efficiency(run: Run) -> None:
-    """Attribute progress to the present strategy from now on, and log what was learned before."""
+    """Attribute future losses to the current strategy, and log any revised efficiencies."""
     plan, strategy = run.planning.plan, run.planning.strategy
     assert run.layout is not None
     assert plan is not None
@@ -218,29 +220,30 @@ def track_efficiency(run: Run) -> None:
                 doubt=learned.doubt,
                 num_reports=learned.num_reports,
                 text=(
-                    f"{trend.strategy} has a statistical efficiency of {efficiency:.2f} ± "
-                    f"{learned.doubt:.0%} by {learned.num_reports} reports of losses; "
-                    f"{expected:.2f} was expected"
+                    f"{trend.strategy} makes {efficiency:.2f} ± {learned.doubt:.0%} of "
+                    f"all-reduce's progress per sample, based on {learned.num_reports} loss "
+                    f"reports ({expected:.2f} was expected)"
                 ),
             )
         )
 
 
 def is_everyone_working(run: Run) -> bool:
-    """Whether every agent of the job trains, or is left out on purpose."""
+    """Return whether every agent of the job is training or is idle by plan."""
     planning, members = run.planning, run.membership.members
     planned = planning.left_out | (planning.plan.shares.keys() if planning.plan else set())
     return len(members) == run.num_agents and members.keys() == planned
 
 
 def log_decision_outcome(run: Run) -> None:
-    """Log the speed that the last decision has achieved, against its prediction."""
+    """Log the throughput that the last plan achieved, next to its prediction."""
     if not run.planning.decisions:
         return
     decision = run.planning.decisions[-1]
     achieved = run.measurements.throughput.by_decision[decision.number]
     if achieved.samples_per_s and achieved.num_rounds >= MIN_TIMED_ROUNDS:
-        # Not by the ledger's rounds: it numbers each asynchronous push, and first ones are shorter.
+        # The ledger's rounds are unsuitable: each asynchronous push is one, and early ones are
+        # shorter.
         predicted = decision.chosen
         round_s = predicted.samples_per_round / achieved.samples_per_s
         run.outbox.log(
@@ -256,7 +259,7 @@ def log_decision_outcome(run: Run) -> None:
 
 
 def replan_if_better(run: Run) -> bool:
-    """Decide again if that gains enough; returns whether it did."""
+    """Replan if that gains enough, and return whether it did."""
     check_plan(run)
     cause, run.planning.replan_cause = run.planning.replan_cause, ""
     if cause:
@@ -265,7 +268,7 @@ def replan_if_better(run: Run) -> bool:
 
 
 def check_plan(run: Run) -> None:
-    """Update the estimates if that is due, and note why to decide again, if that gains enough."""
+    """Update the estimates if that is due, and record a reason to replan if there is one."""
     planning = run.planning
     if planning.plan is None or planning.replan_cause:
         return
@@ -285,7 +288,7 @@ def check_plan(run: Run) -> None:
 
 
 def _would_gain(run: Run, plan: Option) -> bool:
-    """Whether the best option now is clearly better than the plan."""
+    """Return whether the best option is now clearly better than the plan."""
     world, layout, strategy = plannable_world(run), run.layout, run.planning.strategy
     assert layout is not None
     assert strategy is not None
@@ -318,7 +321,7 @@ def _would_gain(run: Run, plan: Option) -> bool:
 
 
 def with_reachable_quorum(requested: Strategy, num_members: int) -> Strategy:
-    """A strategy with a quorum of at most so many members.
+    """Return the strategy with its quorum limited to the number of agents.
 
     >>> from coterie.sync.parser import parse
     >>> with_reachable_quorum(parse("parameter-server(3)"), 2)
@@ -336,8 +339,10 @@ def log_quorum(planning: PlanningState, outbox: Outbox) -> None:
     if quorum == (planning.logged_quorum or requested):
         return
     planning.logged_quorum = quorum
-    text = f"rounds wait for a quorum of {quorum} members again"
+    text = f"rounds wait for the full quorum of {quorum} agents again"
     if quorum != requested:
-        text = f"rounds wait for {quorum} members instead of the quorum of {requested}: no more "
-        text += "are connected"
+        text = (
+            f"rounds wait for {quorum} agents instead of the quorum of {requested}, because no "
+            "more are connected"
+        )
     outbox.log(events.Quorum(members=quorum, asked=requested, text=text))

@@ -1,7 +1,8 @@
-"""Keeps frozen weights off the links between the coordinator and its agents.
+"""Avoids sending frozen weights between the coordinator and its agents more than once.
 
-The coordinator keeps the first file that has them, and completes later files from it, so that all
-stored files are whole. An agent that holds the same frozen weights is sent files without them.
+The coordinator keeps the first file that contains them, and fills them into later files, so that
+every
+stored file is complete. An agent that already has the frozen weights receives files without them.
 """
 
 from __future__ import annotations
@@ -17,22 +18,22 @@ from coterie.runs.weights_file import WeightsFile
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler, split_file
 
-FROZEN_TICKET = -2  # of a state that is wanted for its frozen weights only
+FROZEN_TICKET = -2  # marks a state that is requested only for its frozen weights
 
 
 def completed(results: RunResults, data: FileData) -> FileData | None:
-    """A file that an agent sent, with its frozen weights; None if it relies on unknown ones."""
+    """Add the frozen weights to a file from an agent, or return None if they are unknown."""
     file, held = WeightsFile.parse(data), results.frozen_file
     if file is None:
         return data
     if file.is_whole:
-        results.frozen_file = held or file  # never another: files on their way rely on it
+        results.frozen_file = held or file  # never replace it: files in transit rely on it
         return data
     return file.with_frozen_of(held) if held and held.frozen.digest == file.frozen.digest else None
 
 
 def fetch_frozen_nearby(run: Run) -> None:
-    """Get the frozen weights from an idle agent of this machine, before members have to."""
+    """Fetch the frozen weights from an idle local agent, so that no remote one has to send them."""
     membership, results = run.membership, run.results
     nearby = [name for name in run.own_agents or () if name in membership.members]
     holders = [name for name in nearby if membership.members[name].frozen_digest]
@@ -51,7 +52,7 @@ def fetch_frozen_nearby(run: Run) -> None:
 
 
 def handle_frozen_chunk(results: RunResults, name: str, chunk: messages.StateChunk) -> None:
-    """Add a part of the file that `fetch_frozen_nearby` asked for."""
+    """Add a chunk of the file that `fetch_frozen_nearby` requested."""
     if results.incoming_frozen is None or chunk.file != WEIGHTS_FILE:
         return
     sender, assembler = results.incoming_frozen
@@ -63,14 +64,17 @@ def handle_frozen_chunk(results: RunResults, name: str, chunk: messages.StateChu
 
 
 def files_for_welcome(run: Run) -> dict[str, bytes]:
-    """The checkpoint to resume from, unless it has to wait until an agent has built its model."""
+    """Return the checkpoint files to send to a new agent.
+
+    A checkpoint with frozen weights is withheld until the agent has built its model.
+    """
     if run.resume is None or run.has_begun or _resumed_weights(run):
         return {}
     return dict(run.resume.files)
 
 
 def send_withheld_checkpoint(run: Run, name: str) -> None:
-    """Send the checkpoint to resume from, now that an agent has told its frozen weights."""
+    """Send the checkpoint once an agent has reported which frozen weights it has."""
     if run.resume is None or run.has_begun or not (weights := _resumed_weights(run)):
         return
     run.results.frozen_file = run.results.frozen_file or weights
@@ -82,7 +86,7 @@ def send_withheld_checkpoint(run: Run, name: str) -> None:
 
 
 def send_files(run: Run, name: str, ticket: int, files: Mapping[str, FileData]) -> None:
-    """Send a state to an agent, without the frozen weights if it holds them."""
+    """Send state files to an agent, without the frozen weights if it already has them."""
     held = run.membership.members[name].frozen_digest
     for file, data in files.items():
         weights = WeightsFile.parse(data)
@@ -92,6 +96,6 @@ def send_files(run: Run, name: str, ticket: int, files: Mapping[str, FileData]) 
 
 
 def _resumed_weights(run: Run) -> WeightsFile | None:
-    """The weights of the checkpoint to resume from, if some of them are frozen."""
+    """Return the weights of the resumed checkpoint if they include frozen ones."""
     weights = WeightsFile.parse(run.resume.files.get(WEIGHTS_FILE)) if run.resume else None
     return weights if weights and weights.is_whole else None

@@ -1,4 +1,7 @@
-"""Forms the group of members: after a loss, for newcomers, and where a plan changes."""
+"""Forms the group of training agents after a failure, when agents join, and when the plan changes.
+
+This includes measuring the links of a new group, and finding out whether it needs a server.
+"""
 
 from __future__ import annotations
 
@@ -28,22 +31,22 @@ from coterie.transport.control.messages import SERVER
 from coterie.world import Link
 
 DEFAULT_BYTES_PER_S = 1e8
-SERVER_TIMEOUT_S = 60.0  # for another server to start in place of a failed one
-MAX_HARMLESS_SILENCE_S = 7.0  # after 8 s the control connection is closed, and orders are lost
+SERVER_TIMEOUT_S = 60.0  # limit for a replacement server to start
+MAX_HARMLESS_SILENCE_S = 7.0  # the control connection closes after 8 s, which loses messages
 
 
 def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: bool = False) -> Steps:
-    """Form a group, and wait until its members have joined it and agree on the parameters.
+    """Form a group, and wait until its members have joined and agree on the parameters.
 
-    In a group that `only_probes` its links, each keeps the state that it has.
+    If `only_probes` is set, the group only measures its links, and each member keeps its own state.
     """
     membership = run.membership
     present = [name for name in members if name in membership.members]
-    present.sort(key=run.is_remote)  # the first one prints, scores and saves for all
+    present.sort(key=run.is_remote)  # the first member prints, evaluates and saves for the group
     if not present:
-        reason = "expected a member with the trained model, found that all have failed or left"
+        reason = "All agents that had the trained model have failed or left."
         fall_back_to_checkpoint(run, run.final_failure or reason)
-    # Within a round, members that take local steps keep optimizers of their own.
+    # With local steps, the agents' optimizer states diverge.
     must_sync = run.planning.needs_equal_optimizers(run.layout) and not (
         membership.has_equal_optimizers or at_once or only_probes
     )
@@ -63,7 +66,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
     awaited = {SERVER} if run.planning.is_asynchronous else set(present)
     yield Wait(
         lambda: membership.is_aborted or membership.group_acks.keys() >= awaited,
-        "members to join the group",
+        "agents to join the group",
         lambda: awaited - membership.group_acks.keys(),
     )
     membership.has_equal_optimizers |= must_sync and not membership.is_aborted
@@ -72,7 +75,7 @@ def form_group(run: Run, members: Iterable[str], at_once: bool, only_probes: boo
 
 
 def fall_back_to_checkpoint(run: Run, reason: str) -> NoReturn:
-    """End this coordinator because no agent holds the model; another one resumes the run."""
+    """End this coordinator because no agent has the model, so that the run is resumed."""
     run.progress.ledger.commit_up_to(run.results.last_saved_round)
     log_final(run)  # the next coordinator logs only the rounds after the checkpoint
     run.is_model_lost = True
@@ -80,13 +83,13 @@ def fall_back_to_checkpoint(run: Run, reason: str) -> NoReturn:
 
 
 def _holders(membership: GroupMembership) -> list[str]:
-    """The members of the group, without those that have joined it only to probe their links."""
+    """Return the group's members, except those that joined only to measure their links."""
     group = membership.group
     return [m for m in group.members if m in membership.up_to_date or not group.only_probes]
 
 
 def _note_holders(run: Run, members: list[str]) -> None:
-    """Note who holds the newest state from now on: if fewer do, it is to be saved."""
+    """Request a checkpoint if fewer agents hold the unsaved state from now on."""
     results, holders = run.results, _holders(run.membership)
     has_news = run.progress.ledger.next_round - 1 > results.last_saved_round
     results.has_shrunk_since_save |= len(members) < len(holders) and has_news
@@ -102,7 +105,7 @@ def _next_group(
     hellos = [membership.members[name].hello for name in members]
     endpoints = [hello.endpoint for hello in hellos[:2]]
     strategy_text = run.progress.issued_strategy
-    if run.planning.is_asynchronous:  # members pull by it, before the first block
+    if run.planning.is_asynchronous:  # agents need it to pull before the first block
         strategy_text = repr(run.planning.strategy)
     return messages.Membership(
         version=membership.group.version + 1,
@@ -118,19 +121,19 @@ def _next_group(
         last_issued_round=run.progress.ledger.next_round - 1,
         needs_equal_optimizers=must_sync,
         at_once=at_once,
-        # No loop finishes it, or what it computes raises an exception.
+        # The script has ended or raises an exception, so the current round cannot finish.
         discards_work=at_once and bool(run.progress.script_end_reason or run.final_failure),
     )
 
 
 def probe_unknown_links(run: Run) -> Steps:
-    """Have the group measure its links, if any of them is unknown."""
+    """Measure the group's links if any of them is unknown."""
     links = run.measurements.links
     members = run.membership.group.members
     if run.membership.is_aborted or all(frozenset(p) in links for p in combinations(members, 2)):
         return
     if run.planning.is_asynchronous:
-        # Members are not connected to each other: a newcomer's links are assumed to be slow.
+        # Asynchronous agents have no direct links, so assume the slowest known one.
         known = list(links.values())
         bytes_per_s = min((link.bytes_per_s for link in known), default=DEFAULT_BYTES_PER_S)
         latency_s = max((link.latency_s for link in known), default=0.0)
@@ -141,7 +144,7 @@ def probe_unknown_links(run: Run) -> Steps:
 
 
 def probe_links(run: Run) -> Steps:
-    """Have the group measure the links among its members."""
+    """Measure the links between all members of the group."""
     measurements, group = run.measurements, run.membership.group
     measurements.has_doubtful_links = False
     measurements.next_link_probe_s = run.now_s + measurements.link_probe_interval_s
@@ -152,19 +155,19 @@ def probe_links(run: Run) -> Steps:
         return set(group.members) - measurements.links_probed_by
 
     yield Wait(
-        lambda: run.is_interrupted or not missing(), "members to measure their links", missing
+        lambda: run.is_interrupted or not missing(), "agents to measure their links", missing
     )
 
 
 def reprobe_links(run: Run) -> Steps:
-    """Measure links again, because synchronisations take longer or shorter than they explain.
+    """Measure the links again, because they no longer explain the synchronisation times.
 
-    If the links have not changed either, the next attempt follows after twice the time.
+    The interval until the next such measurement doubles each time.
     """
     yield from drain_rounds(run)
     if run.is_interrupted:
         return
-    text = "synchronisation times differ from what the links explain: links are measured again"
+    text = "measuring the links again, because synchronisation times have changed"
     run.outbox.log(events.LinksDoubted(text=text))
     measurements = run.measurements
     measurements.link_probe_interval_s *= 2
@@ -179,16 +182,16 @@ def reprobe_links(run: Run) -> Steps:
 
 
 def recover_group(run: Run) -> Steps:
-    """Form a group of the members that remain; samples of the lost ones are free again.
+    """Form a group of the surviving agents, and release the samples of the lost ones.
 
-    If none is left, an idle agent goes on from its copy of the state.
+    If no member survives, an idle agent continues from the standby copy.
     """
     membership = run.membership
     run.progress.begin_recovery(_usual_round_s(run))
     run.results.partial_checkpoint = None  # members drop requests of an aborted group
     membership.server.is_used |= (
         run.planning.is_asynchronous
-    )  # a first plan may just have chosen it
+    )  # the first plan may have just chosen a server
     yield from wait_for_server(run)
     survivors = [name for name in membership.group.members if name in membership.up_to_date]
     survivors = survivors or continue_from_copy(run)
@@ -211,7 +214,7 @@ def recover_group(run: Run) -> Steps:
 
 
 def _usual_round_s(run: Run) -> float:
-    """The measured time of recent rounds, or else the predicted time of the one in progress."""
+    """Return the median time of recent rounds, or else the prediction for the current one."""
     issued = run.progress.ledger.issued
     if (measured_s := run.measurements.throughput.median_round_s()) or not issued:
         return measured_s
@@ -226,7 +229,7 @@ def _usual_round_s(run: Run) -> float:
 
 
 def _take_abort_reason(membership: GroupMembership, lost: set[str]) -> str:
-    """Why the group had to be formed again; the next abort starts without a reason."""
+    """Return why the group was formed again, and clear that reason."""
     reason, membership.abort_reason = membership.abort_reason, ""
     was = "was" if len(lost) == 1 else "were"
     lost_text = f"{' and '.join(sorted(lost))} {was} lost" if lost else ""
@@ -234,7 +237,7 @@ def _take_abort_reason(membership: GroupMembership, lost: set[str]) -> str:
 
 
 def choose_transport(run: Run, names: Collection[str]) -> Steps:
-    """Decide whether a new group uses a server; if so, wait until there is one."""
+    """Decide whether a new group needs a server, and if so, wait for it."""
     server = run.membership.server
     used_server, server.is_used = server.is_used, needs_server(run, names)
     if server.is_used and not used_server:
@@ -243,10 +246,9 @@ def choose_transport(run: Run, names: Collection[str]) -> Steps:
 
 
 def replace_server(run: Run, reason: str) -> None:
-    """End a silent server, so that another one starts in its place.
+    """Evict a silent server, so that a new one is started.
 
-    Should it respond again before it has ended, its messages are ignored: members have closed
-    their connections to it.
+    Its messages are ignored from now on, because the agents have closed their connections to it.
     """
     server = run.membership.server
     server.await_another(run.now_s)
@@ -257,7 +259,7 @@ def replace_server(run: Run, reason: str) -> None:
 
 
 def wait_for_server(run: Run) -> Steps:
-    """Wait for a server, if one is needed and missing."""
+    """Wait for the server if one is needed and is not connected."""
     server = run.membership.server
     if not server.is_missing:
         return
@@ -268,23 +270,24 @@ def wait_for_server(run: Run) -> Steps:
     )
     if server.hello is None:
         raise TrainingError(
-            f"expected another parameter server within {SERVER_TIMEOUT_S:.0f} s, found none; see "
-            "the run's log, then resume from a checkpoint"
+            f"No new parameter server started within {SERVER_TIMEOUT_S:.0f} s. Check the run's "
+            "log, and then resume from a checkpoint."
         )
 
 
 def newcomers(run: Run) -> list[str]:
-    """Measured agents that are not in the group, and were not left out on purpose."""
+    """Return the measured agents that are neither in the group nor idle by plan."""
     outside = run.membership.members.keys() - set(run.membership.group.members)
     candidates = sorted(outside - run.planning.left_out)
     return [name for name in candidates if run.membership.members[name].device]
 
 
 def admit_newcomers(run: Run) -> Steps:
-    """Add newcomers to the group; they receive the parameters from an up-to-date member.
+    """Add newcomers to the group. They receive the parameters from an up-to-date member.
 
-    Agents that were left out are added too where their links to newcomers are unknown, since a
-    plan compares all agents. A large state is sent only to those whom the next plan gives work.
+    Idle agents join too if their links to a newcomer are unknown, since a plan compares all agents.
+    A
+    large state is sent only to the agents that the next plan uses.
     """
     membership, arriving = run.membership, newcomers(run)
     if not run.planning.is_asynchronous:
@@ -307,13 +310,13 @@ def admit_newcomers(run: Run) -> Steps:
         yield from form_group(run, candidates, at_once=False, only_probes=only_probes)
     yield from probe_unknown_links(run)
     yield from _replan_with(run, arriving)
-    if membership.group.only_probes and not membership.is_aborted:  # no plan has followed
+    if membership.group.only_probes and not membership.is_aborted:  # no new plan was made
         members = _holders(membership) if run.stop_reason else membership.group.members
         yield from form_group(run, members, at_once=False)
 
 
 def _replan_with(run: Run, arriving: list[str]) -> Steps:
-    """Plan with newcomers, or reject them if only they make a plan impossible."""
+    """Replan with newcomers, and reject them if they alone make a plan impossible."""
     membership = run.membership
     could_train, names = not run.planning.waiting_reason, " and ".join(arriving)
     if not membership.is_aborted:
@@ -325,27 +328,27 @@ def _replan_with(run: Run, arriving: list[str]) -> Steps:
 
 
 def replan(run: Run, cause: str) -> Steps:
-    """Decide on a plan for the present members; if none is possible, note why others are needed."""
+    """Plan for the connected agents. If no plan is possible, record why more agents are needed."""
     planning, membership = run.planning, run.membership
     try:
         planning.waiting_reason = ""
         decide_plan(run, cause)
     except JobError as error:
         if excluded := planning.excluded_members(run.now_s) & membership.members.keys():
-            for name in sorted(excluded):  # rather than wait for others, who may never come
+            for name in sorted(excluded):  # better than waiting for agents that may never come
                 readmit_on_probation(run, name)
             yield from replan(run, cause)
             return
         strategy = planning.strategy
         if strategy and strategy.exchange.required_members() > len(membership.group.members):
-            raise  # too few members to agree on the round that was aborted
+            raise  # too few agents are left to agree on the aborted round
         planning.waiting_reason = str(error)
         return
     yield from match_group_to_plan(run)
 
 
 def match_group_to_plan(run: Run) -> Steps:
-    """Form another group where the plan needs other members, another transport or equal states."""
+    """Form a new group if the plan needs other agents, another transport or equal states."""
     membership, planning = run.membership, run.planning
     while planning.plan and not run.is_interrupted:
         shares = planning.plan.shares
@@ -359,14 +362,14 @@ def match_group_to_plan(run: Run) -> Steps:
         holders = _holders(membership)
         wanted = sorted(shares, key=lambda m: (m not in holders, m))
         if not planning.is_asynchronous and membership.up_to_date.isdisjoint(wanted):
-            wanted = [*holders, *wanted]  # first they hand over the parameters
+            wanted = [*holders, *wanted]  # the holders must pass on the parameters first
         yield from choose_transport(run, wanted)
         if not membership.is_aborted:
             yield from form_group(run, wanted, at_once=False)
 
 
 def _fits_plan(run: Run, is_idle: bool) -> bool:
-    """Whether the group can train by the plan as it is."""
+    """Return whether the current group can run the plan."""
     membership, planning = run.membership, run.planning
     assert planning.plan is not None
     must_sync = planning.needs_equal_optimizers(run.layout) and not membership.has_equal_optimizers
@@ -380,9 +383,10 @@ def _fits_plan(run: Run, is_idle: bool) -> bool:
 
 
 def is_silence_harmless(run: Run, name: str, silence_s: float) -> bool:
-    """Where a server merges fragments: for one cycle of them, while all others have work.
+    """Return whether a silent agent may keep its work, because nobody is waiting for it.
 
-    Suspecting the member would void its rounds, and cost it a copy of the parameters.
+    This holds for one cycle of fragments if a server merges them and all other agents have work.
+    Suspecting the agent would discard its rounds and force it to download the parameters again.
     """
     plan, strategy, membership = run.planning.plan, run.planning.strategy, run.membership
     if plan is None or strategy is None or not strategy.exchange.merges_fragments:
@@ -397,7 +401,7 @@ def is_silence_harmless(run: Run, name: str, silence_s: float) -> bool:
 
 
 def probe_hosts(run: Run, names: Iterable[str]) -> Steps:
-    """Have agents connect to other machines, where that was not tried yet."""
+    """Ask agents to test the connections between their machines that are still untested."""
     membership, requested = run.membership, run.planning.requested_strategy
     if requested is not None and uses_server(requested):
         return
@@ -411,11 +415,11 @@ def probe_hosts(run: Run, names: Iterable[str]) -> Steps:
 
     asked = {name: membership.members[name] for name in dialer_of.values()}
 
-    def is_present(name: str) -> bool:  # one that was started again meanwhile was not asked
+    def is_present(name: str) -> bool:  # a restarted agent never got the request
         return membership.members.get(name) is asked[name]
 
     def missing() -> Iterator[str]:
-        """Agents that have not reported, unless they or the other machine were lost."""
+        """Yield the agents that still owe a result, unless either end was lost."""
         open_pairs = (pair for pair in untried if pair not in membership.dial_results)
         dialers = ((dialer_of[a], dialer_of[b]) for a, b in open_pairs)
         return (a for a, b in dialers if is_present(a) and is_present(b))
@@ -430,7 +434,7 @@ def probe_hosts(run: Run, names: Iterable[str]) -> Steps:
 def handle_reachability(
     membership: GroupMembership, outbox: Outbox, name: str, message: messages.HostReachability
 ) -> None:
-    """Note which machines an agent could connect to, of those that have agents."""
+    """Record which other machines an agent could connect to."""
     present = set(map(membership.host_of, membership.members))
     hosts = {host: answered for host, answered in message.hosts.items() if host in present}
     if name not in membership.members or not hosts:
@@ -445,30 +449,30 @@ def handle_reachability(
 
 
 def needs_server(run: Run, names: Collection[str]) -> bool:
-    """Whether agents need a server: the strategy does, or some cannot connect to others."""
+    """Return whether the strategy needs a server, or some agents cannot reach each other."""
     return run.planning.requests_server or bool(run.membership.unreachable_pairs(names))
 
 
 def reject_unreachable(run: Run) -> None:
-    """Reject agents that cannot follow a requested peer-to-peer strategy.
+    """Reject agents that cannot take part in the requested peer-to-peer strategy.
 
-    Before training begins that is an error, except for guests: the run would not be the one that
-    was asked for.
+    Before training has begun, this raises StrategyError instead, unless a remote agent can be
+    rejected.
     """
     requested, membership = run.planning.requested_strategy, run.membership
     if requested is None or uses_server(requested):
         return
     for a, b in membership.unreachable_pairs(membership.members.keys()):
         reason = (
-            f"expected agents that can connect to each other, as {requested} needs, found that "
-            f"{a} and {b} cannot; use strategy: auto, or a strategy with a parameter server"
+            f"{a} and {b} cannot connect to each other, which {requested} needs. Use `strategy: "
+            "auto`, or a strategy with a parameter server."
         )
-        guests = [name for name in sorted((a, b)) if run.is_remote(name)]
-        if not (run.has_begun or guests):
+        remote = [name for name in sorted((a, b)) if run.is_remote(name)]
+        if not (run.has_begun or remote):
             raise StrategyError(reason)
         if not {a, b} <= membership.members.keys():
             continue  # one of them was rejected already
         outsiders = sorted({a, b} - set(membership.group.members))
-        for name in outsiders if run.has_begun else guests[-1:]:
+        for name in outsiders if run.has_begun else remote[-1:]:
             if name in membership.members:
                 run.reject_agent(name, reason)

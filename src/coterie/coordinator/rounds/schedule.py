@@ -1,4 +1,4 @@
-"""Issues blocks of rounds: long enough to cost little, short enough for plans to change soon."""
+"""Issues rounds in blocks, which are long enough to be cheap but still allow quick replanning."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from coterie.transport.control import messages
 from coterie.world import World
 
 BLOCK_S = 0.3
-LOOKAHEAD_S = 0.15  # before a block ends, the next one is issued
-ALONE_LOOKAHEAD_S = 0.5  # for an agent that is better alone: it has no shares to correct
-FIRST_ROUND_S = 5.0  # of local steps, after which reports can correct the first shares
-MAX_FIRST_SYNC_FRACTION = 0.02  # of such a round
-DIGEST_INTERVAL_S = 2.0  # between checks that all members hold the same parameters
+LOOKAHEAD_S = 0.15  # the next block is issued this long before the current one ends
+ALONE_LOOKAHEAD_S = 0.5  # a single agent has no shares to correct
+FIRST_ROUND_S = 5.0  # a shortened first round lets reports correct the shares
+MAX_FIRST_SYNC_FRACTION = 0.02  # limit for the synchronisation's part of that round
+DIGEST_INTERVAL_S = 2.0  # between checks that all agents have the same parameters
 LOGGED_BLOCK_FIELDS = {
     *("term", "first_round", "data_epoch", "spans", "shares"),
     *("every", "strategy", "batch", "parts", "least"),
@@ -34,16 +34,17 @@ LOGGED_BLOCK_FIELDS = {
 
 
 def issue_block(run: Run, shares: Mapping[str, int]) -> int:
-    """Send the group its next rounds; returns the number of the first.
+    """Send the group its next block of rounds, and return the number of the first round.
 
-    Nothing is sent once the job's steps or epochs are all issued, or where `end_epoch` comes first.
+    Nothing is sent if all steps or epochs of the job are issued, or if the current epoch must end
+    first.
     """
     strategy, ledger, membership = run.planning.strategy, run.progress.ledger, run.membership
     assert strategy is not None
     first_round = ledger.next_round
     if run.job.script:
         shares = absorb_single_samples(shares)  # a user's loop may not accept a single sample
-    # An aggregation rule of several contributions needs them all, however small.
+    # A robust aggregation rule needs every contribution, however small.
     min_samples = 1 if strategy.exchange.required_members() > 1 else MIN_MEMBER_SAMPLES
     num_rounds, num_steps = _block_size(run)
     may_issue = num_steps > 0 and not run.is_epoch_end_awaited
@@ -78,7 +79,7 @@ def issue_block(run: Run, shares: Mapping[str, int]) -> int:
 
 
 def _block_size(run: Run) -> tuple[int, int]:
-    """The rounds of the next block and the steps of each, within the job's limit of steps."""
+    """Return the next block's number of rounds and steps per round, within the job's step limit."""
     assert run.planning.plan is not None
     block_s = BLOCK_S * _lookahead_s(run) / LOOKAHEAD_S
     num_rounds, num_steps = max(1, round(block_s / run.planning.plan.round_s)), _round_steps(run)
@@ -92,9 +93,11 @@ def _block_size(run: Run) -> tuple[int, int]:
 
 
 def _round_steps(run: Run) -> int:
-    """The steps of the next round; `auto` takes fewer while its shares rest on a few timed steps.
+    """Return the number of local steps in the next round.
 
-    Not where that costs much time, or where a synchronisation is spread over the steps.
+    `auto` uses fewer while the batch shares are based only on the initial timings. It does not if
+    that is
+    expensive, or if the synchronisation is spread over the steps.
     """
     plan, strategy, members = run.planning.plan, run.planning.strategy, run.membership.members
     assert plan is not None
@@ -112,7 +115,7 @@ def _round_steps(run: Run) -> int:
 def _lease(
     run: Run, shares: Mapping[str, int], num_rounds: int, num_steps: int, min_samples: int
 ) -> LeasedBlock | None:
-    """Lease the samples of a block; None if every epoch is issued."""
+    """Lease the samples of a block, or return None if every epoch is issued."""
     ledger = run.progress.ledger
     if ledger.has_unlogged_release:  # the log must show samples as free before they are leased
         log_ledger(run)
@@ -123,9 +126,9 @@ def _lease(
 
 
 def is_next_block_due(run: Run, awaited_round: int) -> bool:
-    """Whether the round is done after which the next block is issued.
+    """Return whether the round that triggers the next block is done.
 
-    Every member of the newest round must have reported it: the slowest one reports last.
+    Every agent of the newest round must have reported it, including the slowest one.
     """
     reported = run.progress.reported_rounds
     if run.progress.ledger.committed < awaited_round:
@@ -134,14 +137,14 @@ def is_next_block_due(run: Run, awaited_round: int) -> bool:
 
 
 def missing_reports(run: Run, last_round: int) -> list[str]:
-    """The members of the newest round that are still present, and have not reported this one."""
+    """Return the connected agents of the newest round that have not reported `last_round`."""
     present = run.membership.members.keys() & set(run.membership.group.members)
     reported, cohort = run.progress.reported_rounds, run.progress.last_cohort
     return [name for name in cohort if name in present and reported.get(name, 0) < last_round]
 
 
 def _awaited_round(run: Run, first_round: int) -> int:
-    """The round after which the next block is issued; before a block of one round, the last one."""
+    """Return the round that triggers the next block, which precedes a one-round block."""
     last_round = run.progress.ledger.next_round - 1
     return (
         first_round - 1
@@ -151,14 +154,14 @@ def _awaited_round(run: Run, first_round: int) -> int:
 
 
 def _report_round(run: Run, first_round: int, last_round: int) -> int:
-    """The round of a block after which members report, early enough for the next block."""
+    """Return the round after which agents report, early enough for the next block to arrive."""
     assert run.planning.plan is not None
     num_ahead = max(1, int(_lookahead_s(run) / run.planning.plan.round_s))
     return max(first_round, last_round - num_ahead)
 
 
 def _lookahead_s(run: Run) -> float:
-    """Longer where reports are late on a slow link; asynchronous members have blocks in stock."""
+    """Return how early the next block is issued, which is longer if reports can be delayed."""
     planning = run.planning
     if planning.is_asynchronous:
         return LOOKAHEAD_S
@@ -167,7 +170,7 @@ def _lookahead_s(run: Run) -> float:
 
 
 def wait_for_block(run: Run, first_round: int) -> Wait:
-    """Wait until the next block is due."""
+    """Return a wait that ends when the next block is due."""
     # The lookahead may change meanwhile, but members report only the round that the block names.
     awaited_round = _awaited_round(run, first_round)
     return _wait_for_rounds(
@@ -176,7 +179,7 @@ def wait_for_block(run: Run, first_round: int) -> Wait:
 
 
 def train_for(run: Run, shares: Mapping[str, int], seconds: float) -> Steps:
-    """Train with certain shares for a while, and wait until these rounds are done."""
+    """Train with the given shares for a while, and wait until those rounds are committed."""
     until_s = run.now_s + seconds
     while run.now_s < until_s and not (run.is_interrupted or run.reached_limit()):
         if run.membership.leaving_names:
@@ -194,7 +197,7 @@ def drain_rounds(run: Run) -> Steps:
 
 
 def request_reports(run: Run) -> Wait:
-    """Have members report the end of their blocks, which they do only on request; its wait."""
+    """Ask the agents to report the end of their blocks, and return a wait for those reports."""
     group, ledger = run.membership.group, run.progress.ledger
     for name in () if run.planning.is_asynchronous else group.members:
         if name in run.membership.members:
@@ -208,22 +211,23 @@ def _wait_for_rounds(run: Run, condition: Callable[[], bool], last_round: int) -
     plan, reported = run.planning.plan, run.progress.reported_rounds
     return Wait(
         condition,
-        "members to finish their rounds",
+        "agents to finish their rounds",
         lambda: [n for n in run.membership.group.members if reported.get(n, 0) < last_round],
         expected_s=STUCK_ROUNDS * plan.round_s if plan else 0.0,
     )
 
 
 def max_epochs(run: Run) -> float:
-    """How many epochs may be issued; of users' loops, those that they have started."""
+    """Return how many epochs may be issued. For a script, only those that it has started count."""
     limit = run.job.until.get("epochs", math.inf)
     return limit if run.job.script is None else min(limit, run.progress.num_script_epochs)
 
 
 def _is_digest_due(run: Run) -> bool:
-    """Whether members are to report digests of their parameters.
+    """Return whether the agents should report a digest of their parameters.
 
-    Not where processors and GPUs step on one gradient each: they round differently.
+    Digests are not compared if CPUs and GPUs each apply the same gradient, since they round
+    differently.
     """
     is_due = run.now_s >= run.membership.last_digest_s + DIGEST_INTERVAL_S
     kinds = {device.partition(" ")[0] for device in run.membership.group.devices}
@@ -233,7 +237,7 @@ def _is_digest_due(run: Run) -> bool:
 
 
 def common_batch(run: Run) -> int | None:
-    """The batch of all members, where they differ in the number of steps; None otherwise."""
+    """Return the batch size that all agents share if they differ in local steps, or None."""
     strategy = run.planning.strategy
     assert strategy is not None
     if strategy.local_steps is None or not strategy.local_steps.has_dynamic_steps:
@@ -242,7 +246,7 @@ def common_batch(run: Run) -> int | None:
 
 
 def group_world(run: Run) -> World:
-    """The group's devices, with the samples that each holds beside the strategy's state."""
+    """Return the group's devices, with the strategy's memory subtracted from their capacity."""
     strategy, layout = run.planning.strategy, run.layout
     assert strategy is not None
     assert layout is not None
@@ -251,16 +255,17 @@ def group_world(run: Run) -> World:
 
 
 def issue_async_rounds(run: Run) -> None:
-    """Give each member of an asynchronous run blocks until it has enough rounds left.
+    """Issue blocks until each agent of an asynchronous run has enough rounds queued.
 
-    That is one to go on with, and one for each fragment whose push may await its answer.
+    An agent needs one round to train on, and one for each fragment whose push may still be pending.
     """
     plan, strategy, ledger = run.planning.plan, run.planning.strategy, run.progress.ledger
     assert plan is not None
     assert strategy is not None
     present = run.membership.members.keys() & set(run.membership.group.members)
     num_left = Counter(name for issued in ledger.issued.values() for name in issued.leases)
-    for wanted in range(1, strategy.num_fragments + 2):  # in turn: the last samples go to all
+    # Round-robin, so all share the last samples.
+    for wanted in range(1, strategy.num_fragments + 2):
         for name, share in plan.shares.items():
             if name in present and num_left[name] < wanted:
                 first_round = issue_block(run, {name: share})
@@ -268,21 +273,21 @@ def issue_async_rounds(run: Run) -> None:
 
 
 def keep_members_busy(run: Run, is_done: Callable[[], bool] = lambda: False) -> Wait:
-    """Issue asynchronous rounds, and wait until a member has finished one, or for a condition."""
+    """Issue asynchronous rounds, and return a wait for a finished round or for `is_done`."""
     ledger = run.progress.ledger
     if not run.reached_limit():
         issue_async_rounds(run)
     num_issued = len(ledger.issued)
     return Wait(
         lambda: run.is_interrupted or len(ledger.issued) < num_issued or is_done(),
-        "a member to finish a round",
+        "an agent to finish a round",
         lambda: {name for issued in ledger.issued.values() for name in issued.leases},
         expected_s=STUCK_ROUNDS * run.planning.plan.round_s if run.planning.plan else 0.0,
     )
 
 
 def reissue_async_rounds(run: Run) -> None:
-    """Send unfinished rounds again: members may not have received them."""
+    """Send unfinished rounds again, because the agents may not have received them."""
     for number, issued in run.progress.ledger.issued.items():
         for name, lease in issued.leases.items():
             if lease.num_samples:

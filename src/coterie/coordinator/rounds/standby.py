@@ -1,7 +1,7 @@
-"""Keeps a copy of the model while one agent trains alone, so that an idle one can go on after it.
+"""Keeps a copy of the model while one agent trains alone, so that an idle agent can take over.
 
-The copy stays in the coordinator's memory, and is sent only when it is needed. What the lost agent
-has learned since is lost, and learned again.
+The copy stays in the coordinator's memory, and is sent only when it is needed. Steps since the copy
+are lost and are trained again.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from coterie.coordinator.state_cost import estimate_copy_cost
 from coterie.runs import events
 from coterie.runs.checkpoint_writer import CheckpointData
 
-COPY_INTERVAL_S = 2.0  # between two copies
-MAX_COPYING_FRACTION = 0.02  # of the time, for pausing and sending; overrides the interval
+COPY_INTERVAL_S = 2.0
+MAX_COPYING_FRACTION = 0.02  # limits the time spent on copies, and overrides the interval
 
 
 def is_copy_due(run: Run) -> bool:
-    """Whether a single agent trains while others are idle, and has learned since the last copy."""
+    """Return whether an agent trains alone beside idle ones, and the last copy is outdated."""
     results, membership = run.results, run.membership
     is_alone = len(membership.group.members) == len(membership.up_to_date) == 1
     if not is_alone or results.partial_checkpoint is not None or not _idle_agents(run):
@@ -33,11 +33,11 @@ def is_copy_due(run: Run) -> bool:
 
 
 def request_copy(run: Run) -> None:
-    """Ask for the state after the issued rounds; training continues meanwhile."""
+    """Request the state after the issued rounds, without pausing training."""
     results = run.results
     results.last_copied_s = run.now_s
     if run.resume is None and run.progress.ledger.next_round == 1:
-        # Nothing is learned yet, so idle agents hold this state themselves.
+        # Training has not started, so idle agents already have this state.
         results.standby_copy = CheckpointData(0, {}, checkpoint_meta(run, 0))
         results.copy_took_s = sum(estimate_copy_cost(run))
     else:
@@ -45,7 +45,7 @@ def request_copy(run: Run) -> None:
 
 
 def _idle_agents(run: Run) -> list[str]:
-    """Connected agents that could train alone: the fastest first."""
+    """Return the connected agents that could train alone, fastest first."""
     membership = run.membership
     idle = membership.members.keys() - set(membership.group.members)
     devices = [device for name in idle if (device := membership.members[name].device) is not None]
@@ -54,13 +54,13 @@ def _idle_agents(run: Run) -> list[str]:
 
 
 def find_successor(run: Run, without: str = "") -> str | None:
-    """The idle agent that can go on from the copy; None if there is none."""
+    """Return the idle agent that can continue from the copy, or None."""
     idle = [name for name in _idle_agents(run) if name != without]
     return idle[0] if idle and run.results.standby_copy is not None else None
 
 
 def continue_from_copy(run: Run) -> list[str]:
-    """Have an idle agent take over the copy; the members of the new group, if there are any."""
+    """Send the copy to an idle agent, and return the new group, which may be empty."""
     copy, successor = run.results.standby_copy, find_successor(run)
     if copy is None or successor is None:
         return []
@@ -70,15 +70,18 @@ def continue_from_copy(run: Run) -> list[str]:
     log_final(run)
     num_samples = progress.ledger.num_samples
     progress.ledger = SampleLedger.from_checkpoint(copy.meta, progress.ledger.num_train)
-    progress.ledger.num_samples = num_samples  # speeds are measured by its growth
+    progress.ledger.num_samples = num_samples  # throughput is measured from its growth
     progress.reported_rounds.clear()
-    for name in lost_members:  # should they return, they hold what the run has left behind
+    for name in lost_members:  # if they return, their state is obsolete
         run.membership.last_pids.pop(name, None)
     results.scores = None
     results.last_scored_epoch = min(results.last_scored_epoch, progress.ledger.num_epochs)
     results.last_saved_round = min(results.last_saved_round, number)
     num_steps = max(0, num_lost - copy.meta["num_steps"])
-    text = f"{successor} goes on from step {copy.meta['num_steps']:,}; {num_steps:,} are lost"
+    text = (
+        f"{successor} resumes from step {copy.meta['num_steps']:,}, and {num_steps:,} steps are "
+        "lost"
+    )
     run.outbox.log(events.Takeover(member=successor, resumed_round=number, text=text))
     send_files(run, successor, number, copy.files)
     return [successor]

@@ -1,4 +1,4 @@
-"""Tries another strategy for a few rounds, where predictions cannot tell which one is better."""
+"""Tries another strategy for a few rounds when the predictions are too close to decide."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from coterie.runs import events
 from coterie.sync.parser import parse
 from coterie.world import Option
 
-MAX_TRIAL_FRACTION = 0.03  # of the time that trials may take
-MIN_TRIAL_ROUNDS = 4  # of which the first is not timed
+MAX_TRIAL_FRACTION = 0.03  # fraction of the run's time that trials may take
+MIN_TRIAL_ROUNDS = 4  # the first round is not timed
 MIN_TRIAL_S = 1.5
-LATEST_TRIAL_FRACTION = 0.9  # of the run: afterwards a trial cannot pay
-TRIAL_DECISION = 0  # numbers of decisions begin at 1
+LATEST_TRIAL_FRACTION = 0.9  # later in the run, a trial cannot pay off
+TRIAL_DECISION = 0  # real decisions are numbered from 1
 
 
 def find_alternative(run: Run) -> Option | None:
-    """An option that is worth a trial now, if there is time for one."""
+    """Return an option that is worth a trial now, or None."""
     planning = run.planning
     is_barred = planning.requested_strategy or run.job.deterministic or planning.is_asynchronous
     if is_barred or run.is_interrupted or planning.plan is None or not planning.decisions:
@@ -39,7 +39,7 @@ def find_alternative(run: Run) -> Option | None:
     plan, decision = planning.plan, planning.decisions[-1]
     current_per_s = run.measurements.throughput.by_decision[decision.number].samples_per_s
     if not current_per_s or is_jump(current_per_s, plan.throughput_per_s):
-        return None  # predictions must be right first
+        return None  # wait until the current plan's prediction is accurate
     options = [
         option
         for option in decision.rejected
@@ -55,7 +55,7 @@ def find_alternative(run: Run) -> Option | None:
 
 
 def run_trial(run: Run, option: Option) -> Steps:
-    """Train by an option for a few rounds, which count, and adopt it if it did better."""
+    """Train with an option for a few rounds, and adopt it if it did better. These rounds count."""
     planning, measurements = run.planning, run.measurements
     assert planning.plan is not None
     plan, began_s = planning.plan, run.now_s
@@ -86,10 +86,10 @@ def run_trial(run: Run, option: Option) -> Steps:
 
 
 def _record_gain(run: Run, option: Option, trial_per_s: float, current_per_s: float) -> float:
-    """Learn from a trial; returns how much more goodput the option brought than the plan."""
+    """Record a trial's result, and return the option's relative gain in goodput over the plan."""
     plan, bandit = run.planning.plan, run.measurements.bandit
     assert plan is not None
-    # An error that both predictions share, as of devices and links, is no merit of either.
+    # Remove the error that both predictions share, such as that of device and link speeds.
     shared_error = (
         current_per_s / plan.throughput_per_s / bandit.correction(plan.strategy, run.now_s)
     )
@@ -108,9 +108,9 @@ def _record_gain(run: Run, option: Option, trial_per_s: float, current_per_s: fl
             gain=gain,
             seconds=run.measurements.total_trial_s,
             text=(
-                f"{option.strategy}: {trial_per_s:,.0f} samples/s, "
-                f"{option.throughput_per_s:,.0f} predicted; {abs(gain):.0%} "
-                f"{'more' if gain > 0 else 'less'} goodput than the present strategy"
+                f"{option.strategy} reached {trial_per_s:,.0f} samples/s "
+                f"({option.throughput_per_s:,.0f} predicted), and {abs(gain):.0%} "
+                f"{'more' if gain > 0 else 'less'} goodput than the current strategy"
             ),
         )
     )
@@ -118,7 +118,7 @@ def _record_gain(run: Run, option: Option, trial_per_s: float, current_per_s: fl
 
 
 def _efficiency(run: Run, option: Option) -> float:
-    """The statistical efficiency as estimated now, with the losses of the trial."""
+    """Return an option's current statistical efficiency, which includes the trial's losses."""
     assert run.layout is not None
     strategy = parse(option.strategy)
     return predict(plannable_world(run), run.layout, strategy, option.shares).efficiency
@@ -134,9 +134,9 @@ def _is_affordable(run: Run, option: Option) -> bool:
 
 
 def _state_sync_s(run: Run, option: Option) -> float:
-    """Seconds to copy parameters and two moments of each, where gradients are shared from now on.
+    """Estimate the time to equalize optimizer states when a trial toggles local steps.
 
-    One member sends them to the others in turn, at the speed of the slowest link.
+    One agent sends the parameters and two moments to each of the others, over the slowest link.
     """
     strategy = run.planning.strategy
     assert strategy is not None

@@ -1,15 +1,14 @@
 """Predicts how long a synchronisation takes.
 
-exchange_s = transfer time of the exchange + compressing and decompressing + waiting for a CPU core
-             + meeting_s, the measured rest
-hidden_s   = part of the transfer that overlaps with computation
-             local steps: min(transfer, overlap · step_s)
-             gradients:   (1 − 1/k) · min(transfer, BACKWARD_FRACTION · step_s), summed in k buckets
+    exchange_s = transfer + encoding and decoding + waiting for a CPU core + meeting_s
+    hidden_s   = min(transfer, overlap · step_s)                        with local steps
+                 (1 − 1/k) · min(transfer, BACKWARD_FRACTION · step_s)  with k gradient buckets
 
-The first of k buckets is ready after a k-th of the backward pass, and the last is summed after it:
-a k-th of the transfer or of the backward pass remains visible. Fast-link groups average each
-gradient inside the group, as part of a step; between groups their first members synchronise and
-broadcast the result.
+`meeting_s` is the measured remainder, and `hidden_s` is the part of the transfer that overlaps with
+computation. The first bucket is ready after a k-th of the backward pass, and the last one is
+reduced
+after it, so a k-th always stays visible. Fast-link groups average their gradients within each step.
+Between groups, their first members synchronise and broadcast the result.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ if TYPE_CHECKING:
     from coterie.sync.strategy import Strategy
 
 BYTES_PER_VALUE = 4  # vectors are exchanged and averaged in float32
-BACKWARD_FRACTION = 2 / 3  # of a step: twice the matrix products of the forward pass
+BACKWARD_FRACTION = 2 / 3  # the backward pass costs twice as much as the forward pass
 # CPU time of a synchronisation and of each byte. An agent with part of a core waits for it.
 SYNC_CORE_S, CORE_S_PER_BYTE = 9e-3, 1.5e-9
 GROUP_REDUCE = Reduce()  # how a fast-link group averages each gradient
@@ -41,7 +40,7 @@ SERVER_SYNC_S, SERVER_BYTES_PER_S = 5e-3, 2e8  # a server's time per round, and 
 
 @dataclass(frozen=True)
 class StrategyProfile:
-    """A strategy for one layout, with everything that its price depends on looked up once."""
+    """The properties of a strategy that determine its cost for one model, computed once."""
 
     strategy: Strategy
     layout: Layout
@@ -68,7 +67,7 @@ class StrategyProfile:
 
 @dataclass(frozen=True)
 class Cohort:
-    """The members with their shares, and what does not depend on the strategy."""
+    """A set of agents with their batch shares, and the properties that no strategy changes."""
 
     world: World  # reduced to devices with a share
     shares: Mapping[str, int]
@@ -76,19 +75,18 @@ class Cohort:
     step_s: float
     link_speed: LinkSpeed  # of the slowest link among them
     failures_per_s: float  # of all members together
-    min_cores: float  # of the member with the fewest
-    num_effective_members: float  # see the function of this name
-    known_links: tuple[Link, ...] = ()  # to other devices too: they tell of the way to a server
+    min_cores: float  # the smallest CPU quota
+    num_effective_members: float
+    known_links: tuple[Link, ...] = ()  # all links, for estimating those to a server
 
     @property
     def num_members(self) -> int:
-        """The number of members."""
         return len(self.shares)
 
 
 @lru_cache(maxsize=1024)
 def profile_of(strategy: Strategy, layout: Layout) -> StrategyProfile:
-    """Look up what the price of a strategy depends on.
+    """Compute the properties of a strategy that determine its cost.
 
     >>> from coterie.sync import recipes
     >>> profile = profile_of(recipes.streaming_diloco(16, 4, 1), Layout(("w",), ((8,),)))
@@ -129,10 +127,11 @@ def _kind_key(transform: object) -> object:
 
 
 def cohort_of(world: World, shares: Mapping[str, int], has_dynamic_steps: bool = False) -> Cohort:
-    """The members with a share. Devices without one neither synchronise nor can fail a round.
+    """Build the cohort of the devices that have a share of the batch.
 
-    With dynamic steps, `step_s` is the mean time of as many samples. Raises JobError where one of
-    several members has no link.
+    With dynamic steps, `step_s` is the mean time for one batch's worth of samples. Raises JobError
+    if one
+    of several agents has no link.
 
     >>> devices = (Device("a", 0.25, 0.25, 64), Device("b", 9.0, 1.0, 64))
     >>> cohort_of(World(devices, (), 3, 100), {"a": 3, "b": 0}).step_s
@@ -158,7 +157,7 @@ def cohort_of(world: World, shares: Mapping[str, int], has_dynamic_steps: bool =
 
 
 def num_effective_members(shares: Iterable[int]) -> float:
-    """The number of members with equal shares that average out as much noise: 1 / Σ pᵢ².
+    """Return the number of equal agents that would average out as much noise, 1 / Σ pᵢ².
 
     >>> num_effective_members((8, 8)), num_effective_members((16, 0))
     (2.0, 1.0)
@@ -173,7 +172,7 @@ def _uniform_batch_step_s(shares: Mapping[str, int], devices: Sequence[Device]) 
 
 
 def step_s(profile: StrategyProfile, cohort: Cohort) -> float:
-    """Seconds of a step on the whole batch, with all pipeline stages or sums inside a group."""
+    """Predict the seconds of a step, including pipeline stages and all-reduces within a group."""
     pipeline_s = pipeline_step_s(profile.worker_grouping, cohort.shares, cohort.world)
     if pipeline_s is not None:
         return pipeline_s
@@ -195,7 +194,7 @@ def _group_overhead_s(num_bytes: int, group: tuple[str, ...], cohort: Cohort) ->
 
 
 def transfer_times_s(profile: StrategyProfile, cohort: Cohort) -> list[float]:
-    """Seconds to transfer each fragment; 0 for a single member."""
+    """Predict the transfer time of each fragment, which is 0 for a single agent."""
     if cohort.num_members == 1:
         return [0.0] * len(profile.payloads)
     if profile.fast_link_groups is not None:
@@ -208,10 +207,11 @@ def transfer_times_s(profile: StrategyProfile, cohort: Cohort) -> list[float]:
 
 
 def speed_via_server(link_speed: LinkSpeed, num_members: int) -> LinkSpeed:
-    """The estimated speed from each member to a server, from links measured without a server.
+    """Estimate each agent's link to a server from the links between the agents.
 
-    The latency is assumed to be that of the slowest link. The members share the server's bandwidth,
-    which is assumed to be no higher than theirs.
+    The latency is assumed to be that of the slowest link. The agents share the server's bandwidth,
+    which
+    is assumed to be no higher than their own.
 
     >>> speed_via_server(LinkSpeed(latency_s=0.0, bytes_per_s=4e6), num_members=4)
     LinkSpeed(latency_s=0.0025, bytes_per_s=1000000.0)
@@ -221,7 +221,7 @@ def speed_via_server(link_speed: LinkSpeed, num_members: int) -> LinkSpeed:
 
 
 def _between_groups_s(profile: StrategyProfile, fast_link_groups: Islands, cohort: Cohort) -> float:
-    """The first members synchronise and broadcast the result; then all exchange their status."""
+    """Predict the time for group leaders to synchronise and broadcast, plus a status exchange."""
     groups = fast_link_groups.worker_groups(tuple(cohort.shares))
     leaders = tuple(group[0] for group in groups)
     (payload,) = profile.payloads
@@ -237,9 +237,9 @@ def _within_group_s(payload: Payload, group: tuple[str, ...], cohort: Cohort) ->
 
 
 def codec_s(profile: StrategyProfile, num_members: int, cores: float = 1.0) -> float:
-    """Seconds in which a member compresses and decompresses the payloads of a synchronisation.
+    """Predict the seconds that an agent spends encoding and decoding in one synchronisation.
 
-    One CPU core does it, or the part of a core that the agent is granted.
+    This runs on one CPU core, or on the agent's fraction of a core.
 
     >>> from coterie.sync import recipes
     >>> million = profile_of(recipes.all_reduce_fp16(), Layout(("w",), ((1_000_000,),)))
@@ -254,9 +254,9 @@ def codec_s(profile: StrategyProfile, num_members: int, cores: float = 1.0) -> f
 
 
 def core_wait_s(profile: StrategyProfile, cohort: Cohort) -> float:
-    """Seconds of a synchronisation in which the agent with the fewest cores waits for its CPU time.
+    """Predict how long the agent with the smallest CPU quota is throttled in a synchronisation.
 
-    In addition to transfer and compression; 0 where each member has a core, or is alone.
+    The result is 0 for a single agent, or if every agent has a whole core.
 
     >>> from coterie.sync import recipes
     >>> from coterie.world import Link
@@ -271,12 +271,12 @@ def core_wait_s(profile: StrategyProfile, cohort: Cohort) -> float:
 
 
 def core_sharing_s(num_bytes: float, cores: float) -> float:
-    """Seconds for which an agent with part of a core waits for it, to exchange so many bytes."""
+    """Predict how long an agent with a fraction of a core is throttled while it exchanges data."""
     return (SYNC_CORE_S + CORE_S_PER_BYTE * num_bytes) * (1 / min(1.0, cores) - 1)
 
 
 def hidden_s(profile: StrategyProfile, transfer_s: Sequence[float], one_step_s: float) -> float:
-    """Mean seconds of a transfer that overlap with computation.
+    """Return the mean seconds of a transfer that overlap with computation.
 
     >>> from coterie.sync import recipes
     >>> profile = profile_of(recipes.streaming_diloco(16, 4, 2), Layout(("w",), ((8,),)))
@@ -289,7 +289,7 @@ def hidden_s(profile: StrategyProfile, transfer_s: Sequence[float], one_step_s: 
 
 
 def overlapped_reduce_s(num_parts: int, reduce_s: float, step_s: float) -> float:
-    """Seconds of a sum that overlap with the backward pass, if parts are summed as they are ready.
+    """Return the seconds of a bucketed all-reduce that overlap with the backward pass.
 
     >>> overlapped_reduce_s(4, reduce_s=2.0, step_s=1.5)
     0.75
@@ -298,7 +298,7 @@ def overlapped_reduce_s(num_parts: int, reduce_s: float, step_s: float) -> float
 
 
 def mean_s(seconds: Sequence[float]) -> float:
-    """The mean over all fragments.
+    """Return the mean over all fragments.
 
     >>> mean_s([1.0, 2.0])
     1.5

@@ -1,15 +1,17 @@
-"""Predicts the goodput of a strategy on given devices.
+"""Predicts the goodput of a strategy, which is its training progress per second.
 
-step_s            = max over members (aᵢ + cᵢ·bᵢ)
-exchange_s        = seconds of a synchronisation: see `communication`
-rounds            = ⌈num_train / (steps_per_sync · Σ bᵢ)⌉ in an epoch, the last one shorter
-samples_per_round = num_train / rounds
-round_s           = samples_per_round / Σ bᵢ · step_s + exchange_s − hidden_s
-survival          = exp(−Σ failures_per_sᵢ · round_s)
-goodput           = samples_per_round / round_s · efficiency · survival
+Agent i has the batch share bᵢ, the overhead aᵢ and the time per sample cᵢ:
 
-The efficiency is the progress per sample: see `statistical_efficiency`. Members that do not wait
-for one another have no common round: see `asynchronous`.
+    step_s            = max(aᵢ + cᵢ · bᵢ)
+    rounds            = ⌈num_train / (steps_per_sync · Σ bᵢ)⌉ per epoch
+    samples_per_round = num_train / rounds
+    round_s           = samples_per_round / Σ bᵢ · step_s + exchange_s − hidden_s
+    survival          = exp(−Σ failures_per_sᵢ · round_s)
+    goodput           = samples_per_round / round_s · efficiency · survival
+
+`communication` predicts `exchange_s` and `hidden_s`, and `statistical_efficiency` estimates the
+progress
+per sample. Asynchronous strategies have no common round, and use `predict_asynchronous`.
 """
 
 from __future__ import annotations
@@ -65,9 +67,10 @@ from coterie.world import Link
 
 
 def sizes_to_time(batch: int) -> tuple[int, int]:
-    """The two batch sizes at which agents time a step, to tell overhead from time per sample.
+    """Return the two batch sizes at which agents time a step, to separate overhead from sample
+    cost.
 
-    Never a single sample, which batch normalisation refuses.
+    Neither is a single sample, which batch normalisation rejects.
 
     >>> sizes_to_time(64), sizes_to_time(3), sizes_to_time(1)
     ((8, 64), (2, 3), (2, 3))
@@ -79,13 +82,15 @@ def sizes_to_time(batch: int) -> tuple[int, int]:
 def fit_device(
     name: str, timings: Sequence[tuple[int, float]], like: Device | None = None
 ) -> Device:
-    """Fit a device to (batch, seconds) measurements: t = a + c·b with a ≥ 0 and c > 0.
+    """Fit a device's step time t = a + c · b to (batch, seconds) pairs, with a ≥ 0 and c > 0.
 
-    Least squares through the midmean of each batch size: one slow step in three has no effect, and
-    under a CPU quota, where steps take whole periods, the result is near the mean. If times do not
-    grow with the batch, or only one size was timed, c gets all of the largest batch's time: an
-    optimistic bound until more is measured. With a device that it is `like`, one size suffices: a
-    and c are then in that one's proportion.
+    The fit uses the interquartile mean of each batch size. One slow step in three then has no
+    effect, and the
+    result stays near the mean under a CPU quota. If only one size was timed, or times do not grow
+    with the
+    batch, all time is attributed to c. Given a similar device `like`, one size suffices, and a and
+    c keep
+    that device's proportion.
 
     >>> laptop = fit_device("laptop", [(8, 0.75), (8, 9.0), (8, 0.75), (32, 2.25)])
     >>> laptop.overhead_s, laptop.per_sample_s
@@ -105,9 +110,9 @@ def fit_device(
 
 
 def predict(world: World, layout: Layout, strategy: Strategy, shares: Mapping[str, int]) -> Option:
-    """Predict the performance of a strategy with these shares of each step.
+    """Predict the performance of a strategy with the given batch shares.
 
-    Devices without a share are not members: they neither synchronise nor can fail a round.
+    Devices without a share do not synchronise, and their failures do not affect a round.
 
     >>> from coterie.sync import recipes
     >>> world = World((Device("a", 0.25, 0.25, 64, failures_per_s=0.0),), (), 11, 1_100)
@@ -122,7 +127,7 @@ def predict(world: World, layout: Layout, strategy: Strategy, shares: Mapping[st
 
 
 def predict_for_cohort(profile: StrategyProfile, cohort: Cohort) -> Option:
-    """Predict the performance of a strategy for members whose shares are fixed."""
+    """Predict the performance of a strategy for agents with fixed shares."""
     if profile.exchange.asynchronous:
         return predict_asynchronous(profile, cohort)
     num_rounds = math.ceil(cohort.world.num_train / (profile.steps_per_sync * cohort.batch))
@@ -132,7 +137,7 @@ def predict_for_cohort(profile: StrategyProfile, cohort: Cohort) -> Option:
     packing_s = codec_s(profile, cohort.num_members, cohort.min_cores)
     exchange_s = mean_s(transfer_s) + packing_s + core_wait_s(profile, cohort) + sync_overhead_s
     overlapped_s = hidden_s(profile, transfer_s, one_step_s)
-    if profile.overlap_steps:  # the last synchronisation of an epoch ends before it is scored
+    if profile.overlap_steps:  # an epoch's last synchronisation cannot overlap
         overlapped_s *= 1 - 1 / num_rounds
     round_s = samples_per_round / cohort.batch * one_step_s + exchange_s - overlapped_s
     return Option(
@@ -148,9 +153,10 @@ def predict_for_cohort(profile: StrategyProfile, cohort: Cohort) -> Option:
 
 
 def are_shares_even(world: World, strategy: Strategy) -> bool:
-    """Whether a pipeline processes the batch, so that its members' shares do not affect the speed.
+    """Return whether a pipeline processes the whole batch, so that shares do not affect the speed.
 
-    That is a pipeline of named devices, or any pipeline where whole models do not hold the batch.
+    This holds for a pipeline of named devices, and for any pipeline if unsplit models cannot hold
+    the batch.
     """
     pipeline = strategy.worker_grouping
     return isinstance(pipeline, Pipeline) and (
@@ -159,10 +165,11 @@ def are_shares_even(world: World, strategy: Strategy) -> bool:
 
 
 def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, int]:
-    """Each device's share of a batch, by its speed: in samples, or in steps if these are dynamic.
+    """Divide a batch among devices by speed, in samples or, for dynamic steps, in steps.
 
-    No share exceeds what the device holds beside the strategy's memory. Raises JobError if the
-    devices cannot hold the batch.
+    No share exceeds what a device can hold beside the strategy's state. Raises JobError if the
+    devices
+    cannot hold the batch.
 
     >>> from coterie.sync import recipes
     >>> devices = (Device("a", 0.0, 0.25, 64), Device("b", 0.0, 1.0, 64))
@@ -178,7 +185,7 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
 
 
 def predict_equal_shares(world: World, layout: Layout, strategy: Strategy) -> Option:
-    """Predict the performance of the same strategy with equal shares.
+    """Predict the performance of a strategy with equal batch shares.
 
     >>> from coterie.sync import recipes
     >>> from coterie.world import Link
@@ -193,7 +200,7 @@ def predict_equal_shares(world: World, layout: Layout, strategy: Strategy) -> Op
 
 
 def equal_shares_for(world: World, strategy: Strategy) -> dict[str, int]:
-    """Shares as equal as memory allows, where `shares_for` would go by speed.
+    """Divide a batch as equally as memory allows.
 
     >>> from coterie.sync.parser import parse
     >>> devices = (Device("a", 0.0, 0.25, 1), Device("b", 0.0, 0.25, 5))
@@ -208,9 +215,9 @@ def equal_shares_for(world: World, strategy: Strategy) -> dict[str, int]:
 
 
 def ideal_samples_per_s(world: World) -> float:
-    """Samples a second if every device trained alone on whole batches, without communication.
+    """Return the total throughput if every device trained alone, without communication.
 
-    Σ b / (aᵢ + cᵢ·b), where b is the job's batch or the most that the device holds.
+    Each device uses the job's batch size, or the largest batch that it can hold.
 
     >>> devices = Device("a", 0.0, 0.25, 64), Device("b", 1.0, 0.25, 4)
     >>> ideal_samples_per_s(World(devices, (), 8, 100))
@@ -221,7 +228,7 @@ def ideal_samples_per_s(world: World) -> float:
 
 
 def solo_samples_per_s(device: Device, batch: int) -> float:
-    """Samples a second of one device alone, on `batch` samples or the most that it holds.
+    """Return one device's throughput on `batch` samples, or on as many as it can hold.
 
     >>> solo_samples_per_s(Device("a", 1.0, 0.25, max_batch=4), batch=100)
     2.0
@@ -230,7 +237,7 @@ def solo_samples_per_s(device: Device, batch: int) -> float:
 
 
 def _fit_line(sizes: Sequence[int], times_s: Sequence[float]) -> tuple[float, float]:
-    """(a, c) of the least-squares fit t = a + c·b with a ≥ 0 and c > 0."""
+    """Return (a, c) of the least-squares fit t = a + c · b, with a ≥ 0 and c > 0."""
     mean_b, mean_s = sum(sizes) / len(sizes), sum(times_s) / len(times_s)
     variation = sum((b - mean_b) ** 2 for b in sizes)
     covariation = sum((b - mean_b) * (t - mean_s) for b, t in zip(sizes, times_s, strict=True))
@@ -244,19 +251,19 @@ def _fit_line(sizes: Sequence[int], times_s: Sequence[float]) -> tuple[float, fl
 
 
 def _midmean(values: Sequence[float]) -> float:
-    """The mean of the middle half (Tukey 1977)."""
+    """Return the interquartile mean."""
     cut = min(-(-(len(values) - 1) // 4), (len(values) - 1) // 2)
     return fmean(sorted(values)[cut : len(values) - cut])
 
 
 def _check_timings(name: str, timings: Sequence[tuple[int, float]]) -> None:
     if not timings:
-        raise JobError(f"expected timed steps of {name!r}, found none; time two batch sizes")
+        raise JobError(f"{name!r} has no timed steps. Time two batch sizes.")
     for batch, time_s in timings:
         if batch < 1 or not (math.isfinite(time_s) and time_s > 0):
             raise JobError(
-                f"expected {name!r} to take a finite time above 0 s on 1 sample or more, "
-                f"found {time_s} s on {batch}; time its steps again"
+                f"The step time of {name!r} is invalid: {time_s} s for {batch} samples. It must "
+                "be finite and positive, for at least 1 sample. Time its steps again."
             )
 
 
@@ -264,16 +271,26 @@ def _check_timings(name: str, timings: Sequence[tuple[int, float]]) -> None:
 
 
 class MemberCycle(NamedTuple):
-    """From one push of a member to its next."""
+    """The interval between two pushes of an asynchronous agent."""
 
     num_samples: float
     compute_s: float
-    exchange_s: float  # hidden or not
+    exchange_s: float  # including the part that overlaps with computation
     seconds: float
 
 
 def predict_asynchronous(profile: StrategyProfile, cohort: Cohort) -> Option:
-    """Predict the performance of an asynchronous strategy for members whose shares are fixed."""
+    """Predict the performance of a strategy whose agents each sync with a server at their own pace.
+
+        trip_s  = upload + download + the server's work
+        cycle_s = local steps + encoding + trip_s                            for Push
+                  max(local steps + encoding, trip_s / fragments, transfer)  for Merge
+
+    The server's link is assumed to match the best agent's. If it cannot carry all pushes, all
+    cycles grow
+    by the same factor. A round is one push from each agent, and a lost agent costs only its own
+    push.
+    """
     world, speeds = cohort.world, speeds_to_server(cohort.known_links, cohort.shares)
     leases = _mean_leases(profile, cohort)
     batch = uniform_batch(cohort.batch, world.devices) if profile.has_dynamic_steps else 0
@@ -304,7 +321,7 @@ def predict_asynchronous(profile: StrategyProfile, cohort: Cohort) -> Option:
 
 
 def speeds_to_server(links: Iterable[Link], members: Collection[str]) -> dict[str, LinkSpeed]:
-    """Each member's speed to the server: that of its best link, even to a device left out.
+    """Estimate each agent's link to the server as its best link to any device.
 
     >>> links = [Link("a", "b", 0.5, 8.0), Link("a", "c", 0.25, 2.0)]
     >>> speeds_to_server(links, ["a"])
@@ -320,7 +337,9 @@ def speeds_to_server(links: Iterable[Link], members: Collection[str]) -> dict[st
 
 
 def _mean_leases(profile: StrategyProfile, cohort: Cohort) -> dict[str, tuple[int, float]]:
-    """Each member's samples of a push, and their mean part: an epoch's last push is shorter."""
+    """Return each agent's samples per push and its mean fill, since an epoch's last push is
+    shorter.
+    """
     num_train = cohort.world.num_train
     full = {n: min(num_train, profile.steps_per_sync * share) for n, share in cohort.shares.items()}
     num_pushes = num_train / fmean(full.values())
@@ -328,7 +347,7 @@ def _mean_leases(profile: StrategyProfile, cohort: Cohort) -> dict[str, tuple[in
 
 
 def _answer_bytes(profile: StrategyProfile) -> list[float]:
-    """Of each fragment: a server compresses its answers only by a codec that keeps every value."""
+    """Return the response size of each fragment. Only a dense codec compresses responses."""
     if profile.strategy.downlink_codec is not None:
         return [payload.num_bytes for payload in profile.payloads]
     return [profile.full_payload.num_bytes / len(profile.payloads)] * len(profile.payloads)

@@ -1,9 +1,10 @@
-"""Finds members whose updates deviate from those of the others, and the weight they should get.
+"""Finds agents whose updates deviate from the others', and computes a weight for them.
 
-Two statistics separate healthy from broken members, whatever their share and gradient noise:
-
-norm       |gᵢ| relative to the median, beyond what a smaller batch explains
-alignment  gᵢ · (mean of the others): |G|² if both are healthy, negative if it opposes them
+Two statistics identify a faulty agent, regardless of its batch share and gradient noise. The first
+is
+the norm of its update relative to the median, corrected for its batch size. The second is its
+alignment,
+the dot product with the mean of the other updates, which is negative if it opposes them.
 """
 
 from __future__ import annotations
@@ -15,16 +16,16 @@ from dataclasses import dataclass, field
 from statistics import fmean, median, stdev
 
 HISTORY_LENGTH = 40  # reports
-MIN_NORM_REPORTS, MIN_ALIGNMENT_REPORTS = 3, 8  # before a member is judged
-MIN_COMPARED_MEMBERS = 3  # of two members that differ, either could be broken
-MAX_NORM_RATIO = 3.0  # times the typical norm: longer updates get less weight
+MIN_NORM_REPORTS, MIN_ALIGNMENT_REPORTS = 3, 8  # reports needed to judge an agent
+MIN_COMPARED_MEMBERS = 3  # if two agents differ, either could be faulty
+MAX_NORM_RATIO = 3.0  # larger updates, relative to the median, are down-weighted
 OPPOSED_DEVIATIONS = -6.0  # standard errors: practically impossible by chance
 MIN_TRUST = 1 / 16  # members with less weight are excluded
 
 
 @dataclass(frozen=True)
 class UpdateNorms:
-    """The squared norms of a member's update and of the aggregated one, and their dot product."""
+    """The squared norms of an agent's update and of the aggregate, and their dot product."""
 
     own_sq: float
     agreed_sq: float
@@ -35,7 +36,7 @@ class UpdateNorms:
 
 @dataclass
 class Exclusion:
-    """Until when a member is excluded (0 once it is included again), and for how long."""
+    """When an agent's exclusion ends, which is 0 once it has ended, and how long it lasts."""
 
     until_s: float
     wait_s: float
@@ -43,16 +44,15 @@ class Exclusion:
 
 @dataclass
 class UpdateStats:
-    """Statistics of a member's last updates."""
+    """Statistics of an agent's recent updates."""
 
     _norms: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
     _alignments: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY_LENGTH))
     num_samples: float = 1.0
-    cosine: float = 0.0  # of the last update and the aggregated one
-    norm_ratio: float = 0.0  # of the same two
+    cosine: float = 0.0  # between the last update and the aggregate
+    norm_ratio: float = 0.0  # the last update's norm over the aggregate's
 
     def add(self, norms: UpdateNorms) -> None:
-        """Add a report."""
         self.num_samples = norms.num_samples
         self._norms.append(math.sqrt(norms.own_sq))
         self._alignments.append(norms.dot_product - norms.weight_fraction * norms.own_sq)
@@ -62,7 +62,7 @@ class UpdateStats:
 
     @property
     def norm(self) -> float | None:
-        """The median norm of its updates; None after too few reports."""
+        """The median norm of the updates, or None after too few reports."""
         return median(self._norms) if len(self._norms) >= MIN_NORM_REPORTS else None
 
     @property
@@ -87,9 +87,9 @@ class UpdateStats:
 def find_outliers(
     stats_by_member: Mapping[str, UpdateStats], has_dynamic_steps: bool = False
 ) -> dict[str, tuple[float, str]]:
-    """The weight (0..1) that the samples of deviating members should get, with the reason.
+    """Return a weight between 0 and 1 and a reason for each agent whose updates deviate.
 
-    With dynamic steps, norms are compared per sample, since faster members take more steps.
+    With dynamic steps, norms are compared per sample, because faster agents take more steps.
 
     >>> stats = {name: UpdateStats() for name in "abc"}
     >>> for name, own in (("a", 4.0), ("b", 4.0), ("c", 400.0)):
@@ -117,13 +117,13 @@ def find_outliers(
             trust = 2.0 ** math.floor(2 * math.log2(MAX_NORM_RATIO / norm_ratio))
             outliers[name] = (
                 trust,
-                f"its updates are {norm_ratio:.3g} times as long as those of others",
+                f"its updates are {norm_ratio:.3g} times as large as the others'",
             )
     opposed = [name for name, each in comparable.items() if each.is_opposed]
     if 0 < len(opposed) < len(comparable):
-        # Only the worst: beside it healthy members may seem opposed too.
+        # Exclude only the worst agent, since it can make healthy ones look opposed too.
         worst = min(opposed, key=lambda name: comparable[name].alignment)
-        outliers[worst] = (0.0, "its updates point away from those of others")
+        outliers[worst] = (0.0, "its updates point away from the others'")
     return outliers
 
 

@@ -11,16 +11,18 @@ from coterie.sync.groups import Pipeline
 from coterie.sync.large_vectors import applies_in_place, reduces_whole
 from coterie.world import World
 
-SLICE_VECTORS = 1.25  # measured: the copies of a slice, and the gaps that they leave in the heap
-LANDING_VECTORS = 4.0  # that an outer optimizer with momentum makes where it cannot work in place
+SLICE_VECTORS = 1.25  # measured for temporary slices, including heap fragmentation
+LANDING_VECTORS = 4.0  # temporaries of an outer step with momentum that is not in place
 
 
 def extra_bytes(profile: StrategyProfile, num_members: int) -> int:
-    """One member's peak memory beyond plain training, in bytes.
+    """Estimate the peak memory that a strategy needs on one agent beyond plain training.
 
-    The vectors of a large model are counted. Those of a small one weigh little beside the process,
-    and are estimated: two of gradients, one more with local steps, and with compression one more
-    and the payloads of all members. A single device without local steps needs none of these.
+    For a large model, the parameter-sized vectors are counted exactly. For a small one, a rough
+    count
+    suffices: two vectors, one more for local steps, and for compression another one plus every
+    agent's
+    payload. A single agent without local steps or compression needs nothing extra.
 
     >>> from coterie.planner.cost.communication import profile_of
     >>> from coterie.sync import recipes
@@ -45,7 +47,7 @@ def extra_bytes(profile: StrategyProfile, num_members: int) -> int:
 
 
 def _kept_vectors(profile: StrategyProfile, num_members: int) -> float:
-    """Vectors that stay between rounds: global parameters, the outer state and residuals."""
+    """Count the persistent vectors: global parameters, outer state and residuals."""
     strategy = profile.strategy
     num_moments = (
         2 if any(hasattr(each, "b2") for each in strategy.transforms) else strategy.momentum > 0
@@ -54,22 +56,22 @@ def _kept_vectors(profile: StrategyProfile, num_members: int) -> float:
 
 
 def _num_residuals(profile: StrategyProfile, num_members: int) -> int:
-    """That of error feedback, and that of packing a combined part again."""
+    """Count the residuals of error feedback and of encoding a reduced part again."""
     strategy = profile.strategy
     repacks = strategy.codec is not None and profile.payloads[0].in_parts(num_members)
     return isinstance(strategy.pack, ErrorFeedback) + repacks
 
 
 def _passing_vectors(profile: StrategyProfile, num_members: int) -> float:
-    """Vectors at the peak of a synchronisation, but for one that takes the gradients' place."""
+    """Count the temporary vectors at the peak of a synchronisation, beyond the gradients' own."""
     strategy, layout = profile.strategy, profile.layout
     packet = max(each.num_bytes for each in profile.payloads) / (BYTES_PER_VALUE * layout.size)
-    residuals = _num_residuals(profile, num_members)  # twice, until the round counts
+    residuals = _num_residuals(profile, num_members)  # old and new ones exist until the commit
     if not strategy.has_local_steps or applies_in_place(strategy, layout):
         landing = 0.0
     else:
         landing = LANDING_VECTORS if strategy.momentum else LANDING_VECTORS / 2
-    # Steps go on during the synchronisation, and its result is kept.
+    # With overlap, training continues while the synchronisation's result is held.
     overlapping = 1 + 1 / strategy.num_fragments if strategy.overlap else 0.0
     if reduces_whole(strategy, layout):
         exchanging = 1.0 if strategy.codec is None else packet + residuals + SLICE_VECTORS
@@ -81,9 +83,9 @@ def _passing_vectors(profile: StrategyProfile, num_members: int) -> float:
 
 
 def displaced_bytes(world: World, profile: StrategyProfile) -> int:
-    """Memory that a strategy takes from the samples of some device; 0 if there is enough for both.
+    """Return the strategy's memory if it reduces some device's batch capacity, and otherwise 0.
 
-    Pipelines return 0: `pipelines.fits_in_memory` checks their stages.
+    Pipelines always return 0, because `pipelines.fits_in_memory` checks their stages.
     """
     if isinstance(profile.worker_grouping, Pipeline):
         return 0
@@ -92,7 +94,7 @@ def displaced_bytes(world: World, profile: StrategyProfile) -> int:
 
 
 def with_strategy_memory(world: World, profile: StrategyProfile) -> World:
-    """The world with each device's largest batch beside the memory of a strategy.
+    """Reduce each device's maximum batch size by the memory that a strategy needs.
 
     >>> from coterie.planner.cost.communication import profile_of
     >>> from coterie.sync import recipes

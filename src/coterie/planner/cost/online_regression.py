@@ -1,10 +1,10 @@
-"""Updates a linear regression with each measurement: recursive least squares with forgetting."""
+"""Linear regression by recursive least squares with forgetting."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-FORGETTING_RATE = 0.2  # of the old information about the measured x, with each measurement
+FORGETTING_RATE = 0.2  # fraction of the information about x that each measurement at x discards
 
 
 @dataclass(frozen=True)
@@ -29,11 +29,11 @@ class OnlineRegression:
     covariance: float = 0.0
 
     def predict(self, x: float) -> float:
-        """The estimated value at x."""
+        """Return the estimated value at x."""
         return self.intercept + self.slope * x
 
     def updated(self, x: float, y: float, noise: float = 1.0) -> OnlineRegression:
-        """The estimate after y was measured at x; `noise` is the relative standard deviation."""
+        """Return the estimate after observing y at x, with the standard deviation `noise`."""
         intercept_cov = self.intercept_variance + self.covariance * x
         slope_cov = self.covariance + self.slope_variance * x
         prediction_variance = intercept_cov + slope_cov * x

@@ -11,16 +11,17 @@ from coterie.world import Device
 
 JUMP_LOG_RATIO = 0.5  # a factor of 1.65: a larger change is not noise
 JUMP_WEIGHT = 0.7
-# A probe, or the two steps of a jump, are short: they count as one measurement, not as a history.
+# A probe and a jump are short, so each counts as a single measurement.
 SCALE_UNCERTAINTY = 1.0
-SPLIT_UNCERTAINTY = 1.0  # of the split into a and c, in units of one measurement's noise
+SPLIT_UNCERTAINTY = 1.0  # variance of the split into a and c, relative to one measurement
 
 
 def step_time_regression(device: Device, batch: int) -> OnlineRegression:
-    """The step time of a measured device as a regression, ready for steps on `batch` samples.
+    """Create a regression for a device's step time, for steps on about `batch` samples.
 
-    Errors of both terms are correlated, since a machine slows down as a whole. The split between
-    them at `batch` is uncertain as well, until steps on other batch sizes are measured.
+    The errors of overhead and time per sample are correlated, because a machine slows down as a
+    whole. How
+    a step divides between them stays uncertain until another batch size is measured.
 
     >>> step_time_regression(Device("laptop", 0.25, 0.25, 64), batch=3).predict(3)
     1.0
@@ -29,11 +30,11 @@ def step_time_regression(device: Device, batch: int) -> OnlineRegression:
 
 
 def observe_step(regression: OnlineRegression, batch: int, step_s: float) -> OnlineRegression:
-    """Update the estimate after one step on `batch` samples took `step_s`.
+    """Update the estimate with a step on `batch` samples that took `step_s`, without waiting.
 
-    Jumps of |log(measured / predicted)| > 0.5 get a higher weight than noise: after a threefold
-    slowdown two steps give the speed to 10 %. A jump scales both terms alike, and so does noise
-    until a second batch size is measured. `step_s` must not include waiting for other members.
+    A jump of |ln(measured / predicted)| > 0.5 gets more weight than noise, so two steps after a
+    threefold
+    slowdown give the speed to within 10%. A jump scales both terms alike.
 
     >>> laptop = step_time_regression(Device("laptop", 0.25, 0.25, 64), batch=3)
     >>> round(observe_step(laptop, batch=3, step_s=1.45).predict(3), 6)
@@ -41,8 +42,8 @@ def observe_step(regression: OnlineRegression, batch: int, step_s: float) -> Onl
     """
     if batch < 1 or not (math.isfinite(step_s) and step_s > 0):
         raise JobError(
-            f"expected a finite time above 0 s of a step on 1 sample or more, found {step_s} s "
-            f"on {batch}; leave this measurement out"
+            f"The step time of {step_s} s for {batch} samples is invalid. It must be finite and "
+            "positive, for at least 1 sample."
         )
     predicted_s = regression.predict(batch)
     if is_jump(step_s, predicted_s):
@@ -62,7 +63,7 @@ def rescale(regression: OnlineRegression, batch: int, step_s: float) -> OnlineRe
 
 
 def is_jump(measured_s: float, predicted_s: float) -> bool:
-    """Whether two times differ by more than noise."""
+    """Return whether two times differ by more than noise."""
     return abs(math.log(measured_s / predicted_s)) > JUMP_LOG_RATIO
 
 
@@ -78,7 +79,7 @@ def _correlated_regression(intercept: float, slope: float, batch: int) -> Online
 
 
 def with_step_times(device: Device, regression: OnlineRegression) -> Device:
-    """The device with the estimated step times."""
+    """Return the device with the regression's overhead and time per sample."""
     return replace(device, overhead_s=regression.intercept, per_sample_s=regression.slope)
 
 

@@ -1,13 +1,15 @@
-"""Estimates each strategy's progress per sample: priors, corrected by the losses of the run.
+"""Estimates each strategy's progress per sample from a prior, corrected by the run's losses.
 
-Over x = ln(samples · efficiency) the loss falls in about a straight line. Two strategies have the
-same slope if their efficiencies are estimated correctly:
+The loss falls about linearly in x = ln(samples · efficiency). Two strategies therefore have the
+same
+slope if their efficiencies are estimated correctly:
 
-ln (slope a / slope b) = error of ln efficiency a − error of ln efficiency b
+    ln(slope a / slope b) = error of ln(efficiency a) − error of ln(efficiency b)
 
-Only slopes are compared, not levels: during local steps members report the loss of their local
-parameters, which is higher than that of the global ones. The noise of the losses sets the weight of
-a comparison, so a few rounds hardly change an estimate.
+Only slopes are compared, because during local steps agents report the loss of their local
+parameters,
+which is higher than the global one. Comparisons are weighted by their noise, so a few rounds hardly
+change an estimate.
 """
 
 from __future__ import annotations
@@ -21,19 +23,19 @@ from coterie.planner.partition.pipelines import is_single_pipeline
 from coterie.sync.groups import WorkerGrouping
 from coterie.world import EfficiencyEstimate, World
 
-PRIOR_UNCERTAINTY = 0.5  # of the predicted loss of progress, as measured on several tasks
+PRIOR_UNCERTAINTY = 0.5  # relative error of the predicted loss of progress, across tasks
 HISTORY_LENGTH = 200  # reports in a slope
-MIN_REPORTS = 8  # for a slope
+MIN_REPORTS = 8  # reports needed to fit a slope
 NUM_WARMUP_REPORTS = 2  # ignored after a change of strategy, since the loss changes its level
-MIN_ERROR = 0.1  # of a comparison: no loss curve is quite straight
+MIN_ERROR = 0.1  # floor for a comparison's error, since no loss curve is linear
 MAX_ERROR = 1.0  # comparisons with a larger error are ignored
 NO_ESTIMATE = EfficiencyEstimate("", 1.0, 0.0, 0)
 
 
 def conservative_efficiency(profile: StrategyProfile, cohort: Cohort) -> float:
-    """The estimated progress per sample less its uncertainty, in (0, 1].
+    """Return the estimated progress per sample, reduced by its uncertainty, in (0, 1].
 
-    So a strategy that loses no progress is preferred to one that may lose more than predicted.
+    This favours a strategy that loses no progress over one that may lose more than predicted.
     """
     if is_single_pipeline(profile.worker_grouping, tuple(cohort.shares)):
         return 1.0
@@ -44,10 +46,11 @@ def conservative_efficiency(profile: StrategyProfile, cohort: Cohort) -> float:
 
 
 def prior_efficiency(profile: StrategyProfile, cohort: Cohort) -> float:
-    """The prior of a strategy for members with these shares; a worker group counts as one member.
+    """Return a strategy's prior efficiency for a cohort. A worker group counts as one agent.
 
-    With dynamic steps slow members take fewer of them. The global parameters then move only
-    Σ pᵢ² / max pᵢ as far as the fastest member's; larger batches make up for about half of that.
+    With dynamic steps, slow agents take fewer steps. The global parameters then move only Σ pᵢ² /
+    max pᵢ as
+    far as the fastest agent's, and larger batches make up for about half of that.
     """
     if (
         not isinstance(profile.worker_grouping, WorkerGrouping)
@@ -65,7 +68,7 @@ def prior_efficiency(profile: StrategyProfile, cohort: Cohort) -> float:
 
 
 def uncertainty_of(prior: float) -> float:
-    """The standard deviation of a prior's logarithm; 0 for strategies that lose no progress.
+    """Return the standard deviation of a prior's logarithm, which is 0 for an efficiency of 1.
 
     >>> uncertainty_of(1.0), uncertainty_of(0.75)
     (0.0, 0.125)
@@ -74,13 +77,13 @@ def uncertainty_of(prior: float) -> float:
 
 
 def estimate_for(world: World, kind: str) -> EfficiencyEstimate:
-    """What this run's losses say about a kind of strategy."""
+    """Return the correction that this run's losses give for a kind of strategy."""
     return next((each for each in world.learned if each.kind == kind), NO_ESTIMATE)
 
 
 @dataclass(frozen=True)
 class LossTrend:
-    """A weighted regression through the losses reported during one strategy.
+    """A weighted regression through the losses reported under one strategy.
 
     >>> trend = LossTrend("chain(Reduce())", "gradients", prior_efficiency=0.8)
     >>> for step in range(12):
@@ -101,7 +104,7 @@ class LossTrend:
     yy: float = 0.0
 
     def with_report(self, x: float, loss: float, weight: float) -> LossTrend:
-        """The trend after one more report, weighted by its samples; old reports fade."""
+        """Return the trend with one more report. The weight of older reports decays."""
         if self.num_reports < NUM_WARMUP_REPORTS:
             return replace(self, num_reports=self.num_reports + 1)
         decay = 1 - 1 / HISTORY_LENGTH
@@ -114,7 +117,7 @@ class LossTrend:
 
     @property
     def slope_and_variance(self) -> tuple[float, float]:
-        """How steeply the loss falls, and the variance; (0, ∞) while that is unknown."""
+        """The rate at which the loss falls and its variance, or (0, inf) if unknown."""
         num = min(self.num_reports - NUM_WARMUP_REPORTS, HISTORY_LENGTH)
         if num < MIN_REPORTS:
             return 0.0, math.inf
@@ -129,7 +132,7 @@ class LossTrend:
 
 @dataclass
 class EfficiencyTracker:
-    """Estimates the efficiency of each kind of strategy while the run changes between them.
+    """Estimates the efficiency of each kind of strategy as the run switches between them.
 
     >>> tracker = EfficiencyTracker()
     >>> tracker.begin_strategy(LossTrend("chain(Reduce())", "gradients", prior_efficiency=1.0))
@@ -145,15 +148,14 @@ class EfficiencyTracker:
 
     @property
     def estimates(self) -> tuple[EfficiencyEstimate, ...]:
-        """The estimates, as a World holds them."""
         return tuple(self._estimates.values())
 
     def restore(self, estimates: Iterable[EfficiencyEstimate]) -> None:
-        """Take over the estimates of an earlier coordinator of this run."""
+        """Restore the estimates of an earlier coordinator of this run."""
         self._estimates = {each.kind: each for each in estimates}
 
     def begin_strategy(self, trend: LossTrend) -> tuple[tuple[LossTrend, EfficiencyEstimate], ...]:
-        """Start a strategy; returns the estimates that its predecessor's losses have changed."""
+        """Start tracking a strategy, and return the estimates that the previous one revised."""
         if self._current is not None and self._current.strategy == trend.strategy:
             return ()
         corrected = self._compare_slopes()
@@ -163,7 +165,6 @@ class EfficiencyTracker:
         return corrected
 
     def add_loss(self, loss: float, num_samples: int) -> None:
-        """Add a reported loss and its number of samples."""
         if self._current is None:
             return
         kind, efficiency = self._current.kind, self._current.prior_efficiency
@@ -193,7 +194,7 @@ class EfficiencyTracker:
     def _correct_estimates(
         self, previous: LossTrend, current: LossTrend, ratio: float, variance: float
     ) -> tuple[tuple[LossTrend, EfficiencyEstimate], ...]:
-        """Distribute the difference by the uncertainty of both estimates (Kalman 1960)."""
+        """Split the error between both estimates by their variance, as a Kalman filter does."""
         estimates = [self._estimate_of(trend) for trend in (previous, current)]
         total = sum(each.doubt**2 for each in estimates) + variance
         corrected = []

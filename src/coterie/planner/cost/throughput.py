@@ -1,4 +1,4 @@
-"""Measures the achieved throughput, for each decision and for comparisons with equal shares."""
+"""Measures the achieved throughput of each plan, and of the baselines that it is compared with."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ StepTiming = tuple[int, float]  # batch size and seconds of a step
 
 @dataclass
 class Throughput:
-    """The samples and rounds committed in a time."""
+    """The samples and rounds that were committed in some amount of time."""
 
     num_samples: int = 0
     num_rounds: int = 0
@@ -22,26 +22,25 @@ class Throughput:
     evaluation_s: float = 0.0  # the part of `seconds` in which training waited for evaluations
 
     def add(self, num_samples: int, num_rounds: int, seconds: float) -> None:
-        """Add an interval."""
         self.num_samples += num_samples
         self.num_rounds += num_rounds
         self.seconds += seconds
 
     @property
     def samples_per_s(self) -> float | None:
-        """Samples a second; None before anything was timed."""
+        """The samples per second, or None before anything was timed."""
         return self.num_samples / self.seconds if self.seconds else None
 
     @property
     def training_samples_per_s(self) -> float | None:
-        """Samples a second without the time of evaluations; None before anything was timed."""
+        """The samples per second without evaluations, or None before anything was timed."""
         training_s = self.seconds - self.evaluation_s
         return self.num_samples / training_s if training_s > 0 else None
 
 
 @dataclass
 class MemberTimings:
-    """Timings that a member reported since the last decision; medians ignore single slow steps.
+    """The timings that an agent has reported since the last plan. Medians suppress slow outliers.
 
     >>> timings = MemberTimings()
     >>> for step_s in (1.0, 9.0, 1.2):
@@ -62,26 +61,24 @@ class MemberTimings:
         num_steps: int = 1,
         step_timings: Sequence[StepTiming] = (),
     ) -> None:
-        """Add a report: mean batch, seconds of a step and of a synchronisation, the last steps."""
+        """Add a report with its mean batch size, step time and synchronisation time."""
         self._reports.append((batch, step_s, sync_s))
         self._step_timings += step_timings or [(batch, step_s)]
         self.num_steps += num_steps
 
     @property
     def num_reports(self) -> int:
-        """The number of reports in the medians."""
         return len(self._reports)
 
     def latest_steps(self, num: int) -> list[StepTiming]:
-        """The last measured steps."""
         return self._step_timings[-num:]
 
     def latest_syncs_s(self, num: int) -> list[float]:
-        """Seconds of a synchronisation in each of the last reports."""
+        """Return the synchronisation times of the last `num` reports."""
         return [sync_s for _, _, sync_s in self._reports[-num:]]
 
     def latest_report(self) -> MemberTimings:
-        """Only the last report."""
+        """Return a copy that holds only the last report."""
         return MemberTimings(_reports=self._reports[-1:], _step_timings=self._step_timings[-1:])
 
     @property
@@ -96,12 +93,12 @@ class MemberTimings:
 
     @property
     def sync_s(self) -> float:
-        """The median seconds of a synchronisation, including the wait for other members."""
+        """The median seconds of a synchronisation, including the wait for other agents."""
         return median(sync_s for _, _, sync_s in self._reports)
 
     @property
     def shortest_sync_s(self) -> float:
-        """Seconds of a synchronisation in the report with the least waiting."""
+        """The synchronisation time of the report with the least waiting."""
         return min(sync_s for _, _, sync_s in self._reports)
 
 
@@ -128,7 +125,7 @@ class ThroughputMeter:
     )
 
     def begin(self, arm: str, decision: int) -> None:
-        """The conditions change: count what follows for this arm and this decision."""
+        """Attribute the following intervals to this arm and plan."""
         if arm != self.arm:
             self._recent.clear()
         self.arm, self.decision, self._last = arm, decision, None
@@ -138,7 +135,7 @@ class ThroughputMeter:
         self._pending_evaluation_s += seconds
 
     def record(self, now_s: float, num_samples: int, num_rounds: int) -> None:
-        """Record the samples and rounds that are committed since the run began."""
+        """Record the total samples and rounds that the run has committed."""
         if self._last is not None:
             last_s, last_samples, last_rounds = self._last
             interval = (num_samples - last_samples, num_rounds - last_rounds, now_s - last_s)
@@ -150,10 +147,10 @@ class ThroughputMeter:
         self._last, self._pending_evaluation_s = (now_s, num_samples, num_rounds), 0.0
 
     def recent_samples_per_s(self) -> float | None:
-        """The current throughput in samples a second; None until this arm was timed."""
+        """Return the recent throughput, or None until this arm has been timed."""
         seconds = sum(s for _, _, s in self._recent)
         return sum(n for n, _, _ in self._recent) / seconds if seconds else None
 
     def median_round_s(self) -> float:
-        """The median seconds of recent rounds."""
+        """Return the median duration of recent rounds, or 0 if there are none."""
         return median(s / max(1, n) for _, n, s in self._recent) if self._recent else 0.0

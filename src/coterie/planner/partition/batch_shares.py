@@ -1,4 +1,4 @@
-"""Splits a batch among devices of unequal speed, so that the last of them finishes soonest."""
+"""Splits a batch among devices of unequal speed to minimise the time of a step."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from coterie.world import Device
 
 
 def exact_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
-    """Integer shares of `total` samples that minimise the time of the slowest device.
+    """Compute the integer shares of `total` samples that minimise the slowest device's time.
 
-    Minimises max(aᵢ + cᵢ·bᵢ over bᵢ > 0) with Σ bᵢ = total and 0 ≤ bᵢ ≤ max_batchᵢ. A device whose
-    overhead alone exceeds the time of the others gets 0. Ties go to the first name. Raises JobError
-    if the devices cannot hold `total`.
+    This minimises max(aᵢ + cᵢ · bᵢ) over devices with bᵢ > 0, subject to Σ bᵢ = total and bᵢ ≤
+    max_batchᵢ.
+    A device whose overhead alone exceeds the others' time gets 0. Ties go to the first name. Raises
+    JobError if the devices cannot hold `total`.
 
     >>> laptop, phone = Device("laptop", 0.01, 0.001, 512), Device("phone", 0.02, 0.004, 512)
     >>> exact_shares(100, [laptop, phone])
@@ -44,9 +45,9 @@ def exact_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
 
 
 def uniform_batch(total: int, devices: Sequence[Device]) -> int:
-    """The batch size of all members, if slow members take fewer steps instead of smaller ones.
+    """Return the common batch size when slow agents take fewer steps instead of smaller ones.
 
-    It is about the share of the fastest device when `total` is divided by speed.
+    It is roughly the fastest device's share when `total` is divided by speed.
 
     >>> laptop, phone = Device("laptop", 0.0, 0.001, 512), Device("phone", 0.0, 0.004, 512)
     >>> uniform_batch(100, [laptop, phone])
@@ -61,9 +62,9 @@ def uniform_batch(total: int, devices: Sequence[Device]) -> int:
 
 
 def dynamic_step_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
-    """Shares of `total` in proportion to speed at one batch size for all: DyLU (Liu et al. 2024).
+    """Divide `total` by each device's speed at a common batch size, as DyLU does (Liu et al. 2024).
 
-    Rounded to minimise the time of the slowest device.
+    The shares are rounded to minimise the slowest device's time.
 
     >>> laptop, phone = Device("laptop", 0.0, 0.001, 512), Device("phone", 0.0, 0.004, 512)
     >>> dynamic_step_shares(100, [laptop, phone]), dynamic_step_shares(8, [laptop, phone])
@@ -78,9 +79,7 @@ def dynamic_step_shares(total: int, devices: Sequence[Device]) -> dict[str, int]
 
 
 def equal_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
-    """Shares as equal as memory allows: the baseline, as if speeds were unknown.
-
-    Raises JobError if the devices cannot hold `total`.
+    """Divide `total` as equally as memory allows, and raise JobError if it does not fit.
 
     >>> equal_shares(100, [Device("a", 0, 0.001, 512), Device("b", 0, 0.004, 30)])
     {'a': 70, 'b': 30}
@@ -96,9 +95,7 @@ def equal_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
 
 
 def shares_with_all(shares: Mapping[str, int], devices: Sequence[Device]) -> dict[str, int]:
-    """The shares, with a few samples for devices that are too slow to get any.
-
-    The fastest device gives them up.
+    """Move a few samples from the largest share to each device that has too few.
 
     >>> devices = [Device(name, 0.0, 1.0, 64) for name in "abc"]
     >>> shares_with_all({"a": 20, "b": 12, "c": 0}, devices)
@@ -115,7 +112,7 @@ def shares_with_all(shares: Mapping[str, int], devices: Sequence[Device]) -> dic
 
 
 def step_s(shares: Mapping[str, int], devices: Sequence[Device]) -> float:
-    """Seconds until the slowest device has finished a step on its share.
+    """Return the seconds until the slowest device has finished its share.
 
     >>> step_s({"a": 10, "b": 0}, [Device("a", 0.5, 0.25, 64), Device("b", 9.0, 1.0, 64)])
     3.0
@@ -124,16 +121,17 @@ def step_s(shares: Mapping[str, int], devices: Sequence[Device]) -> float:
     unknown = shares.keys() - by_name.keys()
     if unknown:
         raise JobError(
-            f"expected shares of {', '.join(by_name)} only, found a share of "
-            f"{', '.join(sorted(unknown))}; share the batch among the devices that are present"
+            f"The batch has shares for unknown devices: {', '.join(sorted(unknown))}. Share it "
+            f"only among {', '.join(by_name)}."
         )
     return max((by_name[name].step_s(share) for name, share in shares.items()), default=0.0)
 
 
 def _max_samples_by(device: Device, deadline_s: float, total: int) -> int:
-    """The most samples that the device finishes by the deadline.
+    """Return the most samples that a device can finish by the deadline.
 
-    Checked with `step_s`: rounding puts ⌊(T − a)/c⌋ off by a few samples, or by all if c is tiny.
+    The closed form is verified with `step_s`, because rounding makes it wrong if the time per
+    sample is tiny.
     """
     max_samples = max(0, min(total, device.max_batch))
     guess = int(min(max_samples, max(0.0, (deadline_s - device.overhead_s) / device.per_sample_s)))
@@ -145,7 +143,7 @@ def _max_samples_by(device: Device, deadline_s: float, total: int) -> int:
 
 
 def batch_capacity(devices: Iterable[Device]) -> int:
-    """The number of samples that the devices hold together."""
+    """Return the number of samples that the devices can hold together."""
     return sum(max(0, device.max_batch) for device in devices)
 
 
@@ -154,29 +152,28 @@ def check_capacity(total: int, devices: Sequence[Device]) -> None:
     check_devices(total, devices)
     if (found := batch_capacity(devices)) < total:
         raise JobError(
-            f"expected devices that hold a batch of {total} together, found memory for {found}; "
-            f"lower the batch to {found} or add a device"
+            f"The devices have memory for only {found} of the {total} samples in a batch. Lower "
+            f"the batch size to {found}, or add a device."
         )
 
 
 def check_devices(total: int, devices: Sequence[Device]) -> None:
-    """Raise JobError if no division of a batch among these devices is possible."""
+    """Raise JobError if a batch cannot be divided among these devices at all."""
     if not devices:
-        raise JobError("expected at least one device to share a batch, found none; add a device")
+        raise JobError("There is no device to train on. Add one.")
     if total < 1:
-        raise JobError(f"expected a batch of 1 sample or more, found {total}; raise the batch")
+        raise JobError(f"The batch size must be at least 1, but is {total}.")
     duplicates = {name for name, num in Counter(d.name for d in devices).items() if num > 1}
     if duplicates:
         raise JobError(
-            f"expected devices of different names, found {', '.join(sorted(duplicates))} twice; "
-            "rename one"
+            f"Several devices are named {', '.join(sorted(duplicates))}. Give each a unique name."
         )
     for device in devices:
         check_times(device)
     if all(device.max_batch < 1 for device in devices):
         raise JobError(
-            "expected a device with memory for the model and a sample, found none; use a smaller "
-            "model or add a device"
+            "No device has memory for the model and one sample. Use a smaller model, or add a "
+            "device."
         )
 
 
@@ -186,6 +183,7 @@ def check_times(device: Device) -> None:
     fits_floats = math.isfinite(device.step_s(max(1, device.max_batch)))
     if overhead_s < 0 or per_sample_s <= 0 or not fits_floats:
         raise JobError(
-            f"expected {device.name!r} to take a finite time, at least 0 s a step and more than "
-            f"0 s a sample, found {overhead_s} s and {per_sample_s} s; measure it again"
+            f"The step time of {device.name!r} is invalid: {overhead_s} s per step and "
+            f"{per_sample_s} s per sample. Both must be finite, and a sample must take more than "
+            "0 s. Measure it again."
         )

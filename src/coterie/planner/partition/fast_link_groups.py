@@ -1,7 +1,8 @@
-"""Finds fast-link groups: members whose links to each other are much faster than all other links.
+"""Finds groups of agents whose links to each other are much faster than all other links.
 
-Single linkage: links join members into groups, the fastest link first. The joining stops before the
-largest drop in speed.
+This is single-linkage clustering: links merge groups from the fastest to the slowest, and merging
+stops
+before the largest drop in speed.
 """
 
 from __future__ import annotations
@@ -12,16 +13,17 @@ from collections.abc import Sequence
 from coterie.world import Link, World
 
 PROBE_BYTES = 1 << 20  # links are compared by the time of 1 MiB, as they are measured
-MIN_SPEED_RATIO = 2.0  # of the slowest link inside a group to the fastest between groups
+MIN_SPEED_RATIO = 2.0  # slowest link within a group over the fastest between groups
 
 Groups = tuple[tuple[str, ...], ...]
 
 
 def find_fast_link_groups(world: World) -> Groups:
-    """The members of each fast-link group; empty if the links show no groups.
+    """Return the agents of each fast-link group, or () if the links show no groups.
 
-    Every link inside a group has to be clearly faster than every link between groups. A single
-    member behind a slow link is a group as well.
+    Every link within a group must be at least twice as fast as every link between groups. A single
+    agent
+    behind a slow link is a group too.
 
     >>> from coterie.world import Device
     >>> devices = tuple(Device(name, 0.0, 0.1, 8) for name in ("a1", "a2", "b1"))
@@ -47,13 +49,13 @@ def find_fast_link_groups(world: World) -> Groups:
 
 
 def probe_time_s(link: Link) -> float:
-    """Seconds to send 1 MiB over a link; infinite if the link is down."""
+    """Return the seconds to send 1 MiB over a link, which is infinite if the link is down."""
     is_open = link.bytes_per_s > 0 and math.isfinite(link.latency_s)
     return link.latency_s + PROBE_BYTES / link.bytes_per_s if is_open else math.inf
 
 
 def _joining_links(members: Sequence[str], links: Sequence[Link]) -> list[Link]:
-    """The links that join two groups, in the given order (Kruskal 1956)."""
+    """Return the links that merge two groups in the given order, as in Kruskal's algorithm."""
     parent_of = {name: name for name in members}
     joining = []
     for link in links:
@@ -81,7 +83,7 @@ def _find_root(parent_of: dict[str, str], name: str) -> str:
 
 
 def _are_separated(groups: Groups, links: Sequence[Link]) -> bool:
-    """Whether no inner link is missing, and all are clearly faster than those between groups."""
+    """Return whether groups are fully linked, and clearly faster within than between them."""
     group_of = {name: number for number, names in enumerate(groups) for name in names}
     inside = [probe_time_s(link) for link in links if group_of[link.a] == group_of[link.b]]
     between = [probe_time_s(link) for link in links if group_of[link.a] != group_of[link.b]]

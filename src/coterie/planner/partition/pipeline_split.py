@@ -1,16 +1,18 @@
-"""Splits the layers of a sequential model into pipeline stages on unequal devices and links.
+"""Splits the layers of a sequential model into pipeline stages for unequal devices and links.
 
-With w the layer's fraction of the work, m micro-batches of b samples and stages s = 1..P:
+With w a layer's fraction of the work, m micro-batches of b samples, and stages s = 1..P:
 
-stage_s      = Σ w · (a + c·b) over its layers
-hand_over_s  = 2 · (latency_s + b · sent_bytes / bytes_per_s): activations there, gradients back
-latency_s    = Σ stage_s + Σ hand_over_s
-bottleneck_s = max over stages and hand-overs in one direction
-step_s       = latency_s + (m − 1) · max(bottleneck_s, latency_s / P)
-held_bytes   = 4 · num_bytes + b · kept_bytes · min(m, P − s + 1): one forward, one backward
+    stage_s      = Σ w · (a + c · b) over the stage's layers
+    hand_over_s  = 2 · (link latency + b · sent_bytes / bytes_per_s), for activations and gradients
+    latency_s    = Σ stage_s + Σ hand_over_s
+    bottleneck_s = the longest stage or one-way transfer
+    step_s       = latency_s + (m − 1) · max(bottleneck_s, latency_s / P)
+    held_bytes   = 4 · num_bytes + b · kept_bytes · min(m, P − s + 1)
 
-Dynamic programming over (set of devices, first device, first layer), from the last stage to the
-first: the number of devices used so far is then the number of micro-batches waiting in a stage.
+The search is a dynamic program over (set of devices, first device, first layer). It runs from the
+last
+stage to the first, so that the number of devices so far equals the micro-batches that a stage
+keeps.
 Importing this module loads numpy.
 """
 
@@ -33,14 +35,14 @@ from coterie.world import Layer, World
 MAX_DEVICES = 10  # the table doubles with each
 TRAINING_MEMORY_FACTOR = 4  # parameters, gradients and two values of the optimizer
 ROUNDING = 1e-9
-BOUND_GROWTH = 1.05  # the step found takes at most this factor of the shortest
+BOUND_GROWTH = 1.05  # also bounds the ratio of the result to the optimum
 
 Floats = NDArray[np.float64]
 
 
 @dataclass(frozen=True)
 class PipelineSplit:
-    """The layers of each device, and the predicted times."""
+    """The layers of each device, with the predicted times."""
 
     devices: tuple[str, ...]  # in the order of their stages
     stages: tuple[tuple[str, ...], ...]  # the layers of each
@@ -55,7 +57,7 @@ class PipelineSplit:
 
     @property
     def step_s(self) -> float:
-        """Seconds of a step on the whole batch."""
+        """The seconds of a step on the whole batch."""
         return batch_s(self.latency_s, self.bottleneck_s, len(self.stages), self.num_micro_batches)
 
 
@@ -65,15 +67,14 @@ def quickest_split(
     memory_bytes: Mapping[str, float] | None = None,
     min_stages: int = 1,
 ) -> PipelineSplit:
-    """The split with the shortest step, to within 5 %.
+    """Find the split with the shortest step time, to within 5%.
 
-    At least `min_stages` devices get a stage, others may get none. `memory_bytes` limits each
-    device that it names. Of more than ten devices only the ten fastest are considered. Raises
-    JobError if no split fits into memory, or if devices that would have to work together are not
-    linked.
-
-    The shortest latency is computed under increasing limits of the bottleneck, until a higher limit
-    cannot pay any more (Zheng et al. 2022, Alpa).
+    At least `min_stages` devices get a stage, and only the ten fastest are considered.
+    `memory_bytes` limits
+    the devices that it names. As in Alpa (Zheng et al. 2022), the latency is minimised under an
+    increasing
+    bound on the bottleneck. Raises JobError if no split fits into memory, or if a needed link is
+    missing.
 
     >>> from coterie.world import Device, Link
     >>> laptop, phone = Device("laptop", 0.0, 0.01, 64), Device("phone", 0.0, 0.03, 64)
@@ -96,16 +97,16 @@ def quickest_split(
 
 
 def _quicker(balanced: PipelineSplit, other: PipelineSplit) -> PipelineSplit:
-    """The split with the shorter step; of equal ones the first, whose longest stage is shorter."""
+    """Return the split with the shorter step, preferring the more balanced one in a tie."""
     return other if other.step_s < (1 - ROUNDING) * balanced.step_s else balanced
 
 
 def _search_splits(
     world: World, num_micro_batches: int, memory_bytes: Mapping[str, float], min_stages: int
 ) -> tuple[_SplitTable, list[float]]:
-    """The table, and all possible bottlenecks in ascending order."""
+    """Build the table, and list the feasible bottleneck times in ascending order."""
     _check(world, num_micro_batches, memory_bytes)
-    num_used = min(num_micro_batches, world.batch)  # of at least one sample each
+    num_used = min(num_micro_batches, world.batch)  # each needs at least one sample
     table = _SplitTable(world, num_used, memory_bytes, min_stages)
     bounds_s = table.possible_bounds_s()
     if not bounds_s or not table.has_split(bounds_s[-1]):
@@ -114,9 +115,12 @@ def _search_splits(
 
 
 class _SplitTable:
-    """F[mask][d, p]: the shortest latency of layers p.. on the devices of a bit mask, d the first.
+    """The table of the dynamic program.
 
-    A device's matrices are indexed by (first layer of its stage, first layer after its stage).
+    Entry [mask, d, p] is the shortest latency of the layers from p on, on the devices in a bit
+    mask, with d
+    first. A device's matrices are indexed by the first layer of its stage and the first layer after
+    it.
     """
 
     def __init__(
@@ -152,14 +156,14 @@ class _SplitTable:
         self._table_s: Floats = np.empty(0)
 
     def _masks_of_others(self, num_others: int) -> list[NDArray[np.int64]]:
-        """For each device, all masks of `num_others` other devices."""
+        """Return, for each device, all masks of `num_others` other devices."""
         masks = np.arange(1 << len(self._devices))
         used = (masks[:, None] >> np.arange(len(self._devices)) & 1).astype(bool)
         has_num_others = used.sum(axis=1) == num_others
         return [masks[has_num_others & ~used[:, device]] for device in range(len(self._devices))]
 
     def _hand_over_times_s(self, world: World, num_samples: int) -> Floats:
-        """Seconds of the hand-over before each layer, for each pair; infinite without a link."""
+        """Return the transfer time before each layer for each pair, or inf without a link."""
         names = [device.name for device in self._devices]
         times_s = np.full((len(names), len(names), len(self._layers)), math.inf)
         sent_bytes = num_samples * np.array([layer.sent_bytes for layer in self._layers[:-1]])
@@ -171,28 +175,28 @@ class _SplitTable:
         return times_s
 
     def possible_bounds_s(self) -> list[float]:
-        """All possible bottlenecks in ascending order."""
+        """Return all possible bottleneck times in ascending order."""
         one_way_s = self._hand_over_s.ravel() / 2
         times_s = np.concatenate([self._fitting_stages_s[0].ravel(), one_way_s])
         return [float(bound_s) for bound_s in np.unique(times_s[np.isfinite(times_s)])]
 
     def _fitting_stage_s(self, num_stages: int) -> Floats:
-        """Each device's time for layers p..q as first of `num_stages`; inf if they do not fit."""
+        """Return each range of layers' time as the first of `num_stages`, or inf if too large."""
         num_kept = min(self._num_micro_batches, num_stages)
         fits = self._fixed_bytes + num_kept * self._kept_bytes <= self._capacity_bytes
         return np.where(fits, self._stage_s, math.inf)
 
     def has_split(self, bound_s: float) -> bool:
-        """Whether there is a split without a stage or hand-over longer than the bound."""
+        """Return whether some split has no stage or transfer longer than the bound."""
         return math.isfinite(self.min_latency_s(bound_s))
 
     def min_latency_s(self, bound_s: float) -> float:
-        """The shortest latency within the bound; infinite if there is no split."""
+        """Return the shortest latency within the bound, or inf if there is no split."""
         self._fill_table(bound_s)
         return float(self._table_s[self._has_min_stages, :, 0].min(initial=math.inf))
 
     def _fill_table(self, bound_s: float) -> None:
-        """Fill the table by the number of devices, each as the first of the devices of a mask."""
+        """Fill the table in order of increasing number of devices."""
         num_devices, num_layers = len(self._devices), len(self._layers)
         hand_over_s = _bounded(2 * bound_s, self._hand_over_s)
         self._table_s = np.full((1 << num_devices, num_devices, num_layers), math.inf)
@@ -210,7 +214,7 @@ class _SplitTable:
                 self._table_s[others[is_reachable] | 1 << device, device] = total_s.min(axis=2)
 
     def best_split(self, bound_s: float) -> PipelineSplit:
-        """The split with the shortest step within the bound, read back from the table."""
+        """Backtrack through the table to the fastest split within the bound."""
         self._fill_table(bound_s)
         latencies_s = np.where(self._has_min_stages, self._table_s[:, :, 0].min(axis=1), math.inf)
         shortest = [
@@ -248,7 +252,7 @@ class _SplitTable:
 
 
 def training_bytes(layer: Layer) -> int:
-    """Memory of a layer's parameters, gradients and optimizer state.
+    """Return the memory of a layer's parameters, gradients and optimizer state.
 
     >>> training_bytes(Layer("0", 1.0, 1_000, 0, 0))
     4000
@@ -257,7 +261,7 @@ def training_bytes(layer: Layer) -> int:
 
 
 def _range_sums(values: Floats) -> Floats:
-    """Sums of values p..q (without q) for every p < q; infinite elsewhere."""
+    """Return the sum of values[p:q] for every p < q, and inf elsewhere."""
     prefix_sums = np.concatenate([[0.0], np.cumsum(values)])
     sums = prefix_sums[None, :] - prefix_sums[:-1, None]
     return np.where(np.arange(len(prefix_sums)) > np.arange(len(values))[:, None], sums, math.inf)
@@ -269,41 +273,41 @@ def _bounded(bound_s: float, times_s: Floats) -> Floats:
 
 def _check(world: World, micro_batches: int, memory_bytes: Mapping[str, float]) -> None:
     if not world.devices:
-        raise JobError("expected at least one device to hold the model, found none; add a device")
+        raise JobError("There is no device to hold the model. Add one.")
     if not world.chain:
         raise JobError(
-            "expected the layers of the model, found none; use an nn.Sequential, or train without "
-            "a pipeline"
+            "The model cannot be split into layers. Use an nn.Sequential, or train without a "
+            "pipeline."
         )
     if micro_batches < 1 or world.batch < 1:
         raise JobError(
-            f"expected at least 1 sample in at least 1 micro-batch, found {world.batch} in "
-            f"{micro_batches}; use 4 micro-batches"
+            f"A batch of {world.batch} cannot be split into {micro_batches} micro-batches. Both "
+            "must be at least 1."
         )
     for device in world.devices:
         check_times(device)
     for name, num_bytes in memory_bytes.items():
         if not num_bytes >= 0:
             raise JobError(
-                f"expected the memory of {name!r} in bytes, found {num_bytes}; measure it again"
+                f"The memory of {name!r} is invalid: {num_bytes} bytes. Measure it again."
             )
     for layer in world.chain:
         _check_layer(layer)
     if not sum(layer.per_sample_s for layer in world.chain) > 0:
-        raise JobError("expected layers that take time, found 0 s in all; time them again")
+        raise JobError("All layers were timed at 0 s. Time them again.")
 
 
 def _check_layer(layer: Layer) -> None:
     figures = (layer.per_sample_s, layer.num_bytes, layer.kept_bytes, layer.sent_bytes)
     if not all(math.isfinite(figure) and figure >= 0 for figure in figures):
         raise JobError(
-            f"expected of layer {layer.name!r} finite seconds and bytes of 0 or more, found "
-            f"{figures}; measure it again"
+            f"The measurements of layer {layer.name!r} must be finite and not negative, but are "
+            f"{figures}. Measure it again."
         )
 
 
 def _no_split_reason(world: World, micro_batches: int, memory_bytes: Mapping[str, float]) -> str:
-    """Why there is no split: a layer or the model does not fit, or a link is missing."""
+    """Explain whether a layer is too large, the model is too large, or a link is missing."""
     num_samples = math.ceil(world.batch / micro_batches)
     capacity_mb = {d.name: memory_bytes.get(d.name, math.inf) / 1e6 for d in world.devices}
     needed_mb = {
@@ -313,28 +317,25 @@ def _no_split_reason(world: World, micro_batches: int, memory_bytes: Mapping[str
     device, layer = (max(sizes, key=sizes.__getitem__) for sizes in (capacity_mb, needed_mb))
     if needed_mb[layer] > capacity_mb[device]:
         return (
-            f"expected a device that holds layer {layer!r} ({needed_mb[layer]:,.1f} MB with "
-            "its optimizer and a micro-batch), found at most "
-            f"{capacity_mb[device]:,.1f} MB on {device}; {_MEMORY_ADVICE}"
+            f"Layer {layer!r} needs {needed_mb[layer]:,.1f} MB with its optimizer state and one "
+            f"micro-batch, but the largest device, {device}, has {capacity_mb[device]:,.1f} MB. "
+            f"{_MEMORY_ADVICE}"
         )
     total_mb, total_capacity_mb = sum(needed_mb.values()), sum(capacity_mb.values())
     if total_mb > total_capacity_mb:
         return (
-            f"expected devices that hold the model together ({total_mb:,.1f} MB with its optimizer "
-            f"and a micro-batch), found {total_capacity_mb:,.1f} MB; {_MEMORY_ADVICE}"
+            f"The model needs {total_mb:,.1f} MB with its optimizer state and one micro-batch, "
+            f"but the devices have {total_capacity_mb:,.1f} MB together. {_MEMORY_ADVICE}"
         )
     if missing := _unlinked_pair(world):
         return (
-            "expected linked devices whose memory holds the stages, found none, and no link "
-            f"between {' and '.join(missing)}; measure the links again, or add memory"
+            "No linked devices can hold the stages, and there is no link between "
+            f"{' and '.join(missing)}. Measure the links again, or add memory."
         )
-    return (
-        "expected consecutive layers that fit into each device's memory, found no such split; "
-        f"{_MEMORY_ADVICE}"
-    )
+    return f"No split into consecutive layers fits into the devices' memory. {_MEMORY_ADVICE}"
 
 
-_MEMORY_ADVICE = "lower the batch, raise the number of micro-batches or add a device"
+_MEMORY_ADVICE = "Lower the batch size, use more micro-batches, or add a device."
 
 
 def _unlinked_pair(world: World) -> Sequence[str]:

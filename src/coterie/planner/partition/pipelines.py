@@ -1,8 +1,10 @@
 """Offers pipeline strategies to the planner, and predicts their step time and memory.
 
-A single pipeline takes each step on the whole batch, as one machine would. Its members synchronise
-only to hold the same model again, so many local steps cost no progress. Between stages travel
-activations and their gradients, not the gradients of all parameters.
+A single pipeline takes each step on the whole batch, as one machine would. Its agents synchronise
+only so
+that each has the whole model again, so local steps cost no progress. Stages exchange activations
+and their
+gradients instead of the gradients of all parameters.
 """
 
 from __future__ import annotations
@@ -29,18 +31,18 @@ if TYPE_CHECKING:
     from coterie.planner.partition.pipeline_split import PipelineSplit
     from coterie.sync.strategy import Strategy
 
-MICRO_BATCH_COUNTS = (4, 16)  # few have less overhead, many have shorter idle times
+MICRO_BATCH_COUNTS = (4, 16)  # fewer have less overhead, and more have smaller bubbles
 LOCAL_STEP_COUNTS = (8, 64, 512, 4096)  # limited by an epoch
-MAX_SPLIT_DEVICES = 6  # the fastest, so that a decision takes milliseconds
-# Of all parameters, beside a stage: the model, the global parameters, the update, the exchange.
+MAX_SPLIT_DEVICES = 6  # only the fastest are considered, so that planning takes milliseconds
+# Full-size vectors beside a stage: the model, global parameters, update and exchange buffer.
 NUM_EXTRA_VECTORS = 4
 BYTES_PER_VALUE = 4
 
 
 def pipeline_candidates(world: World, layout: Layout) -> dict[Strategy, dict[str, int]]:
-    """Strategies with the pipeline of the shortest step, and the shares of its devices.
+    """Return strategies with the fastest pipeline, each with its devices' shares.
 
-    Empty if the model is not sequential, if it fits on no two devices, or if these are not linked.
+    The result is empty if the model is not sequential, or if no two linked devices can hold it.
 
     >>> from coterie.world import Device, Layer, Link
     >>> devices = tuple(Device(name, 0.0, 0.01, 64) for name in "ab")
@@ -64,7 +66,7 @@ def pipeline_candidates(world: World, layout: Layout) -> dict[Strategy, dict[str
 
 
 def pipeline_shares(total: int, members: tuple[str, ...]) -> dict[str, int]:
-    """Even shares: all samples pass through all stages, whoever reads them.
+    """Divide a batch evenly, since every sample passes through every stage.
 
     >>> pipeline_shares(8, ("c", "a", "b"))
     {'c': 3, 'a': 3, 'b': 2}
@@ -74,7 +76,7 @@ def pipeline_shares(total: int, members: tuple[str, ...]) -> dict[str, int]:
 
 
 def cuts_of(strategy: Strategy | None) -> tuple[str, ...]:
-    """The first modules of a pipeline strategy's later stages; empty for other strategies.
+    """Return the first module of each later pipeline stage, or () if there is no pipeline.
 
     >>> from coterie.sync import parse
     >>> cuts_of(parse('pipeline(8, ("2",))')), cuts_of(parse("all-reduce"))
@@ -85,10 +87,10 @@ def cuts_of(strategy: Strategy | None) -> tuple[str, ...]:
 
 
 def pipeline_step_s(pipeline: object, shares: Mapping[str, int], world: World) -> float | None:
-    """Seconds of a step through the slowest pipeline of a strategy.
+    """Predict the seconds of a step through a strategy's slowest pipeline.
 
-    See `pipeline_schedule`. None without a pipeline, with too few members for one, or if the layers
-    were not measured.
+    Returns None without a pipeline, with too few agents for one, or if the layers were not
+    measured.
     """
     if (
         not isinstance(pipeline, Pipeline)
@@ -106,9 +108,9 @@ def pipeline_step_s(pipeline: object, shares: Mapping[str, int], world: World) -
 def pipeline_times_s(
     pipeline: object, worker_group: tuple[str, ...], name: str, batch: int, world: World
 ) -> tuple[float, float] | None:
-    """Seconds of a batch through a pipeline, and the seconds in which `name` computes.
+    """Predict the seconds of a batch in a pipeline, and the part in which `name` computes.
 
-    None if that is not a pipeline, or if its layers were not measured.
+    Returns None without a pipeline, or if the layers were not measured.
 
     >>> from coterie.world import Device, Layer, Link
     >>> layers = tuple(Layer(name, 1.0, 1_000, 100, 100) for name in "0123")
@@ -128,7 +130,7 @@ def pipeline_times_s(
 
 
 def is_single_pipeline(pipeline: object, members: tuple[str, ...]) -> bool:
-    """Whether the members form a single pipeline, so that each step takes the whole batch.
+    """Return whether the agents form one pipeline, so that each step sees the whole batch.
 
     >>> [is_single_pipeline(Pipeline(("2",)), tuple(members)) for members in ("abc", "abcd")]
     [True, False]
@@ -142,9 +144,7 @@ def is_single_pipeline(pipeline: object, members: tuple[str, ...]) -> bool:
 def fits_in_memory(
     pipeline: object, shares: Mapping[str, int], world: World, layout: Layout
 ) -> bool:
-    """Whether the members have enough memory for their stages, as `pipeline_split` computes it.
-
-    False if the layers were not measured.
+    """Return whether every agent has memory for its stage. Unmeasured layers count as too large.
 
     >>> from coterie.world import Device
     >>> layers = tuple(Layer(name, 1.0, 1_000, 100, 100) for name in "0123")
@@ -172,7 +172,7 @@ def fits_in_memory(
 def _stage_bytes(
     pipeline: Pipeline, group: tuple[str, ...], batch: int, world: World
 ) -> Iterator[tuple[str, float]]:
-    """Each device with the memory of its stage, including the micro-batches that wait in it."""
+    """Yield each device with the memory of its stage, including its waiting micro-batches."""
     from coterie.planner.partition.pipeline_split import training_bytes  # loads numpy
 
     num_micro_batches = max(1, min(pipeline.micro_batches, batch))
@@ -184,12 +184,12 @@ def _stage_bytes(
 
 
 def explain_stages(pipeline: Pipeline, world: World) -> str:
-    """Which device holds which layers, and what travels between them.
+    """Describe which agent holds which layers, and how much data the stages exchange.
 
     >>> from coterie.world import Layer
     >>> layers = tuple(Layer(name, 1.0, 250_000, 100, 512) for name in "0123")
     >>> explain_stages(Pipeline(("2",), crew=("a", "b")), World((), (), 8, 64, chain=layers))[:36]
-    "Stages: a before '2', b from '2' on;"
+    "Stages: a before '2', b from '2' on."
     """
     sent = {next_layer.name: layer.sent_bytes for layer, next_layer in pairwise(world.chain)}
     first, *others = pipeline.crew
@@ -198,14 +198,14 @@ def explain_stages(pipeline: Pipeline, world: World) -> str:
     max_sent_bytes = max(sent.get(cut, 0.0) for cut in pipeline.cuts)
     total_bytes = sum(layer.num_bytes for layer in world.chain)
     return (
-        f"Stages: {', '.join(listed)}; {max_sent_bytes / 1e3:,.1f} kB of each sample travel "
-        f"between them in both directions, instead of {total_bytes / 1e3:,.0f} kB of gradients a "
-        "step. Predicted as if each stage computed as fast beside the others as alone."
+        f"Stages: {', '.join(listed)}. They exchange {max_sent_bytes / 1e3:,.1f} kB per sample in "
+        f"each direction, instead of {total_bytes / 1e3:,.0f} kB of gradients per step. The "
+        "prediction assumes that the stages do not slow each other down."
     )
 
 
 def _fastest_subset(world: World) -> World:
-    """The fastest devices, without what a split does not depend on, as a key of the cache."""
+    """Return the fastest devices, with irrelevant fields cleared to make a stable cache key."""
     fastest = sorted(world.devices, key=lambda d: (d.per_sample_s, d.name))[:MAX_SPLIT_DEVICES]
     subset = world.subset(tuple(device.name for device in fastest))
     return replace(subset, num_train=0, meeting_s=0.0)
@@ -213,7 +213,7 @@ def _fastest_subset(world: World) -> World:
 
 @lru_cache(maxsize=8)
 def _quickest_split(world: World, model_bytes: int) -> PipelineSplit | None:
-    """The split of at least two stages with the shortest step, for any number of micro-batches."""
+    """Return the fastest split with at least two stages, over all micro-batch counts."""
     if len(world.devices) < 2 or len(world.chain) < 2 or world.batch < len(world.devices):
         return None
     splits = list(_possible_splits(world, NUM_EXTRA_VECTORS * model_bytes))
@@ -237,12 +237,11 @@ def _possible_splits(world: World, reserved_bytes: int) -> Iterator[PipelineSpli
 
 
 def _has_layers(world: World, pipeline: Pipeline) -> bool:
-    """Whether the layers that begin the pipeline's stages were measured."""
+    """Return whether the layers at which the pipeline's stages begin were measured."""
     return {layer.name for layer in world.chain}.issuperset(pipeline.cuts)
 
 
 def _layers_by_stage(pipeline: Pipeline, world: World) -> list[tuple[Layer, ...]]:
-    """The layers of each stage."""
     names = [layer.name for layer in world.chain]
     starts = [0, *map(names.index, pipeline.cuts), len(names)]
     return [world.chain[start:end] for start, end in pairwise(starts)]
@@ -260,7 +259,7 @@ def _group_step_s(
 def _stage_times_s(
     pipeline: Pipeline, worker_group: tuple[str, ...], num_samples: int, world: World
 ) -> Iterator[float]:
-    """Seconds of each stage on a micro-batch, and of each hand-over between them."""
+    """Yield the seconds of each stage on a micro-batch, and of each transfer in between."""
     work = math.fsum(layer.per_sample_s for layer in world.chain)
     links = {frozenset((link.a, link.b)): link for link in world.links if link.bytes_per_s > 0}
     for index, (name, layers) in enumerate(

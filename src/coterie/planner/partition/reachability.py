@@ -1,17 +1,17 @@
-"""Which machines can connect to each other: needed for peer-to-peer transport, not for a server."""
+"""Determines which machines can connect to each other, as peer-to-peer transport requires."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import combinations, pairwise, permutations
 
-MAX_FULL_MESH = 24  # machines of which all pairs are tested
+MAX_FULL_MESH = 24  # up to this many machines, all pairs are tested
 
 
 def pairs_to_dial(hosts: Sequence[str]) -> Iterable[tuple[str, str]]:
-    """The connections to test: all pairs, in both directions.
+    """Return the connections to test, which are all pairs in both directions.
 
-    Of more than 24 machines, each tests the connection to the first and to the next one.
+    With more than 24 machines, each is tested only against the first machine and its neighbours.
 
     >>> sorted(pairs_to_dial("ab"))
     [('a', 'b'), ('b', 'a')]
@@ -25,7 +25,9 @@ def pairs_to_dial(hosts: Sequence[str]) -> Iterable[tuple[str, str]]:
 def unreachable_pairs(
     dial_results: Mapping[tuple[str, str], bool], hosts: Mapping[str, str]
 ) -> tuple[tuple[str, str], ...]:
-    """The pairs of members that failed to connect, in one direction or both. `hosts` is by member.
+    """Return the pairs of agents that failed to connect in at least one direction.
+
+    `hosts` maps each agent to its machine.
 
     >>> dial_results = {("pc", "pi"): True, ("pi", "pc"): False}
     >>> unreachable_pairs(dial_results, {"a": "pc", "b": "pi", "c": "pc"})

@@ -1,10 +1,14 @@
 """Assigns the learners of separate tasks to agents.
 
-k learners of an agent share its time. The utility of a learner is √(steps a second), since progress
-has diminishing returns. So the k-th learner of an agent adds √k − √(k−1) of the utility of a single
-one, times the chance that the agent survives. Each agent has numbered slots with these utilities,
-and `assign_devices` maximises their sum. Learners that teach each other are then brought onto one
-agent if that costs little: see `colocation`.
+A learner's utility is √(steps per second), because progress has diminishing returns. Learners on
+one agent
+share its time, so the k-th one adds √k − √(k−1) times the utility of a single one, weighted by the
+agent's
+chance of survival. `assign_devices` maximises the total utility over these numbered slots.
+
+Learners that share knowledge then move or swap onto the same agent, where their updates need no
+network.
+That is worth at most `COLOCATION_VALUE` of a learner's utility, which bounds the utility given up.
 """
 
 from __future__ import annotations
@@ -17,13 +21,13 @@ from itertools import combinations
 from coterie.planner.placement.tasks import DeviceRequest, assign_devices
 from coterie.world import Device, World
 
-SURVIVAL_HORIZON_S = 600.0  # in which an agent should not fail
-RESTART_S = 1.0  # lost by a learner that moves: its state travels, and caches are cold
+SURVIVAL_HORIZON_S = 600.0  # the horizon for an agent's chance of survival
+RESTART_S = 1.0  # time that a move costs, for the state's transfer and cold caches
 
 _SLOT_SEPARATOR = "#"  # between an agent's name, which never contains it, and a slot number
-COLOCATION_VALUE = 0.05  # of a learner's utility, if all related learners are on its agent
-MIN_REPORTED_LOSS = 0.001  # of U
-MIN_GAIN = 1e-9  # of the total value: smaller differences count as equal
+COLOCATION_VALUE = 0.05  # relative bonus for sharing an agent with all related learners
+MIN_REPORTED_LOSS = 0.001  # fraction of the total utility
+MIN_GAIN = 1e-9  # smaller relative differences count as ties
 
 # By student and teacher: the measured help and its standard error.
 HelpTable = Mapping[str, Mapping[str, tuple[float, float]]]
@@ -36,7 +40,7 @@ UtilityOnAgent = Callable[[str, frozenset[str]], float]  # of an agent with thes
 
 @dataclass(frozen=True)
 class LearnerRequest:
-    """A learner that needs an agent, and its present one.
+    """A learner that needs an agent, with its current one.
 
     >>> LearnerRequest("digits", "digits").priority
     1.0
@@ -51,7 +55,7 @@ class LearnerRequest:
 
 @dataclass(frozen=True)
 class AgentProfile:
-    """An agent with the seconds of a step of each task that it can train.
+    """An agent with its step time for each task that it can train.
 
     >>> AgentProfile("pi", {"digits": 0.25}).step_s["digits"]
     0.25
@@ -64,11 +68,11 @@ class AgentProfile:
 
 @dataclass(frozen=True)
 class LearnerAssignment:
-    """The agent of each learner, and the reasons why others have none."""
+    """The agent of each placed learner, and the reason for each unplaced one."""
 
     agent_of: Mapping[str, str]
     unplaced: Mapping[str, str] = field(default_factory=dict)
-    utility_loss: float = 0.0  # fraction of U given up for colocation
+    utility_loss: float = 0.0  # fraction of the total utility given up for colocation
 
 
 def assign_learners(
@@ -76,7 +80,7 @@ def assign_learners(
     agents: Sequence[AgentProfile],
     affinities: Affinities | None = None,
 ) -> LearnerAssignment:
-    """Assign learners so that Σ priority × utility is largest, including the cost of moves.
+    """Assign learners to agents to maximise Σ priority × utility, including the cost of moves.
 
     >>> fast, slow = AgentProfile("fast", {"a": 0.1}), AgentProfile("slow", {"a": 0.8})
     >>> learners = [LearnerRequest(name, "a") for name in "xyz"]
@@ -122,10 +126,10 @@ def assign_learners(
 
 
 def _solo_utility(learner: LearnerRequest, agent: AgentProfile, agent_names: set[str]) -> float:
-    """A learner's utility on an agent without other learners.
+    """Return a learner's utility if it had an agent to itself.
 
-    A learner that moves loses a fraction RESTART_S / (age_s + RESTART_S), after Sia, so that it
-    does not move again soon.
+    As in Sia, a move costs the fraction RESTART_S / (age_s + RESTART_S), which discourages frequent
+    moves.
     """
     step_s = agent.step_s.get(learner.task)
     if step_s is None:
@@ -155,10 +159,12 @@ def _parse_slot(slot: str) -> tuple[str, int]:
 def affinities_of(
     groups: Sequence[Sequence[str]], tasks: Mapping[str, str], help_table: HelpTable
 ) -> Affinities:
-    """How strongly each pair of a group should share an agent: by measured help, or else equally.
+    """Return how strongly each pair in a group should share an agent, by how much they help each
+    other.
 
-    Learners of the same task have no affinity: a job trains a task on several agents so that it
-    survives the loss of one.
+    Unmeasured pairs count equally. Learners of the same task have no affinity, because their
+    purpose is to
+    survive the loss of one agent.
 
     >>> tasks = {"a": "a", "b": "b", "b-2": "b"}
     >>> affinities_of([("a", "b", "b-2")], tasks, {})["b"]
@@ -182,7 +188,7 @@ def affinities_of(
 
 
 def _mutual_help(help_table: HelpTable, one: str, other: str) -> float:
-    """How much two learners of a group help each other, 0 to 1; 1 if it was not measured."""
+    """Return how much two learners help each other, from 0 to 1. Unmeasured pairs get 1."""
     pairs = (
         help_table.get(student, {}).get(teacher)
         for student, teacher in ((one, other), (other, one))
@@ -194,10 +200,10 @@ def _mutual_help(help_table: HelpTable, one: str, other: str) -> float:
 def colocate_related(
     best: AgentOfLearner, current: AgentOfLearner, values: UtilityTable, affinities: Affinities
 ) -> dict[str, str]:
-    """The assignment with related learners together, as far as that is worth its cost.
+    """Move related learners onto the same agent where that is worth the lost utility.
 
-    `best` is the assignment of the largest U, `current` the present one, which is kept if no other
-    is better.
+    `best` is the assignment with the highest utility. `current` is kept unless another one is
+    better.
 
     >>> values = {name: {"pc": 1.0, "pi": 1.0} for name in "abcd"}
     >>> apart = {"a": "pc", "b": "pi", "c": "pc", "d": "pi"}
@@ -229,9 +235,8 @@ def colocate_related(
 
 
 def agent_utility(values: UtilityTable, agent: str, names: frozenset[str]) -> float:
-    """The utility of learners that share an agent: Σ (√k − √(k−1)) · utility, the largest first.
-
-    -inf if the agent cannot train one of them.
+    """Return the total utility of the learners on one agent, or -inf if it cannot train one of
+    them.
 
     >>> round(agent_utility({"a": {"pc": 1.0}, "b": {"pc": 1.0}}, "pc", frozenset("ab")), 3)
     1.414
@@ -245,7 +250,7 @@ def agent_utility(values: UtilityTable, agent: str, names: frozenset[str]) -> fl
 
 
 def total_utility(placement: AgentOfLearner, values: UtilityTable) -> float:
-    """U of an assignment, without the value of colocation.
+    """Return the total utility of an assignment, without the bonus for colocation.
 
     >>> total_utility({"a": "pc", "b": "pi"}, {"a": {"pc": 2.0}, "b": {"pi": 1.0}})
     3.0
@@ -256,11 +261,11 @@ def total_utility(placement: AgentOfLearner, values: UtilityTable) -> float:
 def describe_colocation(
     placement: AgentOfLearner, affinities: Affinities, utility_loss: float = 0.0
 ) -> str:
-    """Which related learners share an agent, and the cost in utility; empty if there are none.
+    """Describe which related learners share an agent and at what cost, or return "".
 
     >>> placement = {"a": "pi", "b": "pi", "c": "pc"}
     >>> describe_colocation(placement, affinities_of(["abc"], {name: name for name in "abc"}, {}))
-    'a shares an agent with b: their updates need no network'
+    'a shares an agent with b, so their updates need no network'
     """
     parts: list[str] = []
     mentioned: set[str] = set()
@@ -274,15 +279,17 @@ def describe_colocation(
     if not parts:
         return ""
     cost = (
-        f", at {100 * utility_loss:.1f} % of utility" if utility_loss >= MIN_REPORTED_LOSS else ""
+        f", which costs {utility_loss:.1%} of the total utility"
+        if utility_loss >= MIN_REPORTED_LOSS
+        else ""
     )
-    return f"{'; '.join(parts)}: their updates need no network{cost}"
+    return f"{'; '.join(parts)}, so their updates need no network{cost}"
 
 
 def _colocation_bonuses(
     best: AgentOfLearner, values: UtilityTable, affinities: Affinities
 ) -> dict[tuple[str, str], float]:
-    """The value of each pair on one agent: a part of the smaller of their utilities."""
+    """Return each pair's bonus for sharing an agent, a fraction of the smaller utility."""
     learners_by_agent = _group_by_agent(best)
     solo_utilities = {
         n: values[n][agent] / math.sqrt(len(learners_by_agent[agent])) for n, agent in best.items()
@@ -298,7 +305,7 @@ def _colocation_bonuses(
 def _improve_by_moves(
     start: AgentOfLearner, affinities: Affinities, value_of: UtilityOnAgent
 ) -> dict[str, str]:
-    """Apply the best move or swap, one at a time, until there is none that gains."""
+    """Apply the best move or swap repeatedly, until none gains anything."""
     placement = dict(start)
     while True:
         learners_by_agent = _group_by_agent(placement)
@@ -324,7 +331,9 @@ def _improve_by_moves(
 def _possible_moves(
     placement: AgentOfLearner, learners_by_agent: LearnersByAgent, affinities: Affinities
 ) -> Iterator[dict[str, str]]:
-    """Each learner moves to the agent of a related one, or swaps with a learner there."""
+    """Yield each move of a learner to a related learner's agent, and each swap with a learner
+    there.
+    """
     for name, current in placement.items():
         for agent in sorted(
             {placement[related] for related in affinities.get(name, ()) if related in placement}
@@ -344,7 +353,6 @@ def _learners_after(
 
 
 def _group_by_agent(placement: AgentOfLearner) -> LearnersByAgent:
-    """The learners of each agent, without empty ones."""
     return {
         agent: frozenset(name for name, current in placement.items() if current == agent)
         for agent in sorted(set(placement.values()))

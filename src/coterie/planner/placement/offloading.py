@@ -1,17 +1,19 @@
-"""Distributes requests among device, edge and cloud so that the mean response time is shortest.
+"""Distributes requests among device, edge and cloud to minimise the mean response time.
 
-With p the fraction of the requests that a site gets, μ its service rate, c its transfer time and λ
-the rate of all requests:
+Let λ be the total request rate. A site gets the fraction p of it, and has the service rate μ and
+the
+transfer time c:
 
-no_load_s  = Σ pᵢ · (1 / μᵢ + cᵢ)
-expected_s = Σ pᵢ · (1 / (μᵢ − λpᵢ) + cᵢ)
+    no_load_s  = Σ pᵢ · (1 / μᵢ + cᵢ)
+    expected_s = Σ pᵢ · (1 / (μᵢ − λpᵢ) + cᵢ)
 
-The first holds without load; it is linear in p, so that a single site is best. The second includes
-the waiting time of an M/M/1 queue. At its optimum all sites in use have the same marginal cost
-ν = μ / (μ − λp)² + c, and p = (μ − √(μ / (ν − c))) / λ.
+Without load, the time is linear in p, so a single site is best. With load, each site is an M/M/1
+queue. At
+the optimum, all sites in use have the same marginal cost ν = μ / (μ − λp)² + c.
 
-With h = μ · (ν − c) − 1 this is λp = μ · h / (√(1 + h) · (1 + √(1 + h))), and the free capacity is
-μ / √(1 + h). This form never subtracts nearly equal numbers, at any load.
+With h = μ · (ν − c) − 1, a site serves λp = μ · h / (√(1 + h) · (1 + √(1 + h))), and its spare
+capacity is
+μ / √(1 + h). This form is numerically stable at any load.
 """
 
 from __future__ import annotations
@@ -27,16 +29,16 @@ MAX_SERVED_PER_S = 1e100  # so that sums and products stay finite
 
 @dataclass(frozen=True)
 class ServingSite:
-    """A site that can answer requests, or several identical ones."""
+    """A machine that can serve requests, or several identical ones."""
 
     name: str
-    served_per_s: float  # μ: requests a second of one site, one after another
+    served_per_s: float  # μ: requests per second that one site can serve
     transfer_s: float = 0.0  # c: seconds of a request's data transfers; infinite if unreachable
     num_sites: int = 1  # identical sites, which share the requests evenly
 
     @property
     def unloaded_s(self) -> float:
-        """Seconds of a request that does not wait for others."""
+        """The response time of a request that does not queue."""
         return 1 / self.served_per_s + self.transfer_s
 
 
@@ -50,9 +52,9 @@ class Offloading:
 
 
 def offload(sites: Sequence[ServingSite], requests_per_s: float) -> Offloading:
-    """Distribute requests so that the mean response time is shortest.
+    """Distribute requests to minimise the mean response time.
 
-    Raises JobError unless the sites together can serve more requests than there are.
+    Raises JobError unless the sites' total capacity exceeds the request rate.
 
     >>> device, cloud = ServingSite("device", 5.0), ServingSite("cloud", 100.0, transfer_s=0.25)
     >>> {name: round(part, 2) for name, part in offload([device, cloud], 10.0).fractions.items()}
@@ -79,7 +81,7 @@ def offload(sites: Sequence[ServingSite], requests_per_s: float) -> Offloading:
 
 
 def no_load_s(sites: Sequence[ServingSite], fractions: Mapping[str, float]) -> float:
-    """The mean response time without waiting: Σ pᵢ · (1 / μᵢ + cᵢ).
+    """Return the mean response time without queueing.
 
     >>> no_load_s([ServingSite("device", 5.0), ServingSite("cloud", 100.0, 0.5)], {"device": 1.0})
     0.2
@@ -91,7 +93,7 @@ def no_load_s(sites: Sequence[ServingSite], fractions: Mapping[str, float]) -> f
 def expected_s(
     sites: Sequence[ServingSite], fractions: Mapping[str, float], requests_per_s: float
 ) -> float:
-    """The mean response time with waiting; infinite if a site is overloaded.
+    """Return the mean response time with queueing, which is infinite if a site is overloaded.
 
     >>> sites = [ServingSite("device", 5.0), ServingSite("cloud", 100.0, 0.5)]
     >>> expected_s(sites, {"device": 1.0}, 4.0)
@@ -110,14 +112,14 @@ def expected_s(
 
 
 def _excess_cost_s(sites: Sequence[ServingSite], fastest_s: float, requests_per_s: float) -> float:
-    """ν less the unloaded time of the fastest site, such that all requests are served."""
+    """Find the marginal cost that serves all requests, relative to the fastest unloaded time."""
     spare_per_s = math.fsum(
         (*(site.num_sites * site.served_per_s for site in sites), -requests_per_s)
     )
 
     def is_enough(excess_cost_s: float) -> bool:
         served, spare = _served_and_spare(sites, fastest_s, excess_cost_s)
-        # Compare the smaller number: it has more exact digits.
+        # Compare the smaller quantity, which has less rounding error.
         if requests_per_s < spare_per_s:
             return math.fsum(served) >= requests_per_s
         return math.fsum(spare) <= spare_per_s
@@ -126,7 +128,7 @@ def _excess_cost_s(sites: Sequence[ServingSite], fastest_s: float, requests_per_
 
 
 def _smallest_enough(is_enough: Callable[[float], bool], guess: float) -> float:
-    """The smallest positive float for which `is_enough` holds; it holds for all larger ones."""
+    """Find the smallest positive float for which a monotonic predicate holds."""
     low = high = guess
     while not is_enough(high):
         low, high = high, 2 * high
@@ -140,7 +142,7 @@ def _smallest_enough(is_enough: Callable[[float], bool], guess: float) -> float:
 def _served_and_spare(
     sites: Sequence[ServingSite], fastest_s: float, excess_cost_s: float
 ) -> tuple[list[float], list[float]]:
-    """Served requests and free capacity of each site (identical ones together), per second."""
+    """Return the requests per second that each site serves, and its spare capacity."""
     served, spare = [], []
     for site in sites:
         h = max(0.0, site.served_per_s * (excess_cost_s - (site.unloaded_s - fastest_s)))
@@ -152,31 +154,30 @@ def _served_and_spare(
 
 def _check_sites(sites: Sequence[ServingSite], requests_per_s: float) -> None:
     if not sites:
-        raise JobError("expected at least one site that answers, found none; add a device")
+        raise JobError("There is no site that can serve requests. Add a device.")
     names = [site.name for site in sites]
     if duplicates := {name for name in names if names.count(name) > 1}:
         raise JobError(
-            f"expected sites of different names, found {', '.join(sorted(duplicates))} twice; "
-            "rename one"
+            f"Several sites are named {', '.join(sorted(duplicates))}. Give each a unique name."
         )
     for site in sites:
         if not 0 < site.served_per_s < MAX_SERVED_PER_S:
             raise JobError(
-                f"expected {site.name!r} to serve a finite number of requests a second above 0, "
-                f"found {site.served_per_s}; measure it again or leave it out"
+                f"The service rate of {site.name!r} must be finite and positive, but is "
+                f"{site.served_per_s}. Measure it again, or leave the site out."
             )
         if not site.transfer_s >= 0:
             raise JobError(
-                f"expected a transfer time of {site.name!r} of 0 s or more, found "
-                f"{site.transfer_s} s; measure its links again"
+                f"The transfer time of {site.name!r} must be at least 0 s, but is "
+                f"{site.transfer_s} s. Measure its links again."
             )
     if not (math.isfinite(requests_per_s) and requests_per_s >= 0):
-        raise JobError(f"expected 0 or more requests a second, found {requests_per_s}")
+        raise JobError(f"The request rate must be finite and at least 0, but is {requests_per_s}.")
     capacity_per_s = math.fsum(
         site.num_sites * site.served_per_s for site in sites if math.isfinite(site.transfer_s)
     )
     if requests_per_s >= capacity_per_s:
         raise JobError(
-            f"expected fewer than the {capacity_per_s:g} requests a second that all reachable "
-            f"sites serve together, found {requests_per_s:g}; add a site, or reject some requests"
+            f"The reachable sites can serve {capacity_per_s:g} requests per second, which is not "
+            f"enough for {requests_per_s:g}. Add a site, or reject some requests."
         )

@@ -1,9 +1,10 @@
-"""Assigns devices to several tasks by a small mixed-integer program.
+"""Assigns devices to several tasks with a small mixed-integer program.
 
-maximise   U = Σ priority · utility(task, devices) · x[task, devices],  x in {0, 1}
-such that  each task gets at most one set of devices, and each device at most one task
-
-After Sia (Jayaram Subramanya et al. 2023). Solved by HiGHS, which is loaded on the first call.
+The program maximises the total utility Σ priority · utility(task, devices). Each task gets at most
+one set
+of devices, and each device gets at most one task. This follows Sia (Jayaram Subramanya et al.
+2023). The
+solver is HiGHS, which is loaded on the first call.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from coterie.planner.cost.goodput import solo_samples_per_s
 from coterie.planner.partition.batch_shares import check_times
 from coterie.world import World
 
-MAX_EXHAUSTIVE_DEVICES = 6  # up to which all sets of devices are considered: 63
-MAX_CUTS = 12  # of a longer row of devices or groups: 78 runs
+MAX_EXHAUSTIVE_DEVICES = 6  # up to this many devices, all subsets are considered
+MAX_CUTS = 12  # gives at most 78 ranges
 SOLVER_TIMEOUT_S = 10.0  # then the best assignment so far is used
-MAX_VALUE = 1e300  # of one choice, so that sums stay finite
-NEGLIGIBLE_FRACTION = 1e-9  # of the largest value: smaller ones count as 0
+MAX_VALUE = 1e300  # keeps sums finite
+NEGLIGIBLE_FRACTION = 1e-9  # values below this fraction of the largest count as 0
 
 T = TypeVar("T")
 DeviceNames = tuple[str, ...]
@@ -40,11 +41,11 @@ class DeviceRequest:
 
 @dataclass(frozen=True)
 class DeviceAssignment:
-    """The devices of each task, and the reasons why other tasks got none."""
+    """The devices of each placed task, and the reason for each unplaced one."""
 
     placed: Mapping[str, DeviceNames]
     unplaced: Mapping[str, str]
-    total_utility: float  # U
+    total_utility: float
 
 
 def assign_devices(
@@ -53,12 +54,13 @@ def assign_devices(
     utility: Utility,
     sets: Sequence[DeviceNames] | None = None,
 ) -> DeviceAssignment:
-    """Assign devices to tasks so that the sum of priority × utility is largest.
+    """Assign devices to tasks to maximise the sum of priority × utility.
 
-    `utility(task, devices)` is in any unit that all tasks share; 0 or less means that the task
-    cannot run there. Tasks without devices are in `unplaced`. `sets` are the sets to choose from,
-    by default `device_sets(world)`. Raises JobError for negative priorities, for a task that is
-    named twice, and for utilities that are not finite.
+    `utility(task, devices)` may use any unit that all tasks share, and 0 or less means that the
+    task cannot run
+    there. `sets` lists the candidate sets, and defaults to `device_sets(world)`. Raises JobError
+    for a negative
+    priority, a duplicate task or a utility that is not finite.
 
     >>> from coterie.world import Device
     >>> devices = tuple(Device(name, 0.0, 0.01, 64) for name in "abc")
@@ -94,11 +96,13 @@ def assign_devices(
 def device_sets(
     world: World, fast_link_groups: Sequence[DeviceNames] = ()
 ) -> tuple[DeviceNames, ...]:
-    """The sets of devices to consider, each sorted by name.
+    """List the sets of devices to consider, each sorted by name.
 
-    Up to six devices: all sets. More: devices of similar speed within one fast-link group, since a
-    step waits for the slowest; one or several whole groups; and all devices. n devices in a row
-    have n(n+1)/2 such runs; longer rows than twelve are cut into twelve pieces.
+    With up to six devices, these are all subsets. With more, they are ranges of devices with
+    similar speed within
+    a fast-link group, and ranges of whole groups. More than twelve devices or groups are first
+    divided into twelve
+    pieces.
 
     >>> from coterie.world import Device
     >>> seven = tuple(Device(name, 0.0, 0.01, 64) for name in "abcdefg")
@@ -124,7 +128,7 @@ def device_sets(
 
 
 def _consecutive_runs(ordered: Sequence[T]) -> Iterator[tuple[T, ...]]:
-    """All runs of neighbours between two of at most `MAX_CUTS` cuts."""
+    """Yield every contiguous range between two of at most `MAX_CUTS` + 1 cut points."""
     num_cuts = min(MAX_CUTS, len(ordered))
     cuts = [len(ordered) * number // num_cuts for number in range(num_cuts + 1)]
     for start, stop in combinations(cuts, 2):
@@ -135,20 +139,20 @@ def _weighted_utility(request: DeviceRequest, devices: DeviceNames, utility: Uti
     unweighted = utility(request.task, devices)
     if not math.isfinite(unweighted):
         raise JobError(
-            f"expected a finite utility of {request.task!r} on {', '.join(devices)}, found "
-            f"{unweighted}; return 0 where a task cannot run"
+            f"The utility of {request.task!r} on {', '.join(devices)} is {unweighted}, but must "
+            "be finite. Return 0 where a task cannot run."
         )
     value = request.priority * unweighted
     if value > MAX_VALUE:
         raise JobError(
-            f"expected a smaller priority of {request.task!r}, found {request.priority:g}; only "
-            "the ratios of priorities matter"
+            f"The priority {request.priority:g} of {request.task!r} is too large. Only the ratios "
+            "between priorities matter, so scale them down."
         )
     return value
 
 
 def _solve_program(values: Mapping[tuple[str, DeviceNames], float]) -> dict[str, DeviceNames]:
-    """The choices of the largest sum, with at most one for each task and each device."""
+    """Select the choices with the largest total value, using each task and device at most once."""
     max_value = max(values.values(), default=0.0)
     pairs = [pair for pair, value in values.items() if value > NEGLIGIBLE_FRACTION * max_value]
     if not pairs:
@@ -169,8 +173,8 @@ def _solve_program(values: Mapping[tuple[str, DeviceNames], float]) -> dict[str,
     )
     if solved.x is None:
         raise JobError(
-            f"expected an assignment of {len(tasks)} tasks within {SOLVER_TIMEOUT_S:.0f} s, found "
-            "none; assign fewer tasks at once"
+            f"The {len(tasks)} tasks could not be assigned within {SOLVER_TIMEOUT_S:.0f} s. "
+            "Assign fewer tasks at once."
         )
     return {task: subset for (task, subset), x in zip(pairs, solved.x, strict=True) if x > 0.5}
 
@@ -179,29 +183,27 @@ def _unplaced_reason(request: DeviceRequest, is_feasible: bool) -> str:
     if request.priority == 0:
         return "its priority is 0"
     if is_feasible:
-        return "other tasks have more use for every device"
+        return "every device is more useful to another task"
     return "it fits on no set of devices"
 
 
 def _check_requests(world: World, requests: Sequence[DeviceRequest]) -> None:
     if not world.devices:
-        raise JobError("expected at least one device for the tasks, found none; add a device")
+        raise JobError("There is no device for the tasks. Add one.")
     for device in world.devices:
         check_times(device)
     priorities: dict[str, float] = {}
     for request in requests:
         if not (math.isfinite(request.priority) and request.priority >= 0):
             raise JobError(
-                f"expected a finite priority of 0 or more of {request.task!r}, found "
-                f"{request.priority:g}; write 0 for a task that may wait, 1 for the others"
+                f"The priority of {request.task!r} must be finite and at least 0, but is "
+                f"{request.priority:g}. Use 0 for a task that may wait, and 1 for the others."
             )
         if request.task in priorities:
             raise JobError(
-                f"expected one priority of {request.task!r}, found {priorities[request.task]:g} "
-                f"and {request.priority:g}; name the task once"
+                f"{request.task!r} is listed twice, with the priorities "
+                f"{priorities[request.task]:g} and {request.priority:g}. List it once."
             )
         priorities[request.task] = request.priority
     if requests and not any(request.priority > 0 for request in requests):
-        raise JobError(
-            "expected a priority above 0 of at least one task, found 0 everywhere; raise one"
-        )
+        raise JobError("Every task has the priority 0. Give at least one a higher priority.")
