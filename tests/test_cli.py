@@ -338,7 +338,7 @@ class TestCluster:
         assert reply["no_load_s"] < reply["expected_s"]
         refused = coterie("place", self.HOME)
         assert refused.exit_code == 2
-        assert "expected requests for the cluster to answer, found none" in refused.stderr
+        assert "The cluster file describes no requests" in refused.stderr
 
     @pytest.mark.parametrize("command", ["plan", "simulate"])
     def test_an_invalid_cluster_file_is_refused(self, command: str, tmp_path: Path) -> None:

@@ -43,9 +43,9 @@ def test_the_search_finds_what_comparing_all_does():
 @pytest.mark.parametrize(
     ("machines", "budget", "said"),
     [
-        ([LARGE], 0.5, "the cheapest costs 0.7"),
-        ([LARGE], float("nan"), "0 or more"),
-        ([SMALL | {"price_per_h": 0}], 1, "add price_per_h"),
+        ([LARGE], 0.5, "The cheapest costs 0.7"),
+        ([LARGE], float("nan"), "at least 0"),
+        ([SMALL | {"price_per_h": 0}], 1, "Add `price_per_h`"),
         ([SMALL | {"memory_gb": 1e-4}, LARGE], 0.5, "memory"),
     ],
 )

@@ -95,7 +95,7 @@ def test_the_bottleneck_is_the_link_with_the_highest_gain() -> None:
 
 def test_a_cluster_that_cannot_hold_the_batch_is_refused() -> None:
     tiny = MachineSpec(name="pc", overhead_ms=1, per_sample_ms=1)
-    with pytest.raises(JobError, match="memory for 4"):
+    with pytest.raises(JobError, match="memory for only 4"):
         forecast(
             Cluster(machines=[tiny]),
             lambda cluster: replace(

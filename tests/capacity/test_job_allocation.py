@@ -107,11 +107,11 @@ def test_a_job_that_fits_nowhere_has_a_reason_and_the_others_run() -> None:
     assert "Its 1,000,000,000 parameters" in huge.refusal_reason
     assert small.forecast is not None
     assert any(
-        "huge, of priority 9, gets no machines: The model does not fit" in s
+        "huge (priority 9) gets no machines: The model does not fit" in s
         for s in describe_allocation(allocation)
     )
     with pytest.raises(
-        JobError, match="one of the jobs can run, found none: huge: The model does not fit"
+        JobError, match=r"None of the jobs can run on these machines\. huge: The model does not fit"
     ):
         allocate_machines(tiny, [request("huge", values=10**9), request("vast", values=10**9)])
 
@@ -123,12 +123,12 @@ def test_a_job_without_machines_has_a_reason() -> None:
     )
     assert [each.refusal_reason for each in allocation.jobs] == [
         "",
-        "other tasks have more use for every device",
+        "every device is more useful to another task",
         "its priority is 0",
     ]
     words = list(describe_allocation(allocation))
     assert words[0] == "Machines: first on pc; second waits; idle waits."
-    assert "Rejected: first waits; second on pc; idle waits: utility 1.00, 50 % less." in words
+    assert "Rejected: first waits; second on pc; idle waits: utility 1.00, 50% less." in words
     assert "One pc less: impossible: no machine would be left." in words
 
 
@@ -152,9 +152,9 @@ def test_a_variant_is_compared_by_the_goodputs_of_the_described_cluster() -> Non
 @pytest.mark.parametrize(
     ("requests", "message"),
     [
-        ([request("a", 0.0), request("b", 0.0)], "a priority above 0 of at least one task"),
-        ([request("a", -1.0), request("b")], "priority of 0 or more of 'a', found -1"),
-        ([request("a"), request("a", 2.0)], "one priority of 'a', found 1 and 2"),
+        ([request("a", 0.0), request("b", 0.0)], "Every task has the priority 0"),
+        ([request("a", -1.0), request("b")], "priority of 'a' must be .* but is -1"),
+        ([request("a"), request("a", 2.0)], "'a' is listed twice, .* 1 and 2"),
     ],
 )
 def test_invalid_priorities_are_refused(requests: list[JobRequest], message: str) -> None:
@@ -164,10 +164,10 @@ def test_invalid_priorities_are_refused(requests: list[JobRequest], message: str
 
 def test_properties_of_a_single_job_are_refused_for_several() -> None:
     timed = MachineSpec(name="pc", overhead_ms=1, per_sample_ms=1)
-    with pytest.raises(JobError, match=r"the speed of pc for several jobs.* per_sample_ms"):
+    with pytest.raises(JobError, match=r"`per_sample_ms` of pc describes a single job"):
         allocate_machines(Cluster(machines=[timed]), [request("a"), request("b")])
     known = HOME.model_copy(update={"task": KnownJob(samples=9)})
-    with pytest.raises(JobError, match="under tasks, by job name, found task, which"):
+    with pytest.raises(JobError, match="Move it under `tasks`, by job name"):
         allocate_machines(known, [request("a"), request("b")])
 
 

@@ -87,7 +87,7 @@ def test_without_load_the_time_is_the_sum_of_answer_and_transfers() -> None:
 
 
 def test_a_single_time_applies_to_a_machine_of_speed_1() -> None:
-    with pytest.raises(JobError, match=r"expected the speed of camera, by which requests.seconds"):
+    with pytest.raises(JobError, match=r"camera has no `speed`, which is needed to scale"):
         place_requests(asking(seconds=0.9))
     timed = [kind.model_copy(update={"speed": kind.speed or 0.5}) for kind in CAMERAS.machines]
     placement = place_requests(asking(seconds=0.9).model_copy(update={"machines": timed}))
@@ -109,11 +109,12 @@ def test_no_alternative_is_faster_and_variants_equal_a_new_placement() -> None:
 def test_a_placement_is_described_in_sentences() -> None:
     words = list(describe_placement(place_requests(CAMERAS)))
     assert words[0] == (
-        "Requests: 16 a second from 40 × camera, 250,000 bytes each, answers 0 bytes."
+        "Requests: 16 per second from 40 × camera, with 250,000 bytes per request "
+        "and 0 per response."
     )
-    assert words[3].endswith("at most 25 requests a second, limited by its links.")
+    assert words[3].endswith("at most 25 per second, limited by its links.")
     assert any(line.startswith("Chosen: edge ") for line in words)
-    assert any(line.startswith("Rejected: all on camera: 1.4 s a request, ") for line in words)
+    assert any(line.startswith("Rejected: all on camera: 1.4 s per request, ") for line in words)
     assert any(line.startswith("One more cloud: ") and "faster" in line for line in words)
 
 
@@ -122,9 +123,9 @@ def test_a_placement_is_described_in_sentences() -> None:
     [
         (
             {"per_s": 9},
-            r"which is 86.11 a second \(camera 44.44, edge 16.67, cloud 25\), found 360",
+            r"86.11 requests per second \(camera 44.44, edge 16.67, cloud 25\), .* for 360",
         ),
-        ({"per_s": 3, "seconds": {"edge": 0.1}}, r"which is 20 a second \(edge 20\), found 120"),
+        ({"per_s": 3, "seconds": {"edge": 0.1}}, r"20 requests per second \(edge 20\), .* for 120"),
     ],
 )
 def test_too_many_requests_are_refused(changes: dict[str, object], message: str) -> None:
@@ -133,7 +134,7 @@ def test_too_many_requests_are_refused(changes: dict[str, object], message: str)
 
 
 def test_a_cluster_without_requests_is_refused() -> None:
-    with pytest.raises(JobError, match="expected requests for the cluster to answer"):
+    with pytest.raises(JobError, match="describes no requests"):
         place_requests(CAMERAS.model_copy(update={"requests": None}))
 
 

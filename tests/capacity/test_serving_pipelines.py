@@ -54,5 +54,7 @@ def test_a_model_is_split_among_as_many_as_it_needs():
 
 @pytest.mark.parametrize("num_stages", [None, 2])
 def test_too_little_memory_is_named(num_stages):
-    with pytest.raises(JobError, match="900 MB in whole layers, found 320 on a, 320 on b"):
+    with pytest.raises(
+        JobError, match=r"900 MB do not fit in whole layers.* is 320 on a, 320 on b"
+    ):
         layers_of([machine(name, free_bytes=4e8) for name in "ab"], num_stages)

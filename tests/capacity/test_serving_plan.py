@@ -47,7 +47,10 @@ def test_small_requests_go_where_the_whole_model_is():
     assert not planned.is_split
     assert planned.whole.expected_s < planned.split.expected_s
     assert planned.as_dict()["chosen"] == "replicate"
-    assert any(line.startswith("Rejected: split: ") for line in describe_serving_plan(planned))
+    assert any(
+        line.startswith("Rejected: splitting the model, with ")
+        for line in describe_serving_plan(planned)
+    )
 
 
 def test_large_requests_stay_where_they_are_made_until_they_are_small():
@@ -68,7 +71,7 @@ def test_a_model_that_no_machine_holds_is_split():
     for stage in planned.split.stages:
         assert len(stage.layers) * LAYER_BYTES <= 0.3e9
     reasons = [line for line in describe_serving_plan(planned) if line.startswith("Rejected")]
-    assert "expected a machine that holds the model's 0.3 GB" in reasons[0]
+    assert "The model needs 0.3 GB" in reasons[0]
 
 
 def test_more_than_two_machines_share_a_very_large_model():
@@ -79,8 +82,8 @@ def test_more_than_two_machines_share_a_very_large_model():
 @pytest.mark.parametrize(
     ("memory_gb", "chain", "message"),
     [
-        (0.01, CHAIN, "expected machines that hold the model's 0.3 GB together"),
-        (0.3, (), "expected a machine that holds the model's 0.3 GB, found at most 0.24 GB"),
+        (0.01, CHAIN, "0.3 GB do not fit on these machines"),
+        (0.3, (), "The model needs 0.3 GB, but the largest machine, .* has 0.24 GB"),
     ],
 )
 def test_machines_that_are_too_small_are_named(memory_gb, chain, message):
@@ -92,5 +95,5 @@ def test_a_model_that_is_no_chain_is_served_whole():
     planned = plan(cluster(), chain=())
     assert not planned.is_split
     assert list(describe_serving_plan(planned))[-1] == (
-        "Rejected: split: the model is small, or no chain of layers."
+        "Rejected: splitting the model: the model is small, or is not a sequence of layers."
     )

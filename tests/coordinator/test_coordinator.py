@@ -526,7 +526,7 @@ def test_members_with_different_digests_form_a_new_group(harness):
     assert h.memberships == [("a", "b", "c")] * 2
     assert h.messages_of(messages.Membership)[-1].at_once
     h.run_until(lambda: len(h.events_of("decision")) == 2)
-    assert h.events_of("decision")[-1]["cause"] == "members differed after round 1"
+    assert h.events_of("decision")[-1]["cause"] == "the agents' parameters differed after round 1"
     assert h.run.membership.digests == {}
 
 

@@ -58,7 +58,7 @@ def test_the_owner_s_task_counts_whoever_is_first(run: Any) -> None:
     run.send_hello(GUEST)
     run.send(GUEST, run.task_ready(shape=(7,)))
     run.connect("a", "b")
-    assert_sent_away(run, "expected the same model and data")
+    assert_sent_away(run, "The model or data on")
     run.kill(GUEST)
     run.connect(GUEST)
     run.run_to_end()
@@ -70,7 +70,7 @@ def test_a_guest_with_another_task_leaves_alone(run: Any) -> None:
     run.connect("a", "b")
     run.send_hello(GUEST)
     run.send(GUEST, run.task_ready(shape=(7,)))
-    assert_sent_away(run, "expected the same model and data")
+    assert_sent_away(run, "The model or data on")
 
 
 def test_a_guest_that_fails_while_it_trains_leaves_alone(run: Any) -> None:
@@ -168,7 +168,9 @@ def test_a_report_before_the_first_plan_costs_its_sender(run: Any) -> None:
     run.send("a", messages.RoundReport(cohort=(), num_steps=0, **counts, **times))
     assert run.run.failure == ""
     assert "a" not in run.run.membership.members
-    assert "no report before the first round" in run.messages_of(messages.Stop, to="a")[-1].reason
+    assert (
+        "sent a report before the first round" in run.messages_of(messages.Stop, to="a")[-1].reason
+    )
 
 
 def test_a_state_under_another_name_costs_its_sender(run: Any) -> None:
@@ -178,4 +180,7 @@ def test_a_state_under_another_name_costs_its_sender(run: Any) -> None:
     chunk = messages.StateChunk(ticket=request.ticket, file="state/a", index=0, total=1, blob=b"x")
     run.send("b", chunk)
     assert run.run.failure == ""
-    assert "expected the state of b" in run.messages_of(messages.Stop, to="b")[-1].reason
+    assert (
+        "b sent a checkpoint file that is not its own"
+        in run.messages_of(messages.Stop, to="b")[-1].reason
+    )

@@ -50,8 +50,8 @@ def test_too_few_agents_end_the_run_after_the_join_timeout(harness):
     assert not h.run.is_done
     h.wait(0.5)
     assert h.run.failure == (
-        "expected 3 agents within 20 s, found 2 (a, c); start the others, or raise "
-        "agents.join_timeout_s"
+        "Only 2 of 3 agents were ready within 20 s (a, c). Start the others, or raise "
+        "`agents.join_timeout_s`."
     )
     assert {name for name, m in h.sent if isinstance(m, messages.Stop)} == {"a", "c"}
 
@@ -162,9 +162,7 @@ def test_losing_all_members_ends_the_run_with_a_message(harness):
     h = harness().run_until_training()
     h.kill("a", "b", "c")
     assert h.run.is_done
-    assert h.run.failure == (
-        "expected a member with the trained model, found that all have failed or left"
-    )
+    assert h.run.failure == ("All agents that had the trained model have failed or left.")
 
 
 def test_losing_all_agents_while_measuring_ends_the_run_with_a_message(harness):
@@ -449,8 +447,8 @@ def test_scripts_with_other_loaders_are_refused(harness):
     h.connect("a")
     h.send_hello("b")
     h.send("b", h.task_ready().model_copy(update={"batch": 64}))
-    assert "the same model and data on every agent, found others on b" in h.run.failure
+    assert "The model or data on b differs" in h.run.failure
     h = harness(2, **SCRIPT_JOB)
     h.send_hello("a")
     h.send("a", h.task_ready().model_copy(update={"batch": 1}))
-    assert "at least one sample for each of 2 agents, found 1" in h.run.failure
+    assert "batch size of 1 is too small for 2 agents" in h.run.failure

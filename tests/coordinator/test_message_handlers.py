@@ -49,7 +49,7 @@ def test_a_second_agent_of_the_same_name_is_stopped(harness):
     h.send_hello("a")
     name, result = h.sent[-1]
     assert (name, result.at_once) == ("a", True)
-    assert result.reason == "an agent a is already connected"
+    assert result.reason == "an agent named a is already connected"
     assert h.run.membership.members["a"] is first
     assert len(h.events_of("agent", state="joined")) == 1
 
@@ -60,7 +60,7 @@ def test_an_agent_that_connects_at_the_end_is_stopped(harness):
     h.stop()
     h.send_hello("b")
     (result,) = h.messages_of(messages.Stop, to="b")
-    assert (result.reason, result.at_once) == ("the run ends", True)
+    assert (result.reason, result.at_once) == ("the run is ending", True)
     assert h.run.membership.members.keys() == {"a"}
 
 
@@ -95,8 +95,9 @@ def test_an_agent_with_another_sample_order_is_rejected(harness):
     h.send_hello("b")
     h.send("b", h.task_ready().model_copy(update={"order_digest": 1}))
     assert h.run.failure == (
-        "expected the same order of shuffled samples on every agent, found another on b; install "
-        "the same numpy there, and have the dataset list its samples in one order everywhere"
+        "b shuffles the samples in a different order from the other agents. Install the same "
+        "version of NumPy there, and make the dataset list its samples in the same order "
+        "everywhere."
     )
 
 
@@ -141,8 +142,8 @@ def test_a_different_task_before_the_start_ends_the_run(harness, other):
     h.send("b", h.task_ready(shape=other.get("shape", (10,))))
     differs = ": w is (11,), elsewhere (10,)" if "shape" in other else ""
     assert h.run.failure == (
-        f"expected the same model and data on every agent, found others on b{differs}; give each "
-        "machine the same code and dataset"
+        f"The model or data on b differs from that of the other agents{differs}. Give each "
+        "machine the same code and dataset."
     )
 
 

@@ -142,7 +142,7 @@ def test_equal_shares_are_no_baseline_of_tasks_with_owners() -> None:
     ],
 )
 def test_an_agent_with_other_samples_is_refused(sources: Any) -> None:
-    with pytest.raises(JobError, match=r"expected 8 samples of one, two, found sources"):
+    with pytest.raises(JobError, match=r"has 8 samples of one, two, but an agent has the data"):
         check_sources(job(), sources, 8)
     check_sources(job(), ((("two",), 4), (("one",), 4)), 8)
     check_sources(job(), ((("one",), 8),), 8)  # the other task is left out

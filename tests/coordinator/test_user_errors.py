@@ -34,7 +34,7 @@ def test_an_exception_that_another_agent_raises_too_ends_the_run(harness):
     h.run_until_sent(messages.Block, to="c")
     h.send("c", RAISED)
     h.run_to_end()
-    assert h.run.failure == "b and c: ValueError: no label; correct it, then resume"
+    assert h.run.failure == "b and c: ValueError: no label. Fix the error, then resume the run."
     assert h.run.failure_traceback == RAISED.traceback
     assert len(h.checkpoints) == 1, "what was learned is saved"
     assert h.now_s < began_s + 5
@@ -67,7 +67,7 @@ def test_the_last_agent_s_exception_ends_the_run(harness):
     h = harness(1, until={"epochs": 1e4}).run_until_training()
     h.send("a", RAISED)
     h.run_to_end()
-    assert h.run.failure == "a: ValueError: no label; correct it, then resume"
+    assert h.run.failure == "a: ValueError: no label. Fix the error, then resume the run."
 
 
 def test_before_the_first_round_nothing_is_saved(harness):
@@ -97,10 +97,10 @@ def test_an_agent_that_cannot_start_twice_ends_the_run(harness):
 @pytest.mark.parametrize(
     ("fraction", "advice"),
     [
-        (0.5, "lower batch from 32 to 16, which fits by what was measured"),
-        (0.001, "lower batch from 32 to 1, which fits by what was measured"),
-        (0.0, "lower batch from 32 to 16 or less"),
-        (None, "free some, or use a smaller model"),
+        (0.5, "Lower batch from 32 to 16, which fits according to the measurements"),
+        (0.001, "Lower batch from 32 to 1, which fits according to the measurements"),
+        (0.0, "Lower batch from 32 to 16 or less"),
+        (None, "Free some memory, or use a smaller model"),
     ],
 )
 def test_out_of_memory_names_a_batch_that_fits(harness, fraction, advice):
@@ -108,7 +108,7 @@ def test_out_of_memory_names_a_batch_that_fits(harness, fraction, advice):
     fields = {"place": OUT_OF_MEMORY, "fitting_fraction": fraction}
     h.send("a", RAISED.model_copy(update=fields))
     h.run_to_end()
-    assert h.run.failure == f"memory ran out on a; {advice}"
+    assert h.run.failure == f"Memory ran out on a. {advice}."
 
 
 def test_a_script_s_exception_that_others_will_meet_ends_the_run_at_once(harness):

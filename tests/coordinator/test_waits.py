@@ -14,8 +14,8 @@ ENDLESS = {"epochs": 1e4}
 WAITS = {
     messages.ProbeSteps: "agents to time their steps",
     messages.ProbeHosts: "agents to connect to each other",
-    messages.Membership: "members to join the group",
-    messages.ProbeLinks: "members to measure their links",
+    messages.Membership: "agents to join the group",
+    messages.ProbeLinks: "agents to measure their links",
 }
 
 
@@ -69,7 +69,7 @@ def test_a_process_that_still_loads_is_slow_and_not_late(harness):
     h.wait(19.0)
     assert not h.run.is_done
     h.wait(2.0)
-    assert "found 1 (a); b, c did not build the task" in h.run.failure
+    assert "ready within 20 s (a). b, c did not build the task" in h.run.failure
 
 
 def test_an_agent_that_builds_its_task_in_one_long_call_is_awaited(harness):
@@ -102,7 +102,7 @@ def test_screens_and_explanations_show_what_is_awaited(harness):
     h.pending.clear()
     h.computing_since_s |= dict.fromkeys("abc", h.now_s)
     h.run_until(lambda: h.events_of("waiting"))
-    text = "waiting for members to finish their rounds: a, b, c"
+    text = "waiting for agents to finish their rounds: a, b, c"
     line = describe_event({**h.events_of("waiting")[0], "time_s": 1.0})
     assert (line.label, line.text) == ("waiting", text)
     assert any(text in line for line in describe_decisions(explain(h.events)))

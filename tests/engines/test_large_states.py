@@ -56,7 +56,7 @@ def test_nothing_is_copied_or_saved_for_having_left_agents_out_at_first() -> Non
 def test_an_idle_agent_begins_anew_where_there_is_no_copy_yet() -> None:
     outcome = on_slow_links(Fault("a", 15.0)).run(LIMIT_S)
     (takeover,) = [event for event in outcome.events if event["kind"] == "takeover"]
-    assert takeover["text"].startswith("b goes on from step 0; ")
+    assert takeover["text"].startswith("b resumes from step 0, and ")
     assert outcome.summary["epochs"] == 12
     assert audit(outcome.events).is_exact
 

@@ -79,7 +79,7 @@ def test_a_member_with_garbage_is_excluded_with_a_reason(
     left_out = [event for event in of(outcome, "trust") if event["trust"] == 0.0]
     assert {event["member"] for event in left_out} == {"c"}
     assert simulation.coordinator.run.membership.group.members == ("a", "b", "d")
-    assert "tried again after 60 s" in left_out[0]["reason"]
+    assert "left out for 60 s" in left_out[0]["reason"]
     found = audit([{"kind": "run", "num_train": NUM_TRAIN}, *outcome.events])
     assert found.epochs
     assert found.is_exact
@@ -104,8 +104,8 @@ def test_an_excluded_member_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> N
     assert logged == [("c", 0.0), ("c", 0.25), ("c", 1.0)]
     assert simulation.coordinator.run.membership.group.members == tuple("abdc")
     causes = [event["cause"] for event in of(outcome, "decision")]
-    assert "updates of c deviated from the others" in causes
-    assert "c is tried again" in causes
+    assert "the updates of c deviated from the others'" in causes
+    assert "c got another chance" in causes
 
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "dylu(2)"])

@@ -234,7 +234,7 @@ def test_committed_work_outlives_its_owner_and_others_learn_the_rest(
     assert any(line.startswith("  - real from b to ") for line in logged)
     if back_after_s is not None:
         assert handed[-1]["came"] == ["b"]
-        assert "  - real is trained by b, as the job says." in logged
+        assert "  - real is trained by b, as the job specifies." in logged
 
 
 STRATEGIES = {

@@ -179,7 +179,7 @@ def test_too_few_members_for_the_strategy_end_the_run_with_a_reason(
 ) -> None:
     run = played(strategy, [Fault("b", UNDER_WAY_S), Fault("c", UNDER_WAY_S)])
     (error,) = run.of("error")
-    assert "found 1; start more agents, or choose another strategy" in error["text"]
+    assert "has 1. Start more agents, or choose another strategy" in error["text"]
 
 
 @pytest.mark.parametrize("at_s", [2.29 + 0.008 * step for step in range(8)])

@@ -142,7 +142,7 @@ CASES = {
     },
     "an agent that does not join": (
         {"agents": {"local": 0, "remote": 1, "join_timeout_s": 1}},
-        ("expected 1 agents within 1 s, found 0", "raise agents.join_timeout_s"),
+        ("Only 0 of 1 agents were ready within 1 s", "raise `agents.join_timeout_s`"),
     ),
 }
 
@@ -299,8 +299,8 @@ def test_an_exception_that_repeats_ends_the_run_with_its_traceback(desk: Any) ->
     finished = desk.run("train", job, "--json", "--runs", desk.runs)
     assert finished.code == 1
     message, *traceback = finished.err[finished.err.index("coterie: ") :].splitlines()
-    assert "agent-0 and agent-1: KeyError: 'no label'; correct it, then resume" in message
     assert "The last good checkpoint is" in message
+    assert "agent-0 and agent-1: KeyError: 'no label'. Fix the error, then resume" in message
     assert any('raise KeyError("no label")' in line for line in traceback)
     assert traceback[-1] == "KeyError: 'no label'"
     assert "to resume: coterie train" in finished.err

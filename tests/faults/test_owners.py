@@ -49,5 +49,5 @@ def test_another_agent_trains_the_task_of_a_killed_owner(
     assert summary["kills_survived"] == 1
     found = desk.run("explain", desk.runs / "small")
     assert "Handed over:\n  - right from agent-1 to agent-0." in found.out
-    assert "- right is trained by agent-1, as the job says." in found.out
+    assert "- right is trained by agent-1, as the job specifies." in found.out
     assert not desk.await_empty()

@@ -264,8 +264,8 @@ def test_memory_that_holds_the_batch_only_together_keeps_them_together():
 @pytest.mark.parametrize(
     ("world", "message"),
     [
-        (World((), (), 8, 100), "found none"),
-        (World((Device("a", 0.0, 0.1, 4),), (), 8, 100), "memory for 4"),
+        (World((), (), 8, 100), "no device"),
+        (World((Device("a", 0.0, 0.1, 4),), (), 8, 100), "memory for only 4"),
         (World(tuple(unequal(2)), (), 8, 100), "of 2 agents"),
     ],
     ids=["no device", "no room", "no link"],
@@ -276,7 +276,7 @@ def test_an_impossible_world_is_refused(world, message):
 
 
 def test_an_empty_list_of_candidates_is_refused():
-    with pytest.raises(JobError, match="found none"):
+    with pytest.raises(JobError, match="no strategy"):
         decide(mesh(unequal(), 1e9), SMALL, 1, "start", candidates=())
 
 
@@ -299,7 +299,7 @@ def test_deciding_loads_neither_torch_nor_ray_nor_numpy():
 )
 def test_a_strategy_that_needs_more_members_is_refused(strategy, needed):
     world = mesh(unequal(3), 1e9)
-    with pytest.raises(JobError, match=f"needs {needed} members, found 3; start more agents"):
+    with pytest.raises(JobError, match=f"needs {needed} agents, but has 3. Start more agents"):
         decide(world, MIDDLE, 1, "start", (parse(strategy),))
 
 
@@ -464,13 +464,13 @@ def test_a_requested_strategy_uses_members_that_can_connect():
     decision = decide(cut_off(3), SMALL, 1, "start", [recipes.local_sgd(4)])
     assert set(decision.chosen.shares) in ({"d0", "d1"}, {"d0", "d2"})
     refused = [option for option in decision.rejected if option.refused]
-    assert "found that d1 and d2 cannot" in refused[0].refused
+    assert "d1 and d2 cannot connect" in refused[0].refused
 
 
 def test_the_advice_for_members_that_cannot_connect_is_a_server():
     devices = tuple(replace(device, max_batch=64) for device in unequal(2))  # both are needed
     world = replace(cut_off(2), devices=devices)
-    with pytest.raises(JobError, match=r"d0 and d1 cannot; use strategy: auto, or a .* server"):
+    with pytest.raises(JobError, match=r"d0 and d1 cannot. Use `strategy: auto`, or a .* server"):
         decide(world, SMALL, 1, "start", [recipes.local_sgd(4)])
 
 

@@ -317,7 +317,7 @@ def describe_serving_plan(plan: ServingPlan) -> Iterator[str]:
                 f"Estimated: {machines}{stage.kind} takes {format_duration(stage.seconds)} for "
                 f"{num}."
             )
-        yield f"Estimated: transfers between machines take {format_duration(plan.split.transfer_s)}."
+        yield f"Estimated: data transfers take {format_duration(plan.split.transfer_s)}."
         if plan.whole is None:
             yield f"Rejected: the whole model on each machine. {plan.refusal}"
         else:

@@ -49,8 +49,8 @@ def failure_text(job: Job, agents: str, raised: CodeRaised) -> str:
     """Explain why a run ends after an exception on these agents, and what to do about it."""
     if raised.place == OUT_OF_MEMORY:
         return f"Memory ran out on {agents}. {_batch_advice(job, raised.fitting_fraction)}"
-    remedy = raised.remedy or "correct it, then resume"
-    return f"{agents}: {raised.reason.rstrip('.')}; {remedy}"
+    remedy = raised.remedy.rstrip(".") or "Fix the error, then resume the run"
+    return f"{agents}: {raised.reason.rstrip('.')}. {remedy[0].upper()}{remedy[1:]}."
 
 
 def _batch_advice(job: Job, fitting_fraction: float | None) -> str:

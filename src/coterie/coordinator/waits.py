@@ -46,7 +46,7 @@ class WaitMonitor:
     >>> monitor.begin(Wait(lambda: False, "a server", timeout_s=60.0), now_s=0.0)
     >>> monitor.report(now_s=11.0)
     >>> outbox.events
-    [('waiting', {'text': 'waiting for a server', 'members': [], 'seconds': 11.0, 'over': False})]
+    [('waiting', {'members': [], 'over': False, 'seconds': 11.0, 'text': 'waiting for a server'})]
     >>> monitor.is_over(now_s=60.0), monitor.is_over(now_s=61.0)
     (False, True)
     """

@@ -42,10 +42,10 @@ def test_impossible_norms_are_ignored(harness, bad):
 def test_a_deviating_member_is_left_out_for_growing_intervals(harness):
     h = harness(until=ENDLESS).run_until_training()
     feed(h, 3, a=1.0, b=1.0, c=40.0)
-    assert update_trust(h.run) == "updates of c deviated from the others"
+    assert update_trust(h.run) == "the updates of c deviated from the others'"
     assert h.run.planning.excluded_members(h.run.now_s) == {"c"}
     h.run.now_s += FIRST_WAIT_S + 1
-    assert update_trust(h.run) == "c is tried again"
+    assert update_trust(h.run) == "c got another chance"
     assert (h.run.planning.excluded_members(h.run.now_s), h.run.planning.trust) == (
         set(),
         {"c": 0.25},

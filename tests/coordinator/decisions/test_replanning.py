@@ -50,7 +50,7 @@ def test_a_small_gain_keeps_the_current_strategy():
     assert 0 < gain < MIN_CHANGE_GAIN
     assert kept.chosen.strategy == repr(now)
     assert kept.rejected[0] == decision.chosen
-    assert f"would bring {gain:.1%} more" in kept.reasons[0]
+    assert f"is predicted to gain {gain:.1%}" in kept.reasons[0]
 
 
 def test_a_large_gain_changes_the_current_strategy():
@@ -119,7 +119,7 @@ def test_a_gain_that_rests_on_an_unmeasured_long_synchronisation_does_not_start_
     first = refine_first_decision(decision, layout)
     assert decision.chosen.goodput_per_s > (1 + MIN_CHANGE_GAIN) * first.chosen.goodput_per_s
     assert first.chosen.shares.keys() == {"d0"}
-    assert "with slower synchronisations than predicted" in first.reasons[0]
+    assert "if synchronising is slower than predicted" in first.reasons[0]
 
 
 def test_one_device_alone_is_not_chosen_where_others_help_a_lot():
@@ -143,7 +143,7 @@ def test_statistical_efficiency_is_logged_when_the_strategy_changes(harness):
     result = [fields for kind, fields in run.outbox.events if kind == "kept"]
     assert [each["strategy"] for each in result] == ["chain(Every(8), Reduce(), Outer(1.0))"]
     assert result[0]["measured"] < result[0]["believed"]
-    assert "has a statistical efficiency of 0." in result[0]["text"]
+    assert "of all-reduce's progress per sample" in result[0]["text"]
     assert run.world.learned == run.measurements.efficiency.estimates != ()
 
 
@@ -276,7 +276,7 @@ def test_a_requested_strategy_that_exchanges_nothing_is_reported(harness):
     h.connect().run_until_sent(messages.Block)
     assert len(h.run.planning.plan.shares) == 1
     (warning,) = h.events_of("warning")
-    assert "power-sgd(2) exchanges nothing now: a alone is faster" in warning["text"]
+    assert "power-sgd(2) has no effect, because a is faster alone" in warning["text"]
 
 
 def test_an_optimizer_with_a_closure_refuses_groups_that_share_gradients(harness):

@@ -99,10 +99,7 @@ def test_no_member_copies_parameters_of_a_newcomer(harness):
     h.connect("b")
     h.run_until_sent(messages.Membership, to="b")
     h.kill("a")  # the only one that has learned anything
-    assert (
-        h.run.failure
-        == "expected a member with the trained model, found that all have failed or left"
-    )
+    assert h.run.failure == "All agents that had the trained model have failed or left."
 
 
 def leave_c_out(harness, **options):
@@ -153,10 +150,7 @@ def test_an_agent_that_is_left_out_joins_when_it_is_needed(harness):
 def test_an_agent_that_was_left_out_is_outdated_until_it_joins(harness):
     h = call_c_in(harness)
     h.kill("b")
-    assert (
-        h.run.failure
-        == "expected a member with the trained model, found that all have failed or left"
-    )
+    assert h.run.failure == "All agents that had the trained model have failed or left."
 
 
 def dismiss_c(harness):
@@ -355,7 +349,7 @@ def test_a_member_too_small_for_the_batch_waits_for_others(harness, how, wait_s)
     h.wait(10.0)
     assert h.run.membership.group.members == ("a",)
     assert (
-        f"waiting up to {wait_s} s for other agents: expected devices"
+        f"Waiting up to {wait_s} s for other agents. The devices have memory for only"
         in h.events_of("warning")[-1]["text"]
     )
     if how == "killed":
@@ -373,9 +367,7 @@ def test_if_no_other_agent_joins_the_run_fails_with_a_checkpoint(harness):
     since_s = h.now_s
     h.run_to_end()
     assert h.now_s - since_s == pytest.approx(20.0, abs=1.0)
-    assert h.run.failure.startswith(
-        "expected devices that hold a batch of 32 together, found memory"
-    )
+    assert h.run.failure.startswith("The devices have memory for only")
     assert h.checkpoints[-1].meta["round"] == h.run.progress.ledger.committed
 
 

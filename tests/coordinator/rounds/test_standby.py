@@ -28,7 +28,7 @@ def test_an_idle_agent_goes_on_from_the_copy(harness):
     h.run_until(lambda: h.run.membership.group.members == ("b",))
     assert {chunk.ticket for chunk in h.messages_of(messages.StateChunk, to="b")} == {copied_round}
     (event,) = h.events_of("takeover")
-    assert event["text"].startswith(f"b goes on from step {copied_round:,}; ")
+    assert event["text"].startswith(f"b resumes from step {copied_round:,}, and ")
     h.run_to_end()
     assert (h.run.failure, h.run.is_model_lost) == ("", False)
     assert h.run.progress.ledger.num_epochs == 40

@@ -473,7 +473,7 @@ def test_non_finite_local_steps_are_not_shared() -> None:
 
     outcome = simulate(job(strategy="local-sgd(1)"), setup(wild), world("ab"))
     (error,) = of_kind(outcome, "error")
-    assert "expected a finite" in error["text"]
+    assert "The loss is nan" in error["text"]
 
 
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(3)"])

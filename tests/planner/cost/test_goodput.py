@@ -82,11 +82,11 @@ def test_without_a_rising_slope_there_is_no_overhead(timed):
 @pytest.mark.parametrize(
     ("timed", "message"),
     [
-        ([], "found none"),
-        ([(8, 0.0)], "found 0.0 s on 8"),
-        ([(8, math.nan)], "found nan s"),
-        ([(8, math.inf)], "found inf s"),
-        ([(0, 0.1)], "on 0"),
+        ([], "has no timed steps"),
+        ([(8, 0.0)], "invalid: 0.0 s for 8"),
+        ([(8, math.nan)], "invalid: nan s"),
+        ([(8, math.inf)], "invalid: inf s"),
+        ([(0, 0.1)], "for 0 samples"),
     ],
 )
 def test_impossible_timings_are_refused(timed, message):

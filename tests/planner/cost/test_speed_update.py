@@ -140,5 +140,5 @@ def test_only_the_step_times_of_the_device_change():
     ("batch", "step_s"), [(0, 0.1), (8, 0.0), (8, -1.0), (8, math.nan), (8, math.inf)]
 )
 def test_an_impossible_measurement_is_refused(batch, step_s):
-    with pytest.raises(JobError, match="leave this measurement out"):
+    with pytest.raises(JobError, match="must be finite and positive"):
         observe_step(LAPTOP_LINE, batch, step_s)

@@ -104,7 +104,7 @@ def test_a_step_without_samples_takes_no_time():
 
 
 def test_a_share_of_an_unknown_device_is_refused():
-    with pytest.raises(JobError, match="found a share of gone"):
+    with pytest.raises(JobError, match="unknown devices: gone"):
         step_s({"gone": 4}, [Device("here", 0.0, 1.0, 8)])
 
 
@@ -112,13 +112,13 @@ def test_a_share_of_an_unknown_device_is_refused():
 @pytest.mark.parametrize(
     ("total", "devices", "message"),
     [
-        (8, [], "found none"),
-        (0, [Device("a", 0.0, 1.0, 8)], "found 0"),
-        (64, [Device("a", 0.0, 1.0, 8), Device("b", 0.0, 1.0, 9)], "batch of 64.*memory for 17"),
-        (4, [Device("a", 0.0, 1.0, 8), Device("a", 0.0, 2.0, 8)], "found a twice"),
-        (4, [Device("a", -0.1, 1.0, 8)], "found -0.1 s"),
-        (4, [Device("a", math.nan, 1.0, 8)], "found nan s"),
-        (4, [Device("a", math.inf, 1.0, 8)], "found inf s"),
+        (8, [], "no device"),
+        (0, [Device("a", 0.0, 1.0, 8)], "but is 0"),
+        (64, [Device("a", 0.0, 1.0, 8), Device("b", 0.0, 1.0, 9)], "memory for only 17 of the 64"),
+        (4, [Device("a", 0.0, 1.0, 8), Device("a", 0.0, 2.0, 8)], "Several devices are named a"),
+        (4, [Device("a", -0.1, 1.0, 8)], "invalid: -0.1 s"),
+        (4, [Device("a", math.nan, 1.0, 8)], "invalid: nan s"),
+        (4, [Device("a", math.inf, 1.0, 8)], "invalid: inf s"),
         (4, [Device("a", 0.0, 0.0, 8)], "and 0.0 s"),
         (4, [Device("a", 0.0, math.nan, 8)], "and nan s"),
         (4, [Device("a", 0.0, math.inf, 8)], "and inf s"),

@@ -92,7 +92,7 @@ def check_against_exhaustive(seed: int) -> bool:
     world, m, room = instance(seed)
     _, step_s = exhaustive(world, m, room)
     if math.isinf(step_s):
-        with pytest.raises(JobError, match=r"expected .* found .*; "):
+        with pytest.raises(JobError, match=r"\. Lower the batch size|, or add memory"):
             quickest_split(world, m, room)
         return False
     ours = quickest_split(world, m, room)
@@ -152,19 +152,19 @@ def test_an_early_stage_has_memory_for_its_waiting_micro_batches():
 @pytest.mark.parametrize(
     ("asked", "room", "message"),
     [
-        (world(), {}, "at least one device to hold the model, found none"),
-        (replace(world(0.01), chain=()), {}, "layers of the model, found none"),
-        (world(0.01), {"d0": 100}, r"holds layer '0' .* found at most 0.0 MB on d0; lower"),
-        (world(0.01, num_bytes=10**7), {"d0": 10**8}, "hold the model together .* found 100.0 MB"),
-        (world(0.01), {"d0": -1}, "memory of 'd0' in bytes, found -1"),
-        (world(math.inf), {}, "'d0' to take a finite time"),
-        (world(0.01, per_sample_s=-1.0), {}, "layer '0' finite seconds and bytes"),
-        (world(0.01, per_sample_s=0.0), {}, "layers that take time"),
-        (replace(world(0.01), batch=0), {}, "at least 1 sample in at least 1 micro-batch"),
+        (world(), {}, "no device to hold the model"),
+        (replace(world(0.01), chain=()), {}, "cannot be split into layers"),
+        (world(0.01), {"d0": 100}, r"Layer '0' needs .* device, d0, has 0.0 MB. Lower"),
+        (world(0.01, num_bytes=10**7), {"d0": 10**8}, "The model needs .* have 100.0 MB together"),
+        (world(0.01), {"d0": -1}, "memory of 'd0' is invalid: -1"),
+        (world(math.inf), {}, "step time of 'd0' is invalid"),
+        (world(0.01, per_sample_s=-1.0), {}, "layer '0' must be finite and not negative"),
+        (world(0.01, per_sample_s=0.0), {}, "layers were timed at 0 s"),
+        (replace(world(0.01), batch=0), {}, "A batch of 0 cannot be split"),
         (
             replace(world(0.01, 0.01), links=()),
             {"d0": 30_000, "d1": 30_000},
-            "no link between d0 and d1; measure the links again",
+            "no link between d0 and d1. Measure the links again",
         ),
     ],
 )

@@ -158,7 +158,7 @@ def test_a_pipeline_is_used_if_whole_models_do_not_hold_the_batch():
     decision = choose(narrow())
     assert isinstance(grouping(decision), Pipeline)
     assert not any(option.refused for option in (decision.chosen, *decision.rejected))
-    with pytest.raises(JobError, match="found memory for 16"):
+    with pytest.raises(JobError, match="memory for only 16"):
         choose(replace(narrow(), chain=()))
 
 
@@ -168,7 +168,7 @@ def test_a_requested_pipeline_is_refused_only_if_its_stages_do_not_fit():
     decision = decide(here, layout, 1, "start", (fits,))
     assert decision.chosen.shares == {"d0": 16, "d1": 16}
     assert any(reason.startswith("Stages: d0 before '5'") for reason in decision.reasons)
-    with pytest.raises(JobError, match="has stages that are not known to fit"):
+    with pytest.raises(JobError, match="has stages that may not fit"):
         decide(here, layout, 1, "start", (uneven,))
 
 
@@ -185,7 +185,7 @@ def test_a_device_too_small_for_its_stage_is_left_out():
     decision = decide(mixed(*SMALL_AND_LARGE), layout, 1, "start", (asked,))
     assert decision.chosen.shares == {"d1": 16, "d2": 16}
     assert "d0 is left out: " in (reason := decision.reasons[-1])
-    assert "has stages that are not known to fit" in reason
+    assert "has stages that may not fit" in reason
     assert refine_first_decision(decision, layout, asked) == decision
 
 

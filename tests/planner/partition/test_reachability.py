@@ -104,9 +104,9 @@ def test_a_requested_peer_to_peer_strategy_fails_before_the_start(harness):
     h = cut(harness, "ab", strategy="local-sgd(4)").connect()
     h.run_to_end()
     assert h.run.failure == (
-        "expected agents that can connect to each other, as chain(Every(4), Reduce(), Outer(1.0)) "
-        "needs, found that a and b cannot; use strategy: auto, or a strategy with a parameter "
-        "server"
+        "a and b cannot connect to each other, which chain(Every(4), Reduce(), Outer(1.0)) "
+        "needs. Use `strategy: auto`, or a strategy with a parameter "
+        "server."
     )
 
 
@@ -115,7 +115,7 @@ def test_a_newcomer_that_cannot_follow_the_requested_strategy_is_rejected(harnes
     h.connect("d")
     h.run_until_sent(messages.Stop, to="d")
     (refused,) = h.events_of("agent", member="d", state="refused")
-    assert "found that b and d cannot" in refused["reason"]
+    assert "b and d cannot connect" in refused["reason"]
     h.run_until(lambda: h.run.progress.ledger.committed > 100)
     assert h.memberships == [("a", "b", "c")]
 

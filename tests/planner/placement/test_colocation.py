@@ -126,7 +126,7 @@ def test_the_task_of_highest_priority_keeps_the_best_agent() -> None:
         LearnerRequest("greek", "greek", priority=1.0),
         LearnerRequest("greek", "greek", priority=2.0),
     ]
-    with pytest.raises(JobError, match="expected one priority of 'greek', found 1 and 2"):
+    with pytest.raises(JobError, match="'greek' is listed twice, with the priorities 1 and 2"):
         assign_learners(twice, agents, affinities(*PAIRS))
 
 
@@ -213,7 +213,8 @@ def _seconds(names: list[str], agents: list[AgentProfile], affinity: Affinities)
 def test_colocation_is_described_with_its_cost() -> None:
     placement = {"greek": "pi", "latin": "pi", "hira": "pi", "kata": "pc"}
     assert describe_colocation(placement, affinities(*PAIRS), utility_loss=0.013) == (
-        "greek shares an agent with latin: their updates need no network, at 1.3 % of utility"
+        "greek shares an agent with latin, so their updates need no network, "
+        "which costs 1.3% of the total utility"
     )
     assert describe_colocation({"greek": "pi", "latin": "pc"}, affinities(*PAIRS)) == ""
     assert describe_colocation({"greek": "", "latin": ""}, affinities(*PAIRS)) == ""

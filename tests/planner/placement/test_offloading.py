@@ -91,32 +91,32 @@ def test_identical_sites_can_be_given_once():
     assert ours.expected_s == pytest.approx(theirs.expected_s)
     assert ours.fractions["b"] == pytest.approx(5 * theirs.fractions["b0"])
     assert expected_s(together, ours.fractions, 11.0) == pytest.approx(ours.expected_s)
-    with pytest.raises(JobError, match="fewer than the 13 requests"):
+    with pytest.raises(JobError, match="can serve 13 requests"):
         offload(together, 13.0)
 
 
 def test_an_unreachable_site_gets_no_requests():
     sites = [ServingSite("here", 2.0), ServingSite("cut off", 1e6, math.inf)]
     assert offload(sites, 1.0).fractions == {"here": 1.0, "cut off": 0.0}
-    with pytest.raises(JobError, match="fewer than the 2 requests"):
+    with pytest.raises(JobError, match="can serve 2 requests"):
         offload(sites, 2.0)
 
 
 @pytest.mark.parametrize(
     ("sites", "requests_per_s", "message"),
     [
-        ([], 1.0, "at least one site"),
+        ([], 1.0, "no site that can serve"),
         (
             [ServingSite("a", 1.0), ServingSite("b", 2.0)],
             3.0,
-            "fewer than the 3 requests .* found 3; add",
+            "can serve 3 requests .* not enough for 3. Add",
         ),
-        ([ServingSite("a", 0.0)], 0.1, "'a' to serve .* above 0, found 0.0"),
-        ([ServingSite("a", math.nan)], 0.1, "found nan"),
-        ([ServingSite("a", 1.0, -0.1)], 0.1, "transfer time of 'a' of 0 s or more"),
-        ([ServingSite("a", 1.0, math.inf)], 0.1, "fewer than the 0 requests"),
-        ([ServingSite("a", 1.0)], -1.0, "0 or more requests a second, found -1.0"),
-        ([ServingSite("a", 1.0), ServingSite("a", 1.0)], 0.1, "found a twice"),
+        ([ServingSite("a", 0.0)], 0.1, "rate of 'a' .* positive, but is 0.0"),
+        ([ServingSite("a", math.nan)], 0.1, "but is nan"),
+        ([ServingSite("a", 1.0, -0.1)], 0.1, "transfer time of 'a' must be at least 0 s"),
+        ([ServingSite("a", 1.0, math.inf)], 0.1, "can serve 0 requests"),
+        ([ServingSite("a", 1.0)], -1.0, "must be finite and at least 0, but is -1.0"),
+        ([ServingSite("a", 1.0), ServingSite("a", 1.0)], 0.1, "Several sites are named a"),
     ],
 )
 def test_impossible_input_is_refused(sites, requests_per_s, message):

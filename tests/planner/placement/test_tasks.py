@@ -89,7 +89,7 @@ def test_tasks_without_devices_have_a_reason():
     assert ours.placed == {"first": ("d0",)}
     assert ours.unplaced == {
         "huge": "it fits on no set of devices",
-        "second": "other tasks have more use for every device",
+        "second": "every device is more useful to another task",
         "idle": "its priority is 0",
     }
 
@@ -119,20 +119,20 @@ def test_sets_of_very_many_devices_contain_each_of_them(num):
 @pytest.mark.parametrize(
     ("here", "requests", "message"),
     [
-        (world(), [DeviceRequest("x")], "at least one device"),
+        (world(), [DeviceRequest("x")], "no device for the tasks"),
         (
             world(0.01),
             [DeviceRequest("x", -1.0)],
-            "priority of 0 or more of 'x', found -1; write 0",
+            "priority of 'x' must be finite and at least 0, but is -1. Use 0",
         ),
-        (world(0.01), [DeviceRequest("x", float("nan"))], "found nan"),
+        (world(0.01), [DeviceRequest("x", float("nan"))], "but is nan"),
         (
             world(0.01),
             [DeviceRequest("x", 1.0), DeviceRequest("x", 2.0)],
-            "one priority of 'x', found 1 and 2",
+            "'x' is listed twice, with the priorities 1 and 2",
         ),
-        (world(0.01), [DeviceRequest("x", 0.0)], "found 0 everywhere"),
-        (world(0.0), [DeviceRequest("x")], "'d0' to take a finite time"),
+        (world(0.01), [DeviceRequest("x", 0.0)], "Every task has the priority 0"),
+        (world(0.0), [DeviceRequest("x")], "step time of 'd0' is invalid"),
     ],
 )
 def test_invalid_requests_are_refused(here, requests, message):
@@ -141,9 +141,9 @@ def test_invalid_requests_are_refused(here, requests, message):
 
 
 def test_an_invalid_utility_is_refused():
-    with pytest.raises(JobError, match="finite utility of 'x' on d0, found nan"):
+    with pytest.raises(JobError, match="utility of 'x' on d0 is nan"):
         assign_devices(world(0.01), [DeviceRequest("x")], lambda task, on: float("nan"))
-    with pytest.raises(JobError, match="smaller priority of 'x', found 1e\\+308"):
+    with pytest.raises(JobError, match="priority 1e\\+308 of 'x' is too large"):
         assign_devices(world(0.01), [DeviceRequest("x", 1e308)], lambda task, on: 10.0)
 
 

@@ -85,7 +85,7 @@ def serve(tmp_path, monkeypatch):
 def test_a_model_that_fits_on_no_machine_answers_once_two_are_there(serve, caplog):
     async def play(machines):
         await machines.keeper.has_begun.wait()
-        assert "expected memory for the model's" in caplog.text
+        assert "do not fit in whole layers" in caplog.text
         with pytest.raises(Refusal) as refusal:
             await machines.infer()
         assert refusal.value.status == 503

@@ -96,7 +96,7 @@ def find_outliers(
     ...     for _ in range(MIN_NORM_REPORTS):
     ...         stats[name].add(UpdateNorms(own, 4.0, 1.0, 8, 1 / 3))
     >>> find_outliers(stats)
-    {'c': (0.0625, 'its updates are 10 times as long as those of others')}
+    {'c': (0.0625, "its updates are 10 times as large as the others'")}
     """
     comparable = {name: each for name, each in stats_by_member.items() if each.norm is not None}
     if len(comparable) < MIN_COMPARED_MEMBERS:
