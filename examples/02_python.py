@@ -1,4 +1,4 @@
-"""Train from Python, on three unequal agents of this machine.
+"""Train from Python with three local agents of unequal speed.
 
 python examples/02_python.py
 """
@@ -14,9 +14,8 @@ from coterie.tasks import digits
 
 
 def main() -> None:
-    """Learn until nineteen of twenty held-out digits are recognised, for a minute at most."""
-    # Agents are processes that build the task anew, so its parts are functions that they can
-    # import. With agents=1 the run stays in this process, and any objects will do.
+    # Each agent builds the task in its own process, so the task's parts must be importable
+    # functions. With agents=1, training stays in this process and accepts any objects.
     task = coterie.Supervised(
         "python-digits",
         functools.partial(digits.model, width=8),
@@ -32,7 +31,7 @@ def main() -> None:
         agents={"speeds": [4, 2, 1]},
     )
     print("accuracy:", result.summary["metrics"]["accuracy"])
-    print("why it ran so: coterie explain", result.folder)
+    print("to see the plan and its reasons, run: coterie explain", result.folder)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Three tasks in one model: which digit, whether it is odd, and how much ink it took.
+"""Train three tasks in one model: the digit, whether it is odd, and its amount of ink.
 
 python examples/06_multitask.py
 """
@@ -19,7 +19,7 @@ FEATURES = 32
 
 
 def task() -> coterie.MultiTask:
-    """A convolutional trunk, and a linear head for each of three columns of one table."""
+    """Build a convolutional trunk with a linear head for each task."""
     return coterie.MultiTask(
         "three-of-digits",
         trunk=functools.partial(digits.trunk, width=8),
@@ -43,10 +43,10 @@ def task() -> coterie.MultiTask:
 
 
 def main() -> None:
-    """Learn on two agents, which agree on the trunk alone; each keeps heads of its own."""
-    three = task()
+    """Train on two agents that synchronise only the trunk, and keep their own heads."""
+    multitask = task()
     result = coterie.train(
-        three,
+        multitask,
         optimizer=functools.partial(torch.optim.AdamW, lr=0.005),
         batch=128,
         until={"digit/accuracy": 0.95, "epochs": 30},
@@ -55,8 +55,8 @@ def main() -> None:
     )
     for name, value in result.summary["metrics"].items():
         print(f"{name:16}{value:.4f}")
-    fresh = three.build()  # before it has learned, for tasks disagree most at the beginning
-    print(*interference(three, fresh, torch.Generator().manual_seed(0)).lines(), sep="\n")
+    untrained = multitask.build()  # tasks interfere most before training
+    print(*interference(multitask, untrained, torch.Generator().manual_seed(0)).lines(), sep="\n")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A loop of one's own that teaches adapters alone to a small GPT: nothing else travels.
+"""Train LoRA adapters in your own loop. Agents exchange only the adapters.
 
 python examples/11_lora.py
 coterie run --agents 2 examples/11_lora.py --epochs 1
@@ -17,20 +17,20 @@ from transformers import GPT2Config, GPT2LMHeadModel
 
 import coterie
 
-BLOCK = 32  # characters of a sample
-TEXT = inspect.getsource(argparse)[:20_000]  # every machine has it: nothing is downloaded
+BLOCK = 32  # characters per sample
+TEXT = inspect.getsource(argparse)[:20_000]  # needs no download
 
 
 def train_set() -> datasets.Dataset:
-    """Blocks of characters: as a causal model of Hugging Face has it, they are their own labels."""
+    """Return blocks of characters. A causal language model uses its inputs as labels."""
     ids = [min(ord(character), 127) for character in TEXT]
     blocks = [ids[at : at + BLOCK] for at in range(0, len(ids) - BLOCK, BLOCK)]
     return datasets.Dataset.from_dict({"input_ids": blocks, "labels": blocks}).with_format("torch")
 
 
 def adapted() -> PeftModel:
-    """A model whose own weights stay as they are, with adapters of rank 4 beside its attention."""
-    torch.manual_seed(0)  # frozen weights do not travel: all agents have to make the same ones
+    """Build a frozen GPT-2 with adapters of rank 4."""
+    torch.manual_seed(0)  # all agents should build the same frozen weights
     config = GPT2Config(
         vocab_size=128,
         n_positions=BLOCK,
@@ -45,26 +45,25 @@ def adapted() -> PeftModel:
 
 
 def main(num_epochs: int) -> None:
-    """Learn, and tell what travels and the loss after each pass."""
     model = adapted()
-    learned = [p for p in model.parameters() if p.requires_grad]
-    optimizer = torch.optim.AdamW(learned, lr=0.01)
+    trained = [p for p in model.parameters() if p.requires_grad]
+    optimizer = torch.optim.AdamW(trained, lr=0.01)
     loader = DataLoader(train_set(), batch_size=32, shuffle=True)
 
     me = coterie.join()
     model, optimizer, loader = me.prepare(model, optimizer, loader)
-    num_learned, num_all = (sum(p.numel() for p in ps) for ps in (learned, model.parameters()))
-    me.print(f"{num_learned:,} of {num_all:,} parameters are learned, and travel")
-    for epoch in me.passes(num_epochs):
+    num_trained, num_all = (sum(p.numel() for p in ps) for ps in (trained, model.parameters()))
+    me.print(f"{num_trained:,} of {num_all:,} parameters are trained and exchanged")
+    for epoch in me.epochs(num_epochs):
         for batch in loader:
             loss = model(**batch).loss
             loss.backward()
             optimizer.step()
             optimizer.zero_grad()
-            me.tell(loss)
+            me.report_loss(loss)
         me.print(f"epoch {epoch}: loss {loss.item():.3f}")
     if me.is_first:
-        model.save_pretrained("adapters")  # in the format of PEFT
+        model.save_pretrained("adapters")  # in PEFT's format
 
 
 if __name__ == "__main__":

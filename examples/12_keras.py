@@ -1,4 +1,4 @@
-"""A Keras model with its losses, metrics and callbacks, on one device or on several.
+"""Train a Keras model with its losses, metrics and callbacks.
 
 python examples/12_keras.py
 python examples/12_keras.py --agents 2
@@ -21,23 +21,21 @@ from coterie.tasks import digits
 
 
 def flat(images: TensorDataset) -> TensorDataset:
-    """The digits as vectors."""
+    """Flatten the images to vectors."""
     inputs, labels = images.tensors
     return TensorDataset(inputs.flatten(1), labels)
 
 
 def train_set() -> TensorDataset:
-    """Four fifths of the digits."""
     return flat(digits.train_set())
 
 
 def test_set() -> TensorDataset:
-    """The others."""
     return flat(digits.test_set())
 
 
 def net() -> keras.Model:
-    """A model as Keras has it; weights are made at once, because its input is known."""
+    """Build the model. `keras.Input` makes Keras create the weights at once."""
     return keras.Sequential(
         [
             keras.Input((64,)),
@@ -49,16 +47,14 @@ def net() -> keras.Model:
     )
 
 
-class Told(keras.callbacks.Callback):
-    """A callback as Keras has it."""
+class PrintLogs(keras.callbacks.Callback):
+    """An ordinary Keras callback."""
 
     def on_epoch_end(self, epoch: int, logs: dict[str, float] | None = None) -> None:
-        """Print what is known."""
         print(f"epoch {epoch}:", {name: round(value, 3) for name, value in (logs or {}).items()})
 
 
 def main(num_agents: int, num_epochs: int) -> None:
-    """Learn, and use the Keras model that has learned."""
     task = coterie.Supervised(
         "keras-digits",
         net,
@@ -72,19 +68,19 @@ def main(num_agents: int, num_epochs: int) -> None:
         optimizer=functools.partial(torch.optim.AdamW, lr=0.005),
         batch=64,
         until={"epochs": num_epochs},
-        agents={"local": num_agents, "join_timeout_s": 300},  # imports take their time
-        show=coterie.KerasCallbacks([Told()]),
+        agents={"local": num_agents, "join_timeout_s": 300},  # allow for slow imports
+        show=coterie.KerasCallbacks([PrintLogs()]),
     )
-    learned = task.build()  # the Keras model as a module: `learned.keras` is the model itself
-    learned.load_state_dict(result.weights())
+    trained = task.build()  # a PyTorch module; `trained.keras` is the Keras model
+    trained.load_state_dict(result.weights())
     images, labels = test_set().tensors
-    found = learned.keras.predict(images[:128].numpy(), verbose=0).argmax(axis=1)
-    print("accuracy of model.predict:", (found == labels[:128].numpy()).mean())
+    predicted = trained.keras.predict(images[:128].numpy(), verbose=0).argmax(axis=1)
+    print("accuracy of model.predict:", (predicted == labels[:128].numpy()).mean())
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("--agents", type=int, default=1)
     parser.add_argument("--epochs", type=int, default=5)
-    given = parser.parse_args()
-    main(given.agents, given.epochs)
+    args = parser.parse_args()
+    main(args.agents, args.epochs)

@@ -1,10 +1,10 @@
-"""Random transforms of samples that do not depend on how many agents there are.
+"""Augment data so that the result does not depend on the number of agents.
 
 python examples/14_transforms.py
 python examples/14_transforms.py --agents 2
 
-The transforms are modules that draw from torch's generator, as torchvision's v2 are: put
-`torchvision.transforms.v2.Compose([...])` in their place where torchvision is installed.
+The transforms draw from PyTorch's global generator, as those of torchvision do. If you have
+torchvision, you can use `torchvision.transforms.v2.Compose([...])` instead.
 """
 
 from __future__ import annotations
@@ -21,14 +21,13 @@ from coterie.tasks import digits
 
 
 class RandomShift(nn.Module):
-    """As RandomCrop with padding: an image moved by at most so many pixels either way."""
+    """Shift an image by up to `pixels` in each direction, like RandomCrop with padding."""
 
     def __init__(self, pixels: int) -> None:
         super().__init__()
         self.pixels = pixels
 
     def forward(self, image: Tensor) -> Tensor:
-        """One image, (1, height, width)."""
         height, width = image.shape[-2:]
         padded = F.pad(image, [self.pixels] * 4)
         top, left = torch.randint(2 * self.pixels + 1, (2,)).tolist()
@@ -36,27 +35,25 @@ class RandomShift(nn.Module):
 
 
 class RandomBrightness(nn.Module):
-    """As ColorJitter: an image made brighter or darker by a factor."""
+    """Scale the brightness of an image by a random factor, like ColorJitter."""
 
-    def __init__(self, by: float) -> None:
+    def __init__(self, amount: float) -> None:
         super().__init__()
-        self.by = by
+        self.amount = amount
 
     def forward(self, image: Tensor) -> Tensor:
-        """One image, of any shape."""
-        return image * torch.empty(()).uniform_(1 - self.by, 1 + self.by)
+        return image * torch.empty(()).uniform_(1 - self.amount, 1 + self.amount)
 
 
 def train_set() -> coterie.Transformed:
-    """Digits that are changed anew in each pass, from a seed of their own."""
-    changed = nn.Sequential(RandomShift(1), RandomBrightness(0.3))
-    return coterie.Transformed(digits.train_set(), changed, seed=0)
+    """Return digits that are augmented differently in each epoch."""
+    augment = nn.Sequential(RandomShift(1), RandomBrightness(0.3))
+    return coterie.Transformed(digits.train_set(), augment, seed=0)
 
 
 def main(num_agents: int, num_epochs: int) -> None:
-    """Learn from changed digits, and tell how well others are recognised as they are."""
     task = coterie.Supervised(
-        "changed-digits",
+        "augmented-digits",
         functools.partial(digits.model, width=8),
         train_set,
         digits.test_set,
@@ -76,5 +73,5 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser()
     parser.add_argument("--agents", type=int, default=1)
     parser.add_argument("--epochs", type=int, default=5)
-    given = parser.parse_args()
-    main(given.agents, given.epochs)
+    args = parser.parse_args()
+    main(args.agents, args.epochs)

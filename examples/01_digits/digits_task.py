@@ -1,6 +1,6 @@
-"""What job.yaml names: a model, its data and a metric, in plain PyTorch.
+"""The model, data and metric that job.yaml names, in plain PyTorch.
 
-Legend of shape suffixes: N samples, C classes, P pixels.
+Shape suffixes: N samples, C classes, P pixels.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ NUM_CLASSES = 10
 
 
 def network(num_hidden: int) -> nn.Module:
-    """A perceptron with one hidden layer."""
+    """Build an MLP with one hidden layer."""
     return nn.Sequential(
         nn.Linear(NUM_PIXELS, num_hidden),
         nn.ReLU(),
@@ -25,22 +25,19 @@ def network(num_hidden: int) -> nn.Module:
 
 
 def train_set() -> TensorDataset:
-    """The 1347 images to learn from."""
     return split()[0]
 
 
 def test_set() -> TensorDataset:
-    """The 450 images held out."""
     return split()[1]
 
 
 def accuracy(predictions_NC: Tensor, targets_N: Tensor) -> float:
-    """The fraction of images whose digit was recognised; metrics are better higher."""
     return (predictions_NC.argmax(dim=1) == targets_N).double().mean().item()
 
 
 def split() -> tuple[TensorDataset, TensorDataset]:
-    """The images in two parts, cut alike on every agent: the seed is fixed."""
+    """Split the images with a fixed seed, so that every agent gets the same split."""
     digits = load_digits()
     pixels_NP = torch.tensor(digits.data, dtype=torch.float32) / 16
     targets_N = torch.tensor(digits.target)

@@ -1,4 +1,4 @@
-# Machines for rent, beside one that is there anyway; `count` is how many can be had:
+# Choose which machines to rent. `count` is the number that is available:
 #
 #   coterie plan examples/01_digits/job.yaml --cluster examples/03_cluster/rented.yaml --budget 3
 

@@ -1,10 +1,10 @@
-# Handwritten digits in ten clusters, without looking at their labels:
+# Cluster handwritten digits with k-means:
 #
 #   coterie train examples/05_unsupervised/kinds.yaml
 #   coterie audit kinds
-#   coterie explain kinds    # of two agents, perhaps, why one does it alone: it is so little
+#   coterie explain kinds
 #
-# Other kinds, with other optimizers: docs/guides/unsupervised.md, and anomalies.py beside this file.
+# For other kinds of task, see anomalies.py and docs/guides/unsupervised.md.
 
 name: kinds
 
@@ -13,10 +13,10 @@ task:
   model: {call: coterie:KMeans, with: {num: 10}}
   train: coterie.tasks.digits:train_set
   test: coterie.tasks.digits:test_set
-  labelled: coterie.tasks.digits:train_set  # for the score alone: do clusters agree with digits?
+  labelled: coterie.tasks.digits:train_set  # only used to evaluate the clusters
 
-optimizer: coterie:PerCentre  # what it reaches are means already,
-strategy: all-reduce          # so that no momentum may be added to them
+optimizer: coterie:PerCentre  # mini-batch k-means
+strategy: all-reduce  # PerCentre does not work with outer momentum
 batch: 128
 
 until: {ami: 0.65, epochs: 10}  # whichever comes first

@@ -1,10 +1,10 @@
-# Two jobs that want the same machines; which of them gets which?
+# Divide a set of machines between two jobs:
 #
 #   coterie plan examples/01_digits/job.yaml examples/07_two_jobs/narrow.yaml \
 #       --cluster examples/07_two_jobs/cluster.yaml
 #
-# With several jobs a machine says its speed, for each job has a step of its own: under `tasks`, by
-# the jobs' names, with the priority of their progress. --measure times their steps here instead.
+# With several jobs, each machine needs a `speed`. `tasks` has the step time and priority of each
+# job, by its name. Pass --measure to time the steps here instead.
 
 machines:
   - {name: desktop, speed: 3, site: home}

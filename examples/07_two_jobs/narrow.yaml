@@ -1,4 +1,4 @@
-# The digits of 01_digits once more, by a network that is narrow enough for small machines.
+# The job of 01_digits with a network that is narrow enough for small machines.
 
 name: narrow
 
@@ -12,4 +12,4 @@ optimizer: {call: torch.optim:SGD, with: {lr: 0.1, momentum: 0.9}}
 batch: 64
 
 until: {epochs: 40}
-root: ../01_digits  # where digits_task lies
+root: ../01_digits  # the folder that contains digits_task.py

@@ -1,9 +1,9 @@
-# Cameras that ask what they see: answered on the spot, at the edge or in the cloud?
+# Decide whether cameras should run a model themselves, at the edge or in the cloud:
 #
 #   coterie place examples/08_requests/cluster.yaml
 #
-# Every camera asks 0.4 times a second. An answer takes `seconds` on each kind of machine that can
-# give one: by kind as here, or one number, of a machine whose speed is 1.
+# Each camera sends 0.4 requests per second. `seconds` is the time of one prediction on each kind
+# of machine. A single number would be the time on a machine of speed 1.
 
 machines:
   - {name: camera, count: 40}
@@ -19,5 +19,5 @@ requests:
   asked_by: camera
   per_s: 0.4
   seconds: {camera: 0.9, edge: 0.12, cloud: 0.02}
-  in_bytes: 200_000  # a picture
-  out_bytes: 500     # what is on it
+  in_bytes: 200_000  # an image
+  out_bytes: 500     # its prediction

@@ -1,12 +1,12 @@
-# Four learners with 50 labelled digits each, and a fifth with a narrower model, teach one another.
+# Five models with 50 labelled digits each teach one another:
 #
 #   coterie train examples/09_knowledge/job.yaml
-#   coterie explain knowledge          # each update: accepted or rejected, and why
+#   coterie explain knowledge          # why each update was accepted or rejected
 #   coterie graph knowledge --out teachers.graphml
 #   coterie train examples/09_knowledge/job.yaml --set agents=3   # in three processes
 #
-# Parameters are accepted by learners of the same shape; prototypes, the means of each class in
-# features, by all.
+# Models of the same shape exchange parameters. All models exchange prototypes, which are the mean
+# features of each class. The last model is narrower than the others.
 
 name: knowledge
 
@@ -31,14 +31,14 @@ task:
       train: {call: "coterie.tasks.digits:few_labels", with: {agent: 4}}
 
 knowledge:
-  currency: [parameters, prototypes]
+  method: [parameters, prototypes]
   every: 10
   groups: all
   share: all
-  gate: open  # with five labels a digit, those held out to test updates are worth more for learning
+  acceptance: open  # with five labels per digit, none can be spared for testing updates
   codec: fp16
 
 optimizer: {call: "torch.optim:Adam", with: {lr: 0.006}}
 batch: 20
 until: {steps: 100}
-score_every: 10  # a pass over so few labels takes three steps
+score_every: 10  # an epoch has only three steps

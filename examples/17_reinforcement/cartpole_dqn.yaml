@@ -1,4 +1,4 @@
-# DQN where steps are cheap: fewer and larger updates than by default, and a longer lookahead.
+# DQN for cheap environments, with fewer and larger updates and longer n-step returns:
 #
 #   coterie train examples/17_reinforcement/cartpole_dqn.yaml
 
@@ -10,7 +10,7 @@ task:
   algorithm:
     call: dqn
     with: {num_environments: 32, updates_per_step: 0.03125, replay_batch: 128, width: 64,
-           target_rate: 0.2, lookahead: 20, steps_per_epoch: 2048}
+           tau: 0.2, n_step: 20, steps_per_epoch: 2048}
 
 optimizer: {call: coterie.tasks.reinforcement:Adam, with: {lr: 4.0e-3}}
 

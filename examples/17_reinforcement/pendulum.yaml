@@ -1,4 +1,4 @@
-# SAC swings a pendulum up and holds it there: the action is a number, the torque.
+# Train SAC on Pendulum, whose action is a continuous torque:
 #
 #   coterie train examples/17_reinforcement/pendulum.yaml
 
@@ -10,7 +10,7 @@ task:
   algorithm:
     call: sac
     with: {num_environments: 4, width: 64, replay_batch: 128, updates_per_step: 0.5,
-           discount: 0.99, target_rate: 0.02, steps_per_epoch: 2048}
+           gamma: 0.99, tau: 0.02, steps_per_epoch: 2048}
 
 optimizer: {call: coterie.tasks.reinforcement:Adam, with: {lr: 3.0e-3}}
 

@@ -1,4 +1,4 @@
-"""An algorithm of one's own: REINFORCE (Williams 1992).
+"""A custom algorithm: REINFORCE (Williams 1992).
 
 coterie train examples/17_reinforcement/reinforce.yaml
 """
@@ -19,6 +19,6 @@ class Reinforce(Algorithm):
 
     def loss(self, model, batch):
         steps = batch.data
-        returns = steps.returns(self.discount)
-        logs = Categorical(logits=model(steps.observations)).log_prob(steps.actions)
-        return -(logs * (returns - returns.mean())).mean()
+        returns = steps.returns(self.gamma)
+        log_probs = Categorical(logits=model(steps.observations)).log_prob(steps.actions)
+        return -(log_probs * (returns - returns.mean())).mean()

@@ -1,4 +1,4 @@
-# The algorithm of reinforce.py, with the runs, tests and agents of any other:
+# Train with the custom algorithm in reinforce.py:
 #
 #   coterie train examples/17_reinforcement/reinforce.yaml
 

@@ -1,4 +1,4 @@
-# Four taxis, two of them in the rain, learn alone and share their tables where returns do not fall:
+# Four taxis, two of them in the rain, train separately and share their Q-tables:
 #
 #   coterie train examples/18_many_agents/taxis.yaml
 #   coterie explain taxis
@@ -16,8 +16,8 @@ task:
       algorithm: {call: q-learning, with: {test_episodes: 200}}  # returns vary more
       agents: 2
 
-knowledge: {currency: tables, every: 2, test_steps: 4000}
+knowledge: {method: tables, every: 2, test_steps: 4000}
 
-batch: 200  # steps of the environment in one step of a learner
-until: {return: 4, minutes: 3}  # the mean of all
+batch: 200  # environment steps per training step
+until: {return: 4, minutes: 3}  # the mean over all tasks
 agents: 2

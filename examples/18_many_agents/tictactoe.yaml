@@ -1,9 +1,9 @@
-# One policy learns tic-tac-toe against itself and its earlier versions (pip install pettingzoo pygame-ce):
+# Train tic-tac-toe by self-play, which needs `pip install pettingzoo pygame-ce`:
 #
 #   coterie train examples/18_many_agents/tictactoe.yaml
 #   coterie evaluate tictactoe --episodes 1000
 #
-# A success is a win against random moves.
+# `success` is the fraction of games that are won against random moves.
 
 name: tictactoe
 

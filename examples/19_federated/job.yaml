@@ -1,9 +1,9 @@
-# Three clinics learn to diagnose tumours together, and no patient's row leaves a clinic:
+# Three clinics train a tumour classifier without sharing their patients' records:
 #
 #   coterie federate examples/19_federated/job.yaml --simulate
 #
-# With real guests, in this folder: `python owner_data.py` writes a table for each clinic, and
-# `coterie federate job.yaml` prints how they join, each with a table such as --data north.csv.
+# To use real guests, run `python owner_data.py` in this folder to write a table for each clinic.
+# `coterie federate job.yaml` then prints how they join, each with an option such as --data north.csv.
 
 name: clinics
 
@@ -17,7 +17,7 @@ task:
     classes: [malignant, benign]
 
 optimizer: {call: torch.optim:SGD, with: {lr: 0.1}}
-batch: 16  # of one guest
+batch: 16  # for each guest
 until: {rounds: 20}
 
 federation:

@@ -1,6 +1,6 @@
-"""The owner's test data; as a script, it writes the other patients into a table for each clinic.
+"""The owner's data. Run this file to write a table of patients for each clinic.
 
-Breast Cancer Wisconsin (Diagnostic), by Wolberg, Street and Mangasarian, as scikit-learn ships it.
+Data: Breast Cancer Wisconsin (Diagnostic) by Wolberg, Street and Mangasarian, from scikit-learn.
 """
 
 import csv
@@ -15,18 +15,18 @@ ROWS = DATA.data[:, [list(DATA.feature_names).index(name) for name in COLUMNS]]
 
 
 def patients(*quarters: int) -> TensorDataset:
-    """Every fourth patient, from each of these."""
+    """Return the patients whose index modulo 4 is in `quarters`."""
     chosen = [number for number in range(len(ROWS)) if number % 4 in quarters]
     return TensorDataset(torch.tensor(ROWS[chosen]).float(), torch.tensor(DATA.target[chosen]))
 
 
 def train_set() -> TensorDataset:
-    """The patients of all clinics."""
+    """Return the patients of all clinics."""
     return patients(0, 1, 2)
 
 
 def test_set() -> TensorDataset:
-    """The owner's."""
+    """Return the owner's patients."""
     return patients(3)
 
 

@@ -1,10 +1,10 @@
-# A pretrained GPT-2 learns to write like Shakespeare, and opens with from_pretrained afterwards:
+# Fine-tune DistilGPT2 on Shakespeare, and export it for from_pretrained:
 #
 #   coterie train examples/20_fine_tuning/gpt2.yaml
 #   coterie export gpt2 --to huggingface --out shakespeare
 #
-# It needs the extra libraries, and a text: the first run says where to get it. Beside this file,
-# gpt2_lora.yaml trains adapters alone, and images.yaml a model for images.
+# This needs the `libraries` extra and a text file. The first run says where to download it.
+# In this folder, gpt2_lora.yaml trains LoRA adapters, and images.yaml fine-tunes a vision model.
 
 name: gpt2
 
@@ -12,7 +12,7 @@ task:
   model: {call: pretrained:language_model, with: {name: distilbert/distilgpt2}}
   train: pretrained:train_text
   test: pretrained:held_out_text
-  loss: coterie.tasks.outputs:own_loss  # the model's: labels are in the batch
+  loss: coterie.tasks.outputs:own_loss  # use the loss that the model returns
 
 optimizer: {call: torch.optim:AdamW, with: {lr: 0.0001, fused: true}}
 batch: 12

@@ -1,4 +1,4 @@
-# Adapters teach a frozen GPT-2 to write like Shakespeare; agents exchange nothing but these:
+# Fine-tune DistilGPT2 with LoRA, so that agents exchange only the adapters:
 #
 #   coterie train examples/20_fine_tuning/gpt2_lora.yaml --set agents=2
 #   coterie export gpt2-lora --to huggingface --out adapter

@@ -1,4 +1,4 @@
-# A pretrained vision transformer learns ten kinds of clothes:
+# Fine-tune a pretrained vision transformer on Fashion-MNIST:
 #
 #   coterie train examples/20_fine_tuning/images.yaml
 #   coterie export clothes --to huggingface --out wardrobe

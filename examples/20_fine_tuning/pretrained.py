@@ -1,4 +1,4 @@
-"""Pretrained models by name, and data in the folder COTERIE_DATA, or `data` beside this file."""
+"""Pretrained models, and datasets from the folder $COTERIE_DATA or `data` next to this file."""
 
 from __future__ import annotations
 
@@ -23,12 +23,11 @@ CLOTHES = ("top", "trouser", "pullover", "dress", "coat", "sandal", "shirt", "sh
 
 
 def language_model(name: str = GPT2) -> nn.Module:
-    """All its weights are trained."""
     return AutoModelForCausalLM.from_pretrained(name)
 
 
 def lora_model(name: str = GPT2, rank: int = 8) -> nn.Module:
-    """Its weights are frozen; adapters beside its linear layers are trained."""
+    """Load a frozen language model, and add LoRA adapters to its linear layers."""
     config = LoraConfig(
         task_type="CAUSAL_LM",
         r=rank,
@@ -40,27 +39,27 @@ def lora_model(name: str = GPT2, rank: int = 8) -> nn.Module:
 
 
 def image_model(name: str = DINOV2) -> nn.Module:
-    """A pretrained backbone with a new head for ten kinds of clothes."""
+    """Load a pretrained backbone with a new head for the ten classes."""
     return AutoModelForImageClassification.from_pretrained(
         name, id2label=dict(enumerate(CLOTHES)), ignore_mismatched_sizes=True
     )
 
 
 def train_text(name: str = GPT2, block: int = 64) -> Dataset:
-    """The first 90 % of the text, in blocks of tokens that are their own labels."""
+    """Return the first 90% of the text as blocks of tokens."""
     blocks = _blocks(name, block, 0.0, 0.9)
     return StackDataset(input_ids=blocks, labels=blocks)
 
 
 def held_out_text(name: str = GPT2, block: int = 64, num_blocks: int = 64) -> Dataset:
-    """Blocks that are spread over the last 10 %."""
+    """Return evenly spaced blocks from the last 10% of the text."""
     blocks = _blocks(name, block, 0.9, 1.0)
     blocks = blocks[:: len(blocks) // num_blocks][:num_blocks]
     return StackDataset(input_ids=blocks, labels=blocks)
 
 
 class Clothes(Dataset):
-    """Fashion-MNIST as a model for photographs reads it: in three channels, and enlarged."""
+    """Fashion-MNIST, enlarged and with three channels, as the pretrained model expects."""
 
     def __init__(self, part: str = "train", size: int = 56, num_images: int | None = None) -> None:
         self.images = _read_idx(f"{part}-images-idx3-ubyte.gz", 16).view(-1, 1, 1, 28, 28)
@@ -76,7 +75,6 @@ class Clothes(Dataset):
 
 
 def accuracy(logits: Tensor, labels: Tensor) -> float:
-    """The part of images that get their class."""
     return (logits.argmax(dim=-1) == labels).double().mean().item()
 
 
@@ -96,5 +94,5 @@ def _read_idx(file: str, header_bytes: int) -> Tensor:
 def _data_file(folder: str, file: str) -> Path:
     path = Path(os.environ.get("COTERIE_DATA") or Path(__file__).parent / "data", folder, file)
     if not path.is_file():
-        raise FileNotFoundError(f"expected {path}, found none; save {SOURCES[folder]}/{file} there")
+        raise FileNotFoundError(f"Download {SOURCES[folder]}/{file} and save it as {path}.")
     return path

@@ -1,10 +1,10 @@
-"""Credit risk: eight banks learn one model, and their loans stay with them.
+"""Credit risk: eight banks train one model without sharing their loans.
 
 python examples/21_applications/credit_risk.py [--small]
 
-Simulated: loans with eight standardised figures. Each bank has 300 to 1,000, from a clientele of
-its own. Defaults follow the one rule in `loans`, in which risks amplify each other. Models are
-scored on applicants of the whole market, by the area under the ROC curve (0.5 is chance).
+The loans are simulated, with eight standardised features. Each bank has 300 to 1,000 loans from its
+own clientele. Defaults follow the rule in `loans`, in which risks amplify each other. Models are
+evaluated by their area under the ROC curve (AUC) on applicants from the whole market.
 """
 
 import functools
@@ -20,40 +20,38 @@ from torch.utils.data import TensorDataset
 
 import coterie
 
-NUM_BANKS, NUM_FIGURES = 8, 8
+NUM_BANKS, NUM_FEATURES = 8, 8
 
 
 def loans(num: int, seed: int, num_clienteles: int = 1) -> TensorDataset:
-    """Figures of loans, and whether each defaulted."""
+    """Simulate the features of loans, and whether each defaulted."""
     generator = torch.Generator().manual_seed(seed)
-    clientele = 0.6 * torch.randn(num_clienteles, NUM_FIGURES, generator=generator)
-    figures = clientele + 0.8 * torch.randn(num, NUM_FIGURES, generator=generator)
-    income, debt, card_use, late_payments, years_employed, age, *_ = figures.T
+    clientele = 0.6 * torch.randn(num_clienteles, NUM_FEATURES, generator=generator)
+    features = clientele + 0.8 * torch.randn(num, NUM_FEATURES, generator=generator)
+    income, debt, card_use, late_payments, years_employed, age, *_ = features.T
     risk = -3.6 + 0.4 * (debt - income) + 0.9 * late_payments.relu() + 0.3 * age**2
     risk += 0.5 * debt * card_use + (-years_employed).relu() * (-income).relu()
-    return TensorDataset(figures, torch.bernoulli(risk.sigmoid(), generator=generator).long())
+    return TensorDataset(features, torch.bernoulli(risk.sigmoid(), generator=generator).long())
 
 
 def network() -> nn.Module:
-    """Scores for repayment and default."""
-    return nn.Sequential(nn.Linear(NUM_FIGURES, 32), nn.ReLU(), nn.Linear(32, 2))
+    return nn.Sequential(nn.Linear(NUM_FEATURES, 32), nn.ReLU(), nn.Linear(32, 2))
 
 
 def auc(scores: torch.Tensor, defaults: torch.Tensor) -> float:
-    """How often a default is ranked as riskier than a loan that was repaid."""
     return float(roc_auc_score(defaults.cpu(), scores.softmax(1)[:, 1].cpu()))
 
 
 def auc_alone(own: TensorDataset, market: TensorDataset, num_trees: int) -> float:
-    """What a bank reaches by itself: the better of a scorecard and a random forest."""
+    """Return a bank's AUC with the better of logistic regression and a random forest."""
     forest = RandomForestClassifier(num_trees, min_samples_leaf=5, random_state=0)
     models = [model.fit(*own.tensors) for model in (LogisticRegression(), forest)]
-    figures, defaults = market.tensors
-    return max(roc_auc_score(defaults, model.predict_proba(figures)[:, 1]) for model in models)
+    features, defaults = market.tensors
+    return max(roc_auc_score(defaults, model.predict_proba(features)[:, 1]) for model in models)
 
 
 def main(is_small: bool) -> dict[str, float]:
-    """The AUC of each way to learn."""
+    """Return the AUC of each method."""
     num_rounds, num_trees, num_applicants = (8, 10, 3000) if is_small else (40, 200, 20_000)
     banks = {f"bank-{n}": loans(300 + 100 * n, seed=n) for n in range(NUM_BANKS)}
     market = loans(num_applicants, seed=NUM_BANKS, num_clienteles=num_applicants)
@@ -70,10 +68,10 @@ def main(is_small: bool) -> dict[str, float]:
         until = {"rounds": num_rounds}
         results[name] = coterie.federate(task, sgd, 64, until, banks, federation=federation)
     alone = [auc_alone(own, market, num_trees) for own in banks.values()]
-    found = {"a bank alone, on average": statistics.mean(alone), "the best bank alone": max(alone)}
-    return found | {name: result.summary["metrics"]["auc"] for name, result in results.items()}
+    aucs = {"a bank alone, on average": statistics.mean(alone), "the best bank alone": max(alone)}
+    return aucs | {name: result.summary["metrics"]["auc"] for name, result in results.items()}
 
 
 if __name__ == "__main__":
-    for way, value in main("--small" in sys.argv).items():
-        print(f"{way:<26} AUC {value:.3f}")
+    for method, value in main("--small" in sys.argv).items():
+        print(f"{method:<26} AUC {value:.3f}")

@@ -1,10 +1,10 @@
-"""Predictive maintenance: a plant's server, panel PC and gateway learn to hear worn bearings.
+"""Predictive maintenance: three unequal machines train a detector for worn bearings.
 
 python examples/21_applications/predictive_maintenance.py [--small]
 
-Simulated: 0.128 s of vibration at 4 kHz. A shaft hums at 28 to 32 Hz in noise, and every impact
-makes the housing ring at 600 to 1,400 Hz. A pit in the outer race strikes 3.6 times a turn, one in
-the inner race 5.4 times; a sound machine is knocked about as often, but at random.
+Each sample is 0.128 s of simulated vibration at 4 kHz. A shaft turns at 28 to 32 Hz, and each
+impact makes the housing ring at 600 to 1,400 Hz. A damaged outer race causes 3.6 impacts per turn,
+and a damaged inner race 5.4. A healthy machine has about as many impacts, but at random times.
 """
 
 import functools
@@ -18,11 +18,11 @@ from torch.utils.data import TensorDataset
 import coterie
 
 RATE_HZ, LENGTH = 4000, 512
-STRIKES_PER_TURN = torch.tensor([4.5, 3.6, 5.4])  # sound, outer race, inner race
+STRIKES_PER_TURN = torch.tensor([4.5, 3.6, 5.4])  # healthy, outer race, inner race
 
 
 def recordings(num: int, seed: int) -> TensorDataset:
-    """Vibrations, and the state of the bearing in each."""
+    """Simulate vibration signals, labelled with the state of the bearing."""
     generator = torch.Generator().manual_seed(seed)
 
     def between(low: float, high: float, length: int = 1) -> torch.Tensor:
@@ -42,7 +42,7 @@ def recordings(num: int, seed: int) -> TensorDataset:
 
 
 def network() -> nn.Module:
-    """Filters that find impacts, then filters that find their rhythm."""
+    """Build a CNN whose first layer detects impacts and whose second detects their rhythm."""
     return nn.Sequential(
         *(nn.Conv1d(1, 16, 12), nn.ReLU(), nn.MaxPool1d(4), nn.BatchNorm1d(16)),
         *(nn.Conv1d(16, 16, 48), nn.ReLU(), nn.AdaptiveAvgPool1d(1), nn.Flatten()),
@@ -51,19 +51,18 @@ def network() -> nn.Module:
 
 
 def accuracy(scores: torch.Tensor, states: torch.Tensor) -> float:
-    """The part of recordings whose state is recognised."""
     return (scores.argmax(1) == states).double().mean().item()
 
 
 def envelope_spectrum(signals: torch.Tensor) -> torch.Tensor:
-    """What an analyst looks at: how the power in the band of the ringing rises and falls."""
+    """Compute the classical features: the spectrum of the envelope in the resonance band."""
     is_in_band = (torch.fft.fftfreq(LENGTH, 1 / RATE_HZ) - 1000).abs() < 500
     power = torch.fft.ifft(torch.fft.fft(signals[:, 0]) * is_in_band).abs().square()
     return torch.fft.rfft(power).abs()[:, 1:64] / power.sum(1, keepdim=True)
 
 
 def main(is_small: bool) -> dict[str, float]:
-    """The accuracy of each method on recordings that it has not seen."""
+    """Return the test accuracy of each method."""
     train = functools.partial(recordings, num=800 if is_small else 12_000, seed=0)
     test = functools.partial(recordings, num=300 if is_small else 3000, seed=1)
     result = coterie.train(
@@ -72,7 +71,7 @@ def main(is_small: bool) -> dict[str, float]:
         batch=128,
         until={"epochs": 6},
         scheduler=functools.partial(torch.optim.lr_scheduler.CosineAnnealingLR, T_max=6),
-        # In a plant: {"local": 1, "remote": 2}, and `listen` for the machines that join.
+        # With real machines, use {"local": 1, "remote": 2} and set `listen`.
         agents=1 if is_small else {"speeds": [4, 2, 1], "use_all": True},
     )
     (signals, states), (new_signals, new_states) = train().tensors, test().tensors

@@ -1,10 +1,10 @@
-"""Recommendation: two agents learn a large embedding table, and seldom send it.
+"""Recommendation: two agents train a large embedding table and rarely exchange it.
 
 python examples/21_applications/recommendation.py [--small]
 
-Simulated: 100,000 users give 30 ratings each, on average, to 5,000 items, most to the popular
-ones. A rating is 3.5 stars, plus a bias of user and item, plus the match of their four hidden
-tastes, plus noise of 0.5 stars, below which no model's error can fall.
+The data is simulated: 100,000 users rate 30 of 5,000 items on average, mostly popular ones. A
+rating is 3.5 stars, plus user and item biases, plus the product of four latent factors, plus noise.
+The noise is 0.5 stars, so no model can have a lower error.
 """
 
 import functools
@@ -20,7 +20,7 @@ MEAN_STARS, NOISE_STARS, WIDTH, USERS_PER_ITEM = 3.5, 0.5, 16, 20
 
 
 def ratings(num_users: int, per_user: int, seed: int) -> TensorDataset:
-    """Pairs of a user's and an item's row in the table, and the stars."""
+    """Simulate pairs of user and item indices with their ratings."""
     num_items, num = num_users // USERS_PER_ITEM, num_users * per_user
     hidden = torch.randn(num_users + num_items, 5, generator=torch.Generator().manual_seed(0))
     generator = torch.Generator().manual_seed(seed)
@@ -33,7 +33,7 @@ def ratings(num_users: int, per_user: int, seed: int) -> TensorDataset:
 
 
 class Factorisation(nn.Module):
-    """A row for each user and item: its bias, and its factors."""
+    """Matrix factorisation. Each row holds the bias and factors of a user or an item."""
 
     def __init__(self, num_users: int) -> None:
         super().__init__()
@@ -46,7 +46,7 @@ class Factorisation(nn.Module):
 
 
 def error_of_biases(train: TensorDataset, test: TensorDataset) -> float:
-    """The usual baseline: damped means of each item and user, fitted in turns."""
+    """Return the RMSE of the usual baseline, which fits a bias for each user and item."""
     (pairs, stars), (test_pairs, test_stars) = train.tensors, test.tensors
     biases = torch.zeros(int(pairs.max()) + 1)
     for side in (1, 0) * 3:
@@ -56,18 +56,18 @@ def error_of_biases(train: TensorDataset, test: TensorDataset) -> float:
 
 
 def main(is_small: bool) -> dict[str, float]:
-    """The root mean square error of each method on ratings that it has not seen."""
+    """Return the test RMSE of each method."""
     num_users = 2000 if is_small else 100_000
     train = functools.partial(ratings, num_users=num_users, per_user=30, seed=1)
     test = functools.partial(ratings, num_users=num_users, per_user=1, seed=2)
     model = functools.partial(Factorisation, num_users=num_users)
     task = coterie.Supervised("ratings", model, train, test, nn.functional.mse_loss)
-    found = {"means of users and items": error_of_biases(train(), test())}
-    # One byte a parameter every 10 steps: 1/40 of the traffic of averaging all gradients.
-    seldom = "chain(Every(10), ErrorFeedback(Int8()), Reduce(), Outer(1.0))"
+    errors = {"means of users and items": error_of_biases(train(), test())}
+    # One byte per parameter every 10 steps is 1/40 of the traffic of all-reduce.
+    strategy = "chain(Every(10), ErrorFeedback(Int8()), Reduce(), Outer(1.0))"
     for name, options in {
         "table, one agent": {},
-        "table, two agents": {"agents": {"local": 2, "use_all": True}, "strategy": seldom},
+        "table, two agents": {"agents": {"local": 2, "use_all": True}, "strategy": strategy},
     }.items():
         result = coterie.train(
             task,
@@ -77,8 +77,8 @@ def main(is_small: bool) -> dict[str, float]:
             scheduler=functools.partial(torch.optim.lr_scheduler.CosineAnnealingLR, T_max=4),
             **options,
         )
-        found[name] = result.summary["metrics"]["test_loss"] ** 0.5
-    return found
+        errors[name] = result.summary["metrics"]["test_loss"] ** 0.5
+    return errors
 
 
 if __name__ == "__main__":

@@ -1,11 +1,11 @@
-"""The signals of a town learn when to give green, each from what it sees at its own crossing.
+"""Traffic signals: IPPO trains a policy for signals that each see only their own crossing.
 
-    python examples/21_applications/traffic_signals.py [--small]
+python examples/21_applications/traffic_signals.py [--small]
 
-The town is simulated: a grid of 3 x 3 crossings, ten minutes in steps of five seconds. Cars enter
-at random, up to 900 an hour on each road, and drive straight on. Three pass a green light in a
-step, none while it changes; a lane holds twenty and takes 15 s. All signals share one policy, which
-is compared, on the same traffic, with two common rules at their best setting.
+The town is a simulated grid of 3 x 3 crossings, and an episode is ten minutes in steps of five
+seconds. Up to 900 cars per hour enter each road and drive straight on. Three cars pass a green
+light in a step. A lane holds twenty cars and takes 15 s. All signals share one policy, which is
+compared with two common rules on the same traffic.
 """
 
 import functools
@@ -23,16 +23,16 @@ from coterie.tasks.multi_agent.matches import play_matches
 
 
 def fixed_time(green_steps):
-    """All signals change after so many steps."""
+    """Return a rule that switches all signals every `green_steps` steps."""
     clock = itertools.count()
-    return lambda seen: np.full(seen.shape[:2], next(clock) // green_steps % 2)
+    return lambda obs: np.full(obs.shape[:2], next(clock) // green_steps % 2)
 
 
 def actuated(factor):
-    """A signal changes when the red road has so many times the cars of the green one."""
+    """Return a rule that switches when red has `factor` times as many cars as green."""
 
-    def rule(seen):
-        cars, phase = seen[..., 0:4] + seen[..., 4:8], seen[..., 20]  # waiting and arriving
+    def rule(obs):
+        cars, phase = obs[..., 0:4] + obs[..., 4:8], obs[..., 20]  # waiting and arriving
         along, across = cars[..., :2].sum(2), cars[..., 2:].sum(2)
         green, red = np.where(phase, (across, along), (along, across))
         return np.where(red > factor * green, 1 - phase, phase)
@@ -41,7 +41,7 @@ def actuated(factor):
 
 
 def waiting_minutes(town, rule, seed):
-    """Of all cars at a crossing, as a mean over crossings and 100 episodes."""
+    """Return the total waiting time at a crossing, averaged over crossings and 100 episodes."""
 
     def choose(tables, _episodes):
         return rule(tables[..., FIRST_SEEN:])
@@ -50,21 +50,21 @@ def waiting_minutes(town, rule, seed):
 
 
 def tuned(town, make_rule):
-    """The rule with its best setting, found on other traffic than that of the comparison."""
+    """Return the rule with its best setting, chosen on other traffic than it is compared on."""
     return make_rule(min(range(1, 11), key=lambda n: waiting_minutes(town, make_rule(n), seed=1)))
 
 
 def main(is_small=False, **options):
     size = 2 if is_small else 3
     town = functools.partial(Crossings, rows=size, columns=size)
-    task = coterie.IPPO(town, name="signals", num_environments=32, discount=0.9, trace=0.8)
+    task = coterie.IPPO(town, name="signals", num_environments=32, gamma=0.9, gae_lambda=0.8)
     result = coterie.train(task, batch=512, until={"steps": 20 if is_small else 100}, **options)
     model = task.build()
     model.load_state_dict(result.weights())
     rules = {
         "fixed time": tuned(town, fixed_time),
         "actuated": tuned(town, actuated),
-        "learned": lambda seen: model(torch.from_numpy(seen)).numpy(),
+        "learned": lambda obs: model(torch.from_numpy(obs)).numpy(),
     }
     minutes = {name: waiting_minutes(town, rule, seed=2) for name, rule in rules.items()}
     print("signals      minutes that cars wait at a crossing")
