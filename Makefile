@@ -10,7 +10,7 @@ PYTHON ?= python3
 VENV ?= .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.stamp
-SOURCES := src tests $(wildcard examples) $(wildcard benchmarks)
+SOURCES := src tests docs/conf.py docs/generate.py $(wildcard examples) $(wildcard benchmarks)
 PAGES := docs $(wildcard README.md)
 
 .PHONY: demo test test-processes test-long test-libraries test-trackers test-ray test-all
@@ -83,7 +83,7 @@ $(FLOWER_VENV)/.stamp: $(READY)
 	$(FLOWER_VENV)/bin/python -m pip install --quiet $$(grep '^torch==' constraints.txt) "flwr[simulation]==1.42.0" -e ".[flower]"
 	touch $@
 
-# The image, compose.yaml and generated pods, run with podman; docs/guides/containers.md says what that needs.
+# The image, compose.yaml and generated pods, run with podman; CONTRIBUTING.md says what that needs.
 .PHONY: test-containers
 test-containers: export PATH := $(abspath $(BIN)):$(PATH)
 test-containers: export CONTAINERS_CONF := $(CURDIR)/tests/containers/containers.conf
@@ -92,7 +92,13 @@ test-containers: $(READY)
 	sh tests/containers/build_image.sh
 	COTERIE_IMAGE=localhost/coterie-test $(BIN)/python -m pytest tests/containers -q -rP
 
-check: lint types arrows doctests
+check: lint types arrows doctests docs
+
+# The manual as a site in build/docs. Warnings and broken links are errors.
+.PHONY: docs
+docs: $(READY)
+	$(BIN)/python docs/generate.py
+	$(BIN)/sphinx-build --quiet --fresh-env --fail-on-warning --keep-going docs build/docs
 
 lint: $(READY)
 	$(BIN)/ruff format --check $(SOURCES)

@@ -21,7 +21,7 @@ class BuildWithManual(build_py):
         super().run()
         for name in () if self.editable_mode else SHIPPED:
             target = Path(self.build_lib, "coterie", name)
-            ignored = shutil.ignore_patterns("__pycache__", "runs")
+            ignored = shutil.ignore_patterns("__pycache__", "runs", "conf.py", "generate.py")
             shutil.copytree(ROOT / name, target, dirs_exist_ok=True, ignore=ignored)
 
 
