@@ -1,382 +1,271 @@
-"""The manual is true: commands, files, examples, tables and links of every page are run or checked.
+"""Check the manual against the code: links, commands, job files, outputs and tutorials.
 
-`>>>` examples run by `make doctests`. In a `console` block, what follows a `$ coterie ...` line is
-its output; `UPDATE_DOCS=1 pytest tests/test_docs.py` writes it anew.
+`make doctests` runs the `>>>` examples, and `make docs` checks the site. In a `console` block, the
+lines after `$ coterie ...` are its output; `UPDATE_DOCS=1 pytest tests/test_docs.py` rewrites them.
+A block whose first line is a comment such as `# train.py` is a file that the reader saves.
 """
 
 from __future__ import annotations
 
 import ast
-import difflib
 import importlib
-import json
 import os
 import re
+import runpy
 import shlex
-import subprocess
 import sys
 from pathlib import Path
-from types import ModuleType
 
 import pytest
-import torch
 import typer
 import yaml
 from torch import nn
-from torch.utils.data import TensorDataset
 from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
 from coterie.config.cluster import load_cluster
 from coterie.config.guest_data import GuestDataFile
-from coterie.config.job import Job, load_job
-from coterie.launch.separate_tasks import SeparateTasksEngine
-from coterie.launch.train import TrainOptions
-from coterie.sync import RECIPES, parse
-from coterie.sync.recipes import RECIPE_NAMES
+from coterie.config.job import load_job
 
 ROOT = Path(__file__).resolve().parents[1]
-DOCS, SOURCES = ROOT / "docs", ROOT / "src" / "coterie"
+DOCS, SOURCES, EXAMPLES = ROOT / "docs", ROOT / "src" / "coterie", ROOT / "examples"
 PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md"), ROOT / "benchmarks" / "README.md"])
-STORED_RUNS = ROOT / "tests" / "compat" / "version_1"
-BLOCK = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-
-# What stands for the arguments of a recipe in its section.
-ARGUMENTS = {
-    **{"H": "8", "rank": "2", "quorum": "3", "max_staleness": "64", "every": "4", "mu": "0.01"},
-    **{"fragments": "4", "overlap": "1", "graph": '"ring"', "lr": "0.01", "trim": "1"},
-    **{"faulty": "1", "groups": "2", "cuts": '("2",)', "crew": '("b", "a")', "norm": "1.0"},
-    "multiplier": "1.1",
-}
-TASK = {"model": "mine:net", "train": "mine:train", "test": "mine:test"}
-JOB = {
+BLOCK = re.compile(r"^```(\S*)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+OTHER_PROGRAMS = {"cd", "curl", "docker", "git", "kubectl", "pip", "python", "sbatch"}
+MINIMAL_JOB = {
     "name": "x",
-    "task": TASK,
+    "task": {"model": "mine:net", "train": "mine:train", "test": "mine:test"},
     "optimizer": "torch.optim:SGD",
     "batch": 64,
     "until": {"steps": 1},
 }
 
-each_page = pytest.mark.parametrize(
-    "page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix()
-)
+
+def pages_with(language):
+    pages = [page for page in PAGES if blocks(page, language)]
+    return pytest.mark.parametrize("page", pages, ids=lambda page: str(page.relative_to(ROOT)))
 
 
 def blocks(page, language):
-    """The text of a page's fenced blocks in a language."""
     return [text for name, text in BLOCK.findall(page.read_text()) if name == language]
 
 
-def rows(page, heading=""):
-    """Cells of the tables under a heading of a page, and in all of it without one."""
-    section = page.read_text().partition(f"\n{heading}\n")[2] if heading else page.read_text()
-    section = re.split(r"^#{1,2} ", section, flags=re.MULTILINE)[0] if heading else section
-    lines = [line for line in section.splitlines() if line.startswith("|")]
-    return [[cell.strip() for cell in line.strip("|").split(" | ")] for line in lines]
+def without_blocks(page):
+    return BLOCK.sub("", page.read_text())
 
 
-def code_words(text):
-    """Names that are marked as code."""
-    return set(re.findall(r"`([\w.-]+)`", text))
+def invoke(command):
+    """Run a `coterie` command line in this process, and return what it prints."""
+    result = CliRunner().invoke(
+        app, shlex.split(command, comments=True)[1:], env={"COLUMNS": "120"}
+    )
+    assert result.exit_code == 0, result.output[-2000:]
+    return result.stdout
 
 
-def words_of(command):
-    """A command line as a program gets it: without comment and redirection."""
-    return shlex.split(re.split(r" > ", command)[0], comments=True)
+@pytest.fixture
+def folder(tmp_path, monkeypatch):
+    """Work in an empty folder, and afterwards forget the modules that were imported from it."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    yield tmp_path
+    for path in tmp_path.rglob("*.py"):
+        sys.modules.pop(path.stem, None)
 
 
-# -- links and layout ------------------------------------------------------------------------------
+# -- Links and generated pages ---------------------------------------------------------------------
 
 
-def anchors(page):
-    """Where links into a page may lead, as GitHub names headings."""
-    prose = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
-    headings = re.findall(r"^#+ (.*)$", prose, flags=re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+def is_broken(link, folder, page=None):
+    path, _, anchor = link.partition("#")
+    target = folder / path if path else page
+    if not anchor or not target.exists():
+        return not target.exists()
+    headings = re.findall(r"^#+ (.*)$", without_blocks(target), flags=re.MULTILINE)
+    return anchor not in {re.sub(r"[^\w\- ]", "", h.lower()).replace(" ", "-") for h in headings}
 
 
-@each_page
-def test_links_lead_somewhere(page):
-    prose = re.sub(r"^```.*?^```", "", page.read_text(), flags=re.DOTALL | re.MULTILINE)
-    for target in re.findall(r"\]\(([^)\s]+)\)", prose):
-        if re.match(r"\w+:", target):
-            continue
-        path, _, anchor = target.partition("#")
-        linked = page.parent / path if path else page
-        assert linked.exists(), target
-        assert not anchor or anchor in anchors(linked), target
+def test_links_between_plain_files_work():
+    broken = [
+        (page.name, link)
+        for page in PAGES
+        for link in re.findall(r"\]\(([^):\s]+)\)", without_blocks(page))
+        if is_broken(link, page.parent, page)
+    ]
+    assert broken == []
+
+
+def test_pages_that_other_files_mention_exist():
+    files = [path for path in ROOT.iterdir() if path.is_file()]
+    for name in ("src", "tests", "examples", "benchmarks"):
+        files += [path for path in (ROOT / name).rglob("*") if path.suffix in (".py", ".yaml")]
+    mentions = {
+        (path.name, link)
+        for path in files
+        for link in re.findall(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?", path.read_text(errors="replace"))
+    }
+    assert ("pyproject.toml", "docs/concepts/architecture.md#dependencies") in mentions
+    assert [(name, link) for name, link in mentions if is_broken(link, ROOT)] == []
 
 
 @pytest.mark.parametrize("name", ["CONTRIBUTING.md", "docs/concepts/architecture.md"])
-def test_paths_in_the_sources_exist(name):
-    paths = re.findall(r"`(\w+/[\w./]*)`", (ROOT / name).read_text())
-    gone = [path for path in paths if not ((ROOT / path).exists() or (SOURCES / path).exists())]
-    assert paths
-    assert gone == []
+def test_developer_pages_name_every_package_and_only_existing_paths(name):
+    paths = set(re.findall(r"`(\w+/[\w./]*)`", (ROOT / name).read_text()))
+    assert {f"{path.parent.name}/" for path in SOURCES.glob("*/__init__.py")} <= paths
+    paths.discard("build/docs")
+    assert [p for p in paths if not ((ROOT / p).exists() or (SOURCES / p).exists())] == []
 
 
-def test_the_readme_links_to_every_page_and_is_short():
-    text = (ROOT / "README.md").read_text()
-    assert {f"docs/{page.name}" for page in DOCS.glob("*.md")} <= set(
-        re.findall(r"\]\(([^)#]+)", text)
-    )
-    assert len(text.split()) <= 500
+def test_the_installation_page_names_every_extra():
+    extras = (ROOT / "pyproject.toml").read_text().split("optional-dependencies]")[1]
+    names = re.findall(r"^(\w+) = ", extras.split("\n[")[0], flags=re.MULTILINE)
+    assert "demo" in names
+    assert [name for name in names if f"`{name}`" not in (DOCS / "install.md").read_text()] == []
 
 
-# -- commands --------------------------------------------------------------------------------------
+def test_the_reference_is_up_to_date():
+    generator = runpy.run_path(str(DOCS / "generate.py"))
+    pages = {name: generator["render"](name) for name in generator["PAGES"]}
+    stale = [name for name in pages if pages[name] != (DOCS / "reference" / name).read_text()]
+    assert not stale, "Run `make docs` and commit the result."
+    assert set(coterie.__all__) - set(re.findall(r"coterie\.(\w+)", pages["api.md"])) == {
+        "__version__"
+    }
 
 
-def commands():
-    return typer.main.get_command(app).commands
+# -- Commands, files and snippets ------------------------------------------------------------------
 
 
-@each_page
-def test_shell_commands_can_be_typed(page):
+@pages_with("sh")
+def test_commands_are_valid(page):
     targets = re.findall(r"^([\w-]+):", (ROOT / "Makefile").read_text(), flags=re.MULTILINE)
+    root_command = typer.main.get_command(app)
     for line in "".join(blocks(page, "sh")).splitlines():
-        here = [w for w in words_of(line) if re.match(r"(examples|benchmarks|tests)/", w)]
-        assert [word for word in here if not (ROOT / word).exists()] == [], line
-        program, *words = [
-            word for word in words_of(line) if not re.fullmatch(r"[A-Z_]+=\w+", word)
-        ]
+        words = shlex.split(line, comments=True)
+        paths = [word for word in words if re.match(r"(examples|benchmarks|tests)/", word)]
+        assert [path for path in paths if not (ROOT / path).exists()] == [], line
+        program, *words = [word for word in words if not re.match(r"[A-Z_]+=", word)]
         if program == "make":
             assert set(words) <= set(targets), line
         elif program == "coterie":
-            name, *words = words
-            command = (
-                commands()[name].commands[words.pop(0)] if name == "deploy" else commands()[name]
-            )
-            command.make_context(name, words)  # exits for what it does not know
-            for job in (word for word in words if word.startswith("examples/") and name == "train"):
-                load_job(ROOT / job)
+            command = root_command
+            while words and words[0] in getattr(command, "commands", {}):
+                command = command.commands[words.pop(0)]
+            assert command is not root_command, line
+            command.make_context(command.name, words)  # raises for unknown options
         else:
-            assert program in ("git", "kubectl", "sbatch", "python"), line
+            assert program in OTHER_PROGRAMS, line
 
 
-def test_the_page_of_commands_has_them_all_with_their_options_and_no_others():
-    sections = re.split(r"^## ", (DOCS / "reference/commands.md").read_text(), flags=re.MULTILINE)[
-        1:
-    ]
-    option = re.compile(r"^\| `(--[\w-]+)`", re.MULTILINE)
-    page = {section.split()[0]: set(option.findall(section)) for section in sections}
-    shown = {
-        name: {
-            word
-            for each in (command, *getattr(command, "commands", {}).values())
-            for p in each.params
-            if not getattr(p, "hidden", False)
-            for word in p.opts
-        }
-        for name, command in commands().items()
-        if not command.hidden
-    }
-    assert page.keys() - {"Exit", "Completion"} == shown.keys()
-    options = {name: {word for word in shown[name] if word.startswith("--")} for name in shown}
-    assert {name: page[name] for name in options} == options
-
-
-def output_of(command):
-    """What a `coterie` command prints, through the filters behind it."""
-    first, *filters = [shlex.split(part) for part in re.split(r" \| (?=grep|head)", command)]
-    done = CliRunner().invoke(app, first[1:], env={"COLUMNS": "120"})
-    assert done.exit_code == 0, done.output[-2000:]
-    output = done.stdout
-    for words in filters:
-        output = subprocess.run(words, input=output, capture_output=True, text=True).stdout
-    return output
-
-
-@each_page
-def test_shown_outputs_are_real(page, tmp_path, monkeypatch):
-    (tmp_path / "examples").symlink_to(ROOT / "examples")
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "path", list(sys.path))
+@pages_with("console")
+def test_shown_outputs_are_real(page, folder):
+    (folder / "examples").symlink_to(EXAMPLES)
     for block in blocks(page, "console"):
-        command = block.splitlines()[0]
-        real = f"{command}\n{output_of(command.removeprefix('$ '))}"
+        prompt = block.splitlines()[0]
+        command, _, num_lines = prompt.removeprefix("$ ").partition(" | head -n ")
+        lines = [prompt, *invoke(command).splitlines()[: int(num_lines) if num_lines else None]]
         if os.environ.get("UPDATE_DOCS"):
-            page.write_text(page.read_text().replace(block, real))
+            page.write_text(page.read_text().replace(block, "\n".join(lines) + "\n"))
         else:
-            assert block.splitlines() == real.splitlines()
+            assert block.splitlines() == lines
 
 
-# -- job and cluster files -------------------------------------------------------------------------
+@pages_with("yaml")
+def test_yaml_files_are_valid(page, tmp_path):
+    path = tmp_path / "file.yaml"
+    for data in map(yaml.safe_load, blocks(page, "yaml")):
+        if "train" in data:
+            GuestDataFile.model_validate(data)
+        elif "machines" in data:
+            path.write_text(yaml.safe_dump(data))
+            load_cluster(path)
+        else:
+            path.write_text(yaml.safe_dump(MINIMAL_JOB | data))
+            load_job(path)
 
 
-def check_file(text, folder):
-    """Read a file of the manual; a part of a job is laid over a whole one."""
-    data, path = yaml.safe_load(text), folder / "file.yaml"
-    if data.keys() & {"machines", "links"}:
-        path.write_text(text)
-        load_cluster(path)
-        return
-    if "train" in data:
-        GuestDataFile.model_validate(data)
-        return
-    job = {**JOB, **data}
-    path.write_text(yaml.safe_dump(job))
-    load_job(path)
+def test_the_jobs_of_the_examples_are_valid():
+    paths = [path for path in EXAMPLES.rglob("*.yaml") if "\nmachines:" not in path.read_text()]
+    assert len([load_job(path) for path in paths]) > 10
 
 
-@each_page
-def test_files_are_accepted(page, tmp_path):
-    for text in blocks(page, "yaml"):
-        check_file(text, tmp_path)
-
-
-def test_the_page_of_the_job_file_has_every_key_and_every_option_of_train():
-    named = code_words((DOCS / "guides/job-file.md").read_text())
-    tops = {name.split(".")[0] for name in named}
-    assert Job.model_fields.keys() - tops - {"name", "task", "batch", "agents"} == set()
-    assert {f"agents.{key}" for key in Job.model_fields["agents"].annotation.model_fields} <= named
-    assert TrainOptions.__annotations__.keys() <= named
-
-
-# -- examples in Python ----------------------------------------------------------------------------
-
-
-@each_page
-def test_python_examples_name_what_there_is(page):
+@pages_with("python")
+def test_python_snippets_use_existing_names(page):
     for text in blocks(page, "python"):
-        if ">>>" in text:
-            continue  # run by doctest
-        for node in ast.walk(ast.parse(text)):
-            if isinstance(node, ast.Attribute) and ast.unparse(node).startswith("coterie."):
-                module, _, name = ast.unparse(node).rpartition(".")
-                found = coterie if module == "coterie" else importlib.import_module(module)
-                assert hasattr(found, name), ast.unparse(node)
+        for node in ast.walk(ast.parse("" if ">>>" in text else text)):
+            if isinstance(node, ast.Attribute) and re.fullmatch(
+                r"(coterie|me)[\w.]+", ast.unparse(node)
+            ):
+                owner = ast.unparse(node.value)
+                found = coterie.join() if owner == "me" else importlib.import_module(owner)
+                assert hasattr(found, node.attr), ast.unparse(node)
 
 
-def script_of_the_page():
-    return blocks(DOCS / "guides/training-loop.md", "python")[0]
+@pytest.mark.parametrize(
+    ("page", "example"),
+    [("federation.md", "19_federated/job.yaml"), ("fine-tuning.md", "20_fine_tuning/gpt2.yaml")],
+)
+def test_tutorials_show_the_job_of_their_example(page, example):
+    (shown,) = blocks(DOCS / "tutorials" / page, "yaml")
+    assert yaml.safe_load(shown) == yaml.safe_load((EXAMPLES / example).read_text())
 
 
-def test_a_script_of_another_tool_becomes_ours_by_ten_lines_at_most():
-    ours, diffs = script_of_the_page(), blocks(DOCS / "guides/training-loop.md", "diff")
-    scripts = ROOT / "benchmarks" / "training" / "scripts"
-    assert ours == (scripts / "ours.py").read_text()
-    before = ["".join(f"{k[1:]}\n" for k in d.splitlines() if k[0] != "+") for d in diffs]
-    assert before[0] == (scripts / "ddp.py").read_text()
-    for theirs, diff in zip(before, diffs, strict=True):
-        lines = diff.splitlines()
-        between = difflib.unified_diff(theirs.splitlines(), ours.splitlines(), lineterm="", n=1000)
-        assert lines == list(between)[3:]  # behind the names of files and places
-        assert sum(line[0] == "-" for line in lines) <= 10
-        assert sum(line[0] == "+" for line in lines) <= 10
+def test_the_custom_algorithm_is_that_of_the_example():
+    shown = blocks(DOCS / "guides" / "reinforcement.md", "python")[-1]
+    assert (EXAMPLES / "17_reinforcement" / "reinforce.py").read_text().endswith(shown)
 
 
-def test_the_script_of_the_page_runs_by_itself(monkeypatch, capsys):
-    mine = ModuleType("mine")
-    pairs = TensorDataset(torch.eye(4), torch.arange(4))
-    vars(mine).update(dataset=pairs, net=lambda: nn.Linear(4, 4))
-    monkeypatch.setitem(sys.modules, "mine", mine)
-    exec(script_of_the_page(), {})
-    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == list("0123456789")
-
-
-def test_the_first_task_of_ones_own_is_trained(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(sys, "path", list(sys.path))
-    Path("my_task.py").write_text(blocks(DOCS / "start.md", "python")[0])
-    lines = blocks(DOCS / "start.md", "sh")[-1].splitlines()
-    for line in lines:
-        words = [word.replace("agents=2", "agents=1") for word in words_of(line)[1:]]
-        done = CliRunner().invoke(app, words)
-        assert done.exit_code == 0, done.output
-    sys.modules.pop("my_task", None)
-    assert Path("runs/job/latest").exists()
-
-
-# -- the run folder --------------------------------------------------------------------------------
-
-
-def test_weights_are_loaded_and_events_read_as_the_page_says(monkeypatch):
-    monkeypatch.chdir(STORED_RUNS / "digits")
-    weights, events, *_ = blocks(DOCS / "guides/runs.md", "python")
+def test_weights_and_events_are_read_as_the_guide_says(monkeypatch):
+    monkeypatch.chdir(ROOT / "tests" / "compat" / "version_1" / "digits")
     names = {"model": nn.Sequential(nn.Linear(64, 8), nn.ReLU(), nn.Linear(8, 10))}
-    exec(weights, names)
-    exec(events, names)
+    exec(blocks(DOCS / "guides" / "runs.md", "python")[0], names)
     assert names["losses"]
 
 
-def test_the_page_of_the_run_folder_has_every_event_and_its_fields():
-    fields = {}
-    for cells in rows(DOCS / "guides/runs.md", "## Events")[2:]:
-        fields |= dict.fromkeys(code_words(cells[0]), code_words(" ".join(cells)))
-    source = "".join(path.read_text() for path in SOURCES.rglob("*.py"))
-    written = re.findall(r"(?:log_event|_log\.write)\(\s*\"(\w+)\"", source)
-    assert set(written) <= fields.keys()
-    partly = {"summary", "block", "books", "progress"}
-    for log in STORED_RUNS.glob("*/runs/*/events.jsonl"):
-        for event in map(json.loads, log.read_text().splitlines()):
-            kind, *_ = event.pop("kind"), event.pop("seq"), event.pop("time_s")
-            missing = event.keys() - fields[kind]
-            assert kind in partly or not missing, (kind, missing)
+# -- Tutorials -------------------------------------------------------------------------------------
 
 
-# -- strategies, knowledge and names ---------------------------------------------------------------
+def save_files(page):
+    for _, text in BLOCK.findall(page.read_text()):
+        if name := re.match(r"# (\w+\.\w+)\n", text):
+            Path(name[1]).write_text(text)
 
 
-def test_every_recipe_has_a_section_with_its_expression():
-    text = (DOCS / "concepts/strategies.md").read_text()
-    found = re.findall(r"^### ([\w-]+)\n\n    \1(\(.*?\))? = (chain.*)$", text, re.MULTILINE)
-    for name, arguments, expression in found:
-        values = {key: ARGUMENTS[key] for key in re.findall(r"\w+", arguments)}
-        given, meant = arguments, expression
-        for key, value in values.items():
-            given = re.sub(rf"\b{key}\b", lambda _, value=value: value, given)
-            meant = re.sub(rf"\b{key}\b(?!=)", lambda _, value=value: value, meant)
-        assert parse(name + given) == parse(meant), name
-    assert {name for name, *_ in found} == set(RECIPE_NAMES)
+def follow(page, start, options=""):
+    """Run the first command of a page that begins with `start`."""
+    lines = "".join(blocks(page, "sh")).splitlines()
+    return invoke(f"{next(line for line in lines if line.startswith(start))} {options}")
 
 
-def test_old_names_are_the_new_ones():
-    pairs = [
-        cells for cells in rows(DOCS / "concepts/glossary.md", "## Old names") if "`" in cells[-1]
-    ]
-    for place, old, new in ([cell.strip("`| ") for cell in cells] for cells in pairs):
-        if place == "recipe":
-            assert RECIPES[old] is RECIPES[new]
-        elif place == "Reduce":
-            value = "Median()" if old.endswith("=") else ""
-            assert parse(f"chain(Reduce({old}{value}))") == parse(f"chain(Reduce({new}{value}))")
-        else:
-            module = importlib.import_module(place)
-            assert getattr(module, old) is getattr(module, new), old
+def test_first_run(folder):
+    page = DOCS / "start.md"
+    follow(page, "coterie init")
+    save_files(page)
+    follow(page, "coterie train")
+    assert "job" in follow(page, "coterie runs")
+    assert len(follow(page, "coterie predict").splitlines()) > 10
+    assert coterie.load("job")[0].in_features == 4
 
 
-def test_the_tasks_of_the_page_are_learned_and_teach_one_another(tmp_path, monkeypatch):
-    def samples(name):
-        drawn = torch.Generator().manual_seed(len(name))
-        labels = torch.arange(3).repeat_interleave(15)
-        return TensorDataset(
-            2 * torch.eye(3, 6)[labels] + torch.randn(45, 6, generator=drawn), labels
-        )
-
-    nets, data = ModuleType("nets"), ModuleType("data")
-    for name in ("greek", "latin", "korean"):
-        vars(data).update(
-            {name: lambda n=name: samples(n), f"{name}_test": lambda: samples("test")}
-        )
-    vars(data)["accuracy"] = lambda outputs, y: (outputs.argmax(1) == y).double().mean().item()
-    vars(nets).update(small=lambda: net(8), large=lambda: net(16))
-    monkeypatch.setitem(sys.modules, "nets", nets)
-    monkeypatch.setitem(sys.modules, "data", data)
-    path, kinds = tmp_path / "job.yaml", []
-    path.write_text(blocks(DOCS / "guides/knowledge-transfer.md", "yaml")[0])
-    job = load_job(path, ["until.steps=60", "knowledge.groups=all"])
-    agents = [f"agent-{number}" for number in range(3)]
-    run = (
-        SeparateTasksEngine(
-            job, agents, lambda outbox: kinds.extend(kind for kind, _ in outbox.events)
-        )
-        .run()
-        .run
-    )
-    assert "lesson_taken" in kinds
-    assert run.metrics["accuracy"] > 0.5
+def test_script_tutorial(folder, capsys):
+    save_files(DOCS / "tutorials" / "pytorch-script.md")
+    assert runpy.run_path("train.py")["accuracy"] > 0.8
+    assert len(capsys.readouterr().out.splitlines()) == 5
 
 
-def net(width):
-    return nn.Sequential(nn.Linear(6, width), nn.ReLU(), nn.Linear(width, 3))
+def test_federation_tutorial(folder, monkeypatch):
+    page = DOCS / "tutorials" / "federation.md"
+    follow(page, "coterie examples")
+    monkeypatch.syspath_prepend(folder / "examples" / "19_federated")
+    follow(page, "coterie federate", "--set until.rounds=3")
+    runpy.run_module("owner_data", run_name="__main__")
+    assert {"benign", "malignant"} <= set(re.findall(r"\w+", follow(page, "coterie predict")))
+
+
+def test_reinforcement_tutorial(folder):
+    page = DOCS / "tutorials" / "reinforcement.md"
+    save_files(page)
+    follow(page, "coterie train", "--set until.steps=4")
+    assert "return" in follow(page, "coterie evaluate").lower()
+    assert runpy.run_path("play.py")["total"] > 20

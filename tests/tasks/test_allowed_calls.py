@@ -110,7 +110,7 @@ def test_a_script_has_to_be_shared(tmp_path):
 
 
 def test_all_names_in_the_manual_and_in_examples_are_allowed(tmp_path, module):
-    pages = [*(ROOT / "docs").glob("*.md"), *(ROOT / "examples").rglob("*.yaml")]
+    pages = [*(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.yaml")]
     texts = [page.read_text(encoding="utf-8") for page in pages]
     names = {n for text in texts for n in re.findall(r"\bcoterie(?:\.\w+)*:[A-Za-z]\w*", text)}
     names.remove("coterie.engines.ray.serve_app:build")  # for Ray's files; no job may call it

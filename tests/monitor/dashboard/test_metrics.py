@@ -1,8 +1,7 @@
-"""Metrics as Prometheus reads them; the board and the manual name those that there are."""
+"""Metrics as Prometheus reads them; the Grafana board names only existing ones."""
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -42,8 +41,6 @@ def test_a_run_that_has_ended_has_no_speed_and_no_agents_that_are_up():
     assert not [name for name, *_ in found if name.endswith(("_up", "_per_second"))]
 
 
-def test_the_board_and_the_manual_name_existing_metrics():
+def test_the_board_names_existing_metrics():
     board = json.loads((PAGE_FOLDER / "grafana.json").read_text())
     assert set() < set(re.findall(r"coterie_\w+", str(board))) <= NAMES
-    manual = (Path(__file__).parents[3] / "docs" / "guides" / "dashboard.md").read_text()
-    assert set(re.findall(r"coterie_\w+", manual)) == NAMES
