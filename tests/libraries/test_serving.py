@@ -67,5 +67,5 @@ def test_a_language_model(tmp_path):
     found = model.predict(texts("good", "bad film"))["output"]
     assert [type(each) for each in found] == [str, str]
     assert model.predict(texts("good", "bad " * 12))["output"][0] == found[0]
-    with pytest.raises(JobError, match="language model"):
+    with pytest.raises(JobError, match="generates text"):
         export_model(model, "onnx", tmp_path / "gpt.onnx")

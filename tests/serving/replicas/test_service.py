@@ -19,7 +19,7 @@ from tests.support.asgi import ask
 
 pytestmark = pytest.mark.processes
 
-SCRIPT = Path(__file__).parents[1] / "support" / "sums_replica.py"
+SCRIPT = Path(__file__).parents[2] / "support" / "sums_replica.py"
 TIMEOUT_S = 120
 REQUEST = {"inputs": [{"name": "input", "datatype": "FP32", "shape": [1, 3], "data": [1, 2, 3]}]}
 
