@@ -120,7 +120,7 @@ class Audit:
 
     @property
     def is_exact(self) -> bool:
-        """Whether every sample of every complete epoch was learned exactly once."""
+        """Whether every sample of every complete epoch was trained on exactly once."""
         return not (self.num_lost or self.num_repeated or self.num_unrecorded)
 
 
