@@ -227,7 +227,7 @@ def test_what_a_notebook_defines_is_told_where_to_go(
     sgd = functools.partial(torch.optim.SGD, lr=0.1)
     result = train(task, sgd, 4, {"steps": 2}, runs=tmp_path, show=lambda event: None)
     assert result.summary["steps"] == 2
-    with pytest.raises(JobError, match="expected model to be a function") as caught:
+    with pytest.raises(JobError, match="model must be a function") as caught:
         train(task, sgd, 4, {"steps": 2}, runs=tmp_path, agents=2)
     message = str(caught.value)
     assert "import net (model), TensorDataset (train, test), defined in this notebook." in message

@@ -122,7 +122,7 @@ def test_file_names_outside_the_checkpoint_are_refused(tmp_path: Path, name: str
 
 @pytest.mark.parametrize(("step", "keep"), [(-1, 3), (20, 0)])
 def test_invalid_numbers_are_refused(tmp_path: Path, step: int, keep: int) -> None:
-    with pytest.raises(CheckpointError, match="correct them"):
+    with pytest.raises(CheckpointError, match="Cannot save step"):
         save(tmp_path, step, FILES, {}, keep)
 
 
@@ -270,7 +270,7 @@ def test_a_file_of_another_length_is_caught(
 ) -> None:
     folder = save(tmp_path, 20, FILES, {})
     (folder / name).write_bytes(change((folder / name).read_bytes()))
-    reason = "its own SHA-256" if name == "meta.json" else "expected [0-9]+ bytes"
+    reason = "its own SHA-256" if name == "meta.json" else "[0-9]+ bytes instead of"
     with pytest.raises(CheckpointError, match=f"{name} is damaged: .*{reason}"):
         load(folder)
 
@@ -400,7 +400,7 @@ def test_an_error_anywhere_undoes_the_save(tmp_path: Path, name: str, at: int) -
     save_steps(tmp_path, 10)
     with (
         failing(name, range(at, at + 1), FULL),
-        pytest.raises(CheckpointError, match=r"step 20 .*No space left.*step-10; free [\d,]+"),
+        pytest.raises(CheckpointError, match=r"step 20 .*No space left.*step-10\. Free [\d,]+"),
     ):
         save(tmp_path, 20, FILES, {})
     assert names(tmp_path) == ["step-10"]
@@ -478,7 +478,7 @@ def tiny_disk(tmp_path: Path) -> Iterator[Path]:
 
 def test_a_real_full_disk(tiny_disk: Path) -> None:
     save_steps(tiny_disk, 10)
-    with pytest.raises(CheckpointError, match=r"step 20 .*No space left.*is step-10; free"):
+    with pytest.raises(CheckpointError, match=r"step 20 .*No space left.*is step-10\. Free"):
         save(tiny_disk, 20, {"model.safetensors": bytes(1 << 19)}, {})
     assert names(tiny_disk) == ["step-10"]
     assert load(tiny_disk).files == {"model.safetensors": b"weights of 10"}
@@ -514,7 +514,9 @@ def test_the_first_parameter_that_differs_is_named(
     wanted = ["trunk.weight (2 x 3)", "bias (a scalar)", "none"][place - 1]
     with pytest.raises(CheckpointError) as refusal:
         check_layout(LAYOUT, {"layout": describe_layout(Layout(names, shapes))})
-    assert f"parameter {place} to be {wanted}, found {found}; " in str(refusal.value)
+    assert f"parameter {place} is {found} in the checkpoint, but {wanted} in the model" in str(
+        refusal.value
+    )
 
 
 @pytest.mark.parametrize(

@@ -72,7 +72,7 @@ def test_a_log_with_an_incomplete_first_line_starts_at_zero(path: Path) -> None:
 
 
 def test_fields_cannot_replace_seq_and_time(path: Path) -> None:
-    with EventLog(path) as log, pytest.raises(CoterieError, match="found seq"):
+    with EventLog(path) as log, pytest.raises(CoterieError, match="the fields seq"):
         log.write("run", seq=7)
 
 
@@ -113,7 +113,7 @@ def test_a_full_disk_is_reported_and_leaves_no_incomplete_line(path: Path) -> No
     log = EventLog(path)
     kept, whole = log._file, log.write("a")
     log._file = FullDisk(kept, room_bytes=10)  # type: ignore[assignment]
-    with pytest.raises(CoterieError, match="No space left on device; free space"):
+    with pytest.raises(CoterieError, match=r"No space left on device\. Free some"):
         log.write("b")
     assert path.read_bytes().endswith(b"}\n")
     log._file = kept

@@ -14,5 +14,5 @@ def test_a_request_that_came_too_late_does_not_stop_the_resumed_run(tmp_path):
 
 
 def test_a_folder_that_cannot_be_written_is_named(tmp_path):
-    with pytest.raises(CoterieError, match="gone, found: No such file"):
+    with pytest.raises(CoterieError, match="gone: No such file"):
         send_request(tmp_path / "gone", "save")

@@ -115,7 +115,9 @@ def test_a_second_command_is_told_who_uses_the_folder(tmp_path: Path) -> None:
         with pytest.raises(CoterieError, match=found):
             refuse(tmp_path, folder)
         (folder / "join.key").write_text("")
-        with pytest.raises(CoterieError, match=r"coterie join 127.0.0.1:7 --key .*join\.key; or"):
+        with pytest.raises(
+            CoterieError, match=r"coterie join 127.0.0.1:7 --key .*join\.key`\. To save"
+        ):
             refuse(tmp_path, folder)
         assert find_user(folder) is not None
     assert find_user(folder) is None

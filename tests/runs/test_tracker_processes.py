@@ -64,4 +64,4 @@ def test_the_warning_about_a_tracker_hides_its_password(tmp_path, capsys):
     line = f"{tracker_processes.ERROR_PREFIX}cannot open postgresql://ann:s3cret@db/runs"
     command = [sys.executable, "-c", f"raise SystemExit({line!r})"]
     assert TrackerProcesses(tmp_path, ["mlflow"], command).close() == ["mlflow"]
-    assert "cannot open postgresql://***@db/runs;" in capsys.readouterr().err
+    assert "cannot open postgresql://***@db/runs. See" in capsys.readouterr().err

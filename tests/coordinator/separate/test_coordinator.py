@@ -254,7 +254,7 @@ def test_the_first_agent_is_awaited_while_it_loads() -> None:
         "waiting for 1 agents to build their tasks: a",
     )
     run.tick(251.0)
-    assert "found none" in run.run.failure
+    assert "agents was ready" in run.run.failure
 
 
 def test_last_states_are_awaited_while_agents_live() -> None:
