@@ -211,7 +211,7 @@ def test_two_messages_of_one_member_are_rejected(exchange: Exchange) -> None:
 
 @pytest.mark.parametrize("exchange", [e for e in REDUCES if e.least() > 3], ids=repr)
 def test_a_round_of_too_few_members_is_rejected(exchange: Exchange) -> None:
-    with pytest.raises(TrainingError, match=f"at least {exchange.required_members()} rows"):
+    with pytest.raises(TrainingError, match=f"At least {exchange.required_members()} rows"):
         exchange.combine(MESSAGES[: exchange.required_members() - 1])
 
 

@@ -105,7 +105,7 @@ def test_min_members_are_enough(rule: AggregationRule) -> None:
 @pytest.mark.parametrize("rule", [rule for rule in RULES if rule.min_members > 3], ids=repr)
 def test_one_member_fewer_is_rejected(rule: AggregationRule) -> None:
     rows = ROWS[: rule.min_members - 1]
-    with pytest.raises(TrainingError, match=f"at least {rule.min_members} rows"):
+    with pytest.raises(TrainingError, match=f"At least {rule.min_members} rows"):
         rule.combine(rows, [1.0] * len(rows))
 
 

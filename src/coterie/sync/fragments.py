@@ -15,9 +15,7 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 BUCKET_BYTES = 1 << 22  # small enough to start early, large enough that calls cost little
-LARGE_VALUES = (
-    1 << 23
-)  # 32 MiB of float32: from there on, a copy counts and a message more does not
+LARGE_VALUES = 1 << 23  # 32 MiB of float32, above which a copy costs more than extra messages
 NUM_SLICES = 16  # more slices save memory, but each one costs a link's latency
 ALIGNMENT = 64  # values, so that vectorised arithmetic rounds a slice exactly like the whole
 

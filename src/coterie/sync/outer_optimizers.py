@@ -1,6 +1,6 @@
 """Outer optimizers, which apply the combined update of local steps to the global parameters.
 
-Legend of shape suffixes: N values of the update.
+The shape suffix N stands for the values of the update.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from functools import cached_property
 from typing import Any
 
 from torch import Tensor
@@ -104,17 +105,36 @@ class RoundShares:
         self, members: tuple[str, ...], leases: Mapping[str, Lease], trust: Mapping[str, float]
     ) -> None:
         self.members, self.leases, self.trust = members, leases, trust
-        samples = {name: lease.num_samples for name, lease in leases.items()}
-        self.num_steps = {name: lease.num_steps for name, lease in leases.items()}
-        self.sample_weights = {name: num * trust.get(name, 1.0) for name, num in samples.items()}
-        self.cohort = tuple(name for name in members if name in leases)
-        self.cohort_weights = self.weights_of(self.cohort)
-        self.total_weight = sum(self.cohort_weights.values())
-        self.counted = tuple(name for name, weight in self.cohort_weights.items() if weight > 0)
-        self.ranks = {name: rank for rank, name in enumerate(sorted(leases))}
-        self.num_with_samples = sum(num > 0 for num in samples.values())
-        weighted_steps = sum(num * self.num_steps[name] for name, num in samples.items())
-        self.mean_steps = max(1.0, weighted_steps / max(1, sum(samples.values())))
+        self.cohort = tuple(filter(leases.__contains__, members))
+        self.ranks: dict[str, int] = {}
+        self.num_steps: dict[str, int] = {}
+        self.sample_weights: dict[str, float] = {}
+        self.num_with_samples = num_samples = num_weighted_steps = 0
+        self.has_samples = False  # whether any agent of the cohort has samples
+        for rank, name in enumerate(sorted(leases)):  # one pass, since it runs in every round
+            samples, steps = leases[name].num_samples, leases[name].num_steps
+            self.ranks[name], self.num_steps[name] = rank, steps
+            self.sample_weights[name] = samples * trust.get(name, 1.0)
+            self.num_with_samples += samples > 0
+            self.has_samples = self.has_samples or (samples > 0 and name in members)
+            num_samples += samples
+            num_weighted_steps += samples * steps
+        self.mean_steps = max(1.0, num_weighted_steps / max(1, num_samples))
+
+    @cached_property
+    def cohort_weights(self) -> Mapping[str, float]:
+        """The weight of each agent that is present and has a lease."""
+        return self.weights_of(self.cohort)
+
+    @cached_property
+    def total_weight(self) -> float:
+        """The sum of the cohort's weights."""
+        return sum(self.cohort_weights.values())
+
+    @cached_property
+    def counted(self) -> tuple[str, ...]:
+        """The agents of the cohort whose weight is above zero."""
+        return tuple(name for name, weight in self.cohort_weights.items() if weight > 0)
 
     def weights_of(self, cohort: tuple[str, ...]) -> dict[str, float]:
         """Return the samples of these agents, each multiplied by the trust in the agent."""

@@ -118,9 +118,10 @@ def begin_round(
         user_loop.upcoming_batches = lambda: [*batches, *_next_batches(member, data_epoch, leases)]
         user_loop.batch_ratio = _batch_ratio(member, lease, leases, user_loop.batch_size)
     member.learner.stated_weight = None
-    member.batch_in_progress = min(lease.batch, lease.num_samples)
-    sizes, shares = (lease.num_samples, lease.num_steps), member.shares(leases)
-    return RoundWork(round_number, *sizes, data_epoch=data_epoch, shares=shares, batches=batches)
+    work = RoundWork(round_number, lease.num_samples, len(batches), data_epoch=data_epoch)
+    work.shares, work.batches = member.shares(leases), batches
+    member.batch_in_progress = min(lease.batch, work.num_samples)
+    return work
 
 
 def compute(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor | Outcome]:

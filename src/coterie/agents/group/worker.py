@@ -255,8 +255,9 @@ class Worker(GroupMember):
             if self._is_outdated(block, round_number):
                 return
             is_new = self.pending is None or self.pending.contribution.work.round < round_number
-            self.cohort = self.shares(leases).cohort
-            if not any(leases[member].num_samples for member in self.cohort):
+            shares = self.shares(leases)
+            self.cohort = shares.cohort
+            if not shares.has_samples:
                 if self.pending is not None and is_new:
                     yield from finish_sync(self)  # this round may be void after it
                 else:

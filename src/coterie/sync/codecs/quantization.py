@@ -52,7 +52,7 @@ SIGN_BIT = 8  # the highest bit of a code
 
 
 def slabs(like_N: Tensor, block: int) -> Iterator[slice]:
-    """Cut a vector into slabs of whole blocks; the last may end in a shorter one.
+    """Cut a vector into slabs of whole blocks. The last slab may end with a shorter block.
 
     >>> import torch
     >>> [part.stop for part in slabs(torch.zeros(1_000_000), 1024)]

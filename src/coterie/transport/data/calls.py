@@ -33,7 +33,7 @@ SERVER_TIMEOUT_S = 60.0  # without a connection, after which the callee gives up
 # These replace a call's number. READY: the callee has connected. GOODBYE: the server has ended.
 # From the caller, READY followed by a number cancels that call.
 READY, GOODBYE = b"", b"\0"
-PING_MS, PING_TIMEOUT_MS = 2_000, 8_000  # of the connection; a busy process still responses
+PING_MS, PING_TIMEOUT_MS = 2_000, 8_000  # of the connection; a busy process still responds
 PROBE_S, PROBE_GAP_S = 0.5, 0.01  # after a connection has closed: ZeroMQ does not say whose
 
 Frames = Sequence[Any]  # bytes, or objects with the buffer protocol
