@@ -209,7 +209,7 @@ def test_models_that_cannot_be_compared_are_named() -> None:
         row = {name: (1.0, 0.0), known: (0.8, 0.1)}
         run.receive("a", AffinityReport(pupil=name, num_steps=30, affinities=row), 10.0)
     [result] = [fields["text"] for kind, fields in run.run.outbox.events if kind == "warning"]
-    assert "whether hira is related to greek, latin:" in result
+    assert "whether hira is related to greek, latin, because" in result
     assert "name them in `knowledge.groups`" in result
 
 

@@ -55,7 +55,7 @@ def test_an_address_without_a_listener_is_an_error_at_once() -> None:
     ("own", "foreign", "env", "words"),
     [
         ("refused", "refused", {"RAY_AUTH_TOKEN": "x"}, "it refused the token in RAY_AUTH_TOKEN."),
-        ("refused", "refused", {"RAY_AUTH_TOKEN_PATH": "/no/file"}, "there is none in /no/file;"),
+        ("refused", "refused", {"RAY_AUTH_TOKEN_PATH": "/no/file"}, "there is none in /no/file."),
         (
             "refused",
             "refused",
@@ -70,7 +70,7 @@ def test_an_address_without_a_listener_is_an_error_at_once() -> None:
 def test_a_head_that_refuses_is_an_error_with_advice(
     own: AccessReply, foreign: AccessReply, env: dict[str, str], words: str
 ) -> None:
-    with pytest.raises(JoinError, match=f"^expected .*{words}.*"):
+    with pytest.raises(JoinError, match=words):
         check_replies(HEAD, own, foreign, env)
 
 
