@@ -69,7 +69,10 @@ def unsized(width: int) -> nn.Module:
     [
         (Classifier(unsized), r"of `num_inputs` and `num_outputs`, but it takes \(width\)"),
         (Classifier(nn.Linear(3, 2)), "The loss could not be computed on the first 2 samples"),
-        (Classifier(lambda num_inputs, num_outputs: nn.Linear(2, 2), agents=2), "top level of a module"),
+        (
+            Classifier(lambda num_inputs, num_outputs: nn.Linear(2, 2), agents=2),
+            "top level of a module",
+        ),
     ],
 )
 def test_a_module_that_does_not_fit_is_refused(model: Any, words: str) -> None:

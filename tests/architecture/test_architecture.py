@@ -58,13 +58,18 @@ def tree(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"), str(path))
 
 
+@functools.cache
+def nodes(root: ast.AST) -> list[ast.AST]:
+    return list(ast.walk(root))
+
+
 def functions(node: ast.AST) -> Iterator[Function]:
-    return (n for n in ast.walk(node) if isinstance(n, Function))
+    return (n for n in nodes(node) if isinstance(n, Function))
 
 
 def imports(node: ast.AST) -> Iterator[str]:
     """All names that an import could load; `from a import b` gives both `a` and `a.b`."""
-    for child in ast.walk(node):
+    for child in nodes(node):
         if isinstance(child, ast.Import):
             yield from (alias.name for alias in child.names)
         elif isinstance(child, ast.ImportFrom):
@@ -77,7 +82,7 @@ def imports(node: ast.AST) -> Iterator[str]:
 
 def attributes(node: ast.AST) -> Iterator[str]:
     """All dotted accesses, such as `torch.distributed`."""
-    return (ast.unparse(n) for n in ast.walk(node) if isinstance(n, ast.Attribute))
+    return (ast.unparse(n) for n in nodes(node) if isinstance(n, ast.Attribute))
 
 
 def num_lines(function: Function) -> int:
@@ -105,7 +110,7 @@ def is_nothing(statement: ast.stmt) -> bool:
 
 def called_names(node: ast.AST) -> set[str]:
     """Plain names that are called: `eval(...)` is one, `model.eval()` is none."""
-    calls = (n.func for n in ast.walk(node) if isinstance(n, ast.Call))
+    calls = (n.func for n in nodes(node) if isinstance(n, ast.Call))
     return {function.id for function in calls if isinstance(function, ast.Name)}
 
 
@@ -113,10 +118,12 @@ def package_of(name: str) -> str:
     return ".".join(name.split(".")[:2])
 
 
+KNOWN_MODULES = {dotted(module) for module in MODULES}
+
+
 def neighbours(path: Path, name_of: Callable[[str], str]) -> set[str]:
     """Modules or packages that a module imports, also for type checking only."""
-    known = {dotted(module) for module in MODULES}
-    used = {name_of(name) for name in imports(tree(path)) if name in known}
+    used = {name_of(name) for name in imports(tree(path)) if name in KNOWN_MODULES}
     return used - {name_of(dotted(path)), "coterie"}
 
 
@@ -194,7 +201,7 @@ def test_modules_have_docstrings(path: Path) -> None:
 
 @every_module
 def test_no_failure_is_swallowed(path: Path) -> None:
-    handlers = [n for n in ast.walk(tree(path)) if isinstance(n, ast.ExceptHandler)]
+    handlers = [n for n in nodes(tree(path)) if isinstance(n, ast.ExceptHandler)]
     assert [h.lineno for h in handlers if h.type is None] == [], "bare except"
     silent = [h.lineno for h in handlers if all(is_nothing(statement) for statement in h.body)]
     assert silent == [], "except with nothing done"
@@ -242,7 +249,7 @@ def test_only_timestamps_use_the_wall_clock(path: Path) -> None:
         return
     read = [
         node.lineno
-        for node in ast.walk(tree(path))
+        for node in nodes(tree(path))
         if isinstance(node, ast.Attribute) and ast.unparse(node) in ("time.time", "time.time_ns")
     ]
     assert read == []
@@ -279,5 +286,5 @@ def test_no_package_is_pinned_twice():
 @every_module
 def test_former_modules_are_not_imported(path: Path) -> None:
     former = {f"coterie.{name}" for name in FORMER_MODULES}
-    modules = {node.module for node in ast.walk(tree(path)) if isinstance(node, ast.ImportFrom)}
+    modules = {node.module for node in nodes(tree(path)) if isinstance(node, ast.ImportFrom)}
     assert modules & former == set()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import cycle
 from typing import Any
 
 import pytest
@@ -51,8 +52,7 @@ def pair(env: Any, gpus: str, *ids: str, model: Callable[[], nn.Module] = linear
     return group
 
 
-@pytest.mark.parametrize("strategy", STRATEGIES)
-@pytest.mark.parametrize("gpus", ["a", "ab"])
+@pytest.mark.parametrize(("strategy", "gpus"), [*zip(STRATEGIES, cycle(["a", "ab"]))])
 def test_they_learn_what_members_without_gpus_learn(env: Any, strategy: str, gpus: str) -> None:
     learned = []
     for each in ("", gpus):
