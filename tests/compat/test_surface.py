@@ -19,6 +19,7 @@ from typer.testing import CliRunner
 
 import coterie
 from coterie.cli import app
+from coterie.former_names import JOB_KEYS
 from coterie.sync.exchange import LinkSpeed
 from coterie.types import Layout, Message, StepContext
 
@@ -48,8 +49,15 @@ RENAMED = {
     for old, new in names.items()
 }
 RENAMED |= {f"{module}.Strategy(pieces)": "transforms" for module in ("coterie", "coterie.sync")}
+RENAMED["coterie.tasks.reinforcement.Steps.returns(discount)"] = "gamma"
 # ALIASED: the new name has the old one's place, and the old one is still accepted by name.
 ALIASED = {f"{name}(law)": "rule" for name in ("Reduce", "coterie.Reduce", "coterie.sync.Reduce")}
+ALIASED |= {
+    f"{module}.{name}({old})": new
+    for module in ("coterie", "coterie.tasks.reinforcement")
+    for name in ("DQN", "IPPO", "MAPPO", "PPO", "SAC", "SelfPlay")
+    for old, new in JOB_KEYS["task.algorithm.with"].items()
+}
 
 STARRED = {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
 
