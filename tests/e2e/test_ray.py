@@ -140,6 +140,6 @@ def test_why_a_replica_of_ray_serve_cannot_begin_is_said(desk: Any, home: Path) 
     options = ("--engine", "ray", "--ray-address", "local", "--port", 0, "--runs", desk.runs)
     finished = desk.finish(desk.start("serve", "double", "--model", "doubling:nett", *options))
     assert finished.code == 2
-    assert "could not open the model: expected" in finished.err
+    assert "could not open the model: Cannot load" in finished.err
     assert "nett" in finished.err
     assert not desk.await_empty()
