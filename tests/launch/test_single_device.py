@@ -210,7 +210,7 @@ def test_the_outcome_is_shown_although_nothing_was_predicted(tmp_path: Path) -> 
     screen = PlainScreen(shown)
     for event in events:
         screen.show(event)
-    assert "One device needs no synchronisation" in shown.getvalue()
+    assert "reached 2 epochs" in shown.getvalue()
     assert "–" not in shown.getvalue()
 
 
@@ -278,7 +278,7 @@ def test_torch_loads_the_weights_of_a_checkpoint(tmp_path: Path) -> None:
     [
         (setup(model=lambda: nn.Sequential(nn.Linear(4, 2))), "a checkpoint of another model"),
         (setup(SGD), "optimizer Adam, but the job uses SGD"),
-        (setup(inputs=INPUTS[:20]), "expected the 30 training samples of the checkpoint, found 20"),
+        (setup(inputs=INPUTS[:20]), "trained on 30 samples, but the dataset has 20"),
     ],
     ids=["model", "optimizer", "dataset"],
 )

@@ -82,7 +82,7 @@ def script_job(
 
     >>> job = script_job(Path(__file__), ["--lr", "0.1"], {"agents": 3})
     >>> job.name, job.agents.local, job.script.args
-    ('launch', 3, ['--lr', '0.1'])
+    ('choose_trainer', 3, ['--lr', '0.1'])
     """
     data: dict[str, Any] = {
         "name": re.sub(r"[^A-Za-z0-9_-]", "-", path.stem),

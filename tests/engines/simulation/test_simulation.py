@@ -449,7 +449,7 @@ def test_another_model_optimizer_or_data_set_is_refused() -> None:
         task=supervised(lambda: nn.Sequential(nn.Linear(4, 3)))
     )
     assert "optimizer Adam, but the job uses SGD" in refused(optimizer=sgd)
-    assert "expected the 60 training samples of the checkpoint, found 50" in refused(
+    assert "trained on 60 samples, but the dataset has 50" in refused(
         task=supervised(lambda: nn.Linear(4, 3), INPUTS[:50])
     )
 
