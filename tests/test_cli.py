@@ -310,7 +310,7 @@ class TestCluster:
         monkeypatch.setattr(plan_and_simulate, "measure", lambda job: JobStepCost(0.5, 0.25))
         monkeypatch.setattr(resources, "achieved_cores", lambda: 0.01)
         result = coterie("plan", self.JOB, "--cluster", self.HOME, "--measure")
-        assert "the measured steps are too slow: 0.01 cores obtained" in result.stdout
+        assert "steps are too slow: a short test obtained only 0.01" in result.stdout
 
     def test_plan_allocates_machines_to_several_jobs(self) -> None:
         shared = EXAMPLES / "07_two_jobs"
@@ -332,7 +332,7 @@ class TestCluster:
     def test_place_shows_which_machines_answer(self) -> None:
         path = EXAMPLES / "08_requests" / "cluster.yaml"
         result = coterie("place", path)
-        assert (result.exit_code, result.stdout.startswith("Requests: 16 a second")) == (0, True)
+        assert (result.exit_code, result.stdout.startswith("Requests: 16 per second")) == (0, True)
         reply = last_json(coterie("place", path, "--json"))
         assert reply["places"].keys() == {"camera", "edge", "cloud"}
         assert reply["no_load_s"] < reply["expected_s"]

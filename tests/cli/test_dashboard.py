@@ -35,7 +35,7 @@ def test_it_listens_on_loopback_and_prints_only_a_token_that_it_made(
 @pytest.mark.parametrize(
     ("words", "variables", "message"),
     [
-        ("dashboard nowhere", {}, "found 'nowhere'"),
+        ("dashboard nowhere", {}, "'nowhere' is neither a run folder"),
         ("dashboard --port {}", {}, "Choose another address with --port"),
         ("dashboard", {"PORT": "http"}, "COTERIE_DASHBOARD_PORT must be a number"),
         ("dashboard", {"TOKEN": "short"}, "at least 8"),
