@@ -22,7 +22,7 @@ from tests.support.refusals import refusal
         (FEDERATION, "--address host", "HOST:PORT"),
         (RUN, "--replicas 3 --max-replicas 2", "--max-replicas"),
         (RUN, "--step 99999", "no checkpoint of step"),
-        ("no-such-run", "", "the folder of a run"),
+        ("no-such-run", "", "neither a run folder"),
     ],
 )
 def test_what_cannot_work_is_refused_before_anything_is_written(tmp_path, source, options, said):
