@@ -36,7 +36,6 @@ if TYPE_CHECKING:
     from coterie.serving.http.app import ServingApp
     from coterie.serving.replicas.invitation import Invitation
     from coterie.serving.replicas.pool import ReplicaPool
-    from coterie.serving.source import Source
     from coterie.transport.control.keys import JoinKey
 
 PACKAGES = ("httptools", "orjson", "prometheus_client", "uvicorn")
@@ -160,7 +159,7 @@ def _application(
         yield app
 
 
-def serve_with_replicas(session: ServeSession, source: Source) -> None:
+def serve_with_replicas(session: ServeSession, source: sources.Source) -> None:
     """Serve requests with several replica processes until this process is stopped."""
     from coterie.serving.replicas.service import ReplicaService
 
@@ -210,7 +209,7 @@ def _arguments(options: ServeOptions, runs: Path) -> Iterator[str]:
     yield f"--runs={runs}"
 
 
-def invite(session: ServeSession, source: Source) -> Invitation | None:
+def invite(session: ServeSession, source: sources.Source) -> Invitation | None:
     """Return the invitation that lets other machines join, or None without `--listen`."""
     from coterie.serving.replicas.invitation import Invitation
 

@@ -46,7 +46,8 @@ def _value(job: AnyJob, path: str) -> Any:
         if field is None:
             return None
         value = getattr(value, key)
-    return None if value == field.get_default(call_default_factory=True) else value
+        default = field.get_default(call_default_factory=True)
+    return None if value == default else value
 
 
 def _setting(

@@ -29,7 +29,7 @@ _SYSTEM_NAMES = {"__macosx", "thumbs.db", "desktop.ini", "@eadir", "$recycle.bin
 def decode_image(raw: RawImage) -> Any:
     """Return an upright PIL image from a file's bytes, their base64 text, or pixels."""
     require_package("PIL", "an image")
-    from PIL import Image, ImageOps
+    from PIL import Image, ImageOps, UnidentifiedImageError
 
     if isinstance(raw, np.ndarray):
         return Image.fromarray(raw)
@@ -41,7 +41,7 @@ def decode_image(raw: RawImage) -> Any:
     except Image.DecompressionBombError as error:
         raise JobError(f"The image is too large. Scale it down. {error}") from None
     except (OSError, SyntaxError, ValueError) as error:
-        reason = "unknown format" if isinstance(error, Image.UnidentifiedImageError) else error
+        reason = "unknown format" if isinstance(error, UnidentifiedImageError) else error
         raise JobError(
             f"The data cannot be decoded as an image ({reason}). Use an intact PNG or JPEG file."
         ) from error

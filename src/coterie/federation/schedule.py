@@ -66,7 +66,7 @@ def _read_rates(optimizer: Optimizer) -> tuple[GroupRates, ...]:
     """Return each group's rate, and its momentum if the scheduler cycles it, as OneCycleLR does."""
     rates = []
     for group in optimizer.param_groups:
-        momentum = group["betas"][0] if "betas" in group else group.get("momentum")
+        momentum: Any = group["betas"][0] if "betas" in group else group.get("momentum")
         is_cycled = momentum is not None and "max_momentum" in group
         rates.append(
             GroupRates(max(0.0, float(group["lr"])), float(momentum) if is_cycled else None)

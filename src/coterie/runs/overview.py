@@ -54,7 +54,9 @@ def overview_of(folder: Path) -> RunOverview:
     scores = best or next(filter(None, map(run_metrics, reversed(events))), {})
     num_bytes = sum(path.lstat().st_size for path in folder.rglob("*"))
     state = _state(folder, events)
-    progress = next((each for each in reversed(events) if each.get("kind") == "progress"), {})
+    progress: dict[str, Any] = next(
+        (e for e in reversed(events) if e.get("kind") == "progress"), {}
+    )
     return RunOverview(folder, num_bytes, log.stat().st_mtime, state, scores, bool(best), progress)
 
 

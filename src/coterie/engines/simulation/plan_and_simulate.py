@@ -229,7 +229,9 @@ def _with_few_states(data: CheckpointData) -> CheckpointData:
 
 def _summary(result: SimulationResult, folder: Path) -> events.Summary:
     counts = audit(StoredEvents(folder / EVENTS_FILE))
-    outcome = next((e for e in reversed(result.events) if e["kind"] == "outcome"), {})
+    outcome: dict[str, Any] = next(
+        (e for e in reversed(result.events) if e["kind"] == "outcome"), {}
+    )
     return events.Summary(
         **result.summary,
         predicted_per_s=outcome.get("predicted_per_s"),

@@ -112,7 +112,7 @@ class Connection(HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self.scope = None  # breaks a cycle
+        self.scope = None  # type: ignore[assignment]  # breaks a cycle
         if self._task is not None:
             self._task.cancel(CLIENT_LEFT)
         self._turns.end_turn(self)

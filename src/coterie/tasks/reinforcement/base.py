@@ -27,8 +27,8 @@ from coterie.tasks.environments import EnvironmentSource, Spaces, make_environme
 from coterie.tasks.environments.make import Versioned, describe
 from coterie.tasks.environments.probe import resolve_bytes
 from coterie.tasks.hooks import TrainingHooks
-from coterie.tasks.reinforcement.episodes import Act, Episodes, play_episodes, record_episode
-from coterie.tasks.reinforcement.masks import call_policy
+from coterie.tasks.reinforcement.episodes import Episodes, play_episodes, record_episode
+from coterie.tasks.reinforcement.masks import Act, call_policy
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.samples import device_of, eval_mode
 from coterie.types import Batch

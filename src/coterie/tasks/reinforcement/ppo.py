@@ -23,7 +23,7 @@ from coterie.tasks.reinforcement.actor_critic import (
 )
 from coterie.tasks.reinforcement.base import GradientClipping, ReinforcementTask
 from coterie.tasks.reinforcement.cells import is_recurrent
-from coterie.tasks.reinforcement.episodes import Act
+from coterie.tasks.reinforcement.masks import Act
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.segments import (
     Experience,
