@@ -305,24 +305,7 @@ def describe_serving_plan(plan: ServingPlan) -> Iterator[str]:
         f"HOST:PORT{stages}"
     )
     if plan.is_split:
-        assert plan.split is not None
-        yield (
-            f"Chosen: split the model, with {plan.split.describe()}. A request is predicted to "
-            f"take {format_duration(plan.split.expected_s)}."
-        )
-        for stage in plan.split.stages:
-            machines = f"{stage.num_machines:,} × " if stage.num_machines > 1 else ""
-            num = f"{len(stage.layers)} layers" if len(stage.layers) > 1 else "one layer"
-            yield (
-                f"Estimated: {machines}{stage.kind} takes {format_duration(stage.seconds)} for "
-                f"{num}."
-            )
-        yield f"Estimated: data transfers take {format_duration(plan.split.transfer_s)}."
-        if plan.whole is None:
-            yield f"Rejected: the whole model on each machine. {plan.refusal}"
-        else:
-            whole_s = format_duration(plan.whole.expected_s)
-            yield f"Rejected: the whole model on each machine, at {whole_s} per request."
+        yield from _describe_split(plan)
         return
     assert plan.whole is not None
     yield "Chosen: the whole model on each serving machine."
@@ -339,6 +322,26 @@ def describe_serving_plan(plan: ServingPlan) -> Iterator[str]:
             "Rejected: splitting the model: "
             f"{plan.refusal.rstrip('.') or 'one machine is faster than several'}."
         )
+
+
+def _describe_split(plan: ServingPlan) -> Iterator[str]:
+    assert plan.split is not None
+    yield (
+        f"Chosen: split the model, with {plan.split.describe()}. A request is predicted to "
+        f"take {format_duration(plan.split.expected_s)}."
+    )
+    for stage in plan.split.stages:
+        machines = f"{stage.num_machines:,} × " if stage.num_machines > 1 else ""
+        num = f"{len(stage.layers)} layers" if len(stage.layers) > 1 else "one layer"
+        yield (
+            f"Estimated: {machines}{stage.kind} takes {format_duration(stage.seconds)} for {num}."
+        )
+    yield f"Estimated: data transfers take {format_duration(plan.split.transfer_s)}."
+    if plan.whole is None:
+        yield f"Rejected: the whole model on each machine. {plan.refusal}"
+    else:
+        whole_s = format_duration(plan.whole.expected_s)
+        yield f"Rejected: the whole model on each machine, at {whole_s} per request."
 
 
 def _too_large(cluster: Cluster, model_bytes: int) -> str:
