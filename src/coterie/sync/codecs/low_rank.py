@@ -117,7 +117,7 @@ class PowerSGD(Sketch):
         """Estimate the progress per sample as 1 − 1.4 / (1 + rank).
 
         Rank 2 kept SGD's accuracy in long runs (Vogels et al. 2019). In runs of 150 to 300 steps
-        rank 2 kept 0.52 of the progress and rank 4 0.63 (docs/benchmarks.md).
+        rank 2 kept 0.52 of the progress and rank 4 0.63.
         """
         return 1 - 1.4 / (1 + self.rank)
 
