@@ -453,6 +453,7 @@ class TestTrain:
         ("words", "message"),
         [
             (["--resume"], "no run named first in"),
+            (["--resume"], "Omit --resume"),
             (["--resume", "--resume-from", "x"], "--resume cannot be combined with --resume-from"),
             (["--set", "bacth=3"], "Did you mean 'batch'?"),
         ],

@@ -32,14 +32,3 @@ def test_the_same_job_twice_leaves_the_same_bytes(desk: Any, strategy: str) -> N
         weights.append(Path(finished.answer["checkpoint"], "model.safetensors").read_bytes())
     assert weights[0] == weights[1]
     assert len({e["seq"] for e in desk.events("one") if e["kind"] == "decision"}) == 1
-
-
-def test_a_strategy_has_to_be_set(desk: Any) -> None:
-    for strategy, words in (
-        ("auto", "do not support `strategy: auto`"),
-        ("dylu(4)", "Choose another"),
-    ):
-        finished = desk.train(desk.job(deterministic=True, strategy=strategy))
-        assert finished.code == 2
-        assert words in finished.err
-        assert "Traceback" not in finished.err

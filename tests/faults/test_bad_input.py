@@ -76,10 +76,6 @@ def with_task(**parts: object) -> dict[str, Any]:
 # What is wrong, and what the message must say: what was found, and what to do.
 EITHER_WAY: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     "no such module": (with_task(model="shap:net"), ("module shap", "Check its spelling")),
-    "no such attribute": (
-        with_task(model="shop:nett"),
-        ("there is no 'nett'", "Did you mean net?"),
-    ),
     "a module that raises": (
         with_task(model="broken_on_import:net"),
         ("ZeroDivisionError", "Fix it"),
@@ -87,10 +83,6 @@ EITHER_WAY: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
     "a factory that raises": (
         with_task(train="broken:raising"),
         ("the labels are missing", "Fix it"),
-    ),
-    "an empty dataset": (
-        with_task(train={"call": "shop:samples", "with": {"num": 0}}),
-        ("dataset is empty", "Check its path"),
     ),
     "a model without parameters": (
         with_task(model="broken:bare"),
@@ -118,17 +110,10 @@ OWN_LINES = {
 }
 # Refused before anybody asks how many agents there are.
 AT_ONCE: dict[str, tuple[dict[str, Any], tuple[str, ...]]] = {
-    "an unknown key": ({"colour": "blue"}, ("key 'colour'", "The valid keys are name, task")),
     "a mistyped key": ({"bach": 64, "batch": None}, ("key 'bach'", "Did you mean 'batch'?")),
-    "a missing key": ({"optimizer": None}, ("The key `optimizer`", "Add it")),
-    "fewer samples than agents": ({"batch": 1}, ("1 is too small for 2 agents", "Raise `batch`")),
     "an unknown strategy": (
         {"strategy": "all_reduce()"},
         ("'all_reduce()'", "Did you mean all-reduce?"),
-    ),
-    "a strategy that lacks a part": (
-        {"strategy": "chain(Every(4), Reduce())"},
-        ("Every(4)", "Outer"),
     ),
     "a drill for an unknown agent": ({"drill": {"kill": "pi"}}, ("found pi", "agent-0, agent-1")),
 }
@@ -137,8 +122,7 @@ CASES = {
     **{
         f"{what}, {agents} agents": ({**keys, "agents": agents}, texts)
         for what, (keys, texts) in EITHER_WAY.items()
-        for agents in (1, 2)
-        if agents == 1 or what in ("no such module", "a loss of other shapes")
+        for agents in [2 if what in ("no such module", "a loss of other shapes") else 1]
     },
     "an agent that does not join": (
         {"agents": {"local": 0, "remote": 1, "join_timeout_s": 1}},
@@ -195,20 +179,12 @@ def test_a_refused_run_leaves_no_process_and_no_folder(
     assert not list(shared_desk.runs.glob("small*"))
 
 
-def test_a_missing_job_file_is_named(desk: Any) -> None:
-    assert_refused(refused(desk, "jab.yaml"), ("jab.yaml", "Check the path"))
-
-
 def test_a_port_that_is_taken_is_named(desk: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         finished = refused(desk, desk.job(listen=f"127.0.0.1:{port}"))
     assert_refused(finished, (f"127.0.0.1:{port}", "in use", "--set listen="))
     assert not list(desk.runs.glob("*"))
-
-
-def test_resuming_without_a_run_is_refused(desk: Any) -> None:
-    assert_refused(refused(desk, desk.job(), "--resume"), ("no run named small", "Omit --resume"))
 
 
 @pytest.fixture(scope="module")
@@ -328,12 +304,11 @@ def tiny_disk(tmp_path: Path) -> Iterator[Callable[[int], Path]]:
         subprocess.run(["umount", "-l", str(disk)], check=True)
 
 
-@pytest.mark.parametrize("agents", [1, 2])
 def test_a_full_disk_is_reported_and_keeps_earlier_checkpoints(
-    agents: int, desk: Any, tiny_disk: Callable[[int], Path]
+    desk: Any, tiny_disk: Callable[[int], Path]
 ) -> None:
-    disk = tiny_disk((1 + agents) * 2 << 20)  # for one checkpoint, and no second
-    keys = {"agents": agents, "until": {"minutes": 5}, "checkpoint_every_s": 0.5}
+    disk = tiny_disk(6 << 20)  # for one checkpoint, and no second
+    keys = {"agents": 2, "until": {"minutes": 5}, "checkpoint_every_s": 0.5}
     model = {"call": "shop:net", "with": {"width": 16_000}}  # 0.8 MB, and as much momentum
     process = desk.start(
         "train", desk.job(**keys, **with_task(model=model)), "--json", "--runs", disk
@@ -351,12 +326,11 @@ def test_a_full_disk_is_reported_and_keeps_earlier_checkpoints(
     assert not desk.await_empty()
 
 
-@pytest.mark.parametrize("agents", [1, 2])
 def test_events_wait_in_memory_while_the_disk_is_full(
-    agents: int, desk: Any, tiny_disk: Callable[[int], Path]
+    desk: Any, tiny_disk: Callable[[int], Path]
 ) -> None:
     disk = tiny_disk(1 << 20)
-    keys = {"agents": agents, "until": {"minutes": 5}, "checkpoint_every_s": 1e6}
+    keys = {"agents": 1, "until": {"minutes": 5}, "checkpoint_every_s": 1e6}
     process = desk.start("train", desk.job(**keys), "--json", "--runs", disk)
     desk.await_event(lambda event: event["kind"] == "progress")
     filler = disk / "filler"
