@@ -221,6 +221,13 @@ def pytest_collection_finish():
     gc.freeze()  # else each full collection searches all modules and tests: half a second
 
 
+@pytest.fixture(scope="module", autouse=True)
+def _freeze_imported_modules() -> None:
+    """Keep full garbage collections short although earlier tests have imported large libraries."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True)
 def _as_many_threads_as_before() -> Iterator[None]:
     """Fail a test that leaves torch with more threads: all later ones would wait for them."""

@@ -78,7 +78,9 @@ def test_the_same_inputs_give_the_same_outputs(harness, job, strategy):
 
 
 def test_a_silent_member_is_suspected_early_and_evicted_late(harness):
-    h = harness(until={"epochs": 1e4}).run_until_training()
+    h = harness(until={"epochs": 1e4})
+    h.default_sample_s = 0.005
+    h.run_until_training()
     h.silent.add("b")
     began_s = h.now_s
     h.run_until(lambda: h.events_of("agent", state="suspected"))
@@ -259,9 +261,11 @@ def test_a_failure_ends_the_run_once_and_for_good(harness):
 # Suspected early, taken back by itself
 
 
-def suspect(harness, name="b", **options):
+def suspect(harness, name="b", sample_s=0.001, **options):
     """A run in which one member is silent and suspected."""
-    h = harness(**{"until": {"epochs": 1e4}, **options}).run_until_training()
+    h = harness(**{"until": {"epochs": 1e4}, **options})
+    h.default_sample_s = sample_s
+    h.run_until_training()
     h.silent.add(name)
     h.run_until(lambda: h.events_of("agent", member=name, state="suspected"))
     return h
@@ -439,7 +443,7 @@ def test_reports_of_a_suspected_member_are_ignored_until_it_rejoins(harness):
 
 
 def evict(harness, **options):
-    h = suspect(harness, **options)
+    h = suspect(harness, sample_s=0.01, **options)  # Fewer rounds pass until the eviction.
     h.run_until(lambda: h.run.outbox.evicted)
     assert h.run.outbox.evicted == ["b"]
     h.run.outbox.evicted.clear()

@@ -105,9 +105,8 @@ def test_a_loss_at_any_point_costs_no_sample_and_no_step(harness, phase, victim)
     )
 
 
-@pytest.mark.parametrize("victim", ["a", "b", "c"])
 @pytest.mark.parametrize("phase", PHASES[:-1], ids=lambda phase: phase.__name__)
-@pytest.mark.parametrize("answers", [0, 3, 8])
+@pytest.mark.parametrize(("victim", "answers"), [("a", 0), ("a", 8), ("b", 3), ("c", 0), ("c", 3)])
 def test_a_second_loss_during_recovery_costs_no_sample(harness, phase, victim, answers):
     h = harness(4).connect()
     h.run_until_sent(phase)

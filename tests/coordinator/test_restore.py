@@ -95,8 +95,16 @@ def commit_without_c(h: Any) -> None:
             h.step()
 
 
-@pytest.mark.parametrize("happen", [do_nothing, lose_a_member, silence_a_member, commit_without_c])
-@pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(4)"])
+@pytest.mark.parametrize(
+    ("strategy", "happen"),
+    [
+        ("all-reduce", lose_a_member),
+        ("all-reduce", commit_without_c),
+        ("local-sgd(4)", do_nothing),
+        ("local-sgd(4)", silence_a_member),
+        ("local-sgd(4)", commit_without_c),
+    ],
+)
 def test_the_ledger_can_be_restored_at_every_moment(harness, happen, strategy):
     h, seen = watched(harness, 3, happen, strategy=strategy, until={"epochs": 8.0})
     assert len(seen) > 20

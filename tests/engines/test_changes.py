@@ -131,25 +131,22 @@ def best_per_s(where: World, strategy: str, members: Iterable[str]) -> float:
 
 
 @pytest.mark.usefixtures("still")
-@pytest.mark.parametrize("factor", [3.0, 1 / 3])
+@pytest.mark.parametrize(("factor", "phase"), [(3.0, 0.1), (1 / 3, 0.6)])
 @pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(8)", "dylu(16)", "auto"])
 def test_a_plan_is_close_to_the_best_within_five_rounds_of_a_change(
-    strategy: str, factor: float
+    strategy: str, factor: float, phase: float
 ) -> None:
     every = 1 if strategy in ("all-reduce", "auto") else 16
-    for phase in (0.1, 0.6):
-        at_s = STEADY_S + phase * SHORT_S * every
-        until_s = at_s + 7 * SHORT_S * every * max(1.0, factor)
-        events = play(
-            strategy, alike(), Fault("a", at_s, kind="slow", factor=factor), until_s=until_s
-        )
-        now = alike().with_device(slowed(alike().device("a"), factor))
-        first = of(events, "decision")[0]["chosen"]
-        left = per_s(now, first["strategy"], first["shares"])
-        assert left < 0.9 * best_per_s(now, first["strategy"], first["shares"])
-        found = bad_rounds(events, at_s, now)
-        assert found is not None
-        assert found <= 5
+    at_s = STEADY_S + phase * SHORT_S * every
+    until_s = at_s + 7 * SHORT_S * every * max(1.0, factor)
+    events = play(strategy, alike(), Fault("a", at_s, kind="slow", factor=factor), until_s=until_s)
+    now = alike().with_device(slowed(alike().device("a"), factor))
+    first = of(events, "decision")[0]["chosen"]
+    left = per_s(now, first["strategy"], first["shares"])
+    assert left < 0.9 * best_per_s(now, first["strategy"], first["shares"])
+    found = bad_rounds(events, at_s, now)
+    assert found is not None
+    assert found <= 5
 
 
 @pytest.mark.usefixtures("still")
@@ -234,7 +231,7 @@ def test_speeds_return_after_a_temporary_fault() -> None:
         fault = Fault("a", 1.0, recover_after_s=2.0, kind=kind, factor=8.0)  # type: ignore[arg-type]
         simulation = Simulation(job("all-reduce", 1e6), LearnerSetup(NET, sgd), world(), [fault])
         seen = [simulation._world]
-        for _ in range(3000):
+        while simulation._now_s < 6.0:
             simulation._process_next_event()
             if simulation._world != seen[-1]:
                 seen.append(simulation._world)

@@ -53,11 +53,11 @@ def test_a_change_of_strategy_waits_until_the_server_has_closed_its_rounds(
 ) -> None:
     """The server knows one strategy; a link that becomes 1000 times slower needs another one."""
     narrow = Fault("a", 4.0, None, "narrow", 1e5)
-    run = played("auto", [narrow], num_epochs=80.0, engine=cut_off((("a", "b"),)))
+    run = played("auto", [narrow], num_epochs=50.0, engine=cut_off((("a", "b"),)))
     sentences = {block["strategy"] for block in run.of("block")}
     assert len(sentences) > 1
     assert run.of("error") == run.of("offence") == []
-    assert finished_epochs(run.audit) == tuple(range(80))
+    assert finished_epochs(run.audit) == tuple(range(50))
 
 
 @settings(max_examples=12)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 import pytest
@@ -85,6 +86,12 @@ def ends_at(made: Job, pace_s: tuple[float, ...], engine: Callable[..., Any] = S
     return {name: worker.learner.vector() for name, worker in outcome.workers.items()}
 
 
+@cache
+def undisturbed(strategy: str) -> Any:
+    """Return the final parameters of a strategy on the quick machines, which tests share."""
+    return ends_at(job(strategy=strategy), QUICK)
+
+
 def equal(first: dict[str, torch.Tensor], second: dict[str, torch.Tensor]) -> bool:
     assert first.keys() == second.keys()
     return all(torch.equal(value, second[name]) for name, value in first.items())
@@ -93,7 +100,7 @@ def equal(first: dict[str, torch.Tensor], second: dict[str, torch.Tensor]) -> bo
 @pytest.mark.parametrize("strategy", STRATEGIES)
 def test_machines_of_other_speeds_end_with_the_same_bits(strategy: str) -> None:
     made = job(strategy=strategy)
-    assert equal(ends_at(made, QUICK), ends_at(made, SLOW))
+    assert equal(undisturbed(strategy), ends_at(made, SLOW))
 
 
 def test_without_it_the_results_differ() -> None:
@@ -104,8 +111,9 @@ def test_without_it_the_results_differ() -> None:
 def test_shares_follow_the_given_speeds() -> None:
     agents = {"speeds": [4, 2, 1]}
     made = job(strategy="local-sgd(2)", agents=agents)
-    assert equal(ends_at(made, QUICK), ends_at(made, SLOW))
-    assert not equal(ends_at(made, QUICK), ends_at(job(strategy="local-sgd(2)"), QUICK))
+    quick = ends_at(made, QUICK)
+    assert equal(quick, ends_at(made, SLOW))
+    assert not equal(quick, undisturbed("local-sgd(2)"))
 
 
 @pytest.mark.parametrize(
@@ -117,12 +125,11 @@ def test_a_death_in_the_same_round_leads_to_the_same_result(strategy: str, numbe
     first = ends_at(made, QUICK, engine)
     assert first.keys() == {"agent-0", "agent-2"}
     assert equal(first, ends_at(made, SLOW, engine))
-    assert not equal(first, {n: v for n, v in ends_at(made, QUICK).items() if n in first})
+    assert not equal(first, {n: v for n, v in undisturbed(strategy).items() if n in first})
 
 
 def test_another_seed_is_another_run() -> None:
-    made = {seed: job(strategy="all-reduce", seed=seed) for seed in (0, 1)}
-    assert not equal(ends_at(made[0], QUICK), ends_at(made[1], QUICK))
+    assert not equal(undisturbed("all-reduce"), ends_at(job(strategy="all-reduce", seed=1), QUICK))
 
 
 @pytest.mark.parametrize("strategy", STRATEGIES[:2])
@@ -135,4 +142,4 @@ def test_a_member_that_computes_for_long_is_kept(strategy: str) -> None:
     made = job(strategy=strategy)
     disturbed = ends_at(made, QUICK, engine)
     assert disturbed.keys() == {"agent-0", "agent-1", "agent-2"}
-    assert equal(ends_at(made, QUICK), disturbed)
+    assert equal(undisturbed(strategy), disturbed)

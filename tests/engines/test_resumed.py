@@ -142,7 +142,7 @@ def test_each_member_has_its_own_dropout() -> None:
     ("strategy", "names"), [("all-reduce-int8", "a"), ("streaming-diloco(4, 2)", "abcd")]
 )
 def test_other_members_resume_and_reach_a_similar_loss(strategy: str, names: str) -> None:
-    long, short = {"epochs": 16.0}, {"steps": 64.0}
+    long, short = {"epochs": 8.0}, {"steps": 32.0}
     undisturbed, stopped = played(job(strategy, long)), played(job(strategy, short))
     then = played(job(strategy, long), names, stopped.checkpoints[-1])
     before = stopped.summary["metrics"]["test_loss"]

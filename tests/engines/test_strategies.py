@@ -65,7 +65,8 @@ WRITTEN = [
     "tiers(2, 2)",
 ]
 STRATEGIES = [*NAMED.values(), *WRITTEN]
-every_sentence = pytest.mark.parametrize("strategy", STRATEGIES)
+SURVIVORS = [s for s in STRATEGIES if parse(s).min_members == 1]
+UNDER_WAY_S = 2.3  # the first round is over by then, four epochs are not
 
 
 def stays_equal(strategy: str) -> bool:
@@ -83,12 +84,20 @@ def test_every_recipe_is_tested() -> None:
     assert all(text.partition("(")[0] == name for name, text in NAMED.items())
 
 
-@every_sentence
-def test_it_learns_each_sample_exactly_once(played: Play, strategy: str) -> None:
-    run = played(strategy, num_epochs=6.0)
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_it_trains_on_each_sample_once_while_a_member_dies_and_returns(
+    played: Play, strategy: str
+) -> None:
+    """Nobody dies under a strategy that needs several members."""
+    faults = [Fault("b", UNDER_WAY_S, 0.1)] if strategy in SURVIVORS else []
+    num_epochs = 9 if faults else 6
+    run = played(strategy, faults, num_epochs=float(num_epochs))
     assert run.run.is_done
     assert run.of("error") == run.of("offence") == []
-    assert finished_epochs(run.audit) == tuple(range(6))
+    assert finished_epochs(run.audit) == tuple(range(num_epochs))
+    assert run.outcome.summary["kills_survived"] == run.outcome.summary["rejoined"] == len(faults)
+    assert not faults or run.run.membership.group.members[-1] == "b"
+    assert set(run.outcome.workers) == {"a", "b", "c"}
     losses = [event["loss"] for event in run.of("epoch")]
     assert losses[-1] < 0.8 * losses[0]
     assert run.outcome.summary["accuracy"] > 0.7
@@ -118,7 +127,6 @@ def test_gossiping_members_differ_but_stay_close(played: Play, strategy: str) ->
 # Whatever dies
 
 
-SURVIVORS = [s for s in STRATEGIES if parse(s).min_members == 1]
 waits = st.lists(
     st.tuples(
         st.floats(0.02, 2.4) | st.sampled_from([0.001, 0.004, 0.012]),
@@ -158,19 +166,6 @@ def test_nothing_is_lost_or_repeated_while_one_healthy_member_lives(
     assert finished_epochs(run.audit) == (0, 1, 2, 3)
     assert not stays_equal(strategy) or all_equal(run.agreed)
     assert run.outcome.checkpoints[-1].meta["round"] == run.run.progress.ledger.committed
-
-
-UNDER_WAY_S = 2.3  # the first round is over by then, four epochs are not
-
-
-@pytest.mark.parametrize("strategy", SURVIVORS)
-def test_it_survives_a_death_and_accepts_the_returned_member(played: Play, strategy: str) -> None:
-    run = played(strategy, [Fault("b", UNDER_WAY_S, 0.1)], num_epochs=9.0)
-    assert run.of("error") == []
-    assert finished_epochs(run.audit) == tuple(range(9))
-    assert run.outcome.summary["kills_survived"] == 1
-    assert run.run.membership.group.members[-1] == "b"
-    assert set(run.outcome.workers) == {"a", "b", "c"}
 
 
 @pytest.mark.parametrize("strategy", ["kin(2)", "robust(2)"])

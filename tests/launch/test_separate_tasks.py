@@ -227,14 +227,14 @@ def test_related_tasks_are_moved_once() -> None:
         name: setup(name, samples(seed, 100, flip))
         for seed, (name, flip) in enumerate(opposed.items())
     }
-    what = job(tuple(opposed), until={"steps": 400}, **knowledge(groups="auto", after=60))
+    what = job(tuple(opposed), until={"steps": 200}, **knowledge(groups="auto", after=60))
     run = Run(what, setups)
     begun, *_, last = run.log.of("homes")
     assert begun["homes"]["ann"] != begun["homes"]["cid"]  # as it happens: nobody is known
     assert last["homes"]["ann"] == last["homes"]["cid"] != last["homes"]["bob"]
     assert "ann shares an agent with cid; bob shares an agent with dan" in last["text"]
     assert len(run.log.of("rehomed")) == 2
-    assert run.steps == dict.fromkeys(opposed, 400)
+    assert run.steps == dict.fromkeys(opposed, 200)
 
 
 @pytest.mark.parametrize("related_groups", ["bob", "cid"])

@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cache
 from typing import Any
 
 import pytest
@@ -257,6 +258,12 @@ def play_round(
     return played
 
 
+@cache
+def first_round(strategy: Strategy, num: int, silent: int | None) -> Round:
+    """Play the first round of a case once, for all tests that only read it."""
+    return play_round(strategy, weights_of(strategy, num, silent))
+
+
 def reference(strategy: Strategy, played: Round, weights: Mapping[str, float]) -> dict[str, Tensor]:
     """The result of `Exchange.meet` for the unpacked payloads."""
     rows = {
@@ -301,7 +308,7 @@ every_case = pytest.mark.parametrize(("strategy", "num", "silent"), ids(CASES))
 
 def test_all_recipes_and_collectives_are_tested_here() -> None:
     assert {written(name) for name in RECIPE_NAMES} <= set(STRATEGIES)
-    kinds = {tuple(play_round(s, weights_of(s, 5, None)).kinds) for s in PEER_TO_PEER}
+    kinds = {tuple(first_round(s, 5, None).kinds) for s in PEER_TO_PEER}
     assert kinds >= {
         (AllReduce,),
         (AllGather,),
@@ -314,7 +321,7 @@ def test_all_recipes_and_collectives_are_tested_here() -> None:
 @pytest.mark.parametrize(("strategy", "num", "silent"), list(ids(CASES)))
 def test_collectives_equal_the_reference(strategy: Strategy, num: int, silent: int | None) -> None:
     weights = weights_of(strategy, num, silent)
-    played = play_round(strategy, weights)
+    played = first_round(strategy, num, silent)
     if strategy.sketch is not None:  # linear: as if one member sent the mean
         mean_K = next(iter(reference(strategy, played, weights).values()))
         layout, like = strategy.shared(LAYOUT, 1), mean_K
@@ -351,7 +358,7 @@ def test_results_are_equal_on_all_members_to_the_bit(
     strategy: Strategy, num: int, silent: int | None
 ) -> None:
     weights = weights_of(strategy, num, silent)
-    played = play_round(strategy, weights)
+    played = first_round(strategy, num, silent)
     size = strategy.shared(LAYOUT, 1).size
     for result in played.results.values():
         assert result.vector_K.shape == (size,)
@@ -368,7 +375,12 @@ def test_payloads_have_num_bytes(strategy: Strategy, num: int, silent: int | Non
     fragments = strategy.local_steps.fragments if strategy.local_steps else 1
     weights, measured = weights_of(strategy, num, silent), []
     for number in range(1, fragments + 1):
-        played = play_round(strategy, weights, number)
+        is_first = number == 1
+        played = (
+            first_round(strategy, num, silent)
+            if is_first
+            else play_round(strategy, weights, number)
+        )
         context, num_bytes = played.contexts[MEMBERS[0]], strategy.num_bytes(LAYOUT)
         for requests in played.requests.values():
             if played.kinds == [AllToAll, AllGather]:
@@ -396,7 +408,7 @@ def test_members_of_weight_zero_do_not_contribute(
     strategy: Strategy, num: int, silent: int
 ) -> None:
     weights, silent_member = weights_of(strategy, num, silent), MEMBERS[silent]
-    plain = play_round(strategy, weights)
+    plain = first_round(strategy, num, silent)
     own = plain.payloads[silent_member]
     other = torch.full_like(own, torch.nan) if own.is_floating_point() else own.flip(0)
     if strategy.pack is not None:  # any packet that the codec made can be decoded
@@ -420,7 +432,7 @@ def test_a_round_without_contributions_fails_on_all_members(strategy: Strategy) 
 @pytest.mark.parametrize("strategy", PEER_TO_PEER, ids=repr)
 def test_collectives_modify_no_input_and_can_be_repeated(strategy: Strategy) -> None:
     weights = weights_of(strategy, 5, None)
-    before = play_round(strategy, weights, 1)
+    before = first_round(strategy, 5, None)
     fragments = strategy.local_steps.fragments if strategy.local_steps else 1
     number = 1 + fragments
     first = play_round(strategy, weights, number, before.memories)
@@ -453,7 +465,13 @@ def total_residual(strategy: Strategy, memory: Memories, share: float, own_part:
 
 @pytest.mark.parametrize(
     ("strategy", "num", "silent"),
-    ids([(s, n, i) for s in FEEDBACK for n, i in ((2, 1), (3, None), (5, 2))]),
+    ids(
+        [
+            (s, n, i)
+            for at, s in enumerate(FEEDBACK)
+            for n, i in ((2, 1) if at % 2 else (5, 2), (3, None))
+        ]
+    ),
 )
 def test_results_and_residuals_add_up_to_the_updates(
     strategy: Strategy, num: int, silent: int | None

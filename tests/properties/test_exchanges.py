@@ -253,11 +253,9 @@ def ring(num_members: int, latency_s: float, bytes_per_s: float) -> list[Link]:
     return [Link(str(a), str(b), latency_s, bytes_per_s) for a, b in ends]
 
 
-@every_exchange
 @given(sizes, sizes, st.booleans(), members, latencies, bandwidths)
 @settings(deadline=None)
 def test_price_grows_with_bytes(
-    exchange: Exchange,
     less: int,
     more: int,
     summable: bool,
@@ -267,16 +265,15 @@ def test_price_grows_with_bytes(
 ) -> None:
     less, more = sorted((less, more))
     links = ring(num_members, latency_s, bytes_per_s)
-    low = exchange.price(Payload(less, summable), num_members, links)
-    high = exchange.price(Payload(more, summable), num_members, links)
-    assert 0 <= low <= high
+    for exchange in EXCHANGES:
+        low = exchange.price(Payload(less, summable), num_members, links)
+        high = exchange.price(Payload(more, summable), num_members, links)
+        assert 0 <= low <= high, exchange
 
 
-@every_exchange
 @given(sizes, st.booleans(), members, latencies, bandwidths, bandwidths)
 @settings(deadline=None)
 def test_price_falls_with_bandwidth(
-    exchange: Exchange,
     num_bytes: int,
     summable: bool,
     num_members: int,
@@ -286,7 +283,9 @@ def test_price_falls_with_bandwidth(
 ) -> None:
     slow, fast = sorted((slow, fast))
     payload = Payload(num_bytes, summable)
-    slow_s = exchange.price(payload, num_members, ring(num_members, latency_s, slow))
-    fast_s = exchange.price(payload, num_members, ring(num_members, latency_s, fast))
-    assert fast_s <= slow_s
-    assert num_members == 1 or slow_s > 0
+    slow_links, fast_links = (ring(num_members, latency_s, rate) for rate in (slow, fast))
+    for exchange in EXCHANGES:
+        slow_s = exchange.price(payload, num_members, slow_links)
+        fast_s = exchange.price(payload, num_members, fast_links)
+        assert fast_s <= slow_s, exchange
+        assert num_members == 1 or slow_s > 0, exchange

@@ -70,7 +70,7 @@ def test_a_deviating_member_that_is_needed_gets_little_weight(harness):
 
 def test_a_slow_agent_is_profiled_at_growing_intervals(harness):
     h = harness(strategy="auto", until=ENDLESS)
-    h.sample_s["c"] = 1.0
+    h.default_sample_s, h.sample_s["c"] = 0.005, 1.0
     h.connect().run_until_sent(messages.Block)
     assert h.run.planning.left_out == {"c"}
     h.run_until(lambda: h.now_s > 2.9 * FIRST_WAIT_S)

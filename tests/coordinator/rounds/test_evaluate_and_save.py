@@ -178,11 +178,11 @@ def test_checkpoints_follow_at_intervals_if_anything_was_trained(harness):
 
 def saved_at_s(h, until_s):
     """When checkpoints were requested, up to a time."""
-    asked, times = 0, []
+    times = []
     while h.now_s < until_s:
+        num_sent = len(h.sent)
         h.step()
-        if (now := len(h.messages_of(messages.SendState, to="a"))) > asked:
-            asked = now
+        if any(to == "a" and isinstance(m, messages.SendState) for to, m in h.sent[num_sent:]):
             times.append(h.now_s)
     return times
 
@@ -190,7 +190,7 @@ def saved_at_s(h, until_s):
 def test_the_interval_follows_what_a_save_costs(harness):
     """Young 1974: sqrt(2 · 0.1 s · a day / 3) is 76 s; the first checkpoint shows its cost."""
     h = harness(until=ENDLESS, checkpoint_every_s="auto")
-    h.default_sample_s, h.save_pause_s = 0.01, 0.1
+    h.default_sample_s, h.save_pause_s = 0.03, 0.1
     h.connect()
     first, *later = saved_at_s(h, 300.0)
     assert first == pytest.approx(MIN_INTERVAL_S, abs=2.0)
@@ -201,7 +201,7 @@ def test_the_interval_follows_what_a_save_costs(harness):
 
 def test_expensive_checkpoints_take_a_limited_part_of_the_time(harness):
     h = harness(until=ENDLESS, checkpoint_every_s="auto")
-    h.default_sample_s, h.save_pause_s = 0.05, 9.0
+    h.default_sample_s, h.save_pause_s = 0.1, 9.0
     h.connect()
     first, second = saved_at_s(h, 1000.0)
     assert second - first == pytest.approx(9.0 / MAX_PAUSED_FRACTION, abs=5.0)
@@ -209,7 +209,7 @@ def test_expensive_checkpoints_take_a_limited_part_of_the_time(harness):
 
 def test_losses_shorten_the_checkpoint_interval(harness):
     h = harness(until=ENDLESS, checkpoint_every_s="auto")
-    h.default_sample_s, h.save_pause_s = 0.01, 0.1
+    h.default_sample_s, h.save_pause_s = 0.03, 0.1
     h.connect()
     saved_at_s(h, 20.0)
     for _ in range(3):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 import pytest
@@ -144,15 +145,20 @@ def test_a_member_alone_with_the_plain_average_loses_and_repeats_no_step(played:
     torch.testing.assert_close(*vectors, rtol=0, atol=1e-5)
 
 
-def test_all_members_save_the_parameters_of_the_server(played: Play) -> None:
-    first_N, *others = played(RECIPE).agreed
+def test_all_members_save_the_parameters_of_the_server(first: Played) -> None:
+    first_N, *others = first.agreed
     assert len(others) == 2
     assert all(torch.equal(first_N, other_N) for other_N in others)
 
 
+@pytest.fixture(scope="module")
+def first(played: Play) -> Any:
+    """Run with several checkpoints."""
+    return played(RECIPE, num_epochs=8.0, checkpoint_every_s=0.7)
+
+
 @pytest.mark.parametrize("strategy", [RECIPE, "all-reduce"])
-def test_a_run_resumes_from_a_checkpoint_on_other_members(played: Play, strategy: str) -> None:
-    first = played(RECIPE, num_epochs=8.0, checkpoint_every_s=0.7)
+def test_a_run_resumes_from_a_checkpoint_on_other_members(first: Played, strategy: str) -> None:
     saved = first.outcome.checkpoints[0]
     assert 0 < saved.meta["num_epochs"] < 7
     second = on(world("abd"), strategy, 8.0, (), ResumeState(saved.files, saved.meta))
@@ -181,10 +187,13 @@ def auto_far_apart(faults: list[Fault]) -> Played:
     return on(where, "auto", 2.0, faults, batch=3, agents={"use_all": True})
 
 
+@cache
+def first_decision_s() -> float:
+    return float(auto_far_apart([]).of("decision")[0]["time_s"])
+
+
 def test_auto_chooses_it_and_keeps_it_through_a_loss() -> None:
-    run = auto_far_apart([])
-    began_s = run.of("decision")[0]["time_s"]
-    run = auto_far_apart([Fault("b", began_s + 0.6, 0.5)])
+    run = auto_far_apart([Fault("b", first_decision_s() + 0.6, 0.5)])
     sound(run, RECIPE, 2)
     assert len(run.of("decision")) > 1
     assert all("Merge" in event["chosen"]["strategy"] for event in run.of("decision"))
@@ -193,5 +202,4 @@ def test_auto_chooses_it_and_keeps_it_through_a_loss() -> None:
 @pytest.mark.parametrize("kind", ["coordinator", "kill"])
 def test_a_loss_right_after_auto_has_chosen_it_is_survived(kind: Any) -> None:
     """Members have met from peer to peer, and the server is not there yet."""
-    began_s = auto_far_apart([]).of("decision")[0]["time_s"]
-    sound(auto_far_apart([Fault("a", began_s + 0.0005, 0.5, kind)]), RECIPE, 2)
+    sound(auto_far_apart([Fault("a", first_decision_s() + 0.0005, 0.5, kind)]), RECIPE, 2)

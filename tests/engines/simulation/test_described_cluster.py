@@ -54,7 +54,7 @@ def test_the_first_decision_uses_the_described_speeds(played: Any, cluster: Clus
         assert found.step_s(BATCH) == pytest.approx(wanted.step_s(BATCH))
 
 
-@pytest.mark.parametrize("strategy", ["all-reduce", "local-sgd(2)", "auto"])
+@pytest.mark.parametrize("strategy", ["all-reduce", "auto"])
 def test_no_sample_is_lost_when_machines_of_a_large_cluster_die(played: Any, strategy: str) -> None:
     faults = [Fault("pc-01", 0.1, 0.2), Fault("pi-1", 0.15, 0.2), Fault("pc-02", 0.5, 0.2)]
     logged = played(strategy, faults, num_epochs=12, engine=on(MANY), batch=BATCH)

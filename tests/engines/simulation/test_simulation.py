@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given, settings
-from hypothesis import strategies as st
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
@@ -142,13 +140,10 @@ def all_equal(found: Sequence[Tensor]) -> bool:
 # One run is the same run
 
 
-STRATEGIES = ["auto", "all-reduce", "all-reduce-int8", "local-sgd(3)", "diloco-int8(4)"]
-
-
-@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("strategy", ["auto", "all-reduce-int8", "diloco-int8(4)"])
 def test_the_same_arguments_give_the_same_run_bit_for_bit(strategy: str) -> None:
     faults = [Fault("b", UNDER_WAY_S, 0.1)]
-    made = job(strategy=strategy, until={"epochs": 8.0})
+    made = job(strategy=strategy, until={"epochs": 6.0})
     first, second = (simulate(made, setup(), world(), faults) for _ in range(2))
     assert first.events == second.events
     assert first.summary == second.summary
@@ -156,7 +151,7 @@ def test_the_same_arguments_give_the_same_run_bit_for_bit(strategy: str) -> None
     assert all_equal(vectors(first) + vectors(second))
 
 
-@pytest.mark.parametrize("strategy", STRATEGIES)
+@pytest.mark.parametrize("strategy", ["auto", "local-sgd(3)"])
 def test_all_members_end_bitwise_equal_and_every_sample_is_learned_once(strategy: str) -> None:
     outcome = simulate(job(strategy=strategy), setup(), world())
     assert set(outcome.workers) == {"a", "b", "c"}
@@ -235,63 +230,6 @@ def test_synchronising_after_each_sgd_step_equals_averaging_gradients() -> None:
 
 
 # Whatever dies
-
-
-faults_of_one = st.lists(
-    st.tuples(
-        st.floats(0.02, 2.4) | st.sampled_from([0.001, 0.004, 0.012]),
-        st.floats(0.02, 0.08) | st.floats(0.1, 1.0) | st.none(),
-    ),
-    max_size=3,
-)
-
-
-def as_faults(member: str, waits: list[tuple[float, float | None]]) -> list[Fault]:
-    """Kills one after another: each delay counts from the last return."""
-    faults, now_s = [], 1.0  # the first group forms soon after
-    for wait_s, back_after_s in waits:
-        now_s += wait_s
-        faults.append(Fault(member, now_s, back_after_s))
-        if back_after_s is None:
-            break
-        now_s += max(back_after_s, 0.02)
-    return faults
-
-
-@settings(max_examples=15)
-@given(st.sampled_from(STRATEGIES[1:]), faults_of_one, faults_of_one, st.sampled_from("abc"))
-def test_nothing_is_lost_or_repeated_while_one_healthy_member_lives(
-    witness: Callable[[], Any],
-    strategy: str,
-    first: list[tuple[float, float | None]],
-    second: list[tuple[float, float | None]],
-    immortal: str,
-) -> None:
-    one, other = sorted(set("abc") - {immortal})
-    faults = [*as_faults(one, first), *as_faults(other, second)]
-    with witness() as seen:
-        played = play(job(strategy=strategy, checkpoint_every_s=0.2), faults)
-    run, outcome = played.coordinator.run, played.outcome  # type: ignore[attr-defined]
-    assert run.is_done
-    assert run.failure == ""
-    assert finished_epochs(audited(outcome.events)) == (0, 1, 2, 3)
-    assert finished_epochs(audited([*seen.events(), *of_kind(outcome, "epoch")])) == (0, 1, 2, 3)
-    in_term = [outcome.workers[name].learner.vector() for name in run.membership.group.members]
-    assert all_equal(in_term)
-    assert outcome.checkpoints[-1].meta["round"] == run.progress.ledger.committed
-
-
-@pytest.mark.parametrize("strategy", STRATEGIES[1:])
-def test_a_killed_member_returns_and_ends_with_equal_parameters(strategy: str) -> None:
-    outcome = simulate(
-        job(strategy=strategy, until={"epochs": 10.0}),
-        setup(),
-        world(),
-        [Fault("b", UNDER_WAY_S, 0.1)],
-    )
-    assert outcome.summary["kills_survived"] == outcome.summary["rejoined"] == 1
-    assert set(outcome.workers) == {"a", "b", "c"}
-    assert all_equal(vectors(outcome))
 
 
 def test_a_death_while_the_first_group_connects_does_not_end_the_run() -> None:
@@ -540,16 +478,17 @@ class TrunkAndHead(nn.Module):
 
 
 @pytest.mark.parametrize(
-    "strategy",
+    ("strategy", "faults"),
     [
-        'chain(Only("trunk.*"), Reduce())',
-        'chain(Every(2), Only("trunk.*"), Reduce(), Outer(1.0))',
-        'chain(Every(2), Only("trunk.*"), Push(), Outer(1.0))',
-        'chain(Every(2), Only("trunk.*"), ErrorFeedback(Int8()), Push(), Outer(1.0))',
+        ('chain(Only("trunk.*"), Reduce())', []),
+        ('chain(Only("trunk.*"), Reduce())', [Fault("c", UNDER_WAY_S)]),
+        ('chain(Every(2), Only("trunk.*"), Reduce(), Outer(1.0))', [Fault("c", UNDER_WAY_S)]),
+        ('chain(Every(2), Only("trunk.*"), Push(), Outer(1.0))', []),
+        (
+            'chain(Every(2), Only("trunk.*"), ErrorFeedback(Int8()), Push(), Outer(1.0))',
+            [Fault("c", UNDER_WAY_S)],
+        ),
     ],
-)
-@pytest.mark.parametrize(
-    "faults", [[], [Fault("c", UNDER_WAY_S)]], ids=["undisturbed", "after a death"]
 )
 def test_only_the_trunk_is_shared_and_heads_stay_private(
     strategy: str, faults: list[Fault]

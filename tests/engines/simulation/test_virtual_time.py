@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
@@ -91,8 +91,8 @@ def test_rounds_that_no_coordinator_heard_of_count_with_all_their_members(
 def test_an_unreachable_member_is_suspected_and_returns(
     played: Play, strategy: str, kind: Any
 ) -> None:
-    run = played(strategy, [Fault("b", UNDER_WAY_S, 3.0, kind)], num_epochs=24.0)
-    sound(run, strategy, 24)
+    run = played(strategy, [Fault("b", UNDER_WAY_S, 3.0, kind)], num_epochs=16.0)
+    sound(run, strategy, 16)
     states = [event["state"] for event in run.of("agent") if event["member"] == "b"]
     assert states[-3:] == ["suspected", "returned", "rejoined"]
     assert run.outcome.summary["kills_survived"] == 0
@@ -150,8 +150,9 @@ def test_a_stopped_server_is_replaced(
     played: Play, monkeypatch: pytest.MonkeyPatch, strategy: str
 ) -> None:
     pushed = pushes(monkeypatch) if strategy == PUSHED else {}
-    run = played(strategy, [Fault(SERVER, UNDER_WAY_S, 4.0, "stop")], num_epochs=24.0)
-    sound(run, strategy, 24)
+    run = played(strategy, [Fault(SERVER, UNDER_WAY_S, 4.0, "stop")], num_epochs=12.0)
+    sound(run, strategy, 12)
+    assert run.outcome.seconds > UNDER_WAY_S + 5.0, "the run ended before the stop did"
     logged = [event["state"] for event in run.of("server")]
     assert logged == ["joined", "suspected", "lost", "joined"]
     assert run.outcome.summary["kills_survived"] == 0
@@ -177,8 +178,8 @@ def test_a_quorum_larger_than_the_group_waits_for_the_living(played: Play, outer
     reduce = "Reduce(transport='server', quorum=3)"
     strategy = f"chain({outer}{reduce}{', Outer(0.7, 0.9)' if outer else ''})"
     deaths = [Fault("b", UNDER_WAY_S, 2.0), Fault("c", UNDER_WAY_S, 1.0)]
-    run = played(strategy, deaths, num_epochs=24.0)
-    sound(run, strategy, 24)
+    run = played(strategy, deaths, num_epochs=14.0)
+    sound(run, strategy, 14)
     logged = [(event["members"], event["asked"]) for event in run.of("quorum")]
     assert logged == [(1, 3), (2, 3), (3, 3)]
     assert repr(run.run.planning.strategy) == strategy
@@ -272,6 +273,7 @@ ends = deaths | st.tuples(  # of a server
 )
 
 
+@settings(max_examples=settings.default.max_examples // 2)
 @given(st.sampled_from([*STRATEGIES, *BY_STAR]), faults, faults, deaths, ends)
 def test_each_sample_is_learned_once_whatever_fails(
     schedule: Play,

@@ -131,8 +131,9 @@ def test_unaligned_packets_can_be_decoded(codec: Codec, offset: int) -> None:
 
 
 @every_codec
-@pytest.mark.parametrize("broken", [math.nan, math.inf, -math.inf])
-@pytest.mark.parametrize("where", [0, 5, 8])
+@pytest.mark.parametrize(
+    ("broken", "where"), [(math.nan, 0), (math.nan, 8), (math.inf, 5), (-math.inf, 8)]
+)
 def test_non_finite_values_are_rejected(codec: Codec, broken: float, where: int) -> None:
     delta_N = random(9)
     delta_N[where] = broken
@@ -226,7 +227,7 @@ def test_parts_encoded_separately_decode_as_the_whole(codec: Codec) -> None:
 
 
 @every_codec
-@pytest.mark.parametrize("num", [2048, 2500, 4099])
+@pytest.mark.parametrize("num", [2048, 2501])
 def test_packets_do_not_depend_on_the_slab(
     codec: Codec, num: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

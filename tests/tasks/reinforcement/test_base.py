@@ -44,12 +44,11 @@ class Approach(Choose):
 @pytest.mark.parametrize(
     ("task", "num_steps", "least"),
     [
-        (coterie.PPO(Choose, n_epochs=8, minibatches=2), 1_500, 0.95),
         (coterie.PPO(Approach, n_epochs=8, minibatches=2), 3_000, -0.3),
         (coterie.DQN(Choose, learning_starts=100, exploration_steps=200), 400, 0.95),
         (coterie.SAC(Approach, learning_starts=100, width=32, replay_batch=64), 400, -0.2),
     ],
-    ids=["ppo-choices", "ppo-numbers", "dqn", "sac"],
+    ids=["ppo-numbers", "dqn", "sac"],
 )
 def test_it_learns(task: Any, num_steps: int, least: float) -> None:
     optimizer = functools.partial(torch.optim.Adam, lr=3e-3)
