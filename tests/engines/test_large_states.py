@@ -69,7 +69,9 @@ def test_a_newcomer_that_gets_no_work_gets_no_state() -> None:
     assert audit(outcome.events).is_exact
 
 
-@pytest.mark.parametrize(('strategy', 'name'), [("all-reduce", "a"), ("local-sgd(2)", "b"), ("parameter-server", "a")])
+@pytest.mark.parametrize(
+    ("strategy", "name"), [("all-reduce", "a"), ("local-sgd(2)", "b"), ("parameter-server", "a")]
+)
 def test_a_newcomer_that_gets_work_gets_the_state(strategy: str, name: str) -> None:
     given = job(strategy, 10.0, agents={"use_all": True})
     run = Watched(given, setup(), world(), [Fault(name, 3.0, 0.5)])

@@ -224,8 +224,9 @@ def test_committed_work_outlives_its_owner_and_others_learn_the_rest(
     outcome = played(OWNED, faults=faults)
     assert outcome.summary["kills_survived"] == 1
     assert is_exact(outcome)
+    expected = replayed(outcome)
     for vector in vectors(outcome):
-        assert torch.allclose(vector, replayed(outcome), rtol=0, atol=1e-12)
+        assert torch.allclose(vector, expected, rtol=0, atol=1e-12)
     handed = of_kind(outcome, "handover")
     assert handed[0]["task"] == "real"
     assert handed[0]["lost"] == ["b"]
@@ -273,8 +274,9 @@ def test_a_member_without_a_task_replaces_an_owner() -> None:
     (handed,) = of_kind(outcome, "handover")
     assert (handed["task"], handed["came"]) == ("real", ["c"])
     assert learned(outcome) == {"kind": {"a"}, "real": {"b", "c"}, "sign": {"a"}}
+    expected = replayed(outcome)
     for vector in vectors(outcome):
-        assert torch.allclose(vector, replayed(outcome), rtol=0, atol=1e-12)
+        assert torch.allclose(vector, expected, rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize(
@@ -291,8 +293,9 @@ def test_a_task_whose_owners_are_absent_is_refused(place: Any, words: str) -> No
 def test_a_new_coordinator_restores_the_owners() -> None:
     outcome = played(OWNED, faults=[Fault("", 1.9, 0.2, kind="coordinator"), Fault("b", 2.3)])
     assert is_exact(outcome)
+    expected = replayed(outcome)
     for vector in vectors(outcome):
-        assert torch.allclose(vector, replayed(outcome), rtol=0, atol=1e-12)
+        assert torch.allclose(vector, expected, rtol=0, atol=1e-12)
     assert [event["task"] for event in of_kind(outcome, "handover")] == ["real"]
 
 
