@@ -21,8 +21,9 @@ from typer.testing import CliRunner
 
 from coterie import cli, errors
 from coterie.agents import process
-from coterie.cli import app, examples
-from coterie.config.cluster_schema import JobStepCost
+from coterie.cli import app
+from coterie.cli import init as examples
+from coterie.config.cluster import JobStepCost
 from coterie.config.job import Job
 from coterie.engines.simulation import plan_and_simulate
 from coterie.errors import CoterieError, JobError, TrainingError

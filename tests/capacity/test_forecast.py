@@ -15,8 +15,7 @@ from coterie.capacity.forecast import (
     forecast,
     forecast_world,
 )
-from coterie.config.cluster import Cluster, validate_cluster
-from coterie.config.cluster_schema import ClusterLinks, LinkSpec, MachineSpec
+from coterie.config.cluster import Cluster, ClusterLinks, LinkSpec, MachineSpec, validate_cluster
 from coterie.errors import JobError
 from coterie.planner.decide import decide
 from coterie.sync.parser import parse

@@ -12,8 +12,15 @@ from hypothesis import strategies as st
 
 from coterie.capacity.forecast import JobOutline, forecast_world
 from coterie.capacity.job_allocation import JobRequest, allocate_machines, describe_allocation
-from coterie.config.cluster import Cluster, validate_cluster
-from coterie.config.cluster_schema import ClusterLinks, JobStepCost, KnownJob, LinkSpec, MachineSpec
+from coterie.config.cluster import (
+    Cluster,
+    ClusterLinks,
+    JobStepCost,
+    KnownJob,
+    LinkSpec,
+    MachineSpec,
+    validate_cluster,
+)
 from coterie.errors import JobError
 from coterie.planner.decide import best_on_all_devices
 from coterie.sync.parser import parse

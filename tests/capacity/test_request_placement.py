@@ -7,13 +7,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coterie.capacity.request_placement import describe_placement, place_requests
-from coterie.config.cluster import Cluster, validate_cluster
-from coterie.config.cluster_schema import (
+from coterie.config.cluster import (
+    Cluster,
     ClusterLinks,
     LinkSpec,
     MachineSpec,
     PairLinkSpec,
     RequestStream,
+    validate_cluster,
 )
 from coterie.errors import JobError
 from coterie.planner.placement.offloading import ServingSite, offload

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from coterie.capacity.serving_plan import describe_serving_plan, plan_serving
-from coterie.config.cluster import Cluster
-from coterie.config.cluster_schema import (
+from coterie.config.cluster import (
+    Cluster,
     ClusterLinks,
     LinkSpec,
     MachineSpec,

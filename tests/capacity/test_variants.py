@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from coterie.capacity.variants import Variant, evaluate_variants
-from coterie.config.cluster import Cluster
-from coterie.config.cluster_schema import ClusterLinks, LinkSpec, MachineSpec
+from coterie.config.cluster import Cluster, ClusterLinks, LinkSpec, MachineSpec
 from coterie.errors import JobError
 
 LAN = ClusterLinks(default=LinkSpec(mbit_per_s=100))

@@ -3,7 +3,8 @@ import os
 import pytest
 from typer.testing import CliRunner
 
-from coterie.cli import app, containers, up
+from coterie.cli import app, containers
+from coterie.cli import train as up
 from coterie.runs import checkpoint, liveness
 from coterie.runs.event_log import EventLog
 from coterie.runs.run_lock import exclusive_use

@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from coterie.config.job import load_job
-from coterie.config.task_template import write_agent_job
+from coterie.config.template import write_agent_job
 from coterie.tasks.environments import make_environments
 from coterie.tasks.references import resolve
 

@@ -7,8 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from coterie.config.cluster import Cluster, load_cluster
-from coterie.config.cluster_schema import ClusterLinks, JobStepCost, LinkSpec, MachineSpec
+from coterie.config.cluster import (
+    Cluster,
+    ClusterLinks,
+    JobStepCost,
+    LinkSpec,
+    MachineSpec,
+    load_cluster,
+)
 from coterie.config.yaml_io import read_yaml
 from coterie.errors import JobError
 from coterie.sync import recipes

@@ -8,7 +8,7 @@ import pytest
 
 from coterie.agents.welcome import describe_work
 from coterie.config.job import parse_job
-from coterie.config.task_template import write_agent_job
+from coterie.config.template import write_agent_job
 from coterie.errors import JobError
 
 JOB = {"name": "a", "task": {"kind": "reinforcement", "environment": "CartPole-v1"}}

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from coterie.config.job import parse_job
-from coterie.config.task_owners import check_agents, check_task_owners, splits_tasks
+from coterie.config.task_specs import check_agents, check_task_owners, splits_tasks
 from coterie.errors import JobError
 
 

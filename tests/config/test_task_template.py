@@ -6,8 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.config.task_template import names_in_module, parse_task_option, write_module
-from coterie.config.template import write_job
+from coterie.config.template import names_in_module, parse_task_option, write_job, write_module
 from coterie.errors import JobError
 from coterie.launch.choose_trainer import launch
 

@@ -1,5 +1,4 @@
-from coterie.deploy.needs import needs_of_run
-from coterie.deploy.quantities import GIB
+from coterie.deploy.needs import GIB, needs_of_run
 
 
 def test_a_run_gives_its_largest_agent_and_the_cores_in_use():

@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from coterie.monitor.trackers.base import Row, TrackedRun
-from coterie.monitor.trackers.mlflow import MLflow
+from coterie.monitor.trackers.backends import MLflow, Row, TrackedRun
 from tests.support.tracked_runs import logged_losses, train
 
 pytestmark = pytest.mark.processes

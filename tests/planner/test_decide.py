@@ -13,8 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coterie.config.cluster import Cluster
-from coterie.config.cluster_schema import LinkSpec, MachineSpec
+from coterie.config.cluster import Cluster, LinkSpec, MachineSpec
 from coterie.errors import JobError
 from coterie.planner import decide as choices
 from coterie.planner.alternatives import MAX_REFUSED, MAX_REJECTED

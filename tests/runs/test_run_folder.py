@@ -12,7 +12,7 @@ from coterie.config.job import CallableRef, Job, TaskSpec, load_job
 from coterie.errors import CoterieError
 from coterie.runs.checkpoint import load, save
 from coterie.runs.event_log import EventLog
-from coterie.runs.folders import reserve_folder
+from coterie.runs.find_run import reserve_folder
 from coterie.runs.run_folder import RunRefused, open_run_folder
 from coterie.runs.run_lock import find_user
 

@@ -8,9 +8,8 @@ import urllib.request
 from contextlib import contextmanager
 from pathlib import Path
 
-from coterie.monitor.dashboard.app import Dashboard
+from coterie.monitor.dashboard.app import Dashboard, running
 from coterie.monitor.dashboard.digest import Digest
-from coterie.monitor.dashboard.server import running
 
 TOKEN = "the-token"
 STORED = Path(__file__).parents[1] / "compat" / "version_1"

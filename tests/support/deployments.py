@@ -12,8 +12,7 @@ from typer.testing import CliRunner
 
 from coterie.cli import app, deploy
 from coterie.cli.deploy_commands import this_program
-from coterie.deploy.check.folder import read_manifests
-from coterie.deploy.check.manifests import Manifest
+from coterie.deploy.check.manifests import Manifest, read_manifests
 from coterie.deploy.check.report import check_together
 from coterie.deploy.check.schemas import Note
 

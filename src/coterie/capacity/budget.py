@@ -15,8 +15,7 @@ from typing import Any
 
 from coterie.capacity.forecast import forecast_world
 from coterie.capacity.job_allocation import JobRequest
-from coterie.config.cluster import Cluster
-from coterie.config.cluster_schema import MachineSpec
+from coterie.config.cluster import Cluster, MachineSpec
 from coterie.errors import JobError
 from coterie.runs.event_text import format_duration, format_number
 

@@ -81,7 +81,7 @@ def forecast(cluster: Cluster, make_world: MakeWorld, outline: JobOutline) -> Fo
     cannot run on the
     described one.
 
-    >>> from coterie.config.cluster_schema import ClusterLinks, LinkSpec, MachineSpec
+    >>> from coterie.config.cluster import ClusterLinks, LinkSpec, MachineSpec
     >>> pc = MachineSpec(name="pc", count=2, overhead_ms=10, per_sample_ms=1)
     >>> cluster = Cluster(machines=[pc], links=ClusterLinks(default=LinkSpec(mbit_per_s=1000)))
     >>> result = forecast(cluster, lambda c: c.world(64, 6_400, 10), JobOutline(

@@ -16,8 +16,7 @@ from typing import Any, Protocol
 
 from coterie.capacity.forecast import Forecast, JobOutline, describe_forecast, forecast_world
 from coterie.capacity.variants import MIN_NOTABLE_GAIN, Variant, capitalized, evaluate_variants
-from coterie.config.cluster import Cluster, ModelTooLargeError
-from coterie.config.cluster_schema import JobStepCost, KnownJob
+from coterie.config.cluster import Cluster, JobStepCost, KnownJob, ModelTooLargeError
 from coterie.errors import JobError
 from coterie.planner.decide import best_on_all_devices, decide
 from coterie.planner.listing import format_names
@@ -189,7 +188,7 @@ def allocate_machines(cluster: Cluster, requests: Sequence[JobRequest]) -> Clust
 
     Raises JobError for invalid priorities, and if no job can run on any machine.
 
-    >>> from coterie.config.cluster_schema import ClusterLinks, LinkSpec, MachineSpec
+    >>> from coterie.config.cluster import ClusterLinks, LinkSpec, MachineSpec
     >>> from coterie.types import Layout
     >>> pc = MachineSpec(name="pc", count=3, speed=1)
     >>> cluster = Cluster(machines=[pc], links=ClusterLinks(default=LinkSpec(mbit_per_s=1000)))

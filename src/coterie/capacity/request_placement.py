@@ -15,8 +15,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie.capacity.variants import Variant, capitalized, evaluate_variants
-from coterie.config.cluster import Cluster
-from coterie.config.cluster_schema import LinkSpec, MachineSpec, RequestStream
+from coterie.config.cluster import Cluster, LinkSpec, MachineSpec, RequestStream
 from coterie.errors import JobError
 from coterie.planner.placement.offloading import Offloading, ServingSite, expected_s, offload
 from coterie.runs.event_text import format_duration, format_number
@@ -95,7 +94,7 @@ def place_requests(cluster: Cluster) -> RequestPlacement:
     an inference
     time is unknown.
 
-    >>> from coterie.config.cluster_schema import ClusterLinks, LinkSpec
+    >>> from coterie.config.cluster import ClusterLinks, LinkSpec
     >>> machines = [MachineSpec(name="camera", count=2), MachineSpec(name="cloud")]
     >>> seconds = {"camera": 0.4, "cloud": 0.01}
     >>> requests = RequestStream(asked_by="camera", per_s=2, seconds=seconds)

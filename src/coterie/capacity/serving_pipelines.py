@@ -11,8 +11,7 @@ from dataclasses import dataclass, field, replace
 from itertools import combinations
 
 from coterie.capacity.serving_plan import plan_serving
-from coterie.config.cluster import Cluster
-from coterie.config.cluster_schema import ClusterLinks, MachineSpec, PairLinkSpec, RequestStream
+from coterie.config.cluster import Cluster, ClusterLinks, MachineSpec, PairLinkSpec, RequestStream
 from coterie.errors import JobError
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR, quickest_split

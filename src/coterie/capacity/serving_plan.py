@@ -21,8 +21,7 @@ from coterie.capacity.request_placement import (
     describe_placement,
     place_requests,
 )
-from coterie.config.cluster import Cluster
-from coterie.config.cluster_schema import MachineSpec, RequestStream
+from coterie.config.cluster import Cluster, MachineSpec, RequestStream
 from coterie.errors import JobError
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.runs.event_text import format_duration

@@ -22,20 +22,14 @@ from coterie.cli import (
     dashboard,
     deploy,
     evaluate,
-    examples,
-    export,
-    federate,
     init,
     inspect_run,
     join,
     plan,
-    plot,
     predict,
-    run,
     runs,
     serve,
     train,
-    up,
 )
 from coterie.cli.process_exit import exit_process
 from coterie.machine.huge_pages import request_huge_pages
@@ -75,7 +69,7 @@ app = typer.Typer(
     rich_markup_mode="markdown",
     pretty_exceptions_enable=False,  # Typer's tracebacks would print the user's values.
     epilog="Run `coterie COMMAND --help` for the options of a command. "
-    f"The manual is in `{examples.shipped_folder('docs')}`.",
+    f"The manual is in `{init.shipped_folder('docs')}`.",
 )
 
 
@@ -126,17 +120,23 @@ def coterie(
 
 
 for command in (
-    *(init.init, init.schema, examples.examples, train.demo, train.train, join.join),
-    *(federate.federate, predict.predict, serve.serve, export.export, evaluate.evaluate),
+    *(init.init, init.schema, init.examples, train.demo, train.train, join.join),
+    *(train.federate, predict.predict, serve.serve, predict.export, evaluate.evaluate),
     *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
-    *(inspect_run.graph, inspect_run.doctor, dashboard.dashboard, plot.plot, plot.track),
+    *(
+        inspect_run.graph,
+        inspect_run.doctor,
+        dashboard.dashboard,
+        inspect_run.plot,
+        inspect_run.track,
+    ),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
 ):
     app.command(rich_help_panel=SECTIONS[command.__name__])(command)
-app.command(rich_help_panel=SECTIONS["run"], context_settings=run.CONTEXT_SETTINGS)(run.run)
-app.command(cls=up.UpCommand, rich_help_panel=SECTIONS["up"], context_settings=up.CONTEXT_SETTINGS)(
-    up.up
-)
+app.command(rich_help_panel=SECTIONS["run"], context_settings=train.RUN_SETTINGS)(train.run)
+app.command(
+    cls=train.UpCommand, rich_help_panel=SECTIONS["up"], context_settings=train.UP_SETTINGS
+)(train.up)
 app.add_typer(runs.app, name="runs", rich_help_panel=SECTIONS["runs"])
 app.add_typer(deploy.app, name="deploy", rich_help_panel=SECTIONS["deploy"])
 for internal_command in (join.stand_by, serve.replica, serve.stage):

@@ -194,8 +194,7 @@ def _serving(
     catalog: RunCatalog, options: DashboardOptions, is_beside: bool = False
 ) -> Iterator[str]:
     """Serve the dashboard and yield its link, which includes the token only if it was generated."""
-    from coterie.monitor.dashboard.app import Dashboard
-    from coterie.monitor.dashboard.server import running
+    from coterie.monitor.dashboard.app import Dashboard, running
 
     try:
         given, endpoint = options.given_token(), options.listen()

@@ -72,7 +72,7 @@ class DeployOptions:
 
     def load_job(self, path: Path, args: Sequence[str]) -> Job:
         """Load a job file, or build the job that runs a script."""
-        from coterie.cli.up import load_job_or_script
+        from coterie.cli.train import load_job_or_script
 
         return load_job_or_script(path, args, self.overrides or ())
 
@@ -90,8 +90,7 @@ class DeployOptions:
 
     def needs(self, measure: Callable[[], Needs], on_gpu: bool) -> Needs:
         """Return the resources that the options give, or measure them if `--memory` is missing."""
-        from coterie.deploy.needs import CUDA_BYTES, Needs
-        from coterie.deploy.quantities import MIB, parse_quantity
+        from coterie.deploy.needs import CUDA_BYTES, MIB, Needs, parse_quantity
 
         if self.memory:
             if (num_bytes := int(parse_quantity(self.memory))) < MIN_MEMORY_MIB * MIB:

@@ -1,15 +1,21 @@
-"""The `demo` and `train` commands, and the parts that all training commands share."""
+"""The commands that start training: `demo`, `train`, `run`, `up` and `federate`."""
 
 from __future__ import annotations
 
+import os
 import shlex
-from collections.abc import Callable
-from dataclasses import dataclass, fields
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
 from datetime import datetime
+from itertools import dropwhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
+from typer.core import TyperCommand
 
 from coterie.cli.containers import RestartOptions
 from coterie.cli.dashboard import WithDashboard, events_to_dashboard
@@ -21,6 +27,7 @@ from coterie.cli.output import (
     EngineOverrides,
     Epochs,
     JobFile,
+    Overrides,
     RunsFolder,
     WriteOutput,
     command_output,
@@ -28,6 +35,7 @@ from coterie.cli.output import (
     lazy_screen,
     newest_run,
     parse_overrides,
+    reject_option,
     screen_factory,
 )
 from coterie.errors import CoterieError, JobError
@@ -38,6 +46,11 @@ from coterie.tracebacks import split_traceback
 if TYPE_CHECKING:
     from coterie.config.job import Job
     from coterie.monitor.screen import Screen
+
+# Options after the script belong to the script.
+RUN_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
+UP_SETTINGS = {"ignore_unknown_options": True}  # They belong to the script.
+ONE_DAY_S = 86_400.0  # The default time to wait for remote agents.
 
 ResumeOption = Annotated[
     bool, typer.Option("--resume", help="Resume the newest run that has this job's name.")
@@ -268,4 +281,304 @@ def _join_instructions(event: Event, job: Job) -> list[str]:
         f"{who_can_join} can join at any time with:",
         f"  coterie join {event['endpoint']} --key {key_text}{code_option}",
         f"Keep the key secret. Anyone who has it can join.{time_limit}",
+    ]
+
+
+@dataclass(frozen=True)
+class ScriptRunOptions(LearnOptions):
+    resume: ResumeOption = False
+    resume_from: ResumeFromOption = None
+    alone: Annotated[
+        bool,
+        typer.Option(
+            "--alone", help="Run the script with plain Python, without agents or a run folder."
+        ),
+    ] = False
+    changed_keys: EngineOverrides = None
+
+    def reject_run_options(self) -> None:
+        """Raise JobError for options that have no effect with `--alone`."""
+        changed_options = (
+            f"--{f.name}" for f in fields(self) if getattr(self, f.name) != f.default
+        )
+        given = [
+            option.replace("_", "-").replace("changed-keys", "set") for option in changed_options
+        ]
+        if given != ["--alone"] and not (
+            set(given) == {"--alone", "--agents"} and self.agents == 1
+        ):
+            others = ", ".join(option for option in given if option != "--alone")
+            raise JobError(f"--alone starts no agents, so it cannot be combined with {others}.")
+
+
+@expand_options(ScriptRunOptions)
+def run(
+    words: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="SCRIPT.py [ARGS]",
+            help="A script that calls `coterie.join()`, followed by its own arguments.",
+            callback=reject_option,
+        ),
+    ],
+    options: ScriptRunOptions,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+) -> None:
+    """Run your own training script on several agents.
+
+    Coterie's options go before the script, and the script's own options go after it. `--epochs`
+    before the script can stop the script's loop early, but cannot extend it.
+
+        coterie run --agents 4 train.py --epochs 10
+    """
+    with command_output(as_json) as write_output:
+        from coterie.launch.choose_trainer import script_job
+
+        overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
+        job = script_job(Path(words[0]), words[1:], {}, overrides)
+        if options.alone:
+            options.reject_run_options()
+            raise typer.Exit(run_plain_python(words))
+        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        open_screen = screen_factory(as_json, as_lines=False)
+        run_job(job, runs, resume_path, open_screen, write_output, options.dashboard)
+
+
+def run_plain_python(arguments: Sequence[str]) -> int:
+    """Run a script with plain Python, replacing this process where the system allows it."""
+    command = [sys.executable, *arguments]
+    if os.name == "posix":
+        os.execv(command[0], command)
+    return subprocess.call(command)
+
+
+class UpCommand(TyperCommand):
+    """Leaves an `--epochs` that follows a script to that script, as earlier releases did."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        script_words = dropwhile(lambda word: not word.endswith(".py"), args)
+        ctx.meta[__name__] = any(word.partition("=")[0] == "--epochs" for word in script_words)
+        return super().parse_args(ctx, args)
+
+    def get_params(self, ctx: Any) -> list[Any]:
+        params = super().get_params(ctx)
+        return [each for each in params if each.name != "epochs" or not ctx.meta.get(__name__)]
+
+
+@dataclass(frozen=True)
+class OpenRunOptions(RestartOptions, LearnOptions):
+    wait: Annotated[
+        int,
+        typer.Option(
+            metavar="N",
+            min=1,
+            help="Start training once this many remote agents have joined, or `agents.remote` "
+            "if that is larger.",
+        ),
+    ] = 1
+    listen: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="The address that other machines connect to. Defaults to this machine's "
+            "address and a free port.",
+        ),
+    ] = ""
+    ship: Annotated[
+        bool,
+        typer.Option(
+            "--ship", help="Send the job's code to agents that join with `--accept-code`."
+        ),
+    ] = False
+    key_minutes: Annotated[
+        float | None,
+        typer.Option(
+            metavar="N", help="Let the printed key expire for new agents after N minutes."
+        ),
+    ] = None
+    resume: ResumeOption = False
+    resume_from: ResumeFromOption = None
+
+    def agent_settings(self, agents: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the job's `agents` section with these options applied."""
+        given = {"key_minutes": self.key_minutes}
+        remote, ship = max(agents["remote"], self.wait), agents["ship"] or self.ship
+        given_settings = {key: value for key, value in given.items() if value is not None}
+        if self.agents == 0:
+            agents = {**agents, "local": 0, "speeds": None, "spares": 0}
+        return {**agents, "remote": remote, "ship": ship, **given_settings}
+
+
+@expand_options(OpenRunOptions)
+def up(
+    path: Annotated[
+        Path,
+        typer.Argument(
+            metavar="JOB.yaml|SCRIPT.py", help="A job file or a script.", callback=reject_option
+        ),
+    ] = Path("job.yaml"),
+    args: Annotated[
+        list[str] | None, typer.Argument(metavar="[ARGS]", help="Arguments for the script.")
+    ] = None,
+    overrides: Overrides = None,
+    options: OpenRunOptions = OpenRunOptions(),
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+) -> None:
+    """Start a run that other machines can join.
+
+    The command prints the `coterie join` line for the other machines, and waits up to a day for the
+    first of them. More can join at any time. `--epochs` after a script is passed to the script.
+
+        coterie up job.yaml
+        coterie up train.py --epochs 10
+    """
+    with command_output(as_json) as write_output:
+        # A job with no local agents is invalid until its remote agents have been added.
+        common = replace(options, agents=options.agents or None)
+        all_overrides = [*common.overrides(), *(overrides or ())]
+        job = _open_to_others(
+            load_job_or_script(path, args or (), all_overrides), options, str(path)
+        )
+        resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
+        open_screen = screen_factory(as_json, as_lines=False)
+        run_job(job, runs, resume_path, open_screen, write_output, options.dashboard)
+
+
+def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
+    """Load a job file, or build the job that runs a script."""
+    if path.suffix == ".py":
+        from coterie.launch.choose_trainer import script_job
+
+        return script_job(path, args, {}, (f"agents.join_timeout_s={ONE_DAY_S}", *overrides))
+    if args:
+        raise JobError(
+            f"The job file {path} takes no arguments, but got {' '.join(args)}. Only scripts "
+            "take arguments."
+        )
+    from coterie.config.job import load_job
+
+    return load_job(path, overrides)
+
+
+def _open_to_others(job: Job, options: OpenRunOptions, source: str) -> Job:
+    """Return the job with remote agents and an address that they can reach."""
+    from coterie.config.job import parse_job
+
+    job_data = options.with_keys(job).model_dump(by_alias=True)
+    agents = options.agent_settings(job_data["agents"])
+    if "join_timeout_s" not in job.agents.model_fields_set:
+        agents["join_timeout_s"] = ONE_DAY_S
+    listen_address = options.listen or _reachable_address(job.listen)
+    return parse_job({**job_data, "listen": listen_address, "agents": agents}, source)
+
+
+def _reachable_address(listen: str) -> str:
+    """Replace a loopback or wildcard host with this machine's network address."""
+    from coterie.machine.addresses import LOOPBACK_HOSTS, local_address
+
+    host, _, port = listen.rpartition(":")
+    if host not in (*LOOPBACK_HOSTS, "0.0.0.0", "*"):
+        return listen
+    try:
+        return f"{local_address()}:{port}"
+    except OSError:  # without a network only agents on this machine can join
+        return listen
+
+
+@dataclass(frozen=True)
+class FederateFlags(RestartOptions):
+    """The options of a federated run."""
+
+    simulate: Annotated[
+        bool,
+        typer.Option(
+            "--simulate",
+            help="Simulate all guests in this process instead of waiting for real ones.",
+        ),
+    ] = False
+    dashboard: WithDashboard = False
+    changed_keys: Overrides = None
+    resume: ResumeOption = False
+    resume_from: ResumeFromOption = None
+
+
+@expand_options(FederateFlags)
+def federate(
+    path: JobFile,
+    options: FederateFlags,
+    runs: RunsFolder = DEFAULT_RUNS_FOLDER,
+    as_json: AsJson = False,
+    as_lines: AsLines = False,
+) -> None:
+    """Start federated training with guests who keep their data.
+
+    The command prints how guests join. Limit the run with `until.rounds` or `until.minutes`.
+
+        coterie federate job.yaml --simulate
+        coterie federate job.yaml --set listen=0.0.0.0:7000
+    """
+    with command_output(as_json) as write_output:
+        job = options.with_keys(_load_job(path, options.changed_keys or []))
+        resume = find_resume_path(job.name, runs, options.resume, options.resume_from)
+        resume = options.resume_or_exit(job, runs, resume, write_output)
+        from coterie.launch.federate import launch_federation
+
+        with (
+            lazy_screen(screen_factory(as_json, as_lines)) as screen,
+            events_to_dashboard(options.dashboard, screen, write_output) as on_screen,
+        ):
+
+            def show(event: dict[str, Any]) -> None:
+                if event["kind"] == "run" and not options.simulate:
+                    write_output(None, _invitation(event, job))
+                on_screen(event)
+
+            result = launch_federation(job, options.simulate, runs, resume, show)
+        if result.exit_code and (command := result.resume_command):
+            command = command.replace("train", "federate", 1) + " --simulate" * options.simulate
+            write_output(None, [f"to resume: {command}"])
+        exit_with_summary(result.summary, result.exit_code, write_output)
+
+
+def _load_job(path: Path, overrides: list[str]) -> Job:
+    """Load the job, and run the checks that do not need torch."""
+    from coterie.config.installed import check_installed
+    from coterie.config.job import load_job
+    from coterie.config.named_code import check_named_code
+
+    job = load_job(path, overrides)
+    if job.federation is None:
+        raise JobError(
+            f"{path} has no `federation` key. Add one, such as `federation: {{guests: 3}}`, or "
+            "use coterie train."
+        )
+    check_named_code(job)
+    check_installed(job)
+    return job
+
+
+def _invitation(event: Event, job: Job) -> list[str]:
+    from coterie.config.user_code import read_sources
+    from coterie.federation.terms import Terms
+    from coterie.transport.control.key_files import guest_key_file
+
+    assert job.federation is not None
+    host, _, port = event["endpoint"].rpartition(":")
+    address = f"{socket.gethostname() if host == '0.0.0.0' else host}:{port}"
+    folder = job.given_keys or Path(event["folder"])
+    files = read_sources(Terms.of(job).job_at(job.root))
+    key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
+    who = (
+        "Only guests on this machine (set `listen` to admit others)"
+        if host in LOOPBACK_HOSTS
+        else "Guests"
+    )
+    return [
+        f"Give each guest its own secret key, {folder / guest_key_file('NAME')}"
+        + (f", and {', '.join(files)}." if files else "."),
+        f"{who} can join at any time, for example with:",
+        f"  coterie join {address} --key {key} --data my_data.yaml",
     ]

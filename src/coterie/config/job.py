@@ -33,8 +33,16 @@ from coterie.config.overrides import with_overrides
 from coterie.config.privacy import Privacy, check_privacy
 from coterie.config.reinforcement_specs import with_learning_defaults
 from coterie.config.support import check_job
-from coterie.config.task_owners import check_agents, check_task_owners
-from coterie.config.task_specs import BUDGETS, AnySpec, MultiSpec, SeparateSpec, TaskSpec, with_kind
+from coterie.config.task_specs import (
+    BUDGETS,
+    AnySpec,
+    MultiSpec,
+    SeparateSpec,
+    TaskSpec,
+    check_agents,
+    check_task_owners,
+    with_kind,
+)
 from coterie.config.trackers import TrackerNames
 from coterie.config.validation import validate
 from coterie.config.yaml_io import read_mapping, write_yaml

@@ -13,8 +13,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from typing import TYPE_CHECKING
 
-from coterie.config.task_owners import TaskOwners, check_agents
-from coterie.config.task_specs import MultiSpec
+from coterie.config.task_specs import MultiSpec, TaskOwners, check_agents
 from coterie.errors import JobError
 from coterie.former_names import add_former_names
 from coterie.leases import EpochPart, apportion

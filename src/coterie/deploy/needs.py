@@ -1,14 +1,21 @@
-"""Estimates the resources to request from a cluster, from what a job or model has used."""
+"""Estimates the resources to request from a cluster, and converts quantities such as 4Gi."""
 
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from coterie.deploy.quantities import GIB, MIB, format_bytes
+from coterie.errors import JobError
 from coterie.runs.event_text import Event
 
+MIB, GIB = 1 << 20, 1 << 30
+FACTORS = {
+    **{"n": 1e-9, "u": 1e-6, "m": 1e-3, "": 1.0},
+    **{unit: 1e3**power for power, unit in enumerate("kMGTPE", 1)},
+    **{f"{unit}i": 1024.0**power for power, unit in enumerate("KMGTPE", 1)},
+}
 HEADROOM = 1.25
 # Memory is rounded up to this, so that a new measurement rarely changes a file.
 STEP_BYTES = 128 * MIB
@@ -16,6 +23,28 @@ COORDINATOR_BYTES = 512 * MIB  # with a parameter server, which loads torch
 CUDA_BYTES = 2 * GIB  # assumed, for its libraries in main memory
 STATE_BYTES = 24  # per parameter, for Adam, an outer optimizer and a residual
 EXCHANGE_BYTES = 16  # per parameter, for local steps and a codec
+
+
+def parse_quantity(quantity: str | float) -> float:
+    """Return a quantity in cores or bytes, or raise `JobError` if it is invalid.
+
+    >>> parse_quantity("700m"), parse_quantity("2Ki"), parse_quantity(3)
+    (0.7, 2048.0, 3.0)
+    """
+    found = re.fullmatch(r"\+?((?:\d+\.?\d*|\.\d+)(?:[eE][-+]?\d{1,2})?)(\w*)", str(quantity))
+    if not found or found[2] not in FACTORS:
+        raise JobError(f"{quantity!r} is not a valid quantity. Write it like 512Mi or 4Gi.")
+    return round(float(found[1]) * FACTORS[found[2]], 9)
+
+
+def format_bytes(num_bytes: float) -> str:
+    """Format a number of bytes, rounded up to whole MiB.
+
+    >>> format_bytes(4e8), format_bytes(2 * GIB)
+    ('382Mi', '2Gi')
+    """
+    num_mib = math.ceil(num_bytes / MIB)
+    return f"{num_mib}Mi" if num_mib % 1024 else f"{num_mib // 1024}Gi"
 
 
 @dataclass(frozen=True)

@@ -12,8 +12,7 @@ from pathlib import Path
 from coterie.config.job import Job, dump_job
 from coterie.config.support import unsupported
 from coterie.deploy.cluster_job import cluster_job, count_agents, min_agents
-from coterie.deploy.needs import Needs
-from coterie.deploy.quantities import MIB
+from coterie.deploy.needs import MIB, Needs
 from coterie.errors import JobError
 
 SCRIPT_FILE = "train.sbatch"

@@ -17,7 +17,7 @@ from coterie.config.job import Job, parse_job
 from coterie.errors import TrainingError
 from coterie.launch.separate_tasks import train_separate_tasks
 from coterie.runs.event_text import EventCallback
-from coterie.runs.folders import reserve_folder
+from coterie.runs.find_run import reserve_folder
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.run_lock import exclusive_use
 

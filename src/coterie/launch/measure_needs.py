@@ -14,8 +14,7 @@ import torch
 
 from coterie.config.job import Job
 from coterie.config.task_specs import SeparateSpec
-from coterie.deploy.needs import EXCHANGE_BYTES, STATE_BYTES, Needs
-from coterie.deploy.quantities import MIB
+from coterie.deploy.needs import EXCHANGE_BYTES, MIB, STATE_BYTES, Needs
 from coterie.errors import JobError
 from coterie.machine.resources import granted_cores
 from coterie.serving.longest_input import longest_input

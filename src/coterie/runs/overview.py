@@ -13,8 +13,7 @@ from typing import Any
 from coterie.errors import CoterieError
 from coterie.runs.best_weights import all_scores
 from coterie.runs.event_text import json_numbers, run_metrics, text_of
-from coterie.runs.find_run import EVENTS_FILE
-from coterie.runs.folders import OWN_FILES
+from coterie.runs.find_run import EVENTS_FILE, OWN_FILES
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.run_lock import find_user
 

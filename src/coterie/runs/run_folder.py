@@ -17,8 +17,7 @@ from coterie.machine.atomic_file import atomic_write
 from coterie.runs import checkpoint
 from coterie.runs.checkpoint import LoadedCheckpoint
 from coterie.runs.event_log import WARNING_PREFIX, StoredEvents
-from coterie.runs.find_run import EVENTS_FILE
-from coterie.runs.folders import OWN_FILES, reserve_folder
+from coterie.runs.find_run import EVENTS_FILE, OWN_FILES, reserve_folder
 from coterie.runs.run_lock import check_unused, exclusive_use
 
 Count = Annotated[int, Field(ge=0)]

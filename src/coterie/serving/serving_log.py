@@ -15,7 +15,7 @@ from typing import Any
 
 from coterie.errors import CoterieError
 from coterie.runs import events
-from coterie.runs.folders import reserve_folder
+from coterie.runs.find_run import reserve_folder
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.requests import drop_requests, take_request
 from coterie.runs.run_lock import exclusive_use, find_user

@@ -17,8 +17,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from coterie.config.task_owners import TaskOwners, check_task_owners
-from coterie.config.task_specs import TEST_LOSS
+from coterie.config.task_specs import TEST_LOSS, TaskOwners, check_task_owners
 from coterie.errors import JobError
 from coterie.tasks.base import DatasetTask, HeadTask, NamedTask
 from coterie.tasks.groups import (

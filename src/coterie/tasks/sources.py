@@ -8,7 +8,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from torch import nn
 
-from coterie.config.task_owners import TaskOwners, splits_tasks
+from coterie.config.task_specs import TaskOwners, splits_tasks
 from coterie.errors import JobError
 from coterie.tasks.base import HeadTask
 from coterie.tasks.passes import Streamed, Transformed

@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from coterie.config.cluster import Cluster
-from coterie.config.cluster_schema import ClusterLinks, LinkSpec, MachineSpec
+from coterie.config.cluster import Cluster, ClusterLinks, LinkSpec, MachineSpec
 from coterie.config.job import Job
 from coterie.engines.simulation.described_cluster import ClusterSimulation
 from coterie.engines.simulation.faults import Fault

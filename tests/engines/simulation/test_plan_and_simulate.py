@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from coterie.config.cluster import Cluster, load_cluster
-from coterie.config.cluster_schema import ClusterLinks, LinkSpec, MachineSpec
+from coterie.config.cluster import Cluster, ClusterLinks, LinkSpec, MachineSpec, load_cluster
 from coterie.config.job import Job, load_job, parse_job
 from coterie.engines.simulation import plan_and_simulate
 from coterie.engines.simulation.plan_and_simulate import (

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from coterie.monitor.dashboard.series import MAX_BINS, Series
+from coterie.monitor.dashboard.digest import MAX_BINS, Series
 
 
 @pytest.mark.parametrize("num", [1, MAX_BINS, MAX_BINS + 1, 5003])

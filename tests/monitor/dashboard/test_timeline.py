@@ -2,7 +2,7 @@
 
 import pytest
 
-from coterie.monitor.dashboard.timeline import MAX_INTERVALS, Timeline
+from coterie.monitor.dashboard.agents import MAX_INTERVALS, Timeline
 
 
 @pytest.mark.parametrize("round_s", [0.01, 7.0, 3600.0])

@@ -22,7 +22,7 @@ from coterie.machine.atomic_file import atomic_write
 from coterie.runs import events
 from coterie.runs.best_weights import BEST_FILE, BestScore, event_fields, keep_if_better
 from coterie.runs.file_data import copy_parts
-from coterie.runs.folders import reserve_folder
+from coterie.runs.find_run import reserve_folder
 from coterie.runs.limits import INTERRUPTED
 from coterie.runs.recorder import RunRecorder
 from coterie.runs.run_lock import exclusive_use

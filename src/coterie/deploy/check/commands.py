@@ -13,8 +13,7 @@ from coterie.config.job import parse_job
 from coterie.config.overrides import with_overrides
 from coterie.config.yaml_io import read_yaml
 from coterie.deploy.check.manifests import Manifest, Pod, Problem, mappings_in, ports_of, unknown
-from coterie.deploy.check.pods import VARIABLE, stored_values
-from coterie.deploy.check.references import Namespace
+from coterie.deploy.check.references import VARIABLE, Namespace, stored_values
 from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.manifest_yaml import Fields
 from coterie.errors import CoterieError, JobError

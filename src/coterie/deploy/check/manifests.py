@@ -1,4 +1,4 @@
-"""The Kubernetes objects that are checked, the pods in them, and the problems that are found."""
+"""Reads the objects that `kubectl apply` would send, and describes their pods and problems."""
 
 from __future__ import annotations
 
@@ -6,9 +6,17 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from difflib import get_close_matches
 from functools import cached_property
-from typing import Any
+from pathlib import Path
+from typing import Any, Literal
 
-from coterie.deploy.manifest_yaml import Fields
+from pydantic import BaseModel, ConfigDict
+
+from coterie.config.validation import quoted_value, validate
+from coterie.deploy.manifest_yaml import Fields, read_documents
+from coterie.errors import JobError
+
+KUSTOMIZATIONS = ("kustomization.yaml", "kustomization.yml", "Kustomization")
+RENDER = "For other kustomize features, check the output of: kubectl kustomize DIR > all.yaml"
 
 
 @dataclass(frozen=True)
@@ -124,3 +132,70 @@ def unknown(what: str, found: object, known: Iterable[object], remedy: str = "Co
     similar = get_close_matches(str(found), sorted(map(str, known)), n=1, cutoff=0.75)
     advice = f"Did you mean {similar[0]!r}?" if similar else remedy
     return f"{found!r:.80} is not {what}. {advice}"
+
+
+class Kustomization(BaseModel):
+    """The kustomization keys that do not change references between objects."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+    apiVersion: Literal["kustomize.config.k8s.io/v1beta1"] | None = None
+    kind: Literal["Kustomization"] | None = None
+    resources: list[str]
+    namespace: str = ""
+    images: list[dict[Literal["name", "newName", "newTag", "digest"], str]] = []
+
+
+def read_manifests(path: Path) -> tuple[list[Manifest], list[Problem]]:
+    """Return the objects at a path and the read errors, or raise if there are neither."""
+    found = list(_read(path, "", ())) if path.exists() else []
+    if not found:
+        raise JobError(f"There are no Kubernetes objects in {path}. Check the path.")
+    manifests = [each for each in found if isinstance(each, Manifest)]
+    return manifests, [each for each in found if isinstance(each, Problem)]
+
+
+def _read(path: Path, namespace: str, parents: tuple[Path, ...]) -> Iterator[Manifest | Problem]:
+    try:
+        if path.resolve() in parents:
+            raise JobError("The folder lists itself as a resource. Remove that entry.")
+        if path.is_dir():
+            yield from _read_folder(path, namespace, (*parents, path.resolve()))
+        else:
+            yield from _objects(read_documents(path), path, namespace)
+    except JobError as error:
+        yield Problem(str(path), "", "", str(error))
+
+
+def _objects(documents: list[Any], path: Path, namespace: str) -> Iterator[Manifest]:
+    for body in documents:
+        if not isinstance(body, dict):
+            raise JobError(f"{quoted_value(body)} is not a Kubernetes object with a kind.")
+        if body.get("kind") == "List" and isinstance(body.get("items"), list):
+            yield from _objects(body["items"], path, namespace)
+        else:
+            own_namespace = str(value_at(body, "metadata.namespace", ""))
+            yield Manifest(str(path), body, namespace or own_namespace)
+
+
+def _read_folder(
+    folder: Path, namespace: str, parents: tuple[Path, ...]
+) -> Iterator[Manifest | Problem]:
+    files = sorted(p for p in folder.glob("[!.]*") if p.suffix in (".yaml", ".yml", ".json"))
+    if path := next((folder / n for n in KUSTOMIZATIONS if (folder / n).is_file()), None):
+        kustomization = _read_kustomization(path)
+        files = [folder / name for name in kustomization.resources]
+        namespace = namespace or kustomization.namespace
+    for file in files:
+        yield from _read(file, namespace, parents)
+
+
+def _read_kustomization(path: Path) -> Kustomization:
+    try:
+        data: Any = next(iter(read_documents(path)), {})
+    except JobError as error:
+        raise JobError(f"{path.name}: {error}") from None
+    try:
+        return validate(Kustomization, data, path.name, "a plain kustomization", "correct it")
+    except JobError as error:
+        raise JobError(f"{str(error).rstrip('.')}. {RENDER}") from None

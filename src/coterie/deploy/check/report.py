@@ -7,10 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from coterie.deploy.check.commands import Program, check_commands
-from coterie.deploy.check.folder import read_manifests
-from coterie.deploy.check.manifests import Manifest, Problem
-from coterie.deploy.check.pods import check_pod
-from coterie.deploy.check.references import Namespace, check_references
+from coterie.deploy.check.manifests import Manifest, Problem, read_manifests
+from coterie.deploy.check.references import Namespace, check_pod, check_references
 from coterie.deploy.check.schemas import DEFINITION, Note, Schemas
 from coterie.errors import JobError
 

@@ -1,8 +1,9 @@
-"""Checks each object by itself, against the schema of its kind."""
+"""Checks each object by itself, against the schema and the CEL rules of its kind."""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import cache
@@ -16,11 +17,11 @@ from kubernetes_validate.utils import all_versions, major_minor
 from referencing import Registry
 
 from coterie.config.validation import quoted_value
-from coterie.deploy.check import custom_resources
-from coterie.deploy.check.manifests import Manifest, Problem, unknown
+from coterie.deploy.check.manifests import Manifest, Problem, unknown, value_at
 from coterie.deploy.manifest_yaml import Fields
 from coterie.errors import JobError
 
+RULES = "x-kubernetes-validations"
 DEFINITION = "CustomResourceDefinition"
 RAY_API = "ray.io/v1"
 ADD_DEFINITIONS = "Correct it, or pass the resource's definition with --crds."
@@ -43,9 +44,84 @@ TYPE_WORDS = {
     **{"boolean": "true or false", "object": "a mapping", "array": "a list"},
 }
 
+
+class UndecidedRule(ValidationError):  # type: ignore[misc]
+    """A rule that could not be evaluated, since the API server extends CEL."""
+
+
+def defined_schemas(definition: Manifest) -> dict[tuple[str, str], Fields]:
+    """Return the schemas of a CustomResourceDefinition, by apiVersion and kind."""
+    group, kind = definition.get("spec.group"), definition.get("spec.names.kind")
+    return {
+        (f"{group}/{each['name']}", kind): _closed(value_at(each, "schema.openAPIV3Schema", {}))
+        for each in definition.get("spec.versions", ())
+        if each.get("served")
+    }
+
+
+def _closed(schema: Fields) -> Fields:
+    """Make a schema reject unknown fields, as kubectl's strict validation does."""
+    closed = dict(schema)
+    if "properties" in schema:
+        closed["properties"] = {key: _closed(each) for key, each in schema["properties"].items()}
+    for key in ("items", "additionalProperties"):
+        if isinstance(schema.get(key), dict):
+            closed[key] = _closed(schema[key])
+    for bound in ("Minimum", "Maximum"):  # flags in OpenAPI 3.0, numbers in JSON Schema
+        if closed.pop(f"exclusive{bound}", False) and bound.lower() in closed:
+            closed[f"exclusive{bound}"] = closed.pop(bound.lower())
+    if schema.get("x-kubernetes-int-or-string"):
+        closed["type"] = ["integer", "string"]
+    open_flags = ("x-kubernetes-preserve-unknown-fields", "x-kubernetes-embedded-resource")
+    if schema.get("type") == "object" and not any(map(schema.get, open_flags)):
+        closed.setdefault("additionalProperties", False)
+    return closed
+
+
+def with_defaults(value: Any, schema: Any) -> Any:
+    """Fill in defaults, as the API server does before it checks for required fields.
+
+    >>> with_defaults([{}], {"items": {"properties": {"replicas": {"default": 1}}}})
+    [{'replicas': 1}]
+    """
+    if not isinstance(schema, dict) or not isinstance(value, dict | list):
+        return value
+    if isinstance(value, list):
+        return [with_defaults(each, schema.get("items")) for each in value]
+    fields, others = schema.get("properties", {}), schema.get("additionalProperties")
+    defaults = {key: each["default"] for key, each in fields.items() if "default" in each}
+    return {k: with_defaults(v, fields.get(k, others)) for k, v in (defaults | value).items()}
+
+
+def broken_rules(_: Any, rules: list[Fields], value: Any, __: Any) -> Iterator[ValidationError]:
+    """Validate CEL rules as a jsonschema keyword, skipping the rules about updates."""
+    import celpy  # takes a second
+
+    for rule in rules:
+        if re.search(r"\boldSelf\b", text := rule["rule"]):
+            continue
+        try:
+            holds = _program(text).evaluate({"self": celpy.adapter.json_to_cel(value)})
+        except (celpy.evaluation.CELEvalError, celpy.celparser.CELParseError, ValueError):
+            yield UndecidedRule(
+                f"The rule {text} could not be evaluated here. The cluster will check it."
+            )
+        else:
+            if not holds:
+                yield ValidationError(rule.get("message", f"The rule {text} is violated."))
+
+
+@cache
+def _program(rule: str) -> Any:
+    import celpy
+
+    environment = celpy.Environment()
+    return environment.program(environment.compile(rule))
+
+
 _Validator = validators.extend(
     Draft202012Validator,
-    {custom_resources.RULES: custom_resources.broken_rules},
+    {RULES: broken_rules},
     # Fields that are null are gone by now; what is left are empty items of lists.
     type_checker=Draft202012Validator.TYPE_CHECKER.redefine("null", lambda *_: False),
 )
@@ -87,7 +163,7 @@ class Schemas:
         if schema := self.built_in.get(key):
             yield from self._check(manifest, body, {"allOf": [schema, NAMED]})
         elif schema := self.defined.get(key):
-            body = custom_resources.with_defaults(body, schema)
+            body = with_defaults(body, schema)
             yield from self._check(manifest, body, _with_header(schema))
             for pod in manifest.pods:  # a cluster notices these only when an operator makes pods
                 yield from self._check(manifest, pod.template, POD, pod.path)
@@ -119,13 +195,13 @@ class Schemas:
             field = ".".join(map(str, (path, *error.absolute_path)))
             found = "the given value" if manifest.kind == "Secret" else quoted_value(error.instance)
             problem = manifest.problem(field, _sentence(error, found, remedy))
-            is_note = isinstance(error, custom_resources.UndecidedRule)
+            is_note = isinstance(error, UndecidedRule)
             yield Note(**vars(problem)) if is_note else problem
 
 
 def _read_definition(definition: Manifest) -> dict[tuple[str, str], Fields]:
     try:
-        return custom_resources.defined_schemas(definition)
+        return defined_schemas(definition)
     except (AttributeError, KeyError, TypeError, ValueError):
         text = "The versions lack names or schemas. Export the definition from a cluster."
         raise JobError(str(definition.problem("spec.versions", text))) from None
@@ -174,7 +250,7 @@ def _sentence(error: ValidationError, found: str, remedy: str) -> str:
                 f"The field needs {words}, not {found}. {'Quote' if lacks_quotes else 'Correct'} "
                 "it."
             )
-        case custom_resources.RULES | "dependentRequired":
+        case keyword if keyword in (RULES, "dependentRequired"):
             return str(error.message)
     what = error.schema.get("title") or f"a value with {error.validator} {wanted!s:.80}"
     return f"The field needs {what}, not {found}. Correct it."

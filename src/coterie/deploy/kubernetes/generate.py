@@ -1,17 +1,28 @@
-"""Generates the files of `coterie deploy kubernetes`."""
+"""Generates the manifests and the README of `coterie deploy kubernetes`."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
 
+from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.kubernetes.conventions import EXISTING
 from coterie.deploy.kubernetes.image import BuildContext, containerfile
-from coterie.deploy.kubernetes.instructions import instructions
-from coterie.deploy.kubernetes.kubeedge import edge_serving_objects, edge_training_objects
-from coterie.deploy.kubernetes.kuberay import ray_serving_objects, ray_training_objects
-from coterie.deploy.kubernetes.serving import Serving, serving_objects
-from coterie.deploy.kubernetes.settings import Settings
-from coterie.deploy.kubernetes.training import Training, training_objects
+from coterie.deploy.kubernetes.kubeedge import (
+    GUEST_LABEL,
+    edge_serving_objects,
+    edge_training_objects,
+    guest_label,
+)
+from coterie.deploy.kubernetes.kuberay import (
+    PORTS,
+    RAY_VERSION,
+    ray_serving_objects,
+    ray_training_objects,
+)
+from coterie.deploy.kubernetes.serving import WAITING_METRIC, Serving, serving_objects
+from coterie.deploy.kubernetes.settings import Origin, Settings
+from coterie.deploy.kubernetes.training import Training, runs_claim, training_objects
 from coterie.deploy.manifest_yaml import Fields, write_documents
 
 INSTRUCTIONS_FILE = "README.md"
@@ -67,3 +78,147 @@ def _annotated(body: Fields, existing: str) -> Fields:
     if not existing or body["kind"] not in WITH_PODS:
         return body
     return body | {"metadata": body["metadata"] | {"annotations": {EXISTING: existing}}}
+
+
+def instructions(
+    settings: Settings, work: Training | Serving, contexts: Sequence[BuildContext]
+) -> str:
+    """Return the README as Markdown that is also readable in a terminal."""
+    kubectl = "kubectl" + (f" -n {settings.namespace}" if settings.namespace else "")
+    if isinstance(work, Training):
+        facts, uses = _training_facts(settings, work), _training_commands(settings, work, kubectl)
+    else:
+        facts, uses = _serving_facts(settings, work), _serving_commands(settings, kubectl)
+    commands = [
+        *_build_commands(settings, contexts),
+        "coterie deploy check .",
+        "kubectl apply -k .",
+    ]
+    lines = [
+        *(f"# {settings.name} on Kubernetes", ""),
+        *(f"- {fact}" for fact in (*_common_facts(settings), *facts)),
+        *("", "Run these commands in this folder:", ""),
+        *(f"    {command}" for command in (*commands, *uses)),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _common_facts(settings: Settings) -> Iterator[str]:
+    pull = "without a pull secret (--pull-secret)"
+    if settings.pull_secret:
+        pull = f"with the Secret {settings.pull_secret}, which has to exist"
+    yield (
+        f"Image: {settings.image} (--image) is pulled {pull}. It must contain the packages that "
+        "your code needs."
+    )
+    yield f"Code: {_describe(settings, settings.code, at.CODE)} (--code)."
+    if settings.data.kind == "image":
+        yield (
+            "Data: your code generates it, downloads it or finds it in the image. Use --data to "
+            f"mount a folder at {at.DATA}."
+        )
+    else:
+        yield f"Data: {_describe(settings, settings.data, at.DATA)} (--data)."
+    yield f"Resources for the model, in each pod: {settings.needs.describe()}."
+    yield "Keys: keep keys/ and secret.yaml secret. Git ignores them."
+    if settings.using == "kuberay":
+        yield (
+            "KubeRay: the cluster needs operator 1.7, and the image needs the ray extra (Ray "
+            f"{RAY_VERSION})."
+        )
+
+
+def _describe(settings: Settings, origin: Origin, folder: str) -> str:
+    match origin.kind:
+        case "files" if not settings.sources:
+            return "the job names none of your files"
+        case "files":
+            return f"{', '.join(settings.sources)}, and no other file, from a ConfigMap at {folder}"
+        case "volume":
+            return f"/{origin.path} of the claim {origin.name}, which has to exist, at {folder}"
+        case "node":
+            return f"{origin.path} of each node, at {folder}"
+        case "store":
+            access = (
+                f"the Secret {settings.store_secret}"
+                if settings.store_secret
+                else "its own identity"
+            )
+            return f"each pod copies {origin.name}://{origin.path} to {folder}, with {access}"
+    return f"in the image, at {folder}"
+
+
+def _build_commands(settings: Settings, contexts: Sequence[BuildContext]) -> Iterator[str]:
+    if options := [f"--build-context={each.name}={each.folder}" for each in contexts]:
+        yield shlex.join(["podman", "build", *options, "-t", settings.image, "image"])
+        if not settings.image.startswith("localhost/"):
+            yield shlex.join(["podman", "push", settings.image])
+
+
+def _training_facts(settings: Settings, training: Training) -> Iterator[str]:
+    yield (
+        f"Run folder: {at.RUNS}/{training.job.name} on the claim {runs_claim(settings.name)}. A "
+        "restarted coordinator resumes from it. `kubectl delete -k` also deletes it."
+    )
+    if training.job.federation is None:
+        return
+    if training.address:
+        yield f"Guests connect to {training.address}, which must route to the Service."
+    else:
+        yield (
+            "Guests can reach the Service only within the cluster or through EdgeMesh. Use "
+            "--address for other guests."
+        )
+    if settings.using == "kubeedge":
+        yield (
+            f"Edge nodes: each trains on its {training.guest_data} (--guest-data), and serves the "
+            f"model on port {at.HTTP_PORT} with the token in the Secret "
+            f"{settings.name}-edge-GUEST."
+        )
+
+
+def _training_commands(settings: Settings, training: Training, kubectl: str) -> Iterator[str]:
+    name, federation = settings.name, training.job.federation
+    if federation and settings.using == "kubeedge":
+        for guest in federation.names:
+            yield f"kubectl label node NODE {GUEST_LABEL}={guest_label(guest)}"
+    yield f"{kubectl} logs -f job/{name}{'' if settings.using == 'kuberay' else '-coordinator'}"
+    if training.dashboard:
+        yield f"{kubectl} port-forward deployment/{name}-dashboard {at.DASHBOARD_PORT}"
+    if not federation and not settings.using:
+        scale = f"{kubectl} scale deployment/{name}-agent --replicas"
+        yield f"{scale} {2 * training.num_agents}  # New agents join the run automatically."
+        yield f"{scale} 0  # Do this after the run, or the agents wait for another one."
+
+
+def _serving_facts(settings: Settings, serving: Serving) -> Iterator[str]:
+    yield f"Weights: {_describe(settings, serving.weights, serving.folder)} (--weights)."
+    if serving.training_claim and not settings.shared_volume:
+        yield (
+            "Nodes: all replicas run on the node with that volume, unless you pass --shared-volume."
+        )
+    yield (
+        f"Clients: send requests to /v2/models/{serving.model_name}/infer with the token in "
+        "keys/token."
+    )
+    scaling = f"Autoscaling: {serving.min_replicas} to {serving.max_replicas} replicas"
+    if settings.using == "kubeedge":
+        yield f"Edge nodes: each serves the model on port {at.HTTP_PORT}."
+    elif settings.using == "kuberay":
+        yield f"{scaling}, based on the pending requests that Ray Serve counts."
+    else:
+        yield f"{scaling}, based on CPU utilization. This needs metrics-server."
+        verb = (
+            "It also scales" if serving.scales_on_requests else "Use --scale-on-requests to scale"
+        )
+        yield (
+            f"{verb} on pending requests. That needs Prometheus to scrape /metrics with the "
+            f"token, and prometheus-adapter to expose the pod metric {WAITING_METRIC}."
+        )
+
+
+def _serving_commands(settings: Settings, kubectl: str) -> Iterator[str]:
+    if settings.using == "kuberay":
+        yield f"{kubectl} port-forward service/{settings.name}-serve-svc {PORTS['serve']}"
+    elif not settings.using:
+        yield f"{kubectl} port-forward service/{settings.name} {at.HTTP_PORT}"

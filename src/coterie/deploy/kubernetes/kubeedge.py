@@ -22,7 +22,7 @@ from coterie.deploy.kubernetes.serving import (
 from coterie.deploy.kubernetes.settings import Origin, Settings
 from coterie.deploy.kubernetes.training import EDGE_NODE, Training, training_objects
 from coterie.deploy.manifest_yaml import Fields
-from coterie.deploy.quantities import MIB
+from coterie.deploy.needs import MIB
 from coterie.transport.control.key_files import guest_key_file
 
 GUEST_LABEL = "coterie/guest"  # marks the node that has a guest's data

@@ -13,7 +13,7 @@ from coterie.deploy.kubernetes.serving import WAITING_TARGET, Serving, model_mou
 from coterie.deploy.kubernetes.settings import Settings
 from coterie.deploy.kubernetes.training import Training, coordinator_mounts, run_objects, runs_claim
 from coterie.deploy.manifest_yaml import Fields
-from coterie.deploy.quantities import GIB, MIB
+from coterie.deploy.needs import GIB, MIB
 
 RAY_VERSION = "2.60.0"  # as in constraints.txt, from which the image is built
 HEAD_BYTES, WORKER_BYTES = 2 * GIB, GIB  # assumed, for Ray's own processes

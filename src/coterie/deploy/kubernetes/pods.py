@@ -12,7 +12,7 @@ from coterie.deploy.kubernetes.mounts import Mount
 from coterie.deploy.kubernetes.objects import selector
 from coterie.deploy.kubernetes.settings import Settings
 from coterie.deploy.manifest_yaml import Fields
-from coterie.deploy.quantities import MIB, format_bytes
+from coterie.deploy.needs import MIB, format_bytes
 
 RCLONE_IMAGE = "rclone/rclone:1.73"
 HOSTNAME = "kubernetes.io/hostname"

@@ -11,7 +11,7 @@ from coterie.deploy.kubernetes import conventions as at
 from coterie.deploy.kubernetes import mounts, objects, pods
 from coterie.deploy.kubernetes.settings import Settings
 from coterie.deploy.manifest_yaml import Fields
-from coterie.deploy.quantities import MIB, format_bytes
+from coterie.deploy.needs import MIB, format_bytes
 from coterie.errors import EXIT_REFUSED
 
 EDGE_NODE = "node-role.kubernetes.io/edge"

@@ -14,8 +14,7 @@ from coterie.capacity.budget import BudgetPlan, plan_budget
 from coterie.capacity.forecast import Forecast, JobOutline, forecast
 from coterie.capacity.job_allocation import ClusterAllocation, JobRequest, allocate_machines
 from coterie.capacity.serving_plan import ServingPlan, plan_serving
-from coterie.config.cluster import Cluster
-from coterie.config.cluster_schema import JobStepCost, PrioritizedJob
+from coterie.config.cluster import Cluster, JobStepCost, PrioritizedJob
 from coterie.config.job import Job, parse_job
 from coterie.config.support import unsupported
 from coterie.coordinator.state.run_state import Run

@@ -8,13 +8,16 @@ every other port of this machine.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+import socket
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from hmac import compare_digest
 from pathlib import Path
 
 import orjson
+import uvicorn
 from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
@@ -42,6 +45,7 @@ HEADERS = {
     "x-accel-buffering": "no",  # Otherwise nginx would buffer the stream.
     "x-content-type-options": "nosniff",
 }
+CLOSE_TIMEOUT_S = 3  # Browsers get this long to receive the last update.
 
 Handler = Callable[[Request], Awaitable[Response]]
 
@@ -146,3 +150,39 @@ def _changes(old: Mapping[str, bytes], new: Mapping[str, bytes]) -> dict[str, or
 def _file(path: Path) -> Response:
     media_type = MEDIA_TYPES.get(path.suffix, "text/plain")
     return Response(path.read_bytes(), headers=HEADERS, media_type=media_type)
+
+
+@contextmanager
+def running(
+    dashboard: Dashboard,
+    listener: socket.socket,
+    certificate: Path | None = None,
+    key: Path | None = None,
+) -> Iterator[None]:
+    """Serve on a listening socket until the context exits."""
+    config = uvicorn.Config(
+        dashboard.app,
+        lifespan="off",
+        ws="none",
+        log_config=None,
+        access_log=False,
+        server_header=False,
+        timeout_graceful_shutdown=CLOSE_TIMEOUT_S,
+        ssl_certfile=certificate,
+        ssl_keyfile=key,
+    )
+    server, loop = uvicorn.Server(config), asyncio.new_event_loop()
+
+    def serve() -> None:
+        with asyncio.Runner(loop_factory=lambda: loop) as runner, closing(listener):
+            runner.run(server.serve([listener]))
+
+    thread = threading.Thread(target=serve, name="dashboard", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(dashboard.closing.set)
+        server.should_exit = True
+        thread.join()

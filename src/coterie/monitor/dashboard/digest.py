@@ -2,26 +2,31 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field
 from pathlib import PurePath
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.monitor.curves import Position, scalars
-from coterie.monitor.dashboard.agents import ABSENT_STATES, AgentRecord
-from coterie.monitor.dashboard.decisions import DecisionRecord
-from coterie.monitor.dashboard.series import Series
-from coterie.monitor.dashboard.timeline import Timeline
+from coterie.monitor.dashboard.agents import ABSENT_STATES, AgentRecord, Timeline
 from coterie.monitor.knowledge_report import TransferTally
+from coterie.planner.cost.throughput import NUM_RECENT_REPORTS
 from coterie.runs.event_text import (
     Event,
     describe_event,
+    join_some,
     mapping_of,
     number_of,
     numbers_of,
     text_of,
+    texts_of,
 )
+from coterie.runs.plan_text import describe_plan, strategy_name, with_strategy_names
 
+MAX_ALTERNATIVES = 8
+SETTLED_S = 10.0
+MAX_BINS = 400  # This must be even.
 MAX_CURVES = 200
 MAX_DECISIONS = 100  # The newest decisions and notes are kept.
 MAX_NOTES = 200
@@ -34,6 +39,129 @@ TOTALS = {  # The fields that are summed and the names of their sums, by event k
     "checkpoint": {"pause_s": "checkpoint_s"},
     "serving": {"answered": "answered", "refused": "refused"},
 }
+
+
+@dataclass(frozen=True)
+class OptionRecord:
+    """A plan that was considered."""
+
+    strategy: str
+    name: str  # The strategy's common name.
+    shares: str
+    goodput_per_s: float | None
+    refused: str  # Why the option is impossible, if it is.
+
+    @classmethod
+    def of(cls, option: Event) -> OptionRecord:
+        """Build the record from an option of a `decision` event."""
+        shares = [f"{name} {n:g}" for name, n in numbers_of(option, "shares").items() if n]
+        return cls(
+            text_of(option, "strategy"),
+            "one agent alone" if len(shares) == 1 else strategy_name(text_of(option, "strategy")),
+            join_some(shares, ", "),
+            number_of(option, "goodput_per_s"),
+            text_of(option, "refused"),
+        )
+
+
+@dataclass
+class DecisionRecord:
+    """A decision with the previous, the predicted and the achieved speed."""
+
+    number: float | None  # Outcomes refer to this number. A resumed run repeats numbers.
+    elapsed_s: float
+    round: float
+    cause: str
+    plan: str
+    reasons: list[str]
+    options: list[OptionRecord]  # The chosen option, then the best alternatives.
+    before_per_s: float | None
+    predicted_per_s: float | None
+    achieved_per_s: float | None = None
+
+    @classmethod
+    def of(cls, event: Event, at: Position, before_per_s: float | None) -> DecisionRecord:
+        """Build the record of a plan for one model, or of a placement of separate tasks."""
+        chosen = mapping_of(event, "chosen")
+        others = sorted(
+            event.get("rejected") or (),
+            key=lambda each: (bool(each.get("refused")), -(number_of(each, "goodput_per_s") or 0)),
+        )
+        return cls(
+            number_of(event, "number"),
+            at.elapsed_s,
+            at.round,
+            with_strategy_names(text_of(event, "cause")),
+            describe_plan(text_of(chosen, "strategy"), numbers_of(chosen, "shares")),
+            [*map(with_strategy_names, texts_of(event, "reasons"))] or [text_of(event, "text")],
+            [OptionRecord.of(each) for each in (chosen, *others[:MAX_ALTERNATIVES]) if each],
+            before_per_s,
+            number_of(chosen, "throughput_per_s"),
+        )
+
+    def has_settled(self, at: Position) -> bool:
+        """Return whether the run's recent speed reflects this plan instead of the previous one."""
+        has_rounds = at.round >= self.round + NUM_RECENT_REPORTS
+        return has_rounds and at.elapsed_s >= self.elapsed_s + SETTLED_S
+
+    def gain(self, per_s: float | None) -> float | None:
+        """Return the relative gain of a speed over the previous plan's speed.
+
+        >>> DecisionRecord.of({}, Position(), before_per_s=80.0).gain(100.0)
+        0.25
+        """
+        return per_s / self.before_per_s - 1 if per_s and self.before_per_s else None
+
+
+class Bin(NamedTuple):
+    """Consecutive values of a curve, located at the last of them."""
+
+    step: int
+    elapsed_s: float
+    mean: float
+    low: float
+    high: float
+    num_values: int
+
+    def merged(self, later: Bin) -> Bin:
+        """Return a bin with the values of both bins."""
+        num = self.num_values + later.num_values
+        mean = self.mean * (self.num_values / num) + later.mean * (later.num_values / num)
+        low, high = min(self.low, later.low), max(self.high, later.high)
+        return Bin(later.step, later.elapsed_s, mean, low, high, num)
+
+
+@dataclass
+class Series:
+    """A curve in at most `MAX_BINS` bins, in which a single spike stays visible.
+
+    >>> series = Series()
+    >>> for step in range(1000):
+    ...     series.add(step, step / 10, 9.0 if step == 77 else 1.0)
+    >>> len(series.bins), max(each.high for each in series.bins)
+    (250, 9.0)
+    """
+
+    bins: list[Bin] = field(default_factory=list)
+    values_per_bin: int = 1
+    last: float | None = 0.0  # None if the latest value was NaN.
+
+    def add(self, step: int, elapsed_s: float, value: float) -> None:
+        """Append a value. If the run went back to a checkpoint, drop the later steps first."""
+        bins, new = self.bins, Bin(step, elapsed_s, value, value, value, 1)
+        self.last = value if math.isfinite(value) else None
+        while bins and bins[-1].step > step:
+            bins.pop()
+        if self.last is None:
+            return
+        if bins and bins[-1].num_values < self.values_per_bin:
+            bins[-1] = bins[-1].merged(new)
+            return
+        if len(bins) == MAX_BINS:
+            bins[:] = map(Bin.merged, bins[::2], bins[1::2])
+            self.values_per_bin *= 2
+        bins.append(new)
+
 
 Item = TypeVar("Item")
 

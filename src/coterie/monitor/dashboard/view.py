@@ -8,8 +8,7 @@ from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.monitor.dashboard.agents import AgentRecord, agent_rows
-from coterie.monitor.dashboard.digest import Digest
-from coterie.monitor.dashboard.series import Series
+from coterie.monitor.dashboard.digest import Digest, Series
 from coterie.monitor.run_view import contribution_bytes
 from coterie.runs.event_text import (
     Event,

@@ -14,12 +14,15 @@ import psutil
 
 from coterie.config.installed import require_package
 from coterie.errors import EXIT_FAILED, quoted
-from coterie.monitor.trackers.base import TrackedRun, Tracker
+from coterie.monitor.trackers.backends import (
+    MLflow,
+    TensorBoard,
+    TrackedRun,
+    Tracker,
+    Trackio,
+    WandB,
+)
 from coterie.monitor.trackers.forwarder import Forwarder, weight_files
-from coterie.monitor.trackers.mlflow import MLflow
-from coterie.monitor.trackers.tensorboard import TensorBoard
-from coterie.monitor.trackers.trackio import Trackio
-from coterie.monitor.trackers.wandb import WandB
 from coterie.runs.event_log import follow
 from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.tracker_processes import ERROR_PREFIX

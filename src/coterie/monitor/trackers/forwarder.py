@@ -9,7 +9,7 @@ from pathlib import Path
 from coterie.machine.atomic_file import atomic_write
 from coterie.monitor.curves import Position, scalars
 from coterie.monitor.settings import read_settings
-from coterie.monitor.trackers.base import Outcome, Row, TrackedRun, Tracker
+from coterie.monitor.trackers.backends import Outcome, Row, TrackedRun, Tracker
 from coterie.runs.checkpoint import run_checkpoints
 from coterie.runs.event_text import Event
 from coterie.runs.stored_weights import WEIGHTS_FILE
