@@ -14,8 +14,8 @@ from torch.utils.data import TensorDataset
 
 from benchmarks.common.report import make_parser, print_table
 from coterie.config.job import parse_job
+from coterie.federation.edge_run import OfflineGuest
 from coterie.federation.messages import Train
-from coterie.federation.offline import OfflineGuest
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
 from coterie.federation.shared_values import to_bytes

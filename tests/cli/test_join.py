@@ -4,7 +4,7 @@ from contextlib import closing
 
 from coterie.cli.join import GuestOptions, _find_terms
 from coterie.federation.connection import FederationConnection
-from coterie.federation.edge_terms import AgreedTerms
+from coterie.federation.terms import AgreedTerms
 from coterie.transport.control.keys import CoordinatorKeys
 from tests.support.federations import SmallFederation
 

@@ -29,7 +29,7 @@ BASE_BYTES = 4 * WIDTH * WIDTH
 def small_base(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> None:
     monkeypatch.setattr(frozen_weights, "MIN_FROZEN_BYTES", BASE_BYTES)
     if request.param == "on disk":  # where large files wait at the coordinator
-        monkeypatch.setattr("coterie.coordinator.state.checkpoints.MAX_MEMORY_BYTES", 0)
+        monkeypatch.setattr("coterie.coordinator.state.progress.MAX_MEMORY_BYTES", 0)
 
 
 class Net(nn.Sequential):
@@ -99,7 +99,7 @@ def test_an_idle_agent_beside_the_coordinator_provides_them() -> None:
 
 
 def test_an_agent_that_takes_over_is_not_sent_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("coterie.coordinator.rounds.standby.MAX_COPYING_FRACTION", 1.0)
+    monkeypatch.setattr("coterie.coordinator.rounds.evaluate_and_save.MAX_COPYING_FRACTION", 1.0)
     run = Metered(job("auto", 12.0), setup(), world(latency_s=0.2), [Fault("a", 16.0)])
     outcome = run.run(LIMIT_S)
     assert any(e["kind"] == "takeover" and e["resumed_round"] > 0 for e in outcome.events)

@@ -1,15 +1,17 @@
 from types import SimpleNamespace
 
 import pytest
+import torch
 
 from coterie.config.guest_data import GuestDataFile
-from coterie.federation.edge_run import EdgeRun
+from coterie.federation.edge_run import EdgeRun, OfflineGuest, why_not_alone
+from coterie.federation.guest import Guest
 from coterie.federation.messages import FinalModel, Train
 from coterie.federation.own_data import OwnData
-from coterie.federation.shared_values import to_bytes
+from coterie.federation.shared_values import from_bytes, to_bytes
 from coterie.runs import checkpoint
 from coterie.runs.event_log import read
-from tests.support.federations import SmallFederation
+from tests.support.federations import SmallFederation, small_job, small_task
 
 MODULE = SmallFederation.__module__
 CUT = [False] * 5  # whether it is connected, each time that it waits
@@ -60,3 +62,55 @@ def test_it_trains_offline_with_compression_and_outlasts_a_change_of_it(tmp_path
     exact = Train(ticket=10, round=10, payload=to_bytes(run.owner.first_values_N))
     answer, _ = take_part(SmallFederation().owner.terms(), tmp_path / "cut", [*CUT, exact])
     assert len(answer.payload) == len(exact.payload)
+
+
+class Twins:
+    """A guest that has learned alone, and one that has not."""
+
+    def __init__(self, num_rounds, **settings):
+        owner = SmallFederation(**settings).owner
+        self.payload = to_bytes(owner.first_values_N)
+        self.edge, self.plain = (
+            kind("ann", small_task(), True, owner.trainer) for kind in (OfflineGuest, Guest)
+        )
+        for _ in range(num_rounds):
+            self.edge.learn_alone(Train(round=1, payload=self.payload))
+
+    def added(self, number, counted=(0, 1.0)):
+        request = Train(round=number, counted=counted, payload=self.payload)
+        edge_N, self.own_N = (
+            from_bytes(g.answer(request).payload) for g in (self.edge, self.plain)
+        )
+        return edge_N - self.own_N
+
+
+def test_without_a_cut_it_answers_like_any_guest():
+    assert not Twins(0).added(1).any()
+
+
+def test_a_change_is_offered_until_all_of_it_has_counted():
+    twins = Twins(3)
+    whole_N = twins.added(2)
+    assert whole_N.any()
+    torch.testing.assert_close(twins.added(3), whole_N)  # the first was lost
+    torch.testing.assert_close(twins.added(4, counted=(3, 0.25)), 0.75 * whole_N)
+    assert not twins.added(5, counted=(4, 1.0)).any()
+
+
+@pytest.mark.parametrize("bias", [50.0, float("nan")])
+def test_a_change_that_does_harm_is_dropped(bias):
+    twins = Twins(3)
+    twins.edge.change_N[-1] = bias
+    assert not twins.added(2).any()
+
+
+def test_a_long_change_is_sent_in_parts():
+    twins = Twins(100, local_steps=1)
+    assert float(twins.added(2).norm() / twins.own_N.norm()) == pytest.approx(10, rel=1e-3)
+    assert twins.added(3, counted=(2, 1.0)).any()
+
+
+def test_nothing_is_learned_alone_that_would_break_a_promise():
+    assert not why_not_alone(small_job({"guests": 5}))
+    assert why_not_alone(small_job({"guests": 5, "algorithm": "scaffold"}))
+    assert why_not_alone(small_job({"guests": 5}, privacy={"secure_aggregation": True}))

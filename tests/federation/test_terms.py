@@ -1,8 +1,8 @@
 import pytest
 
-from coterie.errors import CoterieError
-from coterie.federation.terms import Terms, describe_terms
-from tests.support.federations import small_job
+from coterie.errors import CoterieError, JobError
+from coterie.federation.terms import TERMS_FILE, AgreedTerms, Terms, describe_terms
+from tests.support.federations import SmallFederation, small_job
 
 
 def terms_of(guests=3, privacy=None, **settings):
@@ -33,3 +33,18 @@ def test_terms_bring_no_script_and_no_folder():
     terms.job["task"] = 5
     with pytest.raises(CoterieError, match="terms are incomplete"):
         terms.job_at("here")
+
+
+def test_terms_are_kept_and_folders_of_others_refused(tmp_path):
+    agreed = AgreedTerms(run_id="a1", name="ann", terms=SmallFederation().owner.terms())
+    agreed.write(tmp_path)
+    assert AgreedTerms.read(tmp_path, "a1").terms.digest == agreed.terms.digest
+    for change in ({"run_id": "b2"}, {"name": "bob"}):
+        with pytest.raises(JobError, match="it belongs to"):
+            agreed.model_copy(update=change).write(tmp_path)
+    (tmp_path / TERMS_FILE).write_bytes(b"\xff{")
+    with pytest.raises(JobError, match="damaged"):
+        AgreedTerms.read(tmp_path, "a1")
+    (tmp_path / TERMS_FILE).rename(tmp_path / "job.yaml")
+    with pytest.raises(JobError, match="another run or job"):
+        agreed.write(tmp_path)

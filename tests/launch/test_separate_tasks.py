@@ -426,7 +426,7 @@ def test_a_slow_task_delays_no_other_and_still_finds_related_ones(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("coterie.agents.separate.affinity_probe.MAX_WAIT_STEPS", 30)
-    monkeypatch.setattr("coterie.coordinator.separate.grouping.PATIENCE_S", 1.0)
+    monkeypatch.setattr("coterie.coordinator.separate.placement.PATIENCE_S", 1.0)
 
     def uneven(agent: str, batches: Sequence[int]) -> float:
         return cost(agent, batches) * (10 if agent == "slow" else 1)

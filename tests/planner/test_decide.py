@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from coterie.config.cluster import Cluster, LinkSpec, MachineSpec
 from coterie.errors import JobError
 from coterie.planner import decide as choices
-from coterie.planner.alternatives import MAX_REFUSED, MAX_REJECTED
 from coterie.planner.candidates import candidate_strategies
 from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.decide import decide
 from coterie.planner.partition.batch_shares import exact_shares, step_s
+from coterie.planner.reasons import MAX_REFUSED, MAX_REJECTED
 from coterie.sync import recipes
 from coterie.sync.groups import Islands
 from coterie.sync.parser import parse

@@ -24,7 +24,7 @@ from coterie.machine.torch_import import import_torch
 if TYPE_CHECKING:
     from coterie.config.guest_data import GuestDataFile
     from coterie.federation.connection import FederationConnection
-    from coterie.federation.edge_terms import AgreedTerms
+    from coterie.federation.terms import AgreedTerms
     from coterie.machine.parent_process import ProcessWatchdog
     from coterie.transport.control.keys import JoinKey
 
@@ -279,7 +279,7 @@ def _find_terms(
 ) -> AgreedTerms:
     """Fetch the federation's terms. An offline edge guest uses the terms that it stored."""
     from coterie.federation.connection import OutOfReach
-    from coterie.federation.edge_terms import AgreedTerms
+    from coterie.federation.terms import AgreedTerms
 
     kept = AgreedTerms.read(options.edge, connection.run_id) if options.edge else None
     if kept is None and (options.wait or options.edge):

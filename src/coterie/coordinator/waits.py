@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Generator, Iterable
 from dataclasses import dataclass
 
+from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.membership import AgentRegistry
-from coterie.coordinator.state.outbox import Outbox
 from coterie.planner.listing import format_names
 from coterie.runs import events
 

@@ -9,20 +9,22 @@ Shape suffixes: N shared values, P the parameters among them, M updates.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import astuple, dataclass, field
 from functools import cached_property
 from statistics import fmean
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from coterie import combine
 from coterie.config.federation import Federation
+from coterie.federation.roster import Reputation
 from coterie.federation.schedule import Schedule
 from coterie.federation.shared_values import SharedLayout
-from coterie.federation.state import FederationState
 from coterie.federation.validation import Caps, CheckedUpdate
 from coterie.sync.outer_optimizers import Outer, OuterAdam, OuterOptimizer, OuterYogi
+from coterie.training.serialization import pack_state, unpack_state
 from coterie.types import Layout, StepContext
 
 ADAPTIVE_LR = 0.03
@@ -119,3 +121,37 @@ class Aggregation:
             return torch.empty(0)
         rows = [u.values_N[num:] * min(1.0, cap / (u.statistics_norm or 1.0)) for u in updates]
         return combine.median(rows, [1.0] * len(rows))
+
+
+@dataclass
+class FederationState:
+    """The state after `round` rounds, from which a run resumes bit for bit.
+
+    >>> import torch
+    >>> state = FederationState(torch.ones(1), reputations={"ann": Reputation(strikes=2)})
+    >>> FederationState.from_bytes(state.to_bytes()) == state
+    True
+    """
+
+    values_N: Tensor
+    round: int = 0
+    outer_memory: Any = None
+    control_P: Tensor | None = None  # SCAFFOLD's mean change in one local step
+    # By guest: its last round that counted, and the factor by which that update was clipped.
+    counted: dict[str, tuple[int, float]] = field(default_factory=dict)
+    # By guest: the sizes of its newest update. The caps are medians of these.
+    sizes: dict[str, tuple[float, int, float]] = field(default_factory=dict)
+    size_lrs: dict[str, float] = field(default_factory=dict)  # the scheduled rates behind `sizes`
+    reputations: dict[str, Reputation] = field(default_factory=dict)  # only of refused guests
+
+    def to_bytes(self) -> bytes:
+        """Serialise the state in the safetensors format."""
+        reputations = {name: astuple(each) for name, each in self.reputations.items()}
+        return pack_state({**vars(self), "reputations": reputations})
+
+    @classmethod
+    def from_bytes(cls, data: bytes) -> FederationState:
+        """Read what `to_bytes` wrote."""
+        fields = unpack_state(data)
+        reputations = {name: Reputation(*each) for name, each in fields["reputations"].items()}
+        return cls(**{**fields, "reputations": reputations})

@@ -23,7 +23,7 @@ from coterie.federation.messages import (
 from coterie.federation.terms import Terms
 from coterie.runs.event_text import format_duration, printable
 from coterie.transport.control.channel import CONNECT_TIMEOUT_S
-from coterie.transport.control.compatibility import UNKNOWN_VERSION, release_series
+from coterie.transport.control.encoding import UNKNOWN_VERSION, release_series
 from coterie.transport.control.guest_channel import GuestClient, Oversized
 from coterie.transport.control.handshake import Handshake
 from coterie.transport.control.keys import JoinKey

@@ -11,10 +11,9 @@ from coterie.config.job import Job
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.user_code import digests, read_sources
 from coterie.errors import TrainingError
-from coterie.federation.aggregation import Aggregation
+from coterie.federation.aggregation import Aggregation, FederationState
 from coterie.federation.local_training import LocalTrainer, MakeOptimizer
 from coterie.federation.schedule import MakeScheduler, Schedule
-from coterie.federation.state import FederationState
 from coterie.federation.terms import Target, Terms
 from coterie.serving.raw_tables import transform_of, transformed
 from coterie.tasks.base import NamedTask

@@ -20,12 +20,11 @@ import torch
 from coterie.config.job import Job
 from coterie.config.privacy import MIN_SECURE_GUESTS
 from coterie.errors import TrainingError
-from coterie.federation.aggregation import Aggregation
+from coterie.federation.aggregation import Aggregation, FederationState
 from coterie.federation.masked_statistics import PLACES, mean_of_digits
 from coterie.federation.messages import Receipt, Refusal, SecureStep, Update
 from coterie.federation.roster import Expected, Wait, Waits
 from coterie.federation.rounds import PlainRounds, RoundResult, Rounds
-from coterie.federation.state import FederationState
 from coterie.federation.terms import num_clipped, summed_norm
 from coterie.federation.validation import check_update
 from coterie.runs import events

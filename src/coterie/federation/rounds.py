@@ -15,12 +15,11 @@ from typing import NamedTuple
 
 from coterie.config.job import Job
 from coterie.config.task_specs import TEST_LOSS
-from coterie.federation.aggregation import Aggregation
+from coterie.federation.aggregation import Aggregation, FederationState
 from coterie.federation.compression import Compression
 from coterie.federation.messages import FinalModel, Receipt, Refusal, Train, Update
 from coterie.federation.roster import Expected, Roster, Wait, Waits
 from coterie.federation.shared_values import to_bytes
-from coterie.federation.state import FederationState
 from coterie.federation.terms import shares_scores
 from coterie.federation.validation import Caps, CheckedUpdate, check_scores, check_update
 from coterie.runs import events

@@ -15,12 +15,12 @@ from coterie.errors import (
     TrainingError,
     quoted,
 )
+from coterie.federation.aggregation import FederationState
 from coterie.federation.frozen_weights import differing
 from coterie.federation.owner import OwnerAgent
 from coterie.federation.private_rounds import make_rounds
 from coterie.federation.roster import Roster, Wait, Waits
 from coterie.federation.rounds import RoundResult
-from coterie.federation.state import FederationState
 from coterie.machine.signals import call_on_interrupt
 from coterie.runs import checkpoint, events
 from coterie.runs.best_weights import BestScore

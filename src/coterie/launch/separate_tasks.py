@@ -18,7 +18,7 @@ from coterie.agents.separate.agent import SeparateAgent
 from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
-from coterie.coordinator.state.outbox import Outbox
+from coterie.coordinator.state.base_run import Outbox
 from coterie.engines.simulation.faults import Fault
 from coterie.errors import CoterieError, JoinError
 from coterie.knowledge.update_store import MemoryUpdateStore, ReceivedUpdates

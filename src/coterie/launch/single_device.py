@@ -13,7 +13,7 @@ import torch
 
 from coterie.agents.runtime.raised_error import describe_raised, with_fitting_batch
 from coterie.config.job import Job
-from coterie.coordinator.user_errors import failure_text
+from coterie.coordinator.message_handlers import failure_text
 from coterie.leases import (
     Lease,
     Span,

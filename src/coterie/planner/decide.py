@@ -13,12 +13,6 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 from coterie.errors import JobError
-from coterie.planner.alternatives import (
-    PricedStrategy,
-    highest_goodput,
-    highest_throughput,
-    rejected_options,
-)
 from coterie.planner.candidates import MAX_ONE_BY_ONE, candidate_strategies, member_sets
 from coterie.planner.cost.communication import Cohort, StrategyProfile, cohort_of, profile_of
 from coterie.planner.cost.goodput import are_shares_even, predict_for_cohort, shares_for
@@ -26,7 +20,13 @@ from coterie.planner.cost.memory import displaced_bytes, with_strategy_memory
 from coterie.planner.listing import format_names
 from coterie.planner.partition.batch_shares import batch_capacity, check_capacity, check_devices
 from coterie.planner.partition.pipelines import fits_in_memory, pipeline_candidates
-from coterie.planner.reasons import reasons
+from coterie.planner.reasons import (
+    PricedStrategy,
+    highest_goodput,
+    highest_throughput,
+    reasons,
+    rejected_options,
+)
 from coterie.sync.groups import Pipeline
 from coterie.types import Layout
 from coterie.world import Decision, Option, World

@@ -13,7 +13,7 @@ from coterie.coordinator.decisions.measurements import (
     update_estimates,
     update_sync_cost,
 )
-from coterie.coordinator.state.checkpoints import AwaitedBest
+from coterie.coordinator.state.progress import AwaitedBest
 from coterie.sync.exchange import P2P_BANDWIDTH_SHARE
 from coterie.types import Layout
 from coterie.world import FIRST_SYNC_OVERHEAD_S

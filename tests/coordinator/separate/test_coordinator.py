@@ -6,9 +6,8 @@ from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec, SeparateTask
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
-from coterie.coordinator.separate.grouping import PATIENCE_S
-from coterie.coordinator.separate.learners import LearnerState
-from coterie.coordinator.separate.placement import PLACEMENT_INTERVAL_S
+from coterie.coordinator.separate.placement import PATIENCE_S, PLACEMENT_INTERVAL_S
+from coterie.coordinator.separate.run_state import LearnerState
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import (
     SERVER,

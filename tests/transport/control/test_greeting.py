@@ -7,7 +7,8 @@ import socket
 import pytest
 import zmq
 
-from coterie.transport.control.greeting import (
+from coterie.transport.control.keys import CoordinatorKeys
+from coterie.transport.control.port_forwarder import (
     MAX_IDENTITY_BYTES,
     SIGNATURE_BYTES,
     is_for_server,
@@ -16,7 +17,6 @@ from coterie.transport.control.greeting import (
     padded_identity,
     server_port,
 )
-from coterie.transport.control.keys import CoordinatorKeys
 
 KEYS = CoordinatorKeys.make()
 

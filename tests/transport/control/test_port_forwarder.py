@@ -18,9 +18,13 @@ import pytest
 from coterie.errors import Aborted, JobError
 from coterie.transport.control import port_forwarder
 from coterie.transport.control.channel import Inbox
-from coterie.transport.control.greeting import MAX_IDENTITY_BYTES
 from coterie.transport.control.keys import CoordinatorKeys
-from coterie.transport.control.port_forwarder import LOOPBACK, PortForwarder, open_listen_socket
+from coterie.transport.control.port_forwarder import (
+    LOOPBACK,
+    MAX_IDENTITY_BYTES,
+    PortForwarder,
+    open_listen_socket,
+)
 from coterie.transport.data.relay import RelayServer, ServerTransport
 from coterie.transport.data.relay_chunks import CHUNK_BYTES
 

@@ -27,9 +27,9 @@ from torch import Tensor
 
 from coterie.errors import Aborted, JoinError, TrainingError
 from coterie.transport.control.channel import ControlClient, ControlServer, Inbox
-from coterie.transport.control.greeting import padded_identity
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey
 from coterie.transport.control.messages import Heartbeat, Membership
+from coterie.transport.control.port_forwarder import padded_identity
 from coterie.transport.data import relay
 from coterie.transport.data.relay import RelayServer, ServerTransport
 from coterie.transport.data.relay_chunks import (

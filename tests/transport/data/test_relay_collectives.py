@@ -15,7 +15,7 @@ import torch
 from coterie.errors import Aborted, TrainingError
 from coterie.transport.control.channel import Inbox
 from coterie.transport.control.messages import Membership
-from coterie.transport.data.relay_collectives import RelayCollectives
+from coterie.transport.data.relay import RelayCollectives
 
 NAMES = ("ann", "bob", "cid")
 DEADLINE_S = 30.0  # bounds a test that hangs; none waits for it otherwise

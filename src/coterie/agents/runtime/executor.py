@@ -26,8 +26,7 @@ from coterie.transport.control.messages import (
 )
 from coterie.transport.data.pipeline import PipelineTransport, WaitContext
 from coterie.transport.data.process_group import PeerToPeerTransport
-from coterie.transport.data.relay import ServerTransport
-from coterie.transport.data.relay_collectives import RelayCollectives
+from coterie.transport.data.relay import RelayCollectives, ServerTransport
 from coterie.transport.data.relay_mailbox import Mailbox
 
 

@@ -15,9 +15,9 @@ from coterie.coordinator.state.planning import Measurements
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import has_large_weights
 from coterie.planner.cost.goodput import predict
-from coterie.planner.cost.online_regression import OnlineRegression
 from coterie.planner.cost.speed_update import (
     JUMP_LOG_RATIO,
+    OnlineRegression,
     is_jump,
     observe_step,
     rescale,

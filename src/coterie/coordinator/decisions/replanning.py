@@ -24,7 +24,7 @@ from coterie.coordinator.decisions.preferences import (
     refine_first_decision,
 )
 from coterie.coordinator.owners import add_owners, assign_owners, log_owners
-from coterie.coordinator.state.outbox import Outbox
+from coterie.coordinator.state.base_run import Outbox
 from coterie.coordinator.state.planning import Measurements, PlanningState
 from coterie.coordinator.state.run_report import decision_to_event
 from coterie.coordinator.state.run_state import Run

@@ -1,4 +1,8 @@
-"""The work between rounds: baselines, evaluations, checkpoints and the ends of epochs."""
+"""The work between rounds: baselines, evaluations, checkpoints, standby copies and epoch ends.
+
+The copy stays in the coordinator's memory, and is sent only when it is needed. Steps since the copy
+are lost and are trained again.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from coterie.config.best_metric import WantedWeights, best_metric_of
 from coterie.coordinator.decisions.replanning import check_plan
-from coterie.coordinator.rounds.best_weights import can_best_wait, wanted_weights
+from coterie.coordinator.rounds.frozen_weights import completed, send_files
 from coterie.coordinator.rounds.schedule import (
     drain_rounds,
     group_world,
@@ -16,13 +21,22 @@ from coterie.coordinator.rounds.schedule import (
     request_reports,
     train_for,
 )
-from coterie.coordinator.state.checkpoints import PartialCheckpoint
+from coterie.coordinator.state.progress import ArrivingFiles, AwaitedBest, PartialCheckpoint
+from coterie.coordinator.state.run_report import log_final
 from coterie.coordinator.state.run_state import Run
-from coterie.coordinator.state_cost import chunk_sizes_bytes, estimate_state_cost
+from coterie.coordinator.state.sample_ledger import SampleLedger
+from coterie.coordinator.state_cost import (
+    chunk_sizes_bytes,
+    estimate_copy_cost,
+    estimate_state_cost,
+    has_large_weights,
+)
 from coterie.coordinator.waits import Steps, Wait
 from coterie.planner.cost.goodput import equal_shares_for
 from coterie.runs import events
+from coterie.runs.best_weights import BEST_FILE
 from coterie.runs.checkpoint import describe_layout
+from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.failure_rate import checkpoint_interval_s, failures_per_s
 from coterie.transport.control import messages
 
@@ -281,3 +295,136 @@ def _await_reports(run: Run) -> Steps:
     yield Wait(
         lambda: run.is_interrupted or not missing(), "agents to report an epoch's losses", missing
     )
+
+
+def wanted_weights(run: Run) -> WantedWeights:
+    """Describe the weights that an agent should send after it has evaluated them.
+
+    A synchronous agent evaluates after the issued rounds, and an asynchronous one at once.
+    """
+    ledger, results = run.progress.ledger, run.results
+    awaited, is_now = results.awaited_best, run.planning.is_asynchronous
+    return WantedWeights(
+        best=best_metric_of(run.job.best, run.job.task.scores if run.job.task else ()),
+        known_value=results.best_value if awaited is None else awaited.value,
+        num_steps=ledger.num_steps if is_now else ledger.num_issued_steps,
+        num_epochs=round(ledger.num_epochs_learned if is_now else ledger.num_epochs_issued, 3),
+    )
+
+
+def can_best_wait(run: Run) -> bool:
+    """Return whether an agent that trains alone may send best weights with its next copy.
+
+    If that agent is lost, the run returns to the last copy and trains them again. Large weights
+    cannot wait, because they would take memory meanwhile, and frozen ones would be sent twice.
+    """
+    is_copied = run.results.standby_copy is not None and bool(run.planning.left_out)
+    return is_copied and not (has_large_weights(run) or run.planning.is_asynchronous)
+
+
+def handle_scores(run: Run, name: str, scores: messages.Scores) -> None:
+    """Log an agent's metrics, and await its weights if they are the best."""
+    if not run.speaks_for_all(name):
+        return
+    results = run.results
+    results.scores = scores
+    if not run.planning.is_asynchronous:
+        run.note_evaluation(scores.seconds)
+    figures = scores.model_dump(include={"round", "metrics", "seconds"})
+    figures["steps"] = run.progress.ledger.num_steps
+    num_epochs = run.progress.ledger.num_whole_epochs_learned
+    run.outbox.log(events.Scores(**figures, epochs=num_epochs, member=name))
+    if scores.has_best_weights:
+        best = best_metric_of(
+            run.job.best, run.job.task.scores if run.job.task else [*scores.metrics]
+        )
+        results.awaited_best = AwaitedBest(name, scores.round, scores.metrics[best.metric])
+
+
+def handle_best_chunk(run: Run, name: str, chunk: messages.StateChunk) -> None:
+    """Add a chunk of the best weights, and have them written once they are complete."""
+    if not run.speaks_for_all(name):
+        return
+    results = run.results
+    assembler = results.incoming_best.setdefault(name, ArrivingFiles())
+    assembler.add(chunk)
+    if (data := assembler.files.pop(BEST_FILE, None)) is None:
+        return
+    if (whole := completed(results, data)) is not None:
+        run.outbox.best_weights.append((BEST_FILE, whole))
+    awaited = results.awaited_best
+    if awaited is not None and (awaited.member, awaited.round) == (name, chunk.ticket):
+        results.best_value = results.best_value if whole is None else awaited.value
+        results.awaited_best = None
+
+
+COPY_INTERVAL_S = 2.0
+MAX_COPYING_FRACTION = 0.02  # limits the time spent on copies, and overrides the interval
+
+
+def is_copy_due(run: Run) -> bool:
+    """Return whether an agent trains alone beside idle ones, and the last copy is outdated."""
+    results, membership = run.results, run.membership
+    is_alone = len(membership.group.members) == len(membership.up_to_date) == 1
+    if not is_alone or results.partial_checkpoint is not None or not _idle_agents(run):
+        return False
+    if (copy := results.standby_copy) is None:
+        return True
+    interval_s = max(COPY_INTERVAL_S, results.copy_took_s / MAX_COPYING_FRACTION)
+    has_news = run.progress.ledger.next_round - 1 > copy.meta["round"]
+    return has_news and run.now_s >= results.last_copied_s + interval_s
+
+
+def request_copy(run: Run) -> None:
+    """Request the state after the issued rounds, without pausing training."""
+    results = run.results
+    results.last_copied_s = run.now_s
+    if run.resume is None and run.progress.ledger.next_round == 1:
+        # Training has not started, so idle agents already have this state.
+        results.standby_copy = CheckpointData(0, {}, checkpoint_meta(run, 0))
+        results.copy_took_s = sum(estimate_copy_cost(run))
+    else:
+        request_checkpoint(run, is_standby=True)
+
+
+def _idle_agents(run: Run) -> list[str]:
+    """Return the connected agents that could train alone, fastest first."""
+    membership = run.membership
+    idle = membership.members.keys() - set(membership.group.members)
+    devices = [device for name in idle if (device := membership.members[name].device) is not None]
+    able = [device for device in devices if device.max_batch > 0]
+    return [device.name for device in sorted(able, key=lambda d: (d.per_sample_s, d.name))]
+
+
+def find_successor(run: Run, without: str = "") -> str | None:
+    """Return the idle agent that can continue from the copy, or None."""
+    idle = [name for name in _idle_agents(run) if name != without]
+    return idle[0] if idle and run.results.standby_copy is not None else None
+
+
+def continue_from_copy(run: Run) -> list[str]:
+    """Send the copy to an idle agent, and return the new group, which may be empty."""
+    copy, successor = run.results.standby_copy, find_successor(run)
+    if copy is None or successor is None:
+        return []
+    progress, results, number = run.progress, run.results, copy.meta["round"]
+    lost_members, num_lost = run.membership.group.members, progress.ledger.num_steps
+    progress.ledger.commit_up_to(number)  # their results are in the copy
+    log_final(run)
+    num_samples = progress.ledger.num_samples
+    progress.ledger = SampleLedger.from_checkpoint(copy.meta, progress.ledger.num_train)
+    progress.ledger.num_samples = num_samples  # throughput is measured from its growth
+    progress.reported_rounds.clear()
+    for name in lost_members:  # if they return, their state is obsolete
+        run.membership.last_pids.pop(name, None)
+    results.scores = None
+    results.last_scored_epoch = min(results.last_scored_epoch, progress.ledger.num_epochs)
+    results.last_saved_round = min(results.last_saved_round, number)
+    num_steps = max(0, num_lost - copy.meta["num_steps"])
+    text = (
+        f"{successor} resumes from step {copy.meta['num_steps']:,}, and {num_steps:,} steps are "
+        "lost"
+    )
+    run.outbox.log(events.Takeover(member=successor, resumed_round=number, text=text))
+    send_files(run, successor, number, copy.files)
+    return [successor]

@@ -13,18 +13,17 @@ from typing import NoReturn
 
 from coterie.coordinator.decisions.outlier_members import readmit_on_probation
 from coterie.coordinator.decisions.replanning import decide_plan
+from coterie.coordinator.rounds.evaluate_and_save import continue_from_copy
 from coterie.coordinator.rounds.frozen_weights import fetch_frozen_nearby
 from coterie.coordinator.rounds.schedule import drain_rounds, reissue_async_rounds
-from coterie.coordinator.rounds.standby import continue_from_copy
-from coterie.coordinator.state.membership import GroupMembership
-from coterie.coordinator.state.outbox import Outbox
+from coterie.coordinator.state.base_run import Outbox
+from coterie.coordinator.state.membership import GroupMembership, pairs_to_dial
 from coterie.coordinator.state.planning import SYNC_COST_PRIOR, uses_server
 from coterie.coordinator.state.run_report import log_final, log_ledger
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state_cost import has_large_state
 from coterie.coordinator.waits import Steps, Wait
 from coterie.errors import JobError, StrategyError, TrainingError
-from coterie.planner.partition.reachability import pairs_to_dial
 from coterie.runs import events
 from coterie.transport.control import messages
 from coterie.transport.control.messages import SERVER

@@ -14,10 +14,8 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.config.user_code import digests
-from coterie.coordinator.separate.grouping import record_affinity, update_groups
-from coterie.coordinator.separate.learners import LearnerState, files_of
-from coterie.coordinator.separate.placement import LearnerPlacement
-from coterie.coordinator.separate.run_state import SeparateRun
+from coterie.coordinator.separate.placement import LearnerPlacement, record_affinity, update_groups
+from coterie.coordinator.separate.run_state import LearnerState, SeparateRun, files_of
 from coterie.coordinator.state.agents import AgentRecord
 from coterie.coordinator.state.base_run import BaseCoordinator
 from coterie.coordinator.state.failure_detector import Liveness

@@ -5,11 +5,13 @@ It uses no sockets, clocks or files. The engine carries out what is in the outbo
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from statistics import fmean
+from typing import Any
 
 from coterie.config.job import Job
 from coterie.config.task_specs import BUDGETS, SeparateSpec
-from coterie.coordinator.separate.learners import LearnerState
 from coterie.coordinator.state.agents import AgentRecord
 from coterie.coordinator.state.base_run import BaseRun
 from coterie.coordinator.state.failure_detector import FailureDetector
@@ -24,10 +26,14 @@ from coterie.runs import events
 from coterie.runs.best_weights import best_file
 from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.failure_rate import failures_per_s
-from coterie.runs.limits import RecentSpeed
+from coterie.runs.limits import Limits, RecentSpeed
 from coterie.transport.control.file_chunks import FileAssembler, split_file
 from coterie.transport.control.messages import SERVER, Hello, StateChunk
-from coterie.transport.control.task_messages import AssignLearners, TaskCapabilities
+from coterie.transport.control.task_messages import (
+    AssignLearners,
+    LearnerProgress,
+    TaskCapabilities,
+)
 
 
 class SeparateRun(BaseRun):
@@ -304,3 +310,84 @@ class SeparateRun(BaseRun):
             "job": self.job.model_dump(by_alias=True, mode="json"),
         }
         self.outbox.checkpoints.append(CheckpointData(sum(steps.values()), files, meta))
+
+
+@dataclass
+class LearnerState:
+    """A learner as its coordinator knows it."""
+
+    name: str
+    task: str
+    priority: float = 1.0
+    agent: str = ""  # where it runs
+    moving_to: str = ""  # the agent that starts it once the present one has released it
+    placed_at_s: float = 0.0
+    last_report: LearnerProgress | None = None
+    files: Mapping[str, bytes] = field(default_factory=dict)  # its saved state
+    num_saved_steps: int = 0  # the steps of the saved state
+    failure: str = ""  # why it cannot continue
+    num_accepted: int = 0  # knowledge updates
+    num_rejected: int = 0
+
+    @property
+    def num_steps(self) -> int:
+        """The number of steps in the last report."""
+        return self.last_report.num_steps if self.last_report else self.num_saved_steps
+
+    @property
+    def metrics(self) -> Mapping[str, float]:
+        """The metrics of the last evaluation."""
+        return self.last_report.metrics if self.last_report else {}
+
+    def has_reached_limit(self, limits: Limits) -> bool:
+        """Return whether it has done all of the job's steps or epochs."""
+        report = self.last_report
+        done = {"steps": report.num_steps, "epochs": report.num_epochs} if report else {}
+        return bool(limits.reached(done))
+
+    def to_row(self) -> dict[str, Any]:
+        """Return the learner's row for `progress` and `summary` events."""
+        report = self.last_report
+        return {
+            "agent": self.agent,
+            "steps": self.num_steps,
+            "loss": report.loss if report else None,
+            "learning_rate": report.learning_rate if report else None,
+            "epochs": report.num_epochs if report else 0.0,
+            "samples": report.num_samples if report else 0,
+            "num_train": report.num_train if report else 0,
+            "metrics": dict(self.metrics),
+            "taken": self.num_accepted,
+            "refused": self.num_rejected,
+            "sent_bytes": sum(report.published_bytes.values()) if report else 0,
+            "heard_bytes": sum(report.received_bytes.values()) if report else 0,
+            "broken": self.failure,
+        }
+
+
+def files_of(learner: str, files: Mapping[str, bytes]) -> dict[str, bytes]:
+    """Return the files that belong to one learner's state.
+
+    >>> files_of("greek", {"greek/model": b"", "greek-2/model": b""})
+    {'greek/model': b''}
+    """
+    return {path: data for path, data in files.items() if path.startswith(f"{learner}/")}
+
+
+def describe_placement(learners: Sequence[LearnerState]) -> str:
+    """Describe which learner runs on which agent.
+
+    >>> learners = [LearnerState(name, name, agent="pi" * (name != "c")) for name in "abc"]
+    >>> describe_placement(learners)
+    'a and b on pi; c nowhere'
+    """
+    names_by_agent: dict[str, list[str]] = {}
+    for learner in learners:
+        names_by_agent.setdefault(learner.agent, []).append(learner.name)
+    unplaced = names_by_agent.pop("", [])
+    texts = [f"{_join_names(names)} on {agent}" for agent, names in sorted(names_by_agent.items())]
+    return "; ".join([*texts, *([f"{_join_names(unplaced)} nowhere"] if unplaced else [])])
+
+
+def _join_names(names: Sequence[str]) -> str:
+    return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 
 from coterie.coordinator.state.failure_detector import FailureDetector
-from coterie.planner.cost.online_regression import OnlineRegression
-from coterie.transport.control.compatibility import release_series
+from coterie.planner.cost.speed_update import OnlineRegression
+from coterie.transport.control.encoding import release_series
 from coterie.transport.control.messages import Hello, TaskReady
 from coterie.world import Device
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import combinations, pairwise, permutations
 
 from coterie.coordinator.state.agents import AgentRecord
 from coterie.coordinator.state.failure_detector import EVICT_AFTER_S, FailureDetector, Liveness
-from coterie.planner.partition.reachability import unreachable_pairs
 from coterie.runs.failure_rate import failures_per_s
 from coterie.transport.control.messages import SERVER, GroupFormed, Hello, Membership
 from coterie.world import Device
@@ -172,3 +172,36 @@ class GroupMembership(AgentRegistry):
         if member is None or not member.is_outdated:
             return self.group
         return self.group.model_copy(update={"at_once": True, "discards_work": True})
+
+
+MAX_FULL_MESH = 24  # up to this many machines, all pairs are tested
+
+
+def pairs_to_dial(hosts: Sequence[str]) -> Iterable[tuple[str, str]]:
+    """Return the connections to test, which are all pairs in both directions.
+
+    With more than 24 machines, each is tested only against the first machine and its neighbours.
+
+    >>> sorted(pairs_to_dial("ab"))
+    [('a', 'b'), ('b', 'a')]
+    """
+    if len(hosts) <= MAX_FULL_MESH:
+        return permutations(hosts, 2)
+    pairs = {*pairwise(hosts), *((hosts[0], other) for other in hosts[1:])}
+    return {*pairs, *((b, a) for a, b in pairs)}
+
+
+def unreachable_pairs(
+    dial_results: Mapping[tuple[str, str], bool], hosts: Mapping[str, str]
+) -> tuple[tuple[str, str], ...]:
+    """Return the pairs of agents that failed to connect in at least one direction.
+
+    `hosts` maps each agent to its machine.
+
+    >>> dial_results = {("pc", "pi"): True, ("pi", "pc"): False}
+    >>> unreachable_pairs(dial_results, {"a": "pc", "b": "pi", "c": "pc"})
+    (('a', 'b'), ('b', 'c'))
+    """
+    unreachable = {frozenset(pair) for pair, answered in dial_results.items() if not answered}
+    pairs = combinations(sorted(hosts), 2)
+    return tuple((a, b) for a, b in pairs if {hosts[a], hosts[b]} in unreachable)

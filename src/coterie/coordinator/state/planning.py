@@ -7,7 +7,7 @@ from functools import lru_cache
 from coterie.leases import EpochPart
 from coterie.planner.cost.bandit import Bandit
 from coterie.planner.cost.member_trust import Exclusion, UpdateStats
-from coterie.planner.cost.online_regression import OnlineRegression
+from coterie.planner.cost.speed_update import OnlineRegression
 from coterie.planner.cost.statistical_efficiency import EfficiencyTracker
 from coterie.planner.cost.throughput import MemberTimings, Throughput, ThroughputMeter
 from coterie.sync.parser import parse

@@ -28,8 +28,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.errors import JobError
-from coterie.planner.partition.batch_shares import check_times
-from coterie.planner.partition.pipeline_schedule import batch_s
+from coterie.planner.partition.batch_shares import batch_s, check_times
 from coterie.world import Layer, World
 
 MAX_DEVICES = 10  # the table doubles with each

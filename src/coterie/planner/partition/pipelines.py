@@ -17,8 +17,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from coterie.errors import JobError
-from coterie.planner.partition.batch_shares import check_times
-from coterie.planner.partition.pipeline_schedule import batch_s
+from coterie.planner.partition.batch_shares import batch_s, check_times
 from coterie.sync.exchange import Reduce
 from coterie.sync.groups import Pipeline
 from coterie.sync.outer_optimizers import Outer

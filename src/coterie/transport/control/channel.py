@@ -26,7 +26,6 @@ from coterie.errors import JoinError, TrainingError
 from coterie.machine.borrowed_socket import borrowed_socket
 from coterie.runs.liveness import clear_mark, mark_alive
 from coterie.transport.control.admission import Admission
-from coterie.transport.control.compatibility import incompatibility
 from coterie.transport.control.encoding import (
     MAX_FRAME_BYTES,
     BadMessage,
@@ -34,6 +33,7 @@ from coterie.transport.control.encoding import (
     decode_from_coordinator,
     encode,
     encode_refusal,
+    incompatibility,
 )
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import CoordinatorKeys, JoinKey

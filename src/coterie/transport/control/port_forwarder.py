@@ -1,24 +1,23 @@
 """Forwards connections from one public port to the coordinator and to the parameter server.
 
 It reads the first bytes of a connection, which are plaintext, and copies the encrypted rest.
+
+ZeroMQ starts a connection with ten plaintext bytes: 0xFF, the length of the client's identity plus
+one as eight bytes (for ZMTP 1.0), and 0x7F. Clients of the parameter server use the longest
+identity that ZeroMQ allows.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
+import re
 import socket
 import threading
 from contextlib import suppress
 
 from coterie.errors import JobError
 from coterie.machine.addresses import parse_listen_address
-from coterie.transport.control.greeting import (
-    SIGNATURE_BYTES,
-    is_for_server,
-    is_zmtp_prefix,
-    server_port,
-)
 
 LOOPBACK = "127.0.0.1"  # where coordinator and parameter server listen
 SIGNATURE_TIMEOUT_S = 5.0  # for a client to send its first bytes
@@ -239,3 +238,49 @@ async def _cancel_all(*futures: asyncio.Future[None]) -> None:
     for future in futures:
         future.cancel()
     await asyncio.gather(*futures, return_exceptions=True)
+
+
+SIGNATURE_BYTES = 10
+MAX_IDENTITY_BYTES = 255  # ZeroMQ's limit
+
+
+def padded_identity(name: str) -> bytes:
+    """Return the ZeroMQ identity for a client of the parameter server.
+
+    >>> len(padded_identity("ann")), name_of_identity(padded_identity("ann"))
+    (255, 'ann')
+    """
+    return name.encode().ljust(MAX_IDENTITY_BYTES, b"\0")
+
+
+def name_of_identity(identity: bytes) -> str:
+    """Extract the name from an identity, replacing bytes that are not UTF-8."""
+    return identity.rstrip(b"\0").decode(errors="replace")
+
+
+def is_zmtp_prefix(received: bytes) -> bool:
+    """Check whether a ZeroMQ connection can start with these bytes.
+
+    >>> is_zmtp_prefix(bytes([0xFF, 0])), is_zmtp_prefix(b"GET / HTTP")
+    (True, False)
+    """
+    return received[:1] in (b"", b"\xff") and received[9:10] in (b"", b"\x7f")
+
+
+def is_for_server(signature: bytes) -> bool:
+    """Check whether a connection with this signature is for the parameter server.
+
+    >>> is_for_server(bytes([0xFF, 0, 0, 0, 0, 0, 0, 1, 0, 0x7F]))
+    True
+    """
+    return int.from_bytes(signature[1:-1], "big") == MAX_IDENTITY_BYTES + 1
+
+
+def server_port(address: str) -> int:
+    """Return the port in a parameter server's host:port#key, or 0 if there is none.
+
+    >>> server_port("127.0.0.1:4123#" + "k" * 40), server_port("nonsense")
+    (4123, 0)
+    """
+    found = re.match(r"[^#]*:(\d{1,5})#", address)
+    return int(found[1]) % (1 << 16) if found else 0

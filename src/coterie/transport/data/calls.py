@@ -21,10 +21,9 @@ from zmq.auth.asyncio import AsyncioAuthenticator
 from coterie.errors import CoterieError, JoinError
 from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import LINGER_MS
-from coterie.transport.control.greeting import name_of_identity, padded_identity
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.port_forwarder import LOOPBACK
+from coterie.transport.control.port_forwarder import LOOPBACK, name_of_identity, padded_identity
 from coterie.transport.data.relay import BUFFER_BYTES, split_address
 
 CHUNK_BYTES, JOINED_BYTES = 1 << 18, 1 << 16

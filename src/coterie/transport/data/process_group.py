@@ -4,10 +4,15 @@ Gloo carries all operations, except that NCCL sums GPU tensors if each agent has
 call has a time limit. Calls wait on the agent's inbox instead, so the coordinator can interrupt
 them when an agent dies, even if the operating system has not noticed. The shape suffix N stands for
 the values of a vector.
+
+Messages between agents have no time limit, because a large model may take hours over a slow link
+and an agent may compute for a long time before it takes part. A disconnected machine is detected by
+its silence instead, which only the kernel can see.
 """
 
 from __future__ import annotations
 
+import socket
 import sys
 import threading
 import time
@@ -16,16 +21,17 @@ from contextlib import contextmanager, suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
 
+import psutil
 import torch
 from torch import Tensor
 
 from coterie.errors import Aborted
+from coterie.machine.borrowed_socket import borrowed_socket
 from coterie.machine.torch_internals import gloo_group
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data import nccl
 from coterie.transport.data.address_store import AddressStore, AddressStoreServer
 from coterie.transport.data.nccl import NcclGroup, NcclWork, c10d, have_own_gpus
-from coterie.transport.data.silent_connections import closed_when_silent
 
 RELEASE_POLL_S = 1.0  # between checks whether abandoned calls have ended
 CONNECT_TIMEOUT_S = 60.0  # between agents that are all present
@@ -396,3 +402,35 @@ def call_interruptibly(
     if error is not None:
         raise error
     return value
+
+
+SILENCE_S = 60
+PROBE_S = 15  # between probes of an idle connection
+# By name, as not every system has all of them.
+TCP_OPTIONS = {
+    "TCP_KEEPIDLE": PROBE_S,
+    "TCP_KEEPALIVE": PROBE_S,  # the same on macOS
+    "TCP_KEEPINTVL": PROBE_S,
+    "TCP_KEEPCNT": SILENCE_S // PROBE_S - 1,
+    "TCP_USER_TIMEOUT": 1000 * SILENCE_S,  # for data that nobody confirms
+}
+
+
+@contextmanager
+def closed_when_silent() -> Iterator[None]:
+    """Make the connections opened within the block close after a minute of silence."""
+    process = psutil.Process()
+    before = set(process.net_connections("tcp"))
+    yield
+    for connection in set(process.net_connections("tcp")) - before:
+        if connection.fd >= 0 and connection.raddr:  # Windows reports no descriptors
+            with suppress(OSError):  # another thread has closed it since
+                _limit_silence(connection.fd)
+
+
+def _limit_silence(descriptor: int) -> None:
+    with borrowed_socket(descriptor) as connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in TCP_OPTIONS.items():
+            if (option := getattr(socket, name, None)) is not None:
+                connection.setsockopt(socket.IPPROTO_TCP, option, value)

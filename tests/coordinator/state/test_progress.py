@@ -9,8 +9,8 @@ import tracemalloc
 
 import pytest
 
-from coterie.coordinator.state import checkpoints
-from coterie.coordinator.state.checkpoints import ArrivingFiles
+from coterie.coordinator.state import progress
+from coterie.coordinator.state.progress import ArrivingFiles
 from coterie.runs import file_data
 from coterie.runs.file_data import blocks_of
 from coterie.transport.control.file_chunks import split_file
@@ -27,7 +27,7 @@ class FillingFile(io.BytesIO):
 
 @pytest.fixture(autouse=True)
 def _small_limit(monkeypatch):
-    monkeypatch.setattr(checkpoints, "MAX_MEMORY_BYTES", 100_000)
+    monkeypatch.setattr(progress, "MAX_MEMORY_BYTES", 100_000)
 
 
 @pytest.mark.parametrize("chunk_bytes", [4096, 65_536])

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from coterie.coordinator.restore import restore_run
+from coterie.coordinator.state import membership
 from coterie.coordinator.state.run_state import Run
-from coterie.planner.partition import reachability
 from coterie.sync.parser import parse
 from coterie.transport.control import messages
 
@@ -91,9 +91,9 @@ def test_connection_results_count_for_present_machines_only(harness):
 
 
 def test_of_many_machines_each_connects_to_the_first_and_its_neighbours():
-    few, many = "abc", [f"{n:03}" for n in range(reachability.MAX_FULL_MESH + 1)]
-    assert len(set(reachability.pairs_to_dial(few))) == 6
-    tries = set(reachability.pairs_to_dial(many))
+    few, many = "abc", [f"{n:03}" for n in range(membership.MAX_FULL_MESH + 1)]
+    assert len(set(membership.pairs_to_dial(few))) == 6
+    tries = set(membership.pairs_to_dial(many))
     assert ("003", "004") in tries
     assert ("000", "020") in tries
     assert ("020", "000") in tries

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from coterie.transport.control.compatibility import incompatibility
+from coterie.transport.control.encoding import incompatibility
 
 
 def frame(**fields: object) -> bytes:
