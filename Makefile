@@ -1,12 +1,14 @@
 # The first target that needs it creates .venv. Later calls work offline.
-#   demo            train on three unequal agents, one of which is killed
-#   test            the quick tests
-#   test-processes  tests with real processes, links and failures
-#   test-libraries  tests with transformers, peft, Lightning and Keras
-#   check           formatting, types, imports, doctests and the manual
-#   test-all        all of these, and the suites that CI leaves out
+#   demo              train on three unequal agents, one of which is killed
+#   test              the quick tests
+#   test-simulations  whole runs with failures, in virtual time
+#   test-processes    tests with real processes, links and failures
+#   test-libraries    tests with transformers, peft, Lightning and Keras
+#   check             formatting, types, imports, doctests and the manual
+#   test-all          all of these, and the suites that CI leaves out
 
 PYTHON ?= python3
+WORKERS ?= 2
 VENV ?= .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.stamp
@@ -14,25 +16,29 @@ SOURCES := src tests docs/conf.py docs/generate.py $(wildcard examples) $(wildca
 PAGES := docs $(wildcard README.md)
 
 .PHONY: demo test test-processes test-long test-libraries test-trackers test-ray test-all
-.PHONY: libraries check lint types arrows doctests fmt clean
+.PHONY: test-simulations libraries check lint types arrows doctests fmt clean
 .PHONY: bench bench-ray
 
 demo: $(READY)
 	$(BIN)/coterie demo
 
 test: $(READY)
-	$(BIN)/python -m pytest tests -q -n 2 --dist worksteal -m "not processes" --ignore tests/libraries
+	$(BIN)/python -m pytest tests -q -n $(WORKERS) --dist worksteal -m "not processes" \
+		--ignore tests/libraries --ignore tests/engines
+
+test-simulations: $(READY)
+	$(BIN)/python -m pytest tests/engines -q -n $(WORKERS) --dist worksteal -m "not processes"
 
 # These tests run one at a time, because some of them detect failures by silence.
 test-processes: $(READY)
 	$(BIN)/python -m pytest tests -q -m "processes and not long" --ignore tests/libraries --durations=20
 
-# Failures of real processes under the strategies that `make test` covers in virtual time.
+# Failures of real processes under the strategies that `make test-simulations` covers in virtual time.
 test-long: $(READY)
 	$(BIN)/python -m pytest tests -q -m long --ignore tests/libraries --durations=5
 
 test-all:
-	$(MAKE) --keep-going check test test-processes test-libraries \
+	$(MAKE) --keep-going check test test-simulations test-processes test-libraries \
 		test-long test-trackers test-ray test-flower test-containers
 
 # Optional libraries get their own environments, so that the other tests run without them.
@@ -51,7 +57,7 @@ test-libraries test-trackers: export KERAS_BACKEND := torch
 test-libraries test-trackers: export HF_HUB_OFFLINE := 1
 libraries: $(LIBRARIES)/.stamp
 test-libraries: libraries
-	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -rs -n 2 --dist worksteal \
+	$(LIBRARIES)/bin/python -m pytest tests/libraries -q -rs -n $(WORKERS) --dist worksteal \
 		--ignore tests/libraries/test_trackers.py --durations=5
 test-trackers: libraries
 	$(INSTALL_LIBRARIES) -e ".[track]" ipykernel nbclient
