@@ -133,7 +133,7 @@ def test_a_silent_agent_that_is_not_ready_is_not_awaited(harness):
     h.send_hello("b")
     h.silent.add("b")
     h.wait(40.0)
-    assert "expected 2 agents within 30 s, found 1" in h.run.failure
+    assert "Only 1 of 2 agents were ready within 30 s" in h.run.failure
 
 
 def test_an_aborted_round_without_a_loss_forms_the_same_group_again(harness):

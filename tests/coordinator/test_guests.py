@@ -91,7 +91,7 @@ def test_a_guest_that_cannot_be_reached_leaves_alone(run: Any) -> None:
     run.unreachable_pairs = {frozenset(("a", GUEST)), frozenset(("b", GUEST))}
     run.connect()
     run.run_until(lambda: run.run.has_begun)
-    assert_sent_away(run, "agents that can connect to each other")
+    assert_sent_away(run, "cannot connect to each other")
     assert set(run.run.membership.group.members) == {"a", "b"}
 
 

@@ -197,7 +197,7 @@ def test_the_run_fails_if_no_member_with_the_model_reconnects(harness):
     h.alive.clear()
     h.wait(6.0)
     assert "No agent that holds round" in h.run.failure
-    assert "resume from a checkpoint" in h.run.failure
+    assert "Resume from a checkpoint" in h.run.failure
 
 
 def test_a_restarted_coordinator_awaits_members_in_a_long_step(harness):

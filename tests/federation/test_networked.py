@@ -98,7 +98,7 @@ def test_a_silent_guest_is_lost_and_returns_with_its_next_sign_of_life(host, mon
 
 
 def test_an_agent_is_told_to_bring_data(host):
-    with pytest.raises(JoinError, match="add --data"):
+    with pytest.raises(JoinError, match="Add --data"):
         host.result_of(lambda: check_join_key(host.endpoint, host.key, "pi", 60))
 
 

@@ -357,7 +357,7 @@ THREE = TensorDataset(samples(0).tensors[0], torch.arange(40) % 3)
         ),
         (
             {"model": lambda: nn.Sequential(net(), nn.Linear(2, 3)), "train": THREE, "test": THREE},
-            "numbered below 2, found torch.int64 of (40,), from 0 to 2",
+            "below 2, but they are torch.int64 of shape (40,), from 0 to 2",
         ),
         ({"model": UnusedHead}, "The model of ann never calls its head, spare"),
     ],
@@ -418,7 +418,7 @@ def test_models_that_no_transfer_method_suits_are_a_warning() -> None:
     what = job(("ann", "bob"), until={"steps": 60}, **knowledge(groups="auto"))
     run = Run(what, setups, agents=("one",))
     [log] = run.log.of("warning")
-    assert re.search("whether (ann is related to bob|bob is related to ann): ", log["text"])
+    assert re.search("whether (ann is related to bob|bob is related to ann), because", log["text"])
     assert not run.log.of("groups")[0]["groups"]
 
 

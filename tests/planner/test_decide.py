@@ -415,8 +415,8 @@ def test_any_world_gives_a_decision_or_a_job_error(world):
     except JobError as error:
         found = str(error)
     if found:
-        assert found.startswith("expected")
-        assert "found" in found
+        assert found.endswith(".")
+        assert found[0].isupper() or found[0] == "`"
     else:
         assert sum(decision.chosen.shares.values()) == world.batch
         assert decision.chosen.goodput_per_s > 0
@@ -463,7 +463,7 @@ def test_a_requested_strategy_uses_members_that_can_connect():
     decision = decide(cut_off(3), SMALL, 1, "start", [recipes.local_sgd(4)])
     assert set(decision.chosen.shares) in ({"d0", "d1"}, {"d0", "d2"})
     refused = [option for option in decision.rejected if option.refused]
-    assert "d1 and d2 cannot connect" in refused[0].refused
+    assert "connect to each other, but d1 and d2 cannot" in refused[0].refused
 
 
 def test_the_advice_for_members_that_cannot_connect_is_a_server():

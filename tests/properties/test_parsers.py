@@ -119,7 +119,7 @@ MERGES = "a0: &a0 {k: 1}\n" + "".join(
         (LAUGHS, "with all aliases"),
         (MERGES, "with all aliases"),
         ("a: &a [*a]", "a value that contains itself"),
-        (f"name: {'x' * MAX_FILE_BYTES}", "at most 512 KiB"),
+        (f"name: {'x' * MAX_FILE_BYTES}", "larger than 512 KiB"),
     ],
     ids=["deep", "deep mappings", "aliases", "merged aliases", "itself", "huge"],
 )
@@ -130,7 +130,7 @@ def test_deep_and_huge_files_are_refused(text: str, reason: str, tmp_path: Path)
 
 
 def test_a_device_is_not_read_to_its_end() -> None:
-    with pytest.raises(JobError, match="at most 512 KiB"):
+    with pytest.raises(JobError, match="larger than 512 KiB"):
         load_job("/dev/zero")
 
 

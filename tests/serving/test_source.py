@@ -38,7 +38,7 @@ def test_files_and_folders(weights_file):
     Path("bert").mkdir()
     Path("bert", "config.json").write_text("{}")
     assert Source.find("bert").is_huggingface
-    with pytest.raises(coterie.JobError, match="found 'none/here'"):
+    with pytest.raises(coterie.JobError, match="'none/here' is neither a run folder"):
         Source.find("none/here")
 
 

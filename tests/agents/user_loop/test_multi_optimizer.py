@@ -54,7 +54,7 @@ def test_they_step_as_each_would_alone() -> None:
 
 def test_other_states_and_shared_parameters_are_refused() -> None:
     model, parts = ends()
-    with pytest.raises(ValueError, match="0 states for 2 optimizers"):
+    with pytest.raises(ValueError, match="for 0 optimizers, but there are 2"):
         Several(parts).load_state_dict({"parts": []})
     with pytest.raises(JobError, match="Two optimizers share a parameter"):
         Several([*parts, torch.optim.SGD(model.parameters())])

@@ -572,7 +572,7 @@ def test_a_different_script_on_another_machine_is_refused(tmp_path: Path) -> Non
     path.write_bytes(b"1\n")  # the same, as it is shipped
     assert script.locate(str(tmp_path)) == path
     path.write_text("2")
-    with pytest.raises(JobError, match=r"expected the train.py with which the run was started"):
+    with pytest.raises(JobError, match=r"differs from the script with which the run was started"):
         script.locate(str(tmp_path))
     path.unlink()
     with pytest.raises(JobError, match="There is no script at"):

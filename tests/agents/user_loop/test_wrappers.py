@@ -73,7 +73,7 @@ def looped() -> tuple[ScriptLoop, torch.optim.Optimizer]:
             "skips or repeats samples",
         ),
         (DataLoader(PAIRS, sampler=DistributedSampler(PAIRS, 2, 0)), "DistributedSampler"),
-        (DataLoader(PAIRS, batch_sampler=[[0, 1], [2]]), "found list"),
+        (DataLoader(PAIRS, batch_sampler=[[0, 1], [2]]), "samples with list"),
         (DataLoader(PAIRS, batch_size=None), "batch_size and shuffle only"),
     ],
 )

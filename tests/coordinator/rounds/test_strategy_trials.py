@@ -41,7 +41,7 @@ def test_trials_take_a_limited_part_of_the_time_and_are_logged(harness):
     assert h.events_of("trial")[0]["seconds"] > 0
     assert h.run.measurements.total_trial_s <= MAX_TRIAL_FRACTION * h.run.elapsed_s
     assert len(h.events_of("decision")) == 1  # none of them was better
-    assert "Tried: chain(Fp16(), Reduce()): " in " ".join(describe_decisions(explain(h.events)))
+    assert "- chain(Fp16(), Reduce()) reached " in " ".join(describe_decisions(explain(h.events)))
 
 
 def test_a_short_run_tries_nothing(harness):

@@ -137,7 +137,7 @@ def test_a_failed_run_has_a_reason(
     kills = [("desktop", 0.2)]
     code, figures = simulate(job("until={epochs: 9}"), alone, tmp_path, shown.append, kills)
     assert code == 1
-    assert "All agents have failed" in figures["error"]
+    assert "All agents that had the trained model have failed" in figures["error"]
 
 
 def test_a_checkpoint_of_a_large_cluster_holds_the_states_of_the_first_machines() -> None:

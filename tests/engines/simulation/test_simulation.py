@@ -245,7 +245,7 @@ def test_the_run_fails_when_all_members_died() -> None:
     faults = [Fault(name, UNDER_WAY_S) for name in "abc"]
     outcome = simulate(job(), setup(), world(), faults)
     (error,) = of_kind(outcome, "error")
-    assert "found that all have failed" in error["text"]
+    assert "All agents that had the trained model have failed" in error["text"]
 
 
 def test_a_newcomer_without_links_does_not_disturb_a_decision() -> None:
@@ -402,7 +402,7 @@ def test_a_loss_that_is_not_finite_ends_the_run_with_the_reason() -> None:
     outcome = simulate(job(), setup(task=task), world())
     (error,) = of_kind(outcome, "error")
     assert "The loss is nan at step" in error["text"]
-    assert "look for broken samples" in error["text"]
+    assert "check the data for invalid samples" in error["text"]
 
 
 def test_non_finite_local_steps_are_not_shared() -> None:

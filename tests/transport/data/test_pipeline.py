@@ -396,7 +396,10 @@ class Returns(nn.Module):
 
 @pytest.mark.parametrize(
     ("values", "found"),
-    [((3,), "found int"), ((torch.ones(1, dtype=torch.complex64),), "found torch.complex64")],
+    [
+        ((3,), "type int cannot be sent"),
+        ((torch.ones(1, dtype=torch.complex64),), "type torch.complex64 cannot be sent"),
+    ],
 )
 def test_unsupported_outputs_are_refused(
     peers: list[Peer], store: str, values: tuple[Any, ...], found: str
