@@ -156,6 +156,19 @@ def test_a_run_is_resumed_by_its_folder(tmp_path: Path) -> None:
     assert then.summary["metrics"] == whole.summary["metrics"]
 
 
+def test_a_resume_warns_that_changed_hyperparameters_are_ignored(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    schedule = functools.partial(lr_scheduler.StepLR, step_size=1)
+    folder = run(tmp_path, scheduler=schedule).folder
+    run(tmp_path, scheduler=schedule, resume=folder)
+    assert "has changed" not in capsys.readouterr().err
+    run(tmp_path, scheduler=functools.partial(schedule, step_size=2), resume=folder)
+    warnings = capsys.readouterr().err
+    assert "`scheduler` has changed" in warnings
+    assert "`optimizer`" not in warnings
+
+
 def test_a_scheduler_is_part_of_the_job_file(tmp_path: Path) -> None:
     schedule = functools.partial(lr_scheduler.StepLR, step_size=1, gamma=0.0)
     stopped = run(tmp_path / "a", scheduler=schedule, scheduler_every="step")

@@ -12,6 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
 from coterie.config.job import Job, dump_job, load_job
 from coterie.config.task_specs import SeparateSpec
+from coterie.config.yaml_io import read_mapping
 from coterie.errors import CheckpointError, CoterieError, JobError
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs import checkpoint
@@ -45,7 +46,25 @@ def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
     resume_point = ResumePoint(saved.folder, skipped_warning)
     if resume_point.skipped_warning:
         print(f"{WARNING_PREFIX}{resume_point.skipped_warning}", file=sys.stderr)
+    if run_folder := _folder_of_run(resume):
+        _warn_of_ignored_changes(job, run_folder / "job.yaml")
     return resume_point
+
+
+def _warn_of_ignored_changes(job: Job, previous_job_file: Path) -> None:
+    """Warn about new hyperparameters, because PyTorch's `load_state_dict` overwrites them."""
+    try:
+        previous = read_mapping(previous_job_file, "job")
+    except JobError:
+        return
+    for key, current in (("optimizer", job.optimizer), ("scheduler", job.scheduler)):
+        before = previous.get(key)
+        if current and isinstance(before, dict) and before.get("with", {}) != current.kwargs:
+            print(
+                f"{WARNING_PREFIX}`{key}` has changed, but a resumed run keeps the learning rate "
+                "and other hyperparameters of its checkpoint. Start a new run to change them.",
+                file=sys.stderr,
+            )
 
 
 @contextmanager
