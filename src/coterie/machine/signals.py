@@ -14,7 +14,7 @@ from contextlib import contextmanager
 GRACEFUL_STOP_SIGNAL: int = getattr(signal, "SIGBREAK", signal.SIGTERM)
 
 
-SAVING_TEXT = "saving…; press Ctrl-C again to stop without saving"
+SAVING_TEXT = "Saving a checkpoint. Press Ctrl-C again to stop without saving."
 
 
 @contextmanager
