@@ -354,3 +354,18 @@ def test_requests_in_the_folder_save_and_then_stop(tmp_path, monkeypatch):
     assert next(event["step"] for event in events if event["kind"] == "checkpoint") == 3
     assert next(event["used_bytes"] for event in events if event["kind"] == "memory") > 1e7
     assert events[-1]["reason"] == "interrupted"
+
+
+def test_a_stop_during_a_checkpoint_does_not_write_it_again(tmp_path, monkeypatch):
+    ran, steps, add = solo(tmp_path, {"steps": 9}), [], CheckpointWriter.add
+
+    def add_and_stop(writer, data):
+        ran.run.is_interrupted = True
+        steps.append(data.step)
+        add(writer, data)
+
+    monkeypatch.setattr(CheckpointWriter, "add", add_and_stop)
+    ran.run.is_save_requested = True
+    ran.train()
+    assert steps == [1]
+    assert checkpoint.load(tmp_path).step == 1

@@ -68,6 +68,7 @@ class SingleDeviceRun:
         self._limits = Limits(self.job.until)
         self._steps_of_others = 0  # steps that other agents took before a resume
         self._last_scored_epoch, self._last_scored_step, self._last_saved_step = 0, -1, 0
+        self._is_saved = False  # whether nothing has changed since the last checkpoint
         show = self.run.show
         self._callbacks = show if isinstance(show, KerasCallbacks) else KerasCallbacks([])
 
@@ -105,7 +106,10 @@ class SingleDeviceRun:
         is_scored = self._last_scored_step == self.num_steps or run.is_interrupted
         if self._end_callbacks() or not is_scored:
             self._evaluate()
-        self._save()
+        if self._is_saved:
+            run.log_written(wait=True)  # Only then is it known whether the write has failed.
+        if not self._is_saved or run.write_error:
+            self._save()
         if not run.is_interrupted:
             self.learner.hooks.finish()
         run.log_written(wait=True)
@@ -133,6 +137,7 @@ class SingleDeviceRun:
         self._callbacks.begin_epoch(data_epoch)
         batches = self._stream.batches(data_epoch, Lease(spans, self.job.batch))
         for index, batch in enumerate(batches):
+            self._is_saved = False
             self._callbacks.begin_batch(index)
             loss = learner.step(batch)
             self._recent_loss.add(loss, len(batch), self.num_steps)
@@ -148,6 +153,7 @@ class SingleDeviceRun:
         if not self.unlearned_spans[data_epoch]:
             del self.unlearned_spans[data_epoch]
             self.num_epochs += 1
+            self._is_saved = False
             epoch_loss = loss_sum / max(1, num_done)
             self.run.log(events.Epoch(data_epoch=data_epoch, loss=epoch_loss, steps=self.num_steps))
             is_due = self.num_epochs - self._last_scored_epoch >= self.job.score_every
@@ -178,7 +184,7 @@ class SingleDeviceRun:
             run.log_written()
             self._memory.record(AGENT_NAME, psutil.Process().memory_info().rss)
         run.poll_requests()
-        if run.is_checkpoint_due():
+        if run.is_checkpoint_due() and not run.is_interrupted:  # A stopping run saves at its end.
             run.log_written()
             self._log_learned(data_epoch)
             self._save()
@@ -200,7 +206,7 @@ class SingleDeviceRun:
 
     def _evaluate(self) -> None:
         self._log_data_warnings()
-        began_s = time.monotonic()
+        began_s, self._is_saved = time.monotonic(), False
         try:
             self.metrics = self.learner.score()
         except BaseException:  # keep the training progress after a faulty metric or Ctrl-C
@@ -222,7 +228,7 @@ class SingleDeviceRun:
 
     def _save(self) -> None:
         """Copy the learner's state, which a thread writes while training continues."""
-        self._last_saved_step = self.num_steps
+        self._last_saved_step, self._is_saved = self.num_steps, True
         learner, began_s = self.learner, time.monotonic()
         snapshot = Snapshot(
             round=self.num_steps,
