@@ -22,7 +22,7 @@ from coterie.capacity.request_placement import (
     place_requests,
 )
 from coterie.config.cluster import Cluster, MachineSpec, RequestStream
-from coterie.errors import JobError
+from coterie.errors import JobError, format_size
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.runs.event_text import format_duration
 from coterie.world import Device, Layer, Link, World
@@ -97,7 +97,7 @@ def best_serving_split(
     if not splits and not is_possible:
         model_bytes = sum(layer.num_bytes for layer in chain)
         raise JobError(
-            f"The model's {model_bytes / 1e9:,.3g} GB do not fit on these machines, even when it "
+            f"The model's {format_size(model_bytes, 'GB')} do not fit on these machines, even when it "
             "is split into layers. Add memory or machines."
         )
     return min(splits, key=lambda split: split.expected_s, default=None)
@@ -346,8 +346,8 @@ def _describe_split(plan: ServingPlan) -> Iterator[str]:
 def _too_large(cluster: Cluster, model_bytes: int) -> str:
     largest = max(cluster.machines, key=capacity_bytes)
     return (
-        f"The model needs {model_bytes / 1e9:,.3g} GB, but the largest machine, {largest.name}, "
-        f"has {capacity_bytes(largest) / 1e9:,.3g} GB for it."
+        f"The model needs {format_size(model_bytes, 'GB')}, but the largest machine, {largest.name}, "
+        f"has {format_size(capacity_bytes(largest), 'GB')} for it."
     )
 
 

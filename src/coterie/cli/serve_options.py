@@ -14,6 +14,7 @@ from coterie.cli.model_options import ModelOptions
 from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
 from coterie.runs import events
+from coterie.runs.event_text import describe_version
 
 if TYPE_CHECKING:
     from coterie.serving.http.access import Access
@@ -179,7 +180,8 @@ class ServeSession:
         url, token = self.endpoint.url, self.access.token
         self.log.write(events.Run(name=name, model=name, version=version, url=url))
         lines = [
-            f"Serving {name} (step {version}) at {url} (open it in a browser to try it)",
+            f"Serving {name} ({describe_version(version)}) at {url} "
+            "(open it in a browser to try it)",
             f"Send requests to {url}/v2/models/{name}/infer (press Ctrl-C to stop)",
         ]
         if self.options.token_file:  # Keep a long-lived token out of collected logs.

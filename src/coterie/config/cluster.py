@@ -14,7 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, field_validator, model_valida
 
 from coterie.config.validation import validate
 from coterie.config.yaml_io import read_mapping
-from coterie.errors import JobError
+from coterie.errors import JobError, format_size
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.types import BYTES_PER_VALUE
 from coterie.world import DEFAULT_FAILURES_PER_S, FIRST_SYNC_OVERHEAD_S, Device, Layer, Link, World
@@ -536,8 +536,8 @@ def too_large_text(name: str, device: Device, num_values: int) -> str:
     needed_bytes, found_bytes = _training_bytes(num_values), device.memory_bytes or 0
     return (
         f"The model does not fit on any machine. Its {num_values:,} parameters need "
-        f"{needed_bytes / 1e9:,.3g} GB with gradients and optimizer state, plus room "
-        f"for one sample. The largest machine, {name}, has {found_bytes / 1e9:,.3g} GB "
+        f"{format_size(needed_bytes, 'GB')} with gradients and optimizer state, plus room "
+        f"for one sample. The largest machine, {name}, has {format_size(found_bytes, 'GB')} "
         f"({MEMORY_FRACTION:.0%} of `memory_gb`). Add memory, or choose a smaller model."
     )
 

@@ -12,7 +12,7 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from coterie.errors import StrategyError
+from coterie.errors import StrategyError, format_size
 from coterie.monitor.screen import agents_table, figures_table, render_screen
 from coterie.monitor.screen_state import GONE_STATES, ScreenState
 from coterie.runs.event_log import StoredEvents, follow
@@ -203,7 +203,7 @@ def synchronization_text(view: RunView) -> Text:
         f"{format_number(view.rounds_per_s)} rounds/s",
     ]
     if sent_bytes := view.message_bytes:
-        texts.append(f"{sent_bytes / 1e6:,.3g} MB per agent and round")
+        texts.append(f"{format_size(sent_bytes, 'MB')} per agent and round")
     return Text("   ".join(texts))
 
 

@@ -26,6 +26,7 @@ from coterie.runs.event_text import (
     describe_alternative,
     describe_decision,
     describe_event,
+    describe_version,
     format_duration,
     format_number,
     mapping_of,
@@ -376,7 +377,7 @@ def serving_view(run: Event, serving: Event) -> RenderableType:
     no requests yet
     """
     version = text_of(serving, "version") or text_of(run, "version")
-    title = f"{text_of(run, 'model')}, step {version}, at {text_of(run, 'url')}"
+    title = f"{text_of(run, 'model')}, {describe_version(version)}, at {text_of(run, 'url')}"
     parts: list[RenderableType] = [Text(title, style="bold"), Text()]
     parts.append(Text(describe_serving(serving) if serving else "no requests yet"))
     if replicas := mapping_of(serving, "replicas"):

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 import re
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from coterie.config.hidden_secrets import hide_secrets
+from coterie.errors import format_size
 from coterie.runs.plan_text import (
     ALL_REDUCE,
     capitalize,
@@ -26,6 +28,7 @@ EventCallback = Callable[[dict[str, Any]], None]  # Receives each event of a run
 BLANK = "–"
 MAX_LISTED = 12
 CLEARLY_SLOWER_RATIO = 0.95
+MIN_TIMESTAMP = 10**9  # No run takes this many steps.
 
 
 def printable(value: object) -> str:
@@ -178,14 +181,14 @@ def _format_run(event: Event) -> str:
     num = len(agents) if isinstance(agents, list | tuple) else agents
     until = " or ".join(_format_limit(*limit) for limit in numbers_of(event, "until").items())
     resumed, cores = text_of(event, "resumed_from"), number_of(event, "cores")
-    memory = (number_of(event, "memory_bytes") or 0) / 1e9
+    memory = format_size(number_of(event, "memory_bytes") or 0, "GB")
     parts = (
         text_of(event, "name"),
         f"{num} agent{'' if num == 1 else 's'}" if num else "",
         f"batch size {format_number(batch)}" if batch else "",
         f"until {until}" if until else "",
         f"resumed from {resumed}" if resumed else "",
-        f"on {format_number(cores)} cores and {memory:.3g} GB" if cores else "",
+        f"on {format_number(cores)} cores and {memory}" if cores else "",
         text_of(event, "logs"),
     )
     return ", ".join(part for part in parts if part)
@@ -261,6 +264,17 @@ def describe_best(best: Event) -> str:
     return score if step is None else f"{score} at step {format_number(step)}"
 
 
+def describe_version(version: str) -> str:
+    """Describe the version of weights, which is their step or else their modification time.
+
+    >>> describe_version("40"), describe_version("1798320459")
+    ('step 40', 'saved 2026-12-26 21:27 UTC')
+    """
+    if version.isdecimal() and MIN_TIMESTAMP <= int(version) < 10 * MIN_TIMESTAMP:
+        return time.strftime("saved %Y-%m-%d %H:%M UTC", time.gmtime(int(version)))
+    return f"step {version}"
+
+
 def describe_stop(stopped: Event) -> str:
     """Say why a run ended.
 
@@ -303,9 +317,9 @@ def _format_outcome(event: Event) -> str:
 
 
 def _format_checkpoint(event: Event) -> str:
-    size_mb, step = (number_of(event, "num_bytes") or 0) / 1e6, number_of(event, "step")
+    size, step = format_size(number_of(event, "num_bytes") or 0, "MB"), number_of(event, "step")
     seconds = format_duration(number_of(event, "seconds"))
-    return f"step {format_number(step)}, {size_mb:,.3g} MB in {seconds}"
+    return f"step {format_number(step)}, {size} in {seconds}"
 
 
 # These events may quote an exception, which may contain a URL with a secret.

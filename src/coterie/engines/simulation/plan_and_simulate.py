@@ -19,7 +19,7 @@ from coterie.config.job import Job, parse_job
 from coterie.config.support import unsupported
 from coterie.coordinator.state.run_state import Run
 from coterie.engines.simulation.faults import Fault
-from coterie.errors import JobError
+from coterie.errors import JobError, format_size
 from coterie.leases import check_batch
 from coterie.machine.resources import granted_cores, memory_available_bytes
 from coterie.machine.signals import call_on_interrupt
@@ -297,7 +297,7 @@ def _check_memory(num_agents: int, num_values: int) -> None:
     if needed_bytes > free_bytes:
         raise JobError(
             f"Simulating {num_agents:,} agents with {num_values:,} parameters each needs about "
-            f"{needed_bytes / 1e9:,.3g} GB of memory, but only {free_bytes / 1e9:,.3g} GB are "
+            f"{format_size(needed_bytes, 'GB')} of memory, but only {format_size(free_bytes, 'GB')} are "
             "free. Simulate fewer machines or a smaller model."
         )
 

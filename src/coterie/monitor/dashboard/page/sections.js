@@ -88,8 +88,11 @@ function agentsTile(all) {
 function servingTiles({ summary: { model, version, url, totals }, serving: latest }) {
   // A server writes nothing while it is idle, so its figures come with their time.
   const when = latest.time_s ? `at ${new Date(1000 * latest.time_s).toLocaleTimeString()}` : "no requests yet";
+  // Weights that come from no run have their modification time as their version.
+  const served = latest.version ?? version;
+  const weights = served >= 1e9 ? `saved ${new Date(1000 * served).toLocaleString()}` : `step ${served}`;
   return [
-    tile(`Model ${model}`, `step ${latest.version ?? version}`, url),
+    tile(`Model ${model}`, weights, url),
     tile("Requests per second", number(latest.per_s), when),
     tile("Median latency", duration(latest.median_s), latest.p99_s != null && `99% within ${duration(latest.p99_s)}`),
     tile("Responses", number(totals.answered ?? 0), `${number(totals.refused ?? 0)} refused`),
