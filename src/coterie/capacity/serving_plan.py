@@ -97,8 +97,8 @@ def best_serving_split(
     if not splits and not is_possible:
         model_bytes = sum(layer.num_bytes for layer in chain)
         raise JobError(
-            f"The model's {format_size(model_bytes, 'GB')} do not fit on these machines, even when it "
-            "is split into layers. Add memory or machines."
+            f"The model's {format_size(model_bytes, 'GB')} do not fit on these machines, even "
+            "when it is split into layers. Add memory or machines."
         )
     return min(splits, key=lambda split: split.expected_s, default=None)
 
@@ -346,8 +346,8 @@ def _describe_split(plan: ServingPlan) -> Iterator[str]:
 def _too_large(cluster: Cluster, model_bytes: int) -> str:
     largest = max(cluster.machines, key=capacity_bytes)
     return (
-        f"The model needs {format_size(model_bytes, 'GB')}, but the largest machine, {largest.name}, "
-        f"has {format_size(capacity_bytes(largest), 'GB')} for it."
+        f"The model needs {format_size(model_bytes, 'GB')}, but the largest machine, "
+        f"{largest.name}, has {format_size(capacity_bytes(largest), 'GB')} for it."
     )
 
 

@@ -297,8 +297,8 @@ def _check_memory(num_agents: int, num_values: int) -> None:
     if needed_bytes > free_bytes:
         raise JobError(
             f"Simulating {num_agents:,} agents with {num_values:,} parameters each needs about "
-            f"{format_size(needed_bytes, 'GB')} of memory, but only {format_size(free_bytes, 'GB')} are "
-            "free. Simulate fewer machines or a smaller model."
+            f"{format_size(needed_bytes, 'GB')} of memory, but only "
+            f"{format_size(free_bytes, 'GB')} are free. Simulate fewer machines or a smaller model."
         )
 
 
