@@ -17,9 +17,9 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 from coterie.agents.user_loop.dry_run import setup_from_script
-from coterie.agents.user_loop.gradient_clipping import take_over_clipping
 from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.prefetch import fetch_batch
+from coterie.agents.user_loop.script_calls import take_over_clipping
 from coterie.agents.user_loop.shared_loader import SharedLoader
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.sync import fragments

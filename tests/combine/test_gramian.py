@@ -13,7 +13,7 @@ from scipy.linalg import eigh
 from torch import Tensor
 
 from coterie.combine import aligned_mtl, cagrad, imtl_g, nash_mtl
-from coterie.combine.gramian import CHUNK_COLUMNS, gramian
+from coterie.combine.conflict import CHUNK_COLUMNS, gramian
 
 Combine = Callable[[Sequence[Tensor], Sequence[float]], Tensor]
 SIZE = 300 * CHUNK_COLUMNS + 5

@@ -19,8 +19,7 @@ import pytest
 
 from coterie.agents import server_process
 from coterie.agents.group.async_params import AsyncParams
-from coterie.agents.group.parameter_server import ParameterServer
-from coterie.agents.group.round_aggregator import RoundAggregator
+from coterie.agents.group.parameter_server import ParameterServer, RoundAggregator
 from coterie.agents.group.served_group import ServedGroup
 from coterie.agents.runtime.effects import SendBytes
 from coterie.config.job import parse_job

@@ -6,6 +6,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from coterie.training import parameter_vector as freed_memory
 from coterie.training.parameter_vector import ParameterVector
 
 CONV = torch.ones(2, 3, 2, 2).contiguous(memory_format=torch.channels_last)
@@ -64,3 +65,21 @@ def test_only_a_gradient_that_no_member_has_is_none(own: float | None) -> None:
     parameter.grad = None if own is None else torch.full((2,), own)
     vector.set_gradient(vector.gradient() + vector.no_gradient())
     assert (parameter.grad is None) == (own is None)
+
+
+@pytest.mark.parametrize(
+    ("freed_bytes", "available_bytes", "num_returns"),
+    [(150, 10_000, 5), (500, 10_000, 2), (500, 700, 5)],
+    ids=["gradients", "activations", "little to spare"],
+)
+def test_activations_are_kept_while_there_is_memory_to_spare(
+    monkeypatch, freed_bytes, available_bytes, num_returns
+):
+    returned = []
+    monkeypatch.setattr(freed_memory, "return_freed_memory", lambda: returned.append(freed_bytes))
+    monkeypatch.setattr(freed_memory, "_resident_bytes", lambda: 10_000 - sum(returned))
+    monkeypatch.setattr(freed_memory, "memory_available_bytes", lambda: available_bytes)
+    gradients = freed_memory.FreedGradients(num_bytes=100)
+    for _ in range(5):
+        gradients.give_back()
+    assert len(returned) == num_returns

@@ -18,7 +18,8 @@ from coterie.agents.group.worker import Worker
 from coterie.agents.runtime.executor import AgentEffectExecutor, AgentTransports, run_effects
 from coterie.agents.runtime.preemption import leave_on_sigterm, was_terminated
 from coterie.agents.runtime.raised_error import AgentFailed, describe_raised, errors_on_screen
-from coterie.agents.separate.process import run_separate_agent
+from coterie.agents.separate.agent import SeparateAgent
+from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
 from coterie.agents.user_loop.script import ScriptContext, run_script
 from coterie.agents.welcome import (
     describe_work,
@@ -28,6 +29,7 @@ from coterie.agents.welcome import (
 )
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, load_job, parse_job
+from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec
 from coterie.config.user_code import check_same_code, remove_sources, write_sources
 from coterie.errors import (
@@ -56,6 +58,8 @@ from coterie.transport.control.channel import CONNECT_TIMEOUT_S, ControlClient, 
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.keys import JoinKey
 from coterie.transport.control.messages import Goodbye, Hello, JobRefused, StateChunk, Welcome
+from coterie.transport.data.kafka import KafkaTopic
+from coterie.transport.data.relay import ServerTransport
 
 SERVING = "serving"  # the kind of job with which a model server welcomes its replicas
 
@@ -323,3 +327,59 @@ def _run_with_exit_code(run: Callable[[], str]) -> int:
         if not was_terminated():
             return EXIT_FAILED if isinstance(error, TrainingError) else EXIT_REFUSED
     return EXIT_TERMINATED if was_terminated() else 0
+
+
+class UpdateStoreConnection:
+    """This process's connection to the update store, whose address may change."""
+
+    def __init__(
+        self,
+        sharing: KnowledgeSettings | None,
+        connect: Callable[[str], ServerTransport],
+        own_name: str,
+    ) -> None:
+        self._connect = connect
+        self._transport: ServerTransport | None = None
+        sharing = sharing or KnowledgeSettings(groups="none")
+        self._remote_store = RemoteUpdateStore(max_age_s=sharing.max_age_s)
+        self._topic_store = _open_topic_store(sharing, own_name) if sharing.store else None
+        self._address = ""
+
+    @property
+    def update_store(self) -> RemoteUpdateStore | TopicUpdateStore:
+        """The broker's topic if the job names one, and otherwise the server's store."""
+        return self._topic_store or self._remote_store
+
+    def configure(self, address: str, routing: UpdateRouting) -> None:
+        """Connect to the store at this address, and send and receive these updates only."""
+        self.update_store.set_routing(routing)
+        if self._topic_store is None and address and address != self._address:
+            self.close()  # a store before this one has died
+            self._address = address
+            self._transport = self._connect(address)
+            self._remote_store.connect(self._transport)
+
+    def close(self) -> None:
+        if self._transport is not None:
+            self._transport.close()
+
+
+def run_separate_agent(
+    job: Job,
+    hello: Hello,
+    connect: Callable[[str], ServerTransport],
+    execute: AgentEffectExecutor,
+) -> str:
+    """Train until the coordinator says to stop, and return its reason."""
+    connection = UpdateStoreConnection(job.knowledge, connect, hello.name)
+    try:
+        agent = SeparateAgent(
+            job, hello, connection.update_store, connection.configure, device=best_device()
+        )
+        return run_effects(agent.run_loop(), execute)
+    finally:
+        connection.close()
+
+
+def _open_topic_store(sharing: KnowledgeSettings, own_name: str) -> TopicUpdateStore:
+    return TopicUpdateStore(KafkaTopic(sharing.store, own_name), sharing.max_age_s)

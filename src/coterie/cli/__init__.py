@@ -32,7 +32,7 @@ from coterie.cli import (
     train,
 )
 from coterie.cli.process_exit import exit_process
-from coterie.machine.huge_pages import request_huge_pages
+from coterie.machine.torch_import import request_huge_pages
 
 # The commands of each section of `coterie --help`, in the order in which they are listed.
 COMMANDS_BY_SECTION = {

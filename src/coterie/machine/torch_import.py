@@ -1,10 +1,16 @@
-"""Imports torch for a process that will train, without work that training does not need."""
+"""Prepares and imports torch for a process that will train, without work that it does not need."""
 
 from __future__ import annotations
 
 import gc
 import importlib
+import os
 import sys
+from contextlib import suppress
+from pathlib import Path
+
+KERNEL_SETTING = Path("/sys/kernel/mm/transparent_hugepage/enabled")
+TORCH_VARIABLE = "THP_MEM_ALLOC_ENABLE"
 
 
 def import_torch(*users: str) -> None:
@@ -26,3 +32,14 @@ def import_torch(*users: str) -> None:
         gc.freeze()
     finally:
         gc.enable()
+
+
+def request_huge_pages(setting: Path = KERNEL_SETTING) -> None:
+    """Enable huge pages for this process and its children. Call this before importing torch.
+
+    The C library maps each tensor above 32 MiB anew, so a step of a language model touches hundreds
+    of thousands of fresh pages of 4 KiB.
+    """
+    with suppress(OSError):  # not Linux, or a kernel without them
+        if "[madvise]" in setting.read_text():
+            os.environ.setdefault(TORCH_VARIABLE, "1")

@@ -13,20 +13,69 @@ Shape suffixes: N values of the vector, P parameters.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from functools import cached_property
+import ctypes
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, cached_property
 
+import psutil
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.errors import CoterieError
+from coterie.machine.resources import memory_available_bytes
 from coterie.machine.torch_internals import foreach_copy_
 from coterie.sync.fragments import is_large
-from coterie.training.freed_memory import FreedGradients
 from coterie.types import Layout
 
+LARGE_RETURN_FACTOR = 2  # above this multiple of the gradients, most were activations
+NUM_LARGE_RETURNS = 2  # the first may come from building or profiling the model
+SPARE_FACTOR = 8  # this multiple of the gradients holds any strategy's vectors
 WIDE_DTYPES = (torch.float64, torch.complex128)
+
+
+@dataclass
+class FreedGradients:
+    """Returns the memory of a model's gradients to the system after a step, if that pays off.
+
+    The memory of the activations is returned with it, and the next step has to map it again. If the
+    activations are the larger part, this costs a tenth of the step, so the memory is kept as long
+    as there is enough to spare.
+    """
+
+    num_bytes: int
+    _num_large_returns: int = 0
+
+    def give_back(self) -> None:
+        """Return the memory. Call it after the gradients have been freed."""
+        is_costly = self._num_large_returns >= NUM_LARGE_RETURNS
+        if is_costly and memory_available_bytes() > SPARE_FACTOR * self.num_bytes:
+            return
+        before_bytes = _resident_bytes()
+        return_freed_memory()
+        if before_bytes - _resident_bytes() > LARGE_RETURN_FACTOR * self.num_bytes:
+            self._num_large_returns += 1
+
+
+def return_freed_memory() -> None:
+    """Make the C library return the memory of freed tensors to the operating system.
+
+    glibc keeps freed blocks below 32 MiB for reuse and maps each larger block anew. The memory of a
+    model's gradients could therefore never be reused for a flat vector of that model.
+    """
+    if (trim := _malloc_trim()) is not None:
+        trim(0)
+
+
+def _resident_bytes() -> int:
+    return int(psutil.Process().memory_info().rss)
+
+
+@cache
+def _malloc_trim() -> Callable[[int], int] | None:
+    return getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
 
 
 def as_real(values: Tensor) -> Tensor:
@@ -310,3 +359,10 @@ class TrainedParameters:
 
     def _count_optimized(self) -> int:
         return sum(len(group["params"]) for group in self._optimizer.param_groups)
+
+
+def mark_missing(gradient_N: Tensor, layout: Layout, names: Iterable[str]) -> None:
+    """Mark these parameters of a combined gradient as having no gradient."""
+    spans = dict(layout.slices())
+    for name in names:
+        gradient_N[spans[name]][:1] = -0.0

@@ -19,7 +19,7 @@ from coterie.agents.runtime import effects
 from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.agents.user_loop import loop
 from coterie.agents.user_loop.api import SingleAgent
-from coterie.agents.user_loop.script import ScriptContext, run_script
+from coterie.agents.user_loop.script import MAX_LINES_PER_S, ScriptContext, ScriptPrints, run_script
 from coterie.agents.user_loop.script_files import ScriptFiles, ScriptStatus
 from coterie.config.best_metric import BestMetric
 from coterie.config.job import Script
@@ -737,3 +737,30 @@ def test_a_file_that_appears_while_an_idle_agent_saves_is_kept(tmp_path: Path) -
 
     ScriptFiles(lambda: ScriptStatus.BEHIND).write(path, save)
     assert [each.read_text() for each in tmp_path.iterdir()] == ["trained"]
+
+
+def test_lines_wait_until_the_script_is_prepared() -> None:
+    state, shown = {"prepared": False, "first": True}, list[str]()
+    prints = ScriptPrints(lambda: state["prepared"], lambda: state["first"], shown.append)
+    prints.write("loading\n")
+    assert shown == []
+    state["prepared"] = True
+    prints.write("10 %\r20 %\r30 %\n\n")
+    assert shown == ["loading", "30 %"]
+    state["first"] = False
+    prints.write("of another agent\n")
+    state["first"] = True
+    prints.write("again first\n")
+    assert shown[2:] == ["again first"]
+
+
+def test_a_flood_is_cut_with_a_remark() -> None:
+    now_s, shown = [0.0], list[str]()
+    prints = ScriptPrints(lambda: True, lambda: True, shown.append, clock=lambda: now_s[0])
+    for number in range(100):
+        prints.write(f"{number}\n")
+    assert len(shown) == MAX_LINES_PER_S + 1
+    assert "log" in shown[-1]
+    now_s[0] = 1.0
+    prints.write("later\n")
+    assert shown[-1] == "later"

@@ -6,7 +6,7 @@ import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from coterie.agents.user_loop import loss_graph
+from coterie.agents.user_loop import summed_loss as loss_graph
 from coterie.agents.user_loop.api import SingleAgent
 from coterie.agents.user_loop.summed_loss import (
     SUM_NOTICE,

@@ -19,8 +19,7 @@ from torch.utils.data import (
 )
 
 from coterie.agents.user_loop.api import SingleAgent
-from coterie.agents.user_loop.handoff import EpochRequest
-from coterie.agents.user_loop.loop import ScriptLoop, SharedOptimizer
+from coterie.agents.user_loop.loop import EpochRequest, ScriptLoop, SharedOptimizer
 from coterie.agents.user_loop.prefetch import fetch_batch
 from coterie.agents.user_loop.shared_loader import SharedLoader
 from coterie.agents.user_loop.wrappers import PreparedObjects

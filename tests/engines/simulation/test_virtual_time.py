@@ -11,8 +11,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from coterie.agents.group import async_rounds as pushing
 from coterie.agents.group import server_client
+from coterie.agents.group import worker as pushing
 from coterie.coordinator.coordinator import STUCK_S
 from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation

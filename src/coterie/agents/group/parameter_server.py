@@ -1,19 +1,26 @@
-"""The parameter server's run loop, which dispatches packets to the strategy's handler.
+"""The parameter server's run loop, and its synchronous rounds with all agents or a quorum.
 
 Like an agent, it is a generator of effects. It builds no task and runs none of the user's code, and
 it knows only the names and shapes of the parameters.
+
+Shape suffixes: K the shared parameters of a round, P private values.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from functools import reduce
 from typing import Any
+
+import torch
+from torch import Tensor
 
 from coterie.agents.group.async_params import AsyncParams
 from coterie.agents.group.fragment_merger import FragmentMerger
-from coterie.agents.group.round_aggregator import RoundAggregator
 from coterie.agents.group.served_group import SERVER_CHANNEL, ServedGroup
 from coterie.agents.runtime import effects
 from coterie.errors import Aborted, CheckpointError, CoterieError
+from coterie.sync.exchange import Reduce
 from coterie.training.serialization import unpack_state
 from coterie.transport.control.messages import (
     Block,
@@ -25,6 +32,7 @@ from coterie.transport.control.messages import (
     Stop,
     WhoAreYou,
 )
+from coterie.types import Message, StepContext
 
 MIN_WAIT_S = 1e-6  # a shorter wait may not advance the clock
 
@@ -129,3 +137,109 @@ class ParameterServer:
             yield effects.SendMessage(
                 Rejection(member=origin, reason=f"It sent a malformed packet: {error!r}")
             )
+
+
+class RoundAggregator:
+    """Collects the contributions to each round, and sends the result to all agents."""
+
+    def __init__(self, group: ServedGroup) -> None:
+        self._group = group
+        self.closed_round = 0  # the last one, in this membership
+        self._contributions: dict[int, dict[str, Message]] = {}
+        self._private_values: dict[int, dict[str, Tensor]] = {}  # see `private_parameters`
+        self._missing: dict[int, dict[str, set[str]]] = {}  # see `step.with_missing`
+        self._residual_K: Tensor | None = None  # what compressing the results has left out
+
+    def reset(self) -> None:
+        """Start a new membership, in which agents resend the rounds whose results they missed."""
+        self._contributions.clear()
+        self._private_values.clear()
+        self._missing.clear()
+        self.closed_round = 0
+
+    def handle_contribution(
+        self, origin: str, packet: Mapping[str, Any]
+    ) -> effects.EffectGenerator[None]:
+        """Add an agent's contribution, and close the round if enough have arrived."""
+        round_number, weight = packet["round"], float(packet["weight"])
+        if origin not in self._group.membership.members:
+            return
+        row, rejection = self._group.decode_row(packet["payload"], round_number, weight)
+        if not rejection and row is not None and packet.get("private") is not None:
+            rejection = self._store_private_values(origin, round_number, packet["private"])
+            row = None if rejection else row
+        if rejection:
+            yield effects.SendMessage(Rejection(member=origin, reason=rejection))
+        round_messages = self._contributions.setdefault(round_number, {})
+        round_messages[origin] = (
+            Message(origin, packet["payload"], 0.0) if row is None else Message(origin, row, weight)
+        )
+        names = packet.get("missing")
+        missing = set(names if isinstance(names, list) else ()) & set(self._group.layout.names)
+        self._missing.setdefault(round_number, {})[origin] = missing
+        exchange = self._group.active_strategy.exchange
+        assert isinstance(exchange, Reduce)
+        counted = [message for message in round_messages.values() if message.weight > 0]
+        is_complete = round_messages.keys() >= set(self._group.membership.members)
+        if is_complete or (exchange.quorum and len(counted) >= exchange.quorum):
+            yield from self._close_round(round_number, counted)
+
+    def _store_private_values(self, origin: str, round_number: int, private_P: Any) -> str:
+        """Store an agent's private values, and return a reason if they are rejected."""
+        round_values = self._private_values.setdefault(round_number, {})
+        is_vector = isinstance(private_P, Tensor) and private_P.dim() == 1
+        if not (is_vector and private_P.is_floating_point() and bool(private_P.isfinite().all())):
+            return "Its private values are not a finite vector."
+        if any(private_P.shape != other.shape for other in round_values.values()):
+            return f"It sent {private_P.numel()} private values, unlike the other agents."
+        round_values[origin] = private_P
+        return ""
+
+    def _close_round(
+        self, round_number: int, counted: list[Message]
+    ) -> effects.EffectGenerator[None]:
+        """Combine the contributions and send the result. Later contributions are ignored."""
+        weights = {message.member: message.weight for message in counted}
+        error, payload = "No agent produced a finite update.", torch.zeros(0)
+        if counted:
+            error, payload = "", self._combine(counted, round_number)
+        values_by_member = self._private_values.get(round_number, {})
+        missing = [self._missing.get(round_number, {}).get(name, set()) for name in weights]
+        rows = [values_by_member[name] for name in sorted(weights) if name in values_by_member]
+        self.closed_round = round_number
+        for past in [n for n in self._group.leases if n <= round_number]:
+            del self._group.leases[past]
+            self._contributions.pop(past, None)
+            self._private_values.pop(past, None)
+            self._missing.pop(past, None)
+        result = {
+            "round": round_number,
+            "weights": weights,
+            "error": error,
+            "payload": payload,
+            "private": reduce(torch.add, rows) if rows else None,
+            "missing": sorted(set.intersection(*missing)) if missing else [],
+        }
+        for name in self._group.membership.members:
+            yield self._group.answer(name, result)
+
+    def _combine(self, counted: list[Message], round_number: int) -> Tensor:
+        strategy = self._group.active_strategy
+        generator = torch.Generator()
+        generator.seed()  # nobody may know the noise
+        agreed_K = strategy.add_server_noise(
+            strategy.exchange.combine(counted)[0], len(counted), generator
+        )
+        return self._compress_result(agreed_K, round_number)
+
+    def _compress_result(self, agreed_K: Tensor, round_number: int) -> Tensor:
+        """Compress a result with the strategy's codec, using error feedback."""
+        codec = self._group.active_strategy.downlink_codec
+        if codec is None:
+            return agreed_K
+        if self._residual_K is None or self._residual_K.shape != agreed_K.shape:
+            self._residual_K = torch.zeros_like(agreed_K)
+        wanted_K, ctx = agreed_K + self._residual_K, StepContext(round=round_number)
+        packet = codec.encode(wanted_K, ctx)
+        self._residual_K = wanted_K - codec.decode(packet, wanted_K, ctx)
+        return packet

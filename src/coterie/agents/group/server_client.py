@@ -12,19 +12,19 @@ from torch import Tensor
 
 from coterie.agents.group.fragment_client import merges_fragments, pull_fragments
 from coterie.agents.group.member import GroupMember
-from coterie.agents.group.missing_gradients import mark_missing, own_missing
 from coterie.agents.group.round_state import Agreement, Contribution
 from coterie.agents.group.served_group import ANSWER_TIMEOUT_S, SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
 from coterie.sync.exchange import NoContributions, SyncResult
+from coterie.training.parameter_vector import mark_missing
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.transport.control.messages import SERVER
 from coterie.types import StepContext
 
 
 def exchange_with_server(
-    member: GroupMember, contribution: Contribution
+    member: GroupMember, contribution: Contribution, missing: list[str]
 ) -> effects.EffectGenerator[Agreement]:
     """Send this agent's contribution to a round, and wait until the server closes it."""
     packet = {
@@ -34,7 +34,7 @@ def exchange_with_server(
         "weight": contribution.weight,
         "payload": contribution.payload,
         "private": contribution.private_P,
-        "missing": own_missing(member, contribution),
+        "missing": missing,
     }
     yield effects.SendBytes(SERVER, SERVER_CHANNEL, pack_state(packet))
     while True:

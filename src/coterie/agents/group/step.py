@@ -23,9 +23,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from coterie.agents.group import missing_gradients, private_parameters, server_client, worker_groups
-from coterie.agents.group.buffers import average_buffers
-from coterie.agents.group.deviation import update_norms
+from coterie.agents.group import private_parameters, server_client, worker_groups
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.recovery import wait_for_membership
 from coterie.agents.group.round_state import (
@@ -48,6 +46,7 @@ from coterie.sync.collective_ops import Collective
 from coterie.sync.exchange import NoContributions, Reduce, RoundContext, SyncResult
 from coterie.sync.groups import Islands, Pipeline
 from coterie.sync.strategy import LocalContribution, Memories
+from coterie.training.parameter_vector import mark_missing
 from coterie.training.user_loop import LoopEnded, StepSkipped
 from coterie.transport.control.messages import RoundSkipped
 from coterie.transport.data.nccl import have_own_gpus
@@ -283,7 +282,7 @@ def encode(member: GroupMember, work: RoundWork, update_N: Tensor) -> EffectGene
         private_P = private_parameters.weigh_private_values(member, work, update_N, weight > 0)
     work.exchange_s += (yield effects.Now()) - began_s
     if path.is_sliced and strategy.codec is not None:  # a retry needs only the packet
-        missing = missing_gradients.find_missing(member, work.round, update_N)
+        missing = find_missing(member, work.round, update_N)
         update_N = update_N.new_zeros(1).expand(update_N.shape)
     return Contribution(work, weight, update_N, payload, memory, ctx, private_P, missing)
 
@@ -313,7 +312,8 @@ def exchange(member: GroupMember, pending: PendingSync) -> EffectGenerator[Agree
             handle, pending.collective = pending.collective, None  # it is over even if it fails
             return cast("Agreement", (yield effects.FinishCollective(handle)))
         if member.active_strategy.exchange.transport == "server":
-            return (yield from server_client.exchange_with_server(member, contribution))
+            missing = own_missing(member, contribution)
+            return (yield from server_client.exchange_with_server(member, contribution, missing))
         return (yield from _collective(member, contribution))
     except TrainingError as error:
         has_user_loop, reason = (
@@ -341,7 +341,7 @@ def _collective(member: GroupMember, contribution: Contribution) -> Collective[A
     else:
         collective = among(member.membership.members, weights, weight)
     if member.active_strategy.hides_missing_gradients:
-        collective = missing_gradients.with_missing(member, contribution, collective)
+        collective = with_missing(member, contribution, collective)
     if contribution.private_P is not None:
         collective = private_parameters.with_private_sum(contribution.private_P, collective)
     return collective
@@ -590,3 +590,132 @@ def _transform_mean(member: GroupMember, work: RoundWork, mean_N: Tensor) -> Ten
     )
     update_N, member.memory = strategy.apply(mean_N, own, member.memory, member.layout, ctx)
     return update_N
+
+
+# -- buffers and outliers --------------------------------------------------------------------------
+
+
+def average_buffers(member: GroupMember, work: RoundWork) -> effects.EffectGenerator[None]:
+    """Set each buffer that changed in a round to its mean over the agents, weighted by samples.
+
+    Buffers are not averaged with a parameter server, an overlapped exchange, noise, or a strategy
+    whose agents are meant to differ, such as gossip. All agents run the same collective operations
+    here, and none if no buffer changes.
+    """
+    buffers, strategy = member.buffers, member.active_strategy
+    exchange = strategy.exchange
+    are_separate = exchange.asynchronous or exchange.quorum or exchange.transport == "server"
+    if not len(buffers) or len(member.membership.members) < 2 or are_separate:
+        return
+    if strategy.overlap or strategy.has_secret_noise or not exchange.has_consensus:
+        return
+    num_rounds = work.round - buffers.first_round
+    if num_rounds & (num_rounds - 1) == 0:  # rounds 1, 2, 4, ..., so constant buffers cost little
+        counts_B = yield effects.AllReduce(buffers.have_changed())
+        buffers.learned = counts_B.nonzero().flatten().tolist()
+    if buffers.learned:
+        weight = work.shares.sample_weights.get(member.name, 0.0)
+        weight = max(1.0, weight)  # a pipeline's stage may have no samples of its own
+        buffers.load_means((yield effects.AllReduce(buffers.weighted(weight))))
+
+
+UpdateNorms = tuple[float, float, float, float, float]  # see RoundReport
+
+
+def update_norms(
+    member: GroupMember,
+    work: RoundWork,
+    own: Contribution | None,
+    agreed_K: Tensor,
+    weights: Mapping[str, float],
+) -> UpdateNorms | None:
+    """Compare this agent's update with the result. Call it before the result is applied.
+
+    If `own` is None, the update is the gradient that is stored in the parameters.
+
+    Returns:
+        The squared norms of the update and of the result, their dot product, the agent's samples,
+            and its fraction of the total weight. None if the two cannot be compared.
+    """
+    strategy, layout = member.active_strategy, member.layout
+    if not strategy.exchange.has_consensus or not work.num_samples:
+        return None
+    shared = strategy.shared(layout, work.round)
+    counted = {name: weight for name, weight in weights.items() if weight > 0}
+    if agreed_K.shape != (shared.size,) or member.name not in counted:
+        return None
+    if own is None:
+        square, product = member.learner.trained.gradient_products(agreed_K)
+    elif own.missing is not None and strategy.codec is not None:
+        square = product = 0.0
+        for where, sent in strategy.codec.decode_slices(own.payload, agreed_K, own.ctx):
+            square += float(sent.dot(sent))
+            product += float(sent.dot(agreed_K[where]))
+    else:
+        own_K = fragments.take(own.update_N, layout, shared)
+        square, product = float(own_K.dot(own_K)), float(own_K.dot(agreed_K))
+    weight_fraction = (
+        counted[member.name] / sum(counted.values())
+        if strategy.exchange.weighted
+        else 1 / len(counted)
+    )
+    return square, float(agreed_K.dot(agreed_K)), product, float(work.num_samples), weight_fraction
+
+
+# -- parameters without a gradient -----------------------------------------------------------------
+
+
+def find_missing(member: GroupMember, round_number: int, update_N: Tensor) -> tuple[str, ...]:
+    """Return the shared parameters without a gradient, unless the result will show them anyway."""
+    strategy = member.active_strategy
+    if not strategy.hides_missing_gradients:
+        return ()
+    shared = strategy.shared(member.layout, round_number)
+    return tuple(
+        name
+        for name, first in _first_values(fragments.take(update_N, member.layout, shared), shared)
+        if first == 0 and math.copysign(1, first) < 0
+    )
+
+
+def own_missing(member: GroupMember, contribution: Contribution) -> list[str]:
+    """Return the shared parameters that have no gradient in this agent's contribution."""
+    if contribution.missing is not None:
+        return list(contribution.missing)
+    return list(find_missing(member, contribution.work.round, contribution.update_N))
+
+
+def with_missing(
+    member: GroupMember,
+    contribution: Contribution,
+    collective: Collective[Agreement],
+) -> Collective[Agreement]:
+    """Run an exchange, and then mark the zero gradients that are missing on all agents.
+
+    A plain sum preserves the marks that `training.parameter_vector` sets for missing gradients.
+    Codecs and aggregation rules lose them, so the agents compare separately whenever a parameter's
+    combined gradient is zero.
+    """
+    strategy = member.active_strategy
+    agreed, memory = yield from collective
+    shared = strategy.shared(member.layout, contribution.work.round)
+    spans = dict(shared.slices())
+    zero = [
+        name
+        for name, first in _first_values(agreed.vector_K, shared)
+        if not first and not agreed.vector_K[spans[name]].any()
+    ]
+    if zero:
+        missing = set(own_missing(member, contribution) if contribution.weight > 0 else zero)
+        num_present = agreed.vector_K.new_tensor([float(name not in missing) for name in zero])
+        if strategy.exchange.has_consensus:  # so that all agents have found the same zeros
+            num_present = yield effects.AllReduce(num_present)
+        names = [name for name, num in zip(zero, num_present.tolist(), strict=True) if not num]
+        mark_missing(agreed.vector_K, shared, names)
+    return agreed, memory
+
+
+def _first_values(vector_K: Tensor, shared: Layout) -> list[tuple[str, float]]:
+    """Return the name and the first value of each non-empty parameter."""
+    starts = {name: span.start for name, span in shared.slices() if span.start < span.stop}
+    return list(zip(starts, vector_K[list(starts.values())].tolist(), strict=True))

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import replace
 from numbers import Real
@@ -18,12 +18,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from coterie.agents.user_loop.best_weights import as_numbers
 from coterie.agents.user_loop.gradient_accumulation import wrap_for_accumulation
-from coterie.agents.user_loop.gradient_clipping import clip_norm
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
-from coterie.agents.user_loop.rollouts import step_loader
+from coterie.agents.user_loop.proxies import step_loader
+from coterie.agents.user_loop.script_calls import clip_norm
 from coterie.agents.user_loop.summed_loss import Reduction
 from coterie.agents.user_loop.tracked_script import SingleScores, TrackedScript, open_run
 from coterie.agents.user_loop.wrappers import DeviceLoader, PreparedObjects
@@ -417,3 +416,22 @@ def join(track: str | Sequence[str] = ()) -> ScriptAgent:
     if track:
         agent._track(track)
     return agent
+
+
+def as_numbers(metrics: Mapping[str, object]) -> dict[str, float]:
+    """Convert the metrics of `me.score` to floats, or raise JobError.
+
+    >>> from torch import Tensor
+    >>> as_numbers({"accuracy": Tensor([0.5])})
+    {'accuracy': 0.5}
+    """
+    try:
+        numbers = {name: float(value) for name, value in metrics.items()}  # type: ignore[arg-type]
+    except (TypeError, ValueError, RuntimeError) as error:
+        raise JobError(
+            "me.score takes numbers, as in me.score(accuracy=0.9), but got another value "
+            f"({error})."
+        ) from error
+    if not numbers:
+        raise JobError("me.score needs at least one metric, as in me.score(accuracy=0.9).")
+    return numbers

@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from coterie.agents.profiling.tensors import tensors_in
 from coterie.agents.user_loop.multi_optimizer import Several
 from coterie.agents.user_loop.prefetch import fetch_batch
-from coterie.agents.user_loop.rollouts import SteppedByScript
+from coterie.agents.user_loop.proxies import SteppedByScript
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.machine.torch_device import best_device
 from coterie.tasks.samples import MapStyle, to_device

@@ -15,7 +15,6 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from coterie.agents.user_loop.gradient_clipping import Clip, take_over_clipping
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights
 from coterie.agents.user_loop.multi_optimizer import optimizers_of
 from coterie.agents.user_loop.proxies import (
@@ -25,7 +24,7 @@ from coterie.agents.user_loop.proxies import (
     gradient_versions,
 )
 from coterie.agents.user_loop.schedules import has_schedule_ended
-from coterie.agents.user_loop.script_calls import wrap_backward
+from coterie.agents.user_loop.script_calls import Clip, take_over_clipping, wrap_backward
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
 from coterie.agents.user_loop.wrappers import PreparedObjects
 from coterie.tasks.loss_weights import script_weight

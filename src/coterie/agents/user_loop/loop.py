@@ -7,31 +7,25 @@ the script. Only one of the two threads runs at a time, so they need no locks.
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from itertools import pairwise
+from queue import SimpleQueue
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from coterie.agents.user_loop.gradient_clipping import Clip, clip_norm
-from coterie.agents.user_loop.handoff import (
-    EndRequest,
-    EpochRequest,
-    LoopRequest,
-    StartWorker,
-    StepRequest,
-    ThreadHandoff,
-)
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights, split_batch
 from coterie.agents.user_loop.proxies import (
     GradientVersions,
     OptimizerProxy,
     gradient_versions,
 )
-from coterie.agents.user_loop.script_calls import SeenLoss
+from coterie.agents.user_loop.script_calls import Clip, SeenLoss, clip_norm
 from coterie.agents.user_loop.summed_loss import SummedLosses
 from coterie.errors import NonFiniteError, TrainingError
 from coterie.machine.torch_internals import BatchNorm
@@ -46,6 +40,77 @@ NO_STEP_ERROR = (
     "skips batches that are smaller than batch_size, remove that check, because each agent "
     "receives only its part of a batch."
 )
+
+
+@dataclass(frozen=True)
+class StepRequest:
+    """Asks the script for the gradient on these micro-batches. The response is the loss."""
+
+    data_epoch: int
+    micro_batches: tuple[Sequence[int], ...]
+
+
+@dataclass(frozen=True)
+class EpochRequest:
+    """Asks the script to end all earlier epochs. The response is whether it begins this one."""
+
+    data_epoch: int
+
+
+@dataclass(frozen=True)
+class EndRequest:
+    """Tells the script that no further requests will come. `error` is set if the worker failed."""
+
+    error: BaseException | None = None
+    is_abrupt: bool = False  # the worker has left without handing over the final weights
+
+
+LoopRequest = StepRequest | EpochRequest | EndRequest
+StartWorker = Callable[[], LoopRequest]
+
+
+class ThreadHandoff:
+    """Passes requests from the worker's thread to the script's thread, and responses back.
+
+    >>> handoff, answers = ThreadHandoff(), []
+    >>> handoff.start_worker(lambda: answers.append(handoff.ask(EpochRequest(0))))
+    EpochRequest(data_epoch=0)
+    >>> handoff.answer(True), answers
+    (EndRequest(error=None, is_abrupt=True), [True])
+    """
+
+    def __init__(self) -> None:
+        self._requests: SimpleQueue[LoopRequest] = SimpleQueue()
+        self._answers: SimpleQueue[Any] = SimpleQueue()
+        self.is_finished = False  # whether the worker has ended
+
+    def ask(self, request: LoopRequest) -> Any:
+        """Send a request from the worker, and return the response or raise it if it is an error."""
+        self._requests.put(request)
+        answer = self._answers.get()
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    def start_worker(self, run_loop: Callable[[], object]) -> LoopRequest:
+        """Start the worker in a thread, and return its first request."""
+
+        def run() -> None:
+            error: BaseException | None = None
+            try:
+                run_loop()
+            except BaseException as raised:  # for the loop, which waits
+                error = raised
+            self.is_finished = True
+            self._requests.put(EndRequest(error, is_abrupt=True))
+
+        threading.Thread(target=run, daemon=True).start()
+        return self._requests.get()
+
+    def answer(self, answer: Any) -> LoopRequest:
+        """Respond from the script's thread, and wait for the next request."""
+        self._answers.put(answer)
+        return self._requests.get()
 
 
 class ScriptLoop:

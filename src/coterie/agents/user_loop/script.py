@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import runpy
 import sys
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stderr, redirect_stdout
@@ -19,20 +20,23 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.agents.group.worker import Worker
 from coterie.agents.runtime import effects
+from coterie.agents.runtime.best_sender import BestSender
 from coterie.agents.runtime.executor import run_effects
 from coterie.agents.runtime.raised_error import AgentFailed
 from coterie.agents.user_loop.api import ScriptAgent, T, current_agent
-from coterie.agents.user_loop.best_weights import GroupScores
 from coterie.agents.user_loop.data_fingerprint import take_fingerprint
 from coterie.agents.user_loop.dry_run import setup_from_script
-from coterie.agents.user_loop.gradient_clipping import take_over_clipping
-from coterie.agents.user_loop.handoff import EndRequest, LoopRequest, StepRequest
-from coterie.agents.user_loop.loop import NO_STEP_ERROR, ScriptLoop
-from coterie.agents.user_loop.other_optimizers import OtherOptimizers
-from coterie.agents.user_loop.prints import ScriptPrints
-from coterie.agents.user_loop.rollouts import SteppedByScript, step_loader
+from coterie.agents.user_loop.loop import (
+    NO_STEP_ERROR,
+    EndRequest,
+    LoopRequest,
+    ScriptLoop,
+    StepRequest,
+)
+from coterie.agents.user_loop.multi_optimizer import OtherOptimizers
+from coterie.agents.user_loop.proxies import SteppedByScript, step_loader
 from coterie.agents.user_loop.schedules import SchedulerProxy, SharedScheduler, SharedSchedules
-from coterie.agents.user_loop.script_calls import follow_script, wrap_backward
+from coterie.agents.user_loop.script_calls import follow_script, take_over_clipping, wrap_backward
 from coterie.agents.user_loop.script_files import ScriptStatus, guard_files
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.agents.user_loop.shared_loader import SharedLoader
@@ -41,12 +45,14 @@ from coterie.agents.user_loop.wrappers import (
     PreparedObjects,
     wrap_optimizers,
 )
+from coterie.config.best_metric import BestMetric, best_metric_of
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job
 from coterie.config.trackers import tracker_names
 from coterie.errors import CoterieError, JobError, TrainingError, quoted
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.torch_device import fork_random_state, is_out_of_memory
+from coterie.runs.best_weights import BestScore
 from coterie.tracebacks import describe_error
 from coterie.training.learner import ModelLearner
 from coterie.training.random_state import repeatable
@@ -57,6 +63,7 @@ from coterie.transport.control.messages import (
     Hello,
     JobRefused,
     RunFailed,
+    Scores,
     ScriptEndedEarly,
     ScriptOutput,
     TrackersWanted,
@@ -76,6 +83,8 @@ UNSHARED_STEPS_WARNING = (
     "use --set until.steps=N, or choose --strategy all-reduce."
 )
 DEFAULT_FIRST_AGENT = "agent-0"  # prints for all before there is a membership
+MAX_LINES_PER_S = 10  # a loop may print after each step
+MAX_HELD_LINES = 100
 
 
 @dataclass(frozen=True)
@@ -465,3 +474,83 @@ def _as_main(path: Path, args: list[str]) -> Iterator[None]:
         yield
     finally:
         sys.argv, sys.path[:] = argv, folders
+
+
+class ScriptPrints:
+    """Buffers a script's output, and forwards it once the script has called `me.prepare`.
+
+    A script that ends before that reports its output by itself.
+
+    >>> shown = []
+    >>> prints = ScriptPrints(lambda: True, lambda: True, shown.append, clock=lambda: 0.0)
+    >>> prints.write("loss 0.5\\nloss")
+    >>> prints.write(" 0.4\\n")
+    >>> shown
+    ['loss 0.5', 'loss 0.4']
+    """
+
+    def __init__(
+        self,
+        is_prepared: Callable[[], bool],
+        is_first: Callable[[], bool],
+        say: Callable[[str], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._is_prepared, self._is_first = is_prepared, is_first
+        self._say, self._clock = say, clock
+        self._rest, self._held = "", list[str]()
+        self._second_began_s, self._num_in_second = clock(), 0
+
+    def write(self, text: str) -> None:
+        """Add text, which may end in the middle of a line."""
+        *lines, self._rest = (self._rest + text).split("\n")
+        self._held = [*self._held, *lines][-MAX_HELD_LINES:]
+        if self._held and self._is_prepared():
+            lines, self._held = self._held, []
+            for line in lines if self._is_first() else ():
+                self._show(line.rpartition("\r")[2])  # a progress bar writes over itself
+
+    def _show(self, line: str) -> None:
+        now_s = self._clock()
+        if now_s >= self._second_began_s + 1.0:
+            self._second_began_s, self._num_in_second = now_s, 0
+        self._num_in_second += 1
+        if line.strip() and self._num_in_second <= MAX_LINES_PER_S:
+            self._say(line)
+        elif self._num_in_second == MAX_LINES_PER_S + 1:
+            self._say("… more lines are in this agent's log")
+
+
+class GroupScores:
+    """Sends an agent's metrics and its best weights to the coordinator."""
+
+    def __init__(
+        self, best: BestMetric | None, execute: Callable[[effects.Effect], object]
+    ) -> None:
+        self._best, self._execute = best, execute
+        self._best_value: float | None = None  # of this agent's own weights
+        self._sender = BestSender()
+
+    def report(
+        self, model: nn.Module, metrics: Mapping[str, float], counts: tuple[int, int, int]
+    ) -> None:
+        """Send the metrics, and the weights if they are this agent's best so far.
+
+        `counts` holds the number of rounds, steps and epochs.
+        """
+        round_number, num_steps, num_epochs = counts
+        best = best_metric_of(self._best, [*metrics])
+        score = BestScore.of(metrics, best, num_steps, num_epochs)
+        is_best = score.beats(self._best_value)
+        scores = Scores(
+            round=round_number, metrics=dict(metrics), seconds=0.0, has_best_weights=is_best
+        )
+        self._execute(effects.SendMessage(scores))
+        if is_best:
+            self._best_value = score.value
+            if self._sender.offer(round_number, model.state_dict(), score):
+                self._execute(effects.SendInBackground(self._sender.messages))
+
+    def wait(self) -> None:
+        """Wait until the best weights are sent."""
+        self._sender.wait()

@@ -17,8 +17,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader, SequentialSampler
 
-from coterie.agents.user_loop.handoff import StartWorker
-from coterie.agents.user_loop.loop import ScriptLoop
+from coterie.agents.user_loop.loop import ScriptLoop, StartWorker
 from coterie.agents.user_loop.micro_batches import split_batch
 from coterie.agents.user_loop.prefetch import BatchFetcher, fetch_batch
 from coterie.agents.user_loop.proxies import LoaderProxy

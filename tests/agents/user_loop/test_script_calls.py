@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from coterie.agents.user_loop.gradient_clipping import take_over_clipping
+from coterie.agents.user_loop.script_calls import take_over_clipping
 
 
 @pytest.mark.parametrize("is_own", [True, False])

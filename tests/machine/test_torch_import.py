@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from coterie.machine.huge_pages import TORCH_VARIABLE, request_huge_pages
+from coterie.machine.torch_import import TORCH_VARIABLE, request_huge_pages
 
 
 @pytest.mark.parametrize(
