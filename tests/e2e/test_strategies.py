@@ -22,6 +22,7 @@ from coterie.sync import fragments
 from coterie.sync.codecs import Codec, ErrorFeedback
 from coterie.sync.strategy import Strategy
 from coterie.training.job_setup import setup_from_job
+from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.snapshot import Snapshot
 from coterie.transport.control.messages import SERVER, RoundReport
 from coterie.types import BYTES_PER_VALUE, Layout, StepContext
@@ -129,7 +130,8 @@ def simulate(
     result = simulation.simulate(job, setup_from_job(job, "cpu"), world)
     assert coordinator.run.is_done, f"{strategy} did not end: {coordinator.received[-9:]}"
     return {
-        name: Snapshot.from_bytes(result.workers[name].snapshot().to_bytes()) for name in members
+        name: Snapshot(**unpack_state(pack_state(vars(result.workers[name].snapshot()))))
+        for name in members
     }
 
 

@@ -16,11 +16,12 @@ from coterie.engines.simulation.faults import Fault
 from coterie.engines.simulation.simulation import Simulation
 from coterie.errors import JobError
 from coterie.launch.train import train
+from coterie.leases import Lease
 from coterie.runs.audit import audit
 from coterie.tasks import Autoencoder, Clusters, Contrastive, from_spec
 from coterie.tasks.clusters import GaussianMixture, KMeans, PerCentre
 from coterie.training.learner import LearnerSetup, ModelLearner
-from coterie.training.sample_order import SampleOrder, epoch_leases
+from coterie.training.sample_order import SampleOrder
 from tests.engines.conftest import BATCH, INPUTS, NUM_TRAIN, job, world
 from tests.support.refusals import refusal
 
@@ -87,7 +88,8 @@ def plain(task: Task, optimizer: Callable[..., torch.optim.Optimizer]) -> Tensor
         model = task.build()
     stepping, stream = optimizer(list(model.parameters())), SampleOrder(NUM_TRAIN, seed=0)
     for data_epoch in range(2):
-        for lease in epoch_leases(NUM_TRAIN, BATCH):
+        for start in range(0, NUM_TRAIN, BATCH):
+            lease = Lease(((start, min(start + BATCH, NUM_TRAIN)),), BATCH)
             (indices,) = stream.batches(data_epoch, lease)
             stepping.zero_grad()
             if isinstance(task, Autoencoder):

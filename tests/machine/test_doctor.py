@@ -104,7 +104,9 @@ def test_each_problem_has_one_finding(
 
 
 def test_every_check_can_find_something() -> None:
-    seen = {check for check in CHECKS for change, *_ in PROBLEMS if check(replace(GOOD, **change))}
+    seen = {
+        check for check in CHECKS for change, *_ in PROBLEMS if any(check(replace(GOOD, **change)))
+    }
     assert seen == set(CHECKS)
 
 

@@ -18,8 +18,8 @@ from coterie.sync.exchange import (
     Payload,
     Reduce,
     RoundContext,
+    _check_contributions,
     append_weight,
-    checked_result,
     packet_grain_bytes,
     part_size,
     reduce_by_sum,
@@ -84,7 +84,7 @@ def test_part_bytes_equal_those_of_real_parts(codec: Codec | None, size: int, nu
 
 def test_a_round_without_contributions_is_an_error() -> None:
     with pytest.raises(TrainingError, match="No agent produced"):
-        checked_result(torch.zeros(1), {"a": 0.0, "b": 0.0}, None)
+        _check_contributions({"a": 0.0, "b": 0.0})
 
 
 def test_a_mean_is_rescaled_when_a_member_is_missing() -> None:

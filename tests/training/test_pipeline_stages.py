@@ -92,7 +92,9 @@ def test_the_stages_are_the_model(make: Callable[[], nn.Module], cuts: tuple[str
     assert sorted(n for s in stages for n in s.parameter_names) == sorted(
         dict(model.named_parameters())
     )
-    assert sorted(n for s in stages for n in s.buffer_names) == sorted(dict(model.named_buffers()))
+    assert sorted(n for s in stages for n, _ in s.module.named_buffers()) == sorted(
+        dict(model.named_buffers())
+    )
     for stage, begins in zip(stages[1:], cuts, strict=True):
         later = [name for name in stage.parameter_names if name.startswith(f"{begins}.")]
         assert later or begins == "body.3"

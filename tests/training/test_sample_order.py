@@ -12,7 +12,7 @@ from torch import nn
 from coterie.leases import Lease, cut_block
 from coterie.tasks.passes import Transformed
 from coterie.tasks.supervised import Supervised
-from coterie.training.sample_order import SampleOrder, epoch_leases, sample_order_of
+from coterie.training.sample_order import SampleOrder, sample_order_of
 
 SAMPLES = [float(i) for i in range(7)]
 
@@ -56,16 +56,6 @@ def test_a_lease_of_several_spans_is_cut_into_full_batches() -> None:
     assert [len(batch) for batch in batches] == [3, 2, 2]  # none of a single sample
     assert [index for batch in batches for index in batch] == sample_order.indices(0, lease.spans)
     assert lease.num_steps == len(batches)
-
-
-@given(st.integers(1, 60), st.integers(1, 20), st.integers(0, 60))
-def test_a_single_member_steps_through_the_rest_of_an_epoch(
-    num_train: int, batch: int, done: int
-) -> None:
-    leases = epoch_leases(num_train, batch, done)
-    positions = [i for lease in leases for a, b in lease.spans for i in range(a, b)]
-    assert positions == list(range(done, num_train))
-    assert all(lease.num_steps == 1 for lease in leases)
 
 
 def test_an_epoch_in_parts_has_the_same_order_within_each_and_one_part_is_none() -> None:

@@ -15,8 +15,9 @@ from torch import Tensor, nn, optim
 from torch.optim import lr_scheduler
 
 from coterie.errors import CheckpointError
+from coterie.runs.manifest import digest
 from coterie.training import serialization
-from coterie.training.serialization import digest, pack_state, unpack_state
+from coterie.training.serialization import pack_state, unpack_state
 
 
 def alike(a: Any, b: Any) -> bool:

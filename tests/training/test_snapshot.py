@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from coterie.errors import CheckpointError
+from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.snapshot import MODEL_FILE, Snapshot, state_file
 
 
@@ -30,12 +31,12 @@ def alike(a: Snapshot, b: Snapshot) -> bool:
         dataclasses.replace(one, weights={name: one.weights[name] for name in sorted(one.weights)})
         for one in (a, b)
     ]
-    return ordered[0].to_bytes() == ordered[1].to_bytes()
+    return pack_state(vars(ordered[0])) == pack_state(vars(ordered[1]))
 
 
 def test_bytes_hold_all_of_it() -> None:
     original = snapshot(4)
-    restored = Snapshot.from_bytes(original.to_bytes())
+    restored = Snapshot(**unpack_state(pack_state(vars(original))))
     assert alike(original, restored)
     assert torch.equal(restored.memory[1], original.memory[1])
     assert restored.private["num_steps"] == 4

@@ -21,12 +21,7 @@ from coterie.agents.runtime.raised_error import AgentFailed, describe_raised, er
 from coterie.agents.separate.agent import SeparateAgent
 from coterie.agents.separate.update_store import RemoteUpdateStore, TopicUpdateStore, UpdateRouting
 from coterie.agents.user_loop.script import ScriptContext, run_script
-from coterie.agents.welcome import (
-    describe_work,
-    make_hello,
-    may_connect_to_peers,
-    receive_welcome,
-)
+from coterie.agents.welcome import describe_work, make_hello, may_connect_to_peers, receive_welcome
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job, load_job, parse_job
 from coterie.config.knowledge import KnowledgeSettings
@@ -342,7 +337,8 @@ class UpdateStoreConnection:
         self._transport: ServerTransport | None = None
         sharing = sharing or KnowledgeSettings(groups="none")
         self._remote_store = RemoteUpdateStore(max_age_s=sharing.max_age_s)
-        self._topic_store = _open_topic_store(sharing, own_name) if sharing.store else None
+        topic = KafkaTopic(sharing.store, own_name) if sharing.store else None
+        self._topic_store = None if topic is None else TopicUpdateStore(topic, sharing.max_age_s)
         self._address = ""
 
     @property
@@ -379,7 +375,3 @@ def run_separate_agent(
         return run_effects(agent.run_loop(), execute)
     finally:
         connection.close()
-
-
-def _open_topic_store(sharing: KnowledgeSettings, own_name: str) -> TopicUpdateStore:
-    return TopicUpdateStore(KafkaTopic(sharing.store, own_name), sharing.max_age_s)

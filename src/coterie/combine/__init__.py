@@ -32,13 +32,7 @@ from coterie.combine.robust import (
 from coterie.combine.rows import mean
 
 if TYPE_CHECKING:
-    from coterie.combine.conflict import aligned_mtl as aligned_mtl
-    from coterie.combine.conflict import cagrad as cagrad
-    from coterie.combine.conflict import imtl_g as imtl_g
-    from coterie.combine.conflict import mgda as mgda
-    from coterie.combine.conflict import nash_mtl as nash_mtl
-    from coterie.combine.conflict import pcgrad as pcgrad
-    from coterie.combine.conflict import upgrad as upgrad
+    from coterie.combine.conflict import aligned_mtl, cagrad, imtl_g, mgda, nash_mtl, pcgrad, upgrad
 
 __all__ = [
     "aligned_mtl",
@@ -60,10 +54,8 @@ __all__ = [
     "upgrad",
 ]
 
-_CONFLICT_RULES = ("aligned_mtl", "cagrad", "imtl_g", "mgda", "nash_mtl", "pcgrad", "upgrad")
-
 
 def __getattr__(name: str) -> object:
-    if name not in _CONFLICT_RULES:  # they need numpy, which the planner does not load
+    if name not in __all__:  # conflict rules need numpy, which the planner does not load
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(importlib.import_module("coterie.combine.conflict"), name)

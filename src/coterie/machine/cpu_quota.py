@@ -12,7 +12,14 @@ from pathlib import Path
 
 import torch
 
-from coterie.machine.resources import ROOT, Cgroup, affinity_cores, cgroup_of, cgroup_quota_cores
+from coterie.machine.resources import (
+    ROOT,
+    Cgroup,
+    affinity_cores,
+    cgroup_of,
+    cgroup_quota_cores,
+    read_text,
+)
 
 CPUFREQ_FOLDER = "sys/devices/system/cpu/cpufreq"
 
@@ -43,7 +50,7 @@ class CpuGrant:
         return self._clock_fraction() * (cores if quota is None else min(quota, cores))
 
     def _own_cgroup(self) -> Cgroup | None:
-        cgroup_text = _read(self.root / "proc/self/cgroup")
+        cgroup_text = read_text(self.root / "proc/self/cgroup")
         if cgroup_text != self._cgroup_text:
             self._cgroup_text, self._cgroup = cgroup_text, cgroup_of("cpu", self.root)
         return self._cgroup
@@ -68,12 +75,5 @@ def make_cores_reader(device: str) -> Callable[[], float | None]:
 
 
 def _read_hertz(file: Path) -> int:
-    text = _read(file).strip()
+    text = read_text(file)
     return int(text) if text.isdecimal() else 0
-
-
-def _read(file: Path) -> str:
-    try:
-        return file.read_text()
-    except OSError:
-        return ""

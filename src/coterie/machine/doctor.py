@@ -1,7 +1,7 @@
 """Checks whether this machine can run agents well.
 
-`gather_facts` examines the machine; each check is a pure function from these facts to a finding or
-None. Nothing here imports torch: versions come from package metadata.
+`gather_facts` examines the machine; each check is a pure function from these facts to its
+findings. Nothing here imports torch: versions come from package metadata.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import platform
 import re
 import shutil
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from importlib import metadata
 from pathlib import Path
@@ -30,9 +30,7 @@ GIB = 1024**3
 MIN_FREE_DISK_BYTES = GIB  # for a few checkpoints of a small model, and the event log
 MIN_FREE_MEMORY_BYTES = GIB  # importing torch takes about half of it
 MIN_SHM_BYTES = GIB // 4  # containers often have 64 MiB, too little for data loaders with workers
-MIN_ACHIEVED_FRACTION = (
-    0.7  # of the granted cores; a short measurement is accurate to about a third
-)
+MIN_ACHIEVED_FRACTION = 0.7  # of the granted cores; a short test is accurate to about a third
 
 # As in pyproject.toml: a checkout that is not installed has no metadata with them.
 LOWEST_VERSIONS: Mapping[str, str] = {
@@ -157,7 +155,7 @@ def diagnose(facts: MachineFacts) -> tuple[HealthFinding, ...]:
     >>> diagnose(replace(facts, runs_writable=False))[0].severity
     'error'
     """
-    found = [finding for check in CHECKS if (finding := check(facts))]
+    found = [finding for check in CHECKS for finding in check(facts)]
     return tuple(sorted(found, key=lambda f: ("error", "warning", "note").index(f.severity)))
 
 
@@ -177,84 +175,6 @@ def listen_refusal(listen: str) -> str:
     return ""
 
 
-def _missing_libraries(facts: MachineFacts) -> HealthFinding | None:
-    missing = [name for name, version in facts.versions.items() if version is None]
-    if not missing:
-        return None
-    wanted = " ".join(f"'{name}>={LOWEST_VERSIONS[name]}'" for name in missing)
-    return HealthFinding("error", f"not installed: {', '.join(missing)}", f"pip install {wanted}")
-
-
-def _old_libraries(facts: MachineFacts) -> HealthFinding | None:
-    old = {
-        name: version
-        for name, version in facts.versions.items()
-        if version is not None and _release(version) < _release(LOWEST_VERSIONS[name])
-    }
-    if not old:
-        return None
-    found = ", ".join(f"{name} {version}" for name, version in old.items())
-    wanted = " ".join(f"'{name}>={LOWEST_VERSIONS[name]}'" for name in old)
-    return HealthFinding("error", f"too old: {found}", f"pip install -U {wanted}")
-
-
-def _listen_refused(facts: MachineFacts) -> HealthFinding | None:
-    if not facts.listen_refusal:
-        return None
-    return HealthFinding(
-        "error",
-        f"cannot listen on {facts.listen}: {facts.listen_refusal}",
-        "choose an address of this machine and a free port, or port 0 for any free one",
-    )
-
-
-def _runs_read_only(facts: MachineFacts) -> HealthFinding | None:
-    if facts.runs_writable:
-        return None
-    return HealthFinding(
-        "error",
-        f"the folder for runs, {facts.runs}, is not writable",
-        "choose a folder that you can write to",
-    )
-
-
-def _disk_short(facts: MachineFacts) -> HealthFinding | None:
-    if facts.disk_free_bytes >= MIN_FREE_DISK_BYTES:
-        return None
-    return HealthFinding(
-        "error" if facts.disk_free_bytes == 0 else "warning",
-        f"only {_gib(facts.disk_free_bytes)} of disk space is free for runs ({facts.runs})",
-        "remove old checkpoints, or keep runs on another disk",
-    )
-
-
-def _memory_short(facts: MachineFacts) -> HealthFinding | None:
-    machine = facts.machine
-    if machine.memory_available_bytes >= MIN_FREE_MEMORY_BYTES:
-        return None
-    return HealthFinding(
-        "warning",
-        f"{_gib(machine.memory_available_bytes)} of memory available, "
-        f"of {_gib(machine.memory_limit_bytes)} granted",
-        "stop other programs, or raise the container's memory limit",
-    )
-
-
-def _quota_ignored(facts: MachineFacts) -> HealthFinding | None:
-    quota, seen = facts.machine.quota_cores, facts.machine.affinity_cores
-    if quota is None or quota >= seen:
-        return None
-    return HealthFinding(
-        "warning",
-        f"a quota grants {quota:g} cores, while torch sees {seen} and starts as many threads",
-        f"export OMP_NUM_THREADS={max(1, math.floor(quota))} before starting an agent",
-    )
-
-
-def _cores_not_achieved(facts: MachineFacts) -> HealthFinding | None:
-    return check_cores(facts.achieved_cores, facts.machine.cores)
-
-
 def check_cores(achieved: float, granted: float) -> HealthFinding | None:
     """Return a warning if a short test obtained clearly fewer cores than are granted.
 
@@ -270,61 +190,103 @@ def check_cores(achieved: float, granted: float) -> HealthFinding | None:
     )
 
 
-def _gpu_not_answering(facts: MachineFacts) -> HealthFinding | None:
-    if facts.machine.gpus or not facts.has_nvidia_smi:
-        return None
-    return HealthFinding(
-        "warning",
-        "nvidia-smi is installed but lists no GPU",
-        "run nvidia-smi to see the driver's error; start the container with its GPUs",
-    )
+def _check_libraries(facts: MachineFacts) -> Iterator[HealthFinding]:
+    missing = [name for name, version in facts.versions.items() if version is None]
+    if missing:
+        wanted = " ".join(f"'{name}>={LOWEST_VERSIONS[name]}'" for name in missing)
+        yield HealthFinding(
+            "error", f"not installed: {', '.join(missing)}", f"pip install {wanted}"
+        )
+    old = {
+        name: version
+        for name, version in facts.versions.items()
+        if version is not None and _release(version) < _release(LOWEST_VERSIONS[name])
+    }
+    if old:
+        found = ", ".join(f"{name} {version}" for name, version in old.items())
+        wanted = " ".join(f"'{name}>={LOWEST_VERSIONS[name]}'" for name in old)
+        yield HealthFinding("error", f"too old: {found}", f"pip install -U {wanted}")
 
 
-def _gpu_unused(facts: MachineFacts) -> HealthFinding | None:
+def _check_port_and_disk(facts: MachineFacts) -> Iterator[HealthFinding]:
+    if facts.listen_refusal:
+        yield HealthFinding(
+            "error",
+            f"cannot listen on {facts.listen}: {facts.listen_refusal}",
+            "choose an address of this machine and a free port, or port 0 for any free one",
+        )
+    if not facts.runs_writable:
+        yield HealthFinding(
+            "error",
+            f"the folder for runs, {facts.runs}, is not writable",
+            "choose a folder that you can write to",
+        )
+    if facts.disk_free_bytes < MIN_FREE_DISK_BYTES:
+        yield HealthFinding(
+            "error" if facts.disk_free_bytes == 0 else "warning",
+            f"only {_gib(facts.disk_free_bytes)} of disk space is free for runs ({facts.runs})",
+            "remove old checkpoints, or keep runs on another disk",
+        )
+
+
+def _check_memory_and_cores(facts: MachineFacts) -> Iterator[HealthFinding]:
+    machine = facts.machine
+    if machine.memory_available_bytes < MIN_FREE_MEMORY_BYTES:
+        yield HealthFinding(
+            "warning",
+            f"{_gib(machine.memory_available_bytes)} of memory available, "
+            f"of {_gib(machine.memory_limit_bytes)} granted",
+            "stop other programs, or raise the container's memory limit",
+        )
+    quota, seen = facts.machine.quota_cores, facts.machine.affinity_cores
+    if quota is not None and quota < seen:
+        yield HealthFinding(
+            "warning",
+            f"a quota grants {quota:g} cores, while torch sees {seen} and starts as many threads",
+            f"export OMP_NUM_THREADS={max(1, math.floor(quota))} before starting an agent",
+        )
+    if finding := check_cores(facts.achieved_cores, machine.cores):
+        yield finding
+
+
+def _check_gpus(facts: MachineFacts) -> Iterator[HealthFinding]:
+    if facts.has_nvidia_smi and not facts.machine.gpus:
+        yield HealthFinding(
+            "warning",
+            "nvidia-smi is installed but lists no GPU",
+            "run nvidia-smi to see the driver's error; start the container with its GPUs",
+        )
     torch = facts.versions.get("torch")
-    if not facts.machine.gpus or torch is None or not torch.endswith("+cpu"):
-        return None
-    return HealthFinding(
-        "warning",
-        f"torch {torch} is built without CUDA, so {facts.machine.gpus[0].name} is not used",
-        "install a CUDA build of torch, see pytorch.org/get-started",
-    )
+    if facts.machine.gpus and torch is not None and torch.endswith("+cpu"):
+        yield HealthFinding(
+            "warning",
+            f"torch {torch} is built without CUDA, so {facts.machine.gpus[0].name} is not used",
+            "install a CUDA build of torch, see pytorch.org/get-started",
+        )
 
 
-def _shared_memory_small(facts: MachineFacts) -> HealthFinding | None:
-    if facts.shm_bytes is None or facts.shm_bytes >= MIN_SHM_BYTES:
-        return None
-    return HealthFinding(
-        "warning",
-        f"/dev/shm has only {_gib(facts.shm_bytes)}, and DataLoader workers need it to pass "
-        "batches",
-        "start the container with --shm-size=1g, or set num_workers=0",
-    )
+def _check_container(facts: MachineFacts) -> Iterator[HealthFinding]:
+    if facts.shm_bytes is not None and facts.shm_bytes < MIN_SHM_BYTES:
+        yield HealthFinding(
+            "warning",
+            f"/dev/shm has only {_gib(facts.shm_bytes)}, and DataLoader workers need it to pass "
+            "batches",
+            "start the container with --shm-size=1g, or set num_workers=0",
+        )
+    if not facts.can_throttle:
+        yield HealthFinding(
+            "note",
+            "control groups cannot be written, so throttled agents pause between steps instead",
+            "run as root to let the kernel throttle them",
+        )
 
 
-def _no_throttle(facts: MachineFacts) -> HealthFinding | None:
-    if facts.can_throttle:
-        return None
-    return HealthFinding(
-        "note",
-        "control groups cannot be written, so throttled agents pause between steps instead",
-        "run as root to let the kernel throttle them",
-    )
-
-
-CHECKS: tuple[Callable[[MachineFacts], HealthFinding | None], ...] = (
-    _missing_libraries,
-    _old_libraries,
-    _listen_refused,
-    _runs_read_only,
-    _disk_short,
-    _memory_short,
-    _quota_ignored,
-    _cores_not_achieved,
-    _gpu_not_answering,
-    _gpu_unused,
-    _shared_memory_small,
-    _no_throttle,
+CHECKS = (
+    _check_libraries,
+    _check_port_and_disk,
+    _check_memory_and_cores,
+    _check_gpus,
+    _check_container,
 )
 
 

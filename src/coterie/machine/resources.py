@@ -149,7 +149,7 @@ def affinity_cores(root: Path = ROOT) -> int:
     >>> affinity_cores() >= 1
     True
     """
-    allowed = re.search(r"^Cpus_allowed_list:\s*(\S+)", _read(root / "proc/self/status"), re.M)
+    allowed = re.search(r"^Cpus_allowed_list:\s*(\S+)", read_text(root / "proc/self/status"), re.M)
     return _count_cpus(allowed[1]) if allowed else os.cpu_count() or 1
 
 
@@ -266,14 +266,14 @@ class _CgroupMount:
 
 def _own_paths(root: Path) -> dict[str, str]:
     """Parse this process's group for each controller from lines such as `4:cpu,cpuacct:/a/b`."""
-    lines = (line.split(":", 2) for line in _read(root / "proc/self/cgroup").splitlines())
+    lines = (line.split(":", 2) for line in read_text(root / "proc/self/cgroup").splitlines())
     return {name: path for _, names, path in lines for name in names.split(",")}
 
 
 def _mounts(root: Path) -> list[_CgroupMount]:
     """Parse the cgroup trees from /proc/self/mountinfo, as proc_pid_mountinfo(5) describes."""
     mounts = []
-    for line in _read(root / "proc/self/mountinfo").splitlines():
+    for line in read_text(root / "proc/self/mountinfo").splitlines():
         before, _, after = line.partition(" - ")
         _, _, _, mount_root, mount_point, *_ = before.split(" ")
         kind, _, options = after.split(" ", 2)
@@ -293,24 +293,24 @@ def _unescape(text: str) -> str:
 
 
 def _read_quota_cores(group: Path) -> float | None:
-    v1 = f"{_read(group / 'cpu.cfs_quota_us')} {_read(group / 'cpu.cfs_period_us')}"
-    quota_and_period = (_read(group / "cpu.max") or v1).split()
+    v1 = f"{read_text(group / 'cpu.cfs_quota_us')} {read_text(group / 'cpu.cfs_period_us')}"
+    quota_and_period = (read_text(group / "cpu.max") or v1).split()
     if len(quota_and_period) < 2 or quota_and_period[0] in ("max", "-1"):
         return None
     return int(quota_and_period[0]) / int(quota_and_period[1])
 
 
 def _memory_limit_bytes(group: Path) -> int | None:
-    text = _read(group / "memory.max") or _read(group / "memory.limit_in_bytes")
+    text = read_text(group / "memory.max") or read_text(group / "memory.limit_in_bytes")
     return int(text) if text.isdecimal() else None
 
 
 def _memory_free_bytes(group: Path) -> int | None:
     limit = _memory_limit_bytes(group)
-    used = _read(group / "memory.current") or _read(group / "memory.usage_in_bytes")
+    used = read_text(group / "memory.current") or read_text(group / "memory.usage_in_bytes")
     if limit is None or not used:
         return limit
-    stat = dict(line.split() for line in _read(group / "memory.stat").splitlines())
+    stat = dict(line.split() for line in read_text(group / "memory.stat").splitlines())
     reclaimable = int(stat.get("total_inactive_file") or stat.get("inactive_file") or 0)
     return max(0, limit - max(0, int(used) - reclaimable))
 
@@ -326,7 +326,7 @@ def _least_cores(quota: float | None, affinity: int) -> float:
 
 
 def _meminfo_bytes(root: Path, field: str) -> int:
-    found = re.search(rf"^{field}:\s*(\d+) kB", _read(root / "proc/meminfo"), re.M)
+    found = re.search(rf"^{field}:\s*(\d+) kB", read_text(root / "proc/meminfo"), re.M)
     return int(found[1]) * 1024 if found else 0
 
 
@@ -364,7 +364,7 @@ def _read_line(spinner: subprocess.Popen[str]) -> str:
     return line
 
 
-def _read(path: Path) -> str:
+def read_text(path: Path) -> str:
     """Return the content of a file, or "" if it cannot be read."""
     try:
         return path.read_text().strip()

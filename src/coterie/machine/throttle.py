@@ -15,7 +15,6 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
 
 import psutil
 
@@ -52,26 +51,6 @@ class DutyCycle:
     def rest_s(self, busy_s: float) -> float:
         """Return how long to pause after computing for `busy_s`."""
         return busy_s * (1 - self.fraction) / self.fraction
-
-
-class Throttle(Protocol):
-    """Slows down one agent.
-
-    An engine applies it to the agent's process, and passes `duty` to the agent for its pauses.
-    """
-
-    @property
-    def duty(self) -> DutyCycle:
-        """The pauses that the agent has to make by itself."""
-        ...
-
-    def apply(self, pid: int) -> None:
-        """Slow down a process with all its threads and future children."""
-        ...
-
-    def close(self) -> None:
-        """Remove the throttle, after the processes have ended."""
-        ...
 
 
 @dataclass(frozen=True)
@@ -146,6 +125,10 @@ class CgroupThrottle:
                     f"are {_describe_processes(self.group)}. End them, then close it again."
                 ) from refusal
             time.sleep(CLOSE_POLL_S)
+
+
+# An engine applies a throttle to an agent's process, and passes `duty` to the agent for its pauses.
+Throttle = RestThrottle | CgroupThrottle
 
 
 def make_throttles(

@@ -37,9 +37,9 @@ class AggregationRule(abc.ABC):
     linear: ClassVar[bool] = False  # whether it is a sum with weights known beforehand
 
     @property
-    @abc.abstractmethod
     def min_members(self) -> int:
-        """The smallest number of agents that the rule works with."""
+        """The smallest number of agents that the rule works with. The default is three."""
+        return MIN_VOTERS
 
     @abc.abstractmethod
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
@@ -90,10 +90,6 @@ class Median(AggregationRule):
     """
 
     coordinatewise: ClassVar[bool] = True
-
-    @property
-    def min_members(self) -> int:
-        return MIN_VOTERS
 
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
         return combine.median(rows, weight_M)
@@ -229,10 +225,6 @@ class CentredClip(AggregationRule):
                 "CentredClip(num_steps=3)."
             )
 
-    @property
-    def min_members(self) -> int:
-        return MIN_VOTERS
-
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
         return combine.centred_clip(rows, weight_M, self.radius, self.num_steps)
 
@@ -249,10 +241,6 @@ class Kin(AggregationRule):
     """
 
     coordinatewise: ClassVar[bool] = False
-
-    @property
-    def min_members(self) -> int:
-        return MIN_VOTERS
 
     def combine(self, rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
         return combine.kin(rows, weight_M)

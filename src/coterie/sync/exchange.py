@@ -410,14 +410,13 @@ class NoContributions(TrainingError):
     """No agent has a weight above zero in this round. It is raised on all of them."""
 
 
-def checked_result(vector_K: Tensor, weights: Mapping[str, float], memory: Memory) -> SyncResult:
-    """Return the result, or raise NoContributions if all weights are zero."""
+def _check_contributions(weights: Mapping[str, float]) -> None:
+    """Raise NoContributions if all weights are zero."""
     if not any(weights.values()):
         raise NoContributions(
             "No agent produced a finite update. Lower the learning rate, or check the data for "
             "invalid samples."
         )
-    return SyncResult(vector_K, weights, memory)
 
 
 def reduce_by_sum(
@@ -439,10 +438,11 @@ def reduce_by_sum(
     total = yield AllReduce(row)
     weight_M = total[size:].tolist()
     received_weights = dict(zip(context.members, weight_M, strict=True))
+    _check_contributions(received_weights)
     vector_K = total[:size]
-    if abs(sum(weight_M) - planned_weight) > 1e-6 * planned_weight and any(weight_M):
+    if abs(sum(weight_M) - planned_weight) > 1e-6 * planned_weight:
         vector_K = vector_K * (planned_weight / sum(weight_M))  # a planned agent is missing
-    return checked_result(vector_K, received_weights, None)
+    return SyncResult(vector_K, received_weights)
 
 
 def reduce_by_gather(
@@ -457,9 +457,8 @@ def reduce_by_gather(
             Message(member, _unpack_row(payload, context.like_K, weight, context), weight)
         )
     received_weights = {message.member: message.weight for message in messages}
-    if not any(received_weights.values()):
-        return checked_result(context.like_K, received_weights, None)
-    return checked_result(exchange.combine(messages)[0], received_weights, None)
+    _check_contributions(received_weights)
+    return SyncResult(exchange.combine(messages)[0], received_weights)
 
 
 def reduce_in_parts(
@@ -482,11 +481,10 @@ def reduce_in_parts(
         row_P[own_slice.stop - own_slice.start :] = 0  # padding
         messages.append(Message(member, row_P, weight))
     received_weights = {message.member: message.weight for message in messages}
-    if not any(received_weights.values()):
-        return checked_result(context.like_K, received_weights, memory)
+    _check_contributions(received_weights)
     packet, memory = _repack_part(exchange.combine(messages)[0], memory, context)
     packets = yield AllGather(packet)
-    return checked_result(_join_parts(packets, context), received_weights, memory)
+    return SyncResult(_join_parts(packets, context), received_weights, memory)
 
 
 def reduce_by_sketch(
@@ -502,16 +500,12 @@ def reduce_by_sketch(
     own_weight_M[context.members.index(context.own_name)] = exchange.weigh(own_message.weight)
     weight_M = (yield AllReduce(own_weight_M)).tolist()
     received_weights = dict(zip(context.members, weight_M, strict=True))
-    if not any(weight_M):
-        return checked_result(context.like_K, received_weights, memory)
+    _check_contributions(received_weights)
     share = exchange.weigh(own_message.weight) / sum(weight_M)
-    vector_K = (
-        own_message.payload
-        if own_message.weight > 0
-        else own_message.payload.new_zeros(own_message.payload.shape)
-    )
+    payload = own_message.payload
+    vector_K = payload if own_message.weight > 0 else payload.new_zeros(payload.shape)
     vector_K, memory = yield from sketch.synchronize(vector_K, share, memory, layout, context.ctx)
-    return checked_result(vector_K, received_weights, memory)
+    return SyncResult(vector_K, received_weights, memory)
 
 
 def append_weight(payload: Tensor, weight: float) -> Tensor:

@@ -138,10 +138,8 @@ class _AdaptiveOuter(OuterOptimizer, abc.ABC):
         momentum_N, second_moment_N = cast("tuple[Tensor, Tensor]", memory)
         momentum_N = momentum_N * self.b1 + delta_N * (1 - self.b1)
         second_moment_N = self.next_second_moment(delta_N, second_moment_N)
-        return momentum_N * self.lr / (second_moment_N.sqrt() + self.eps), (
-            momentum_N,
-            second_moment_N,
-        )
+        step_N = momentum_N * self.lr / (second_moment_N.sqrt() + self.eps)
+        return step_N, (momentum_N, second_moment_N)
 
     def bound(self, norm: float | None) -> float | None:
         """Return `lr * norm / eps`, because the second moment can reach zero."""

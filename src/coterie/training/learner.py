@@ -21,7 +21,7 @@ from coterie.errors import NonFiniteError
 from coterie.machine.torch_device import fork_random_state
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import IndexedTask, MultiSourceTask, RemarkingTask, as_weighted
-from coterie.tasks.collecting import Collector, collector_of, score_model
+from coterie.tasks.collecting import collector_of, score_model
 from coterie.tasks.columns import row_order_checksum
 from coterie.tasks.data_signature import describe_data
 from coterie.tasks.hooks import NoLoss, Progress, hooks_of
@@ -275,7 +275,13 @@ class ModelLearner:
             self.stated_weight = (self.stated_weight or 0.0) + self.batch_weight
 
     def _batches(self, indices: Sequence[int]) -> Iterator[Batch]:
-        return batches_of_step(self.task, indices, self.collector, self.setup.user_loop is not None)
+        """Yield one batch of stored samples, or a collector's batches of new ones."""
+        if self.collector is not None:
+            yield from self.collector.collect(len(indices))
+        elif self.setup.user_loop is not None:  # it fetches the samples itself
+            yield Batch(indices, len(indices))
+        else:
+            yield self.task.fetch(indices)
 
     def _compute_gradient(self, batch: Batch) -> float:
         """Return the loss on a batch, and leave its gradient in the parameters."""
@@ -403,19 +409,6 @@ class ModelLearner:
         self.random_state.restore(private.get("draws", ()))  # older checkpoints have none
         if self.collector is not None:
             self.collector.restore(private["collected"])
-
-
-def batches_of_step(
-    task: IndexedTask, indices: Sequence[int], collector: Collector | None, has_user_loop: bool
-) -> Iterator[Batch]:
-    """Yield one batch of stored samples, or a collector's batches of new ones.
-
-    A user's own loop fetches its samples itself, by these indices.
-    """
-    if collector is not None:
-        yield from collector.collect(len(indices))
-    else:
-        yield Batch(indices, len(indices)) if has_user_loop else task.fetch(indices)
 
 
 def finite_value(loss: Tensor, step: int) -> float:

@@ -33,7 +33,6 @@ class Stage:
 
     module: nn.Module
     parameter_names: tuple[str, ...]
-    buffer_names: tuple[str, ...]
 
 
 def split_model(model: nn.Module, cuts: Sequence[str], example: Any) -> tuple[Stage, ...]:
@@ -175,12 +174,9 @@ def _stage_graphs(
 
 
 def _make_stage(model: nn.Module, module: nn.Module) -> Stage:
-    own_ids = {id(value) for value in (*module.parameters(), *module.buffers())}
-    return Stage(
-        module,
-        tuple(n for n, p in model.named_parameters() if p.requires_grad and id(p) in own_ids),
-        tuple(name for name, buffer in model.named_buffers() if id(buffer) in own_ids),
-    )
+    own_ids = {id(parameter) for parameter in module.parameters()}
+    names = (n for n, p in model.named_parameters() if p.requires_grad and id(p) in own_ids)
+    return Stage(module, tuple(names))
 
 
 def _check_owners(model: nn.Module, cuts: Sequence[str], stages: Sequence[Stage]) -> None:

@@ -10,7 +10,7 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.leases import Lease, Span, count_positions, split_spans
+from coterie.leases import Lease, Span
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.passes import Streamed, Transformed
 
@@ -121,17 +121,3 @@ def shuffle_fingerprint(seed: int) -> int:
     True
     """
     return zlib.crc32(_order(NUM_FINGERPRINTED, seed, 0, ()).astype("<i8").tobytes())
-
-
-def epoch_leases(num_train: int, batch: int, start: int = 0) -> tuple[Lease, ...]:
-    """Split an epoch, from position `start` on, into one-step leases for a single agent.
-
-    >>> [lease.num_samples for lease in epoch_leases(10, 4)]
-    [4, 4, 2]
-    """
-    remaining: tuple[Span, ...] = ((start, num_train),) if start < num_train else ()
-    leases = []
-    while count_positions(remaining):
-        taken, remaining = split_spans(remaining, batch)
-        leases.append(Lease(taken, batch))
-    return tuple(leases)

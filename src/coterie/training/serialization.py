@@ -2,7 +2,7 @@
 
 The bytes are one safetensors file. Tensors are named by their path, so any safetensors tool reads
 a packed `model.state_dict()`; everything around them is JSON in the file's metadata. The format has
-no checksum: compare `digest` after bytes were sent or stored.
+no checksum: compare a digest after bytes were sent or stored.
 """
 
 from __future__ import annotations
@@ -19,9 +19,6 @@ from safetensors.torch import load
 from torch import Tensor
 
 from coterie.errors import CheckpointError
-from coterie.runs.manifest import digest
-
-__all__ = ["copy_to_cpu", "digest", "pack_state", "state_parts", "tensor_parts", "unpack_state"]
 
 TreePath = tuple[str, ...]  # the keys and indices that lead to a value
 

@@ -17,7 +17,6 @@ from coterie.errors import CheckpointError
 from coterie.runs.file_data import FileData, copy_parts
 from coterie.training.serialization import (
     Concatenation,
-    pack_state,
     state_parts,
     tensor_parts,
     unpack_state,
@@ -49,15 +48,6 @@ class Snapshot:
     weights: dict[str, Tensor]
     private: dict[str, Any]
     here_N: Tensor | Concatenation | None = None  # its local parameters, if they differ
-
-    def to_bytes(self) -> bytes:
-        """Serialize the whole snapshot without pickle."""
-        return pack_state({field.name: getattr(self, field.name) for field in fields(self)})
-
-    @classmethod
-    def from_bytes(cls, data: bytes) -> Snapshot:
-        """Read what `to_bytes` wrote."""
-        return cls(**unpack_state(data))
 
     def files(self, member: str, includes_model: bool = True) -> dict[str, FileData]:
         """Return the model as a plain safetensors file, and the rest as this agent's state file."""

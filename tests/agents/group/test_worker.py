@@ -13,6 +13,7 @@ from coterie.agents.runtime import effects
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.sample_order import SampleOrder
+from coterie.training.serialization import pack_state
 from coterie.training.snapshot import MODEL_FILE
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
@@ -193,7 +194,7 @@ def test_a_snapshot_is_restored_bit_for_bit(env: Any) -> None:
     assert sorted(assembly.files) == ["model.safetensors", "state/b.safetensors"]
     snapshot, other = group.workers["b"].snapshot(), env.group("b").workers["b"]
     other.restore_snapshot(snapshot)
-    assert other.snapshot().to_bytes() == snapshot.to_bytes()
+    assert pack_state(vars(other.snapshot())) == pack_state(vars(snapshot))
 
 
 def test_a_peer_copies_the_agreed_memory_and_not_the_residual(env: Any) -> None:

@@ -10,8 +10,10 @@ import pytest
 from coterie.agents.runtime import effects
 from coterie.transport.control.messages import Heartbeat
 
+EFFECTS = [*effects.WorkerEffect.__subclasses__(), *get_args(effects.CollectiveOp)]
 
-@pytest.mark.parametrize("kind", get_args(effects.Effect), ids=lambda kind: kind.__name__)
+
+@pytest.mark.parametrize("kind", EFFECTS, ids=lambda kind: kind.__name__)
 def test_every_effect_is_frozen(kind: type) -> None:
     assert dataclasses.is_dataclass(kind)
     assert kind.__dataclass_params__.frozen  # type: ignore[attr-defined]

@@ -11,7 +11,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from coterie.agents.group import server_client
 from coterie.agents.group import worker as pushing
 from coterie.coordinator.coordinator import STUCK_S
 from coterie.engines.simulation.faults import Fault
@@ -250,7 +249,7 @@ class Losing(Simulation):
 def test_a_lost_push_or_answer_is_sent_again_and_counts_once(
     played: Play, monkeypatch: pytest.MonkeyPatch, strategy: str
 ) -> None:
-    monkeypatch.setattr(server_client, "ANSWER_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("coterie.agents.group.fragment_client.ANSWER_TIMEOUT_S", 1.0)
     pushed = pushes(monkeypatch)
     run = played(strategy, engine=Losing, num_epochs=12.0)
     sound(run, strategy, 12)

@@ -238,7 +238,7 @@ def pull_fragments(member: GroupMember) -> effects.EffectGenerator[bool]:
     request["answers"] = [0 if is_new else part.answer for part in known.parts]
     if is_new:
         request |= {"offers": _offers(member), "merged_turn": known.merged_turn}
-    answer = yield from _request_fragments(member, request)
+    answer = yield from request_answer(_message(member, request), "ticket", known.num_pulls)
     pairs = list(zip(known.parts, answer["fragments"], strict=True))
     is_newer = any(new["version"] > max(0, old.version) for old, new in pairs)
     _load_fragments(member, pairs)
@@ -258,14 +258,15 @@ def _offers(member: GroupMember) -> list[dict[str, Any]]:
     return [{"vector": p.params_F, "version": p.version, "verdicts": p.verdicts} for p in parts]
 
 
-def _request_fragments(
-    member: GroupMember, request: Mapping[str, Any]
+def request_answer(
+    request: effects.SendBytes, key: str, value: int
 ) -> effects.EffectGenerator[Any]:
+    """Send a request, and return the response whose `key` is `value`. Repeat it after a silence."""
     timeout_s = ANSWER_TIMEOUT_S
     while True:
-        yield _message(member, request)
+        yield request
         while received := (yield effects.ReceiveBytes(SERVER_CHANNEL, timeout_s=timeout_s)):
             answer = unpack_state(received[1])
-            if answer.get("ticket") == request["ticket"]:
+            if answer.get(key) == value:  # other responses belong to repeated requests
                 return answer
         timeout_s *= 2

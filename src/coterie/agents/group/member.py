@@ -71,10 +71,6 @@ class ServerParams:
     push_verdicts: dict[str, Any] = field(default_factory=dict)  # which pushes count, by agent
 
 
-def _no_grant() -> float | None:
-    return None
-
-
 @dataclass
 class GroupMember:
     """The state that an agent keeps from one order of the coordinator to the next."""
@@ -106,7 +102,7 @@ class GroupMember:
     streams_gradients: bool = True  # see Block
     digest_round: int = 0  # after this round, all agents report a digest of their parameters
     report_rounds: set[int] = field(default_factory=set)  # after each, all agents report
-    get_granted_cores: Callable[[], float | None] = _no_grant
+    get_granted_cores: Callable[[], float | None] = lambda: None
     has_loop_ended: bool = False  # whether the user's own loop has ended
     incoming: FileAssembler = field(default_factory=FileAssembler)  # another agent's state
     batch_in_progress: int = 0  # the size of the batch that is being computed

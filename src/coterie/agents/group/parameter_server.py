@@ -100,10 +100,8 @@ class ParameterServer:
 
     def _register_block(self, block: Block) -> effects.EffectGenerator[None]:
         self.group.adopt_strategy(block.strategy)
-        if (
-            self.group.active_strategy.exchange.transport != "server"
-        ):  # a single agent needs no server
-            return
+        if self.group.active_strategy.exchange.transport != "server":
+            return  # a single agent needs no server
         for round_number, leases in enumerate(block.rounds, start=block.first_round):
             self.group.leases[round_number] = leases
             self.group.newest_round = max(self.group.newest_round, round_number)

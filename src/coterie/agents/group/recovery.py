@@ -212,7 +212,7 @@ def _send_result(member: GroupMember, peer: str) -> effects.EffectGenerator[None
     member_weights = [result.weights[name] for name in sorted(result.weights)]
     names = "\n".join(sorted(result.weights)).encode()
     yield effects.SendTensor(peer, torch.tensor([len(names), len(member_weights)]))
-    yield effects.SendTensor(peer, _bytes_to_tensor(names))
+    yield effects.SendTensor(peer, _as_tensor(names))
     yield effects.SendTensor(peer, torch.tensor(member_weights, dtype=torch.float64))
     yield effects.SendTensor(peer, result.agreed_K.cpu())
     if result.private_P is not None:
@@ -239,10 +239,6 @@ def _receive_result(member: GroupMember, peer: str) -> effects.EffectGenerator[N
     memory = contribution.memory if weights.get(member.name, 0.0) > 0 else member.memory
     agreed = SyncResult(agreed_K, weights, private_P=private_P)
     yield from member.pending.commit(member, contribution, agreed, memory)
-
-
-def _bytes_to_tensor(data: bytes) -> Tensor:
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
 
 
 # -- copying a state -------------------------------------------------------------------------------

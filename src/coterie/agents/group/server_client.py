@@ -10,10 +10,10 @@ from typing import Any
 
 from torch import Tensor
 
-from coterie.agents.group.fragment_client import merges_fragments, pull_fragments
+from coterie.agents.group.fragment_client import merges_fragments, pull_fragments, request_answer
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.round_state import Agreement, Contribution
-from coterie.agents.group.served_group import ANSWER_TIMEOUT_S, SERVER_CHANNEL
+from coterie.agents.group.served_group import SERVER_CHANNEL
 from coterie.agents.runtime import effects
 from coterie.sync import fragments
 from coterie.sync.exchange import NoContributions, SyncResult
@@ -156,15 +156,8 @@ def _keep_private_params(
 
 
 def _request_answer(packet: Mapping[str, Any]) -> effects.EffectGenerator[Any]:
-    """Send a request and return the response. Repeat it with a longer time-out after a silence."""
-    timeout_s = ANSWER_TIMEOUT_S
-    while True:
-        yield effects.SendBytes(SERVER, SERVER_CHANNEL, pack_state(dict(packet)))
-        while received := (yield effects.ReceiveBytes(SERVER_CHANNEL, timeout_s=timeout_s)):
-            answer = unpack_state(received[1])
-            if answer["round"] == packet["round"]:  # other responses belong to repeated requests
-                return answer
-        timeout_s *= 2
+    request = effects.SendBytes(SERVER, SERVER_CHANNEL, pack_state(dict(packet)))
+    return request_answer(request, "round", packet["round"])
 
 
 def _apply_params_change(member: GroupMember, answer: Mapping[str, Any]) -> Tensor:

@@ -23,7 +23,7 @@ from typing import cast
 import torch
 from torch import Tensor
 
-from coterie.agents.group import private_parameters, server_client, worker_groups
+from coterie.agents.group import private_parameters, server_client
 from coterie.agents.group.member import GroupMember
 from coterie.agents.group.recovery import wait_for_membership
 from coterie.agents.group.round_state import (
@@ -36,6 +36,12 @@ from coterie.agents.group.round_state import (
     PendingSync,
     RoundResult,
     RoundWork,
+)
+from coterie.agents.group.worker_groups import (
+    between_fast_groups,
+    fast_group_steps,
+    pipeline_steps,
+    undo_if_aborted,
 )
 from coterie.agents.runtime import effects
 from coterie.agents.runtime.effects import EffectGenerator
@@ -162,9 +168,9 @@ def _computation(member: GroupMember, work: RoundWork) -> EffectGenerator[Tensor
         case Computation.ALONE | Computation.STREAMED | Computation.GRADIENT:
             return _compute_gradient(member, work)
     if isinstance(grouping, Islands):
-        return worker_groups.train_in_fast_group(member, work, grouping)
+        return undo_if_aborted(member, fast_group_steps(member, work, grouping))
     if isinstance(grouping, Pipeline) and len(member.cohort) >= grouping.min_members:
-        return worker_groups.train_in_pipeline(member, work, grouping)
+        return undo_if_aborted(member, pipeline_steps(member, work, grouping))
     return _take_local_steps(member, work)
 
 
@@ -316,10 +322,8 @@ def exchange(member: GroupMember, pending: PendingSync) -> EffectGenerator[Agree
             return (yield from server_client.exchange_with_server(member, contribution, missing))
         return (yield from _collective(member, contribution))
     except TrainingError as error:
-        has_user_loop, reason = (
-            member.learner.setup.user_loop is not None,
-            contribution.work.skip_reason,
-        )
+        has_user_loop = member.learner.setup.user_loop is not None
+        reason = contribution.work.skip_reason
         if reason or not (has_user_loop and isinstance(error, NoContributions)):
             raise TrainingError(reason or str(error)) from error
     # Every user's loop skipped its batch. The samples count as used, and nobody steps.
@@ -337,7 +341,7 @@ def _collective(member: GroupMember, contribution: Contribution) -> Collective[A
         weights = grouping.effective_weights(weights)
         weight = 0.0 if contribution.work.skip_reason else weights[member.name]
     if isinstance(grouping, Islands):
-        collective = worker_groups.between_fast_groups(member, contribution, grouping, among)
+        collective = between_fast_groups(member, contribution, grouping, among)
     else:
         collective = among(member.membership.members, weights, weight)
     if member.active_strategy.hides_missing_gradients:
@@ -584,10 +588,8 @@ def _transform_mean(member: GroupMember, work: RoundWork, mean_N: Tensor) -> Ten
     if len(strategy.transforms) == 1:
         return mean_N
     mean_N = mean_N.to(member.vector_device)
-    ctx, own = (
-        member.step_context(work.round, work.shares),
-        LocalContribution(mean_N, mean_N, mean_N),
-    )
+    ctx = member.step_context(work.round, work.shares)
+    own = LocalContribution(mean_N, mean_N, mean_N)
     update_N, member.memory = strategy.apply(mean_N, own, member.memory, member.layout, ctx)
     return update_N
 

@@ -22,17 +22,9 @@ from coterie.agents.group.fragment_client import (
     take_arrived_answers,
 )
 from coterie.agents.group.member import REPORT_INTERVAL_S, GroupMember
-from coterie.agents.group.recovery import (
-    Stopped,
-    handle_interrupt,
-    join_group,
-    wait_for_membership,
-)
+from coterie.agents.group.recovery import Stopped, handle_interrupt, join_group, wait_for_membership
 from coterie.agents.group.round_state import Contribution, Outcome
-from coterie.agents.group.server_client import (
-    pull_params,
-    push_update,
-)
+from coterie.agents.group.server_client import pull_params, push_update
 from coterie.agents.group.step import (
     begin_round,
     compute,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from itertools import zip_longest
 from typing import Any
@@ -29,22 +30,7 @@ from coterie.types import Message, StepContext
 GROUP_ALL_REDUCE = all_reduce()  # averages each gradient within a fast-link group
 
 
-def train_in_fast_group(
-    member: GroupMember, work: RoundWork, islands: Islands
-) -> effects.EffectGenerator[Tensor | Outcome]:
-    """Take local steps with each gradient averaged over this agent's fast-link group."""
-    group = islands.worker_group_of(member.name, member.cohort)
-    return _undo_if_aborted(member, _fast_group_steps(member, work, group))
-
-
-def train_in_pipeline(
-    member: GroupMember, work: RoundWork, pipeline: Pipeline
-) -> effects.EffectGenerator[Tensor | Outcome]:
-    """Take local steps on this agent's stage of a pipeline."""
-    return _undo_if_aborted(member, _pipeline_steps(member, work, pipeline))
-
-
-def _undo_if_aborted(
+def undo_if_aborted(
     member: GroupMember, steps: effects.EffectGenerator[Tensor]
 ) -> effects.EffectGenerator[Tensor | Outcome]:
     """Take steps that each need a collective operation, and undo them all if one is aborted."""
@@ -59,9 +45,11 @@ def _undo_if_aborted(
         return Outcome.RESTART
 
 
-def _fast_group_steps(
-    member: GroupMember, work: RoundWork, fast_link_group: tuple[str, ...]
+def fast_group_steps(
+    member: GroupMember, work: RoundWork, islands: Islands
 ) -> effects.EffectGenerator[Tensor]:
+    """Take local steps with each gradient averaged over this agent's fast-link group."""
+    fast_link_group = islands.worker_group_of(member.name, member.cohort)
     learner, layout, leases = member.learner, member.layout, work.shares.leases
     memory = GROUP_ALL_REDUCE.init(layout, learner.vector())
     for step in range(max(leases[name].num_steps for name in fast_link_group)):
@@ -103,7 +91,7 @@ def _weighted_gradient(
     return gradient_N, float(len(batch)) if learner.batch_weight is None else learner.batch_weight
 
 
-def _pipeline_steps(
+def pipeline_steps(
     member: GroupMember, work: RoundWork, pipeline: Pipeline
 ) -> effects.EffectGenerator[Tensor]:
     """Run every batch through the pipeline, and step only on this agent's stage.
@@ -187,11 +175,6 @@ def _restrict_to_group(
             operation = collective.send(answer)
         except StopIteration as end:
             return end.value
-        if isinstance(operation, effects.AllReduce):
-            answer = yield effects.AllReduce(operation.vector_N, worker_group)
-        elif isinstance(operation, effects.AllGather):
-            answer = yield effects.AllGather(operation.vector_N, worker_group)
-        elif isinstance(operation, effects.AllToAll):
-            answer = yield effects.AllToAll(operation.parts, worker_group)
-        else:
-            answer = yield operation
+        if isinstance(operation, effects.AllReduce | effects.AllGather | effects.AllToAll):
+            operation = replace(operation, among=worker_group)
+        answer = yield operation

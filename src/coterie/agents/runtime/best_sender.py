@@ -21,8 +21,11 @@ class BestSender:
 
     >>> import torch
     >>> sender, score = BestSender(), BestScore("f1", 0.9, False, {"f1": 0.9}, 1, 1.0)
-    >>> sender.offer(7, {"w": torch.ones(2)}, score), sender.offer(9, {"w": torch.ones(2)}, score)
-    (True, False)
+    >>> for ticket in (7, 9):
+    ...     sender.hold(ticket, {"w": torch.ones(2)}, score)
+    ...     sender.release()
+    True
+    False
     >>> sender.hold(11, {"w": torch.ones(2)}, score)
     >>> [chunk.ticket for chunk in sender.messages()], sender.release(), sender.release()
     ([9], True, False)
@@ -34,11 +37,6 @@ class BestSender:
         self._held: tuple[int, FileData] | None = None
         self._waiting: tuple[int, FileData] | None = None
         self._is_sending = False
-
-    def offer(self, ticket: int, weights: Mapping[str, Tensor], score: BestScore) -> bool:
-        """Queue a copy of the weights, and return whether the caller must send `messages`."""
-        self.hold(ticket, weights, score)
-        return self.release()
 
     def hold(
         self,

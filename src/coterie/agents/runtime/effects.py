@@ -14,51 +14,62 @@ from typing import Any, TypeVar
 
 from torch import Tensor, nn
 
-from coterie.sync.collective_ops import AllGather, AllReduce, AllToAll, Collective, SendRecv
+from coterie.sync.collective_ops import (
+    AllGather,
+    AllReduce,
+    AllToAll,
+    Collective,
+    CollectiveOp,
+    SendRecv,
+)
 from coterie.transport.control.messages import Membership, WireMessage
 from coterie.types import Batch
 
 __all__ = ["AllGather", "AllReduce", "AllToAll", "SendRecv"]
 
 
+class WorkerEffect:
+    """The base class of all effects other than collective operations."""
+
+
 @dataclass(frozen=True)
-class Now:
+class Now(WorkerEffect):
     """Return the time in seconds on a monotonic clock, once the device has finished its work."""
 
 
 @dataclass(frozen=True)
-class SendMessage:
+class SendMessage(WorkerEffect):
     """Send a message to the coordinator."""
 
     message: WireMessage
 
 
 @dataclass(frozen=True)
-class SendInBackground:
+class SendInBackground(WorkerEffect):
     """Send the messages that a function generates, while the worker continues."""
 
     make_messages: Callable[[], Iterable[WireMessage]]
 
 
 @dataclass(frozen=True)
-class ReceiveMessage:
+class ReceiveMessage(WorkerEffect):
     """Wait for the coordinator's next message, and return it."""
 
 
 @dataclass(frozen=True)
-class PollMessage:
+class PollMessage(WorkerEffect):
     """Return the coordinator's next message, or None if there is none."""
 
 
 @dataclass(frozen=True)
-class WatchMessages:
+class WatchMessages(WorkerEffect):
     """Return a function that tells a running computation whether such a message has arrived."""
 
     kind: type[WireMessage]
 
 
 @dataclass(frozen=True)
-class Compute:
+class Compute(WorkerEffect):
     """Run a function that processes batches of these sizes, and return its value."""
 
     run: Callable[[], Any]
@@ -71,14 +82,14 @@ class ComputeMetrics(Compute):
 
 
 @dataclass(frozen=True)
-class AwaitUserLoop:
+class AwaitUserLoop(WorkerEffect):
     """Run a function that waits for the user's own loop, and return its value."""
 
     run: Callable[[], Any]
 
 
 @dataclass(frozen=True)
-class ShareValue:
+class ShareValue(WorkerEffect):
     """Return the first agent's JSON value for this key. All agents' scripts must request it."""
 
     key: str
@@ -86,7 +97,7 @@ class ShareValue:
 
 
 @dataclass(frozen=True)
-class StreamGradient:
+class StreamGradient(WorkerEffect):
     """Run a function that emits parts of a vector, and all-reduce each part in place at once.
 
     `run` receives the function that emits a part. Every agent must emit parts of the same sizes in
@@ -99,21 +110,21 @@ class StreamGradient:
 
 
 @dataclass(frozen=True)
-class CheckReachable:
+class CheckReachable(WorkerEffect):
     """Try to connect to each host's address, and return which hosts responded."""
 
     endpoints: Mapping[str, str]
 
 
 @dataclass(frozen=True)
-class FormGroup:
+class FormGroup(WorkerEffect):
     """Build the process group of a membership."""
 
     membership: Membership
 
 
 @dataclass(frozen=True)
-class SendTensor:
+class SendTensor(WorkerEffect):
     """Send a vector to one agent."""
 
     peer: str
@@ -121,7 +132,7 @@ class SendTensor:
 
 
 @dataclass(frozen=True)
-class ReceiveTensor:
+class ReceiveTensor(WorkerEffect):
     """Receive a vector of known length from one agent."""
 
     peer: str
@@ -129,28 +140,28 @@ class ReceiveTensor:
 
 
 @dataclass(frozen=True)
-class StartCollective:
+class StartCollective(WorkerEffect):
     """Start a collective in the background, and return its handle. Only one runs at a time."""
 
     collective: Collective[Any]
 
 
 @dataclass(frozen=True)
-class FinishCollective:
+class FinishCollective(WorkerEffect):
     """Wait for a collective in the background, and return its result."""
 
     handle: Any
 
 
 @dataclass(frozen=True)
-class AbandonCollective:
+class AbandonCollective(WorkerEffect):
     """Leave a background collective whose group no longer exists."""
 
     handle: Any
 
 
 @dataclass(frozen=True)
-class SendBytes:
+class SendBytes(WorkerEffect):
     """Send bytes through the parameter server's transport, on a channel."""
 
     to: str
@@ -159,7 +170,7 @@ class SendBytes:
 
 
 @dataclass(frozen=True)
-class ReceiveBytes:
+class ReceiveBytes(WorkerEffect):
     """Return the sender and the bytes of the next message on a channel of the server's transport.
 
     The result is None if `wait` is False and nothing has arrived, or if no data has flowed for
@@ -172,14 +183,14 @@ class ReceiveBytes:
 
 
 @dataclass(frozen=True)
-class ReceiveAny:
+class ReceiveAny(WorkerEffect):
     """Return the coordinator's next message or the channel's next bytes, whichever comes first."""
 
     channel: str
 
 
 @dataclass(frozen=True)
-class RunPipeline:
+class RunPipeline(WorkerEffect):
     """Run one batch through a pipeline, and leave the gradient in the stage's parameters.
 
     The effect returns the mean loss (on the last stage only) and the seconds that this agent
@@ -195,32 +206,6 @@ class RunPipeline:
     run_alone: Callable[[], float | None]
 
 
-Effect = (
-    Now
-    | SendMessage
-    | SendInBackground
-    | ReceiveMessage
-    | PollMessage
-    | WatchMessages
-    | Compute
-    | AwaitUserLoop
-    | ShareValue
-    | StreamGradient
-    | CheckReachable
-    | FormGroup
-    | SendTensor
-    | ReceiveTensor
-    | StartCollective
-    | FinishCollective
-    | AbandonCollective
-    | SendBytes
-    | ReceiveBytes
-    | ReceiveAny
-    | RunPipeline
-    | AllReduce
-    | AllGather
-    | AllToAll
-    | SendRecv
-)
+Effect = WorkerEffect | CollectiveOp
 T = TypeVar("T")
 EffectGenerator = Generator[Effect, Any, T]

@@ -45,7 +45,6 @@ from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
     Goodbye,
-    Heartbeat,
     Hello,
     StateChunk,
     Stop,
@@ -89,12 +88,8 @@ class SeparateAgent:
     ) -> None:
         assert isinstance(job.task, SeparateSpec)
         self.job, self.spec, self.hello = job, job.task, hello
-        self.update_store, self._configure_store, self._device, self._clock = (
-            update_store,
-            configure_store,
-            device,
-            clock,
-        )
+        self.update_store, self._configure_store = update_store, configure_store
+        self._device, self._clock = device, clock
         self._setups = dict(setups or {})
         self._transfer_methods: list[TransferMethod] | None = None
         self._abilities: TaskCapabilities | None = None
@@ -152,8 +147,6 @@ class SeparateAgent:
                 held_steps = {name: slot.student.num_steps for name, slot in self.slots.items()}
                 assert self._abilities is not None
                 yield effects.SendMessage(self._abilities.model_copy(update={"holds": held_steps}))
-            case Heartbeat():
-                pass
 
     def _apply_duties(self, duties: AssignLearners) -> effects.EffectGenerator[None]:
         """Start the learners that are assigned, and release all others."""
@@ -338,7 +331,7 @@ class SeparateAgent:
         received_bytes = slot.student.received_bytes
         received_bytes[event.currency] = received_bytes.get(event.currency, 0) + event.num_bytes
         if isinstance(event, UpdateAccepted):
-            return [TransferOutcome(**{**fields, "gain": _finite_or_zero(event.gain)})]
+            fields = {**fields, "gain": event.gain if math.isfinite(event.gain) else 0.0}
         return [TransferOutcome(**fields)]
 
     def _report_progress(self, slot: LearnerSlot) -> effects.EffectGenerator[None]:
@@ -394,7 +387,3 @@ def _user_computation(description: str, run: Callable[[], T], *batch_sizes: int)
             raise UserCodeError(f"{description} failed: {quoted(error)}") from error
 
     return effects.Compute(guarded, batch_sizes)
-
-
-def _finite_or_zero(value: float) -> float:
-    return value if math.isfinite(value) else 0.0

@@ -71,7 +71,8 @@ class TaskStudent:
         name_seed = zlib.crc32(settings.student.encode())
         self.settings = settings
         self._adapter = self._make_adapter(setup.task, name_seed)
-        self._learner = _StudentLearner(replace(setup, task=self._adapter.task, seed=settings.seed))
+        setup = replace(setup, task=self._adapter.task, seed=settings.seed)
+        self._learner = _StudentLearner(setup, self, self._adapter)
         self._learner.random_state.seed(settings.seed, settings.student)
         self._train_indices = self._adapter.train_indices
         self._sample_order = SampleOrder(len(self._train_indices), name_seed)
@@ -80,7 +81,6 @@ class TaskStudent:
         self.num_samples_seen = 0  # repeated ones included
         self.published_bytes: dict[str, int] = {}  # by transfer method
         self.received_bytes: dict[str, int] = {}
-        self._learner.set_student(self, self._adapter)
         self.remarks = Remarks(self._learner)
 
     def _make_adapter(self, task: IndexedTask, seed: int) -> TaskAdapter:
@@ -281,14 +281,9 @@ class TaskStudent:
 class _StudentLearner(ModelLearner):
     """A learner that adds auxiliary losses to the loss of its task."""
 
-    def __init__(self, setup: LearnerSetup) -> None:
+    def __init__(self, setup: LearnerSetup, student: TaskStudent, adapter: TaskAdapter) -> None:
         super().__init__(setup)
         self.auxiliary_losses: dict[str, AuxiliaryLoss] = {}
-        self._student: TaskStudent
-        self._adapter: TaskAdapter
-
-    def set_student(self, student: TaskStudent, adapter: TaskAdapter) -> None:
-        """Set the student and the adapter that auxiliary losses use."""
         self._student, self._adapter = student, adapter
 
     def update(self, batch: Batch) -> None:

@@ -12,12 +12,13 @@ import struct
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from coterie.agents.runtime import effects
 from coterie.errors import JoinError, KnowledgeUpdateError
 from coterie.knowledge.update_store import MemoryUpdateStore, ReceivedUpdates
 from coterie.transport.control.messages import SERVER, Goodbye, Hello, Stop, WhoAreYou
+from coterie.transport.data.kafka import KafkaTopic
+from coterie.transport.data.relay_mailbox import Mailbox
 
 STORE_CHANNEL, ANSWER_CHANNEL = "update-store", "updates"
 PUBLISH, REQUEST = b"P", b"A"
@@ -168,29 +169,12 @@ def topic_of(data: bytes) -> tuple[str, str] | None:
         return None
 
 
-class StoreMailbox(Protocol):
-    """The methods of the relay's `Mailbox` that a store uses."""
-
-    lost_reason: str
-
-    def send_message(self, to: str, channel: str, data: bytes) -> None:
-        """Queue a message."""
-
-    def receive_message(self, channel: str) -> tuple[str, bytes]:
-        """Return the sender and the data of the next complete message."""
-
-    def has_message(self, channel: str) -> bool: ...
-
-    def discard(self, prefix: str) -> None:
-        """Drop messages in both directions whose channel has this prefix."""
-
-
 class RemoteUpdateStore:
     """An agent's copy of the central store, which polls for updates without blocking."""
 
     def __init__(
         self,
-        mailbox: StoreMailbox | None = None,
+        mailbox: Mailbox | None = None,
         max_age_s: float = 600.0,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -202,7 +186,7 @@ class RemoteUpdateStore:
         self._answered_at_s = clock()
         self.sent_bytes = self.received_bytes = 0  # of updates, over the network
 
-    def connect(self, mailbox: StoreMailbox) -> None:
+    def connect(self, mailbox: Mailbox) -> None:
         """Switch to the connection of a store that replaces a lost one."""
         self._mailbox, self._requested_at_s, self._answered_at_s = mailbox, None, self._clock()
 
@@ -256,7 +240,7 @@ class RemoteUpdateStore:
             self.received_bytes += len(data)
             self._local_copy.publish(data)
 
-    def _connected_mailbox(self) -> StoreMailbox:
+    def _connected_mailbox(self) -> Mailbox:
         """Return the connection to the store, or raise JoinError if the store does not respond."""
         if self._mailbox is None:
             raise JoinError("there is no update store yet")
@@ -272,20 +256,10 @@ class RemoteUpdateStore:
         return self._mailbox
 
 
-class BrokerTopic(Protocol):
-    """A topic that all agents write to and read from, such as `transport.data.kafka.KafkaTopic`."""
-
-    def send(self, data: bytes) -> None:
-        """Send without waiting."""
-
-    def read(self) -> list[bytes]:
-        """Return what other agents have sent since the last call, without waiting."""
-
-
 class TopicUpdateStore:
     """An agent's copy of a store that is a topic of a message broker."""
 
-    def __init__(self, topic: BrokerTopic, max_age_s: float = 600.0) -> None:
+    def __init__(self, topic: KafkaTopic, max_age_s: float = 600.0) -> None:
         self._topic = topic
         self._local_copy = MemoryUpdateStore(MAX_STORE_BYTES, max_age_s)
         self._routing = ALL_UPDATES

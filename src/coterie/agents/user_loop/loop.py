@@ -20,11 +20,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from coterie.agents.user_loop.micro_batches import MicroBatchWeights, split_batch
-from coterie.agents.user_loop.proxies import (
-    GradientVersions,
-    OptimizerProxy,
-    gradient_versions,
-)
+from coterie.agents.user_loop.proxies import GradientVersions, OptimizerProxy, gradient_versions
 from coterie.agents.user_loop.script_calls import Clip, SeenLoss, clip_norm
 from coterie.agents.user_loop.summed_loss import SummedLosses
 from coterie.errors import NonFiniteError, TrainingError
@@ -345,15 +341,10 @@ class ScriptLoop:
         mean_samples = len({i for part in request.micro_batches for i in part}) / self.accumulate
         factor = self.batch_ratio * mean_samples / num_samples
         with self.summed_losses.scaled(loss, num_samples, factor) as is_sum:
-            if is_sum and self.weights.stated is not None:  # tokens were inferred, and do not count
-                self._weigh_by_samples(num_samples)
+            if is_sum and self.weights.stated is not None and self._is_untouched():
+                self.weigh(num_samples, is_inferred=True)  # in place of the inferred tokens
             self._loss_factor = self.batch_ratio if is_sum else 1.0
             yield
-
-    def _weigh_by_samples(self, num_samples: int) -> None:
-        """Replace the batch's inferred weight by its size, before its backward pass."""
-        if self._is_untouched():
-            self.weigh(num_samples, is_inferred=True)
 
     def take_over_clip(self, clip: Clip, parameters: Sequence[Tensor]) -> bool:
         """Defer clipping until the gradients are combined. Return False for unshared parameters."""

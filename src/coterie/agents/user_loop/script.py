@@ -41,10 +41,7 @@ from coterie.agents.user_loop.script_files import ScriptStatus, guard_files
 from coterie.agents.user_loop.script_seeds import ScriptSeeds
 from coterie.agents.user_loop.shared_loader import SharedLoader
 from coterie.agents.user_loop.summed_loss import LoaderSizes, SummedLosses
-from coterie.agents.user_loop.wrappers import (
-    PreparedObjects,
-    wrap_optimizers,
-)
+from coterie.agents.user_loop.wrappers import PreparedObjects, wrap_optimizers
 from coterie.config.best_metric import BestMetric, best_metric_of
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.config.job import Job
@@ -368,9 +365,7 @@ def run_script(context: ScriptContext) -> str:
     do, this function raises AgentFailed.
     """
     agent, output = GroupAgent(context), deque[str](maxlen=MAX_OUTPUT_CHARS)
-    prints = ScriptPrints(
-        lambda: agent.things is not None, lambda: agent.is_first, lambda text: agent.say(text)
-    )
+    prints = ScriptPrints(lambda: agent.things is not None, lambda: agent.is_first, agent.say)
     try:
         with _capture_output(output, prints.write), agent.running():
             _execute_script(context.job, agent)
@@ -548,7 +543,8 @@ class GroupScores:
         self._execute(effects.SendMessage(scores))
         if is_best:
             self._best_value = score.value
-            if self._sender.offer(round_number, model.state_dict(), score):
+            self._sender.hold(round_number, model.state_dict(), score)
+            if self._sender.release():
                 self._execute(effects.SendInBackground(self._sender.messages))
 
     def wait(self) -> None:

@@ -191,10 +191,7 @@ class ErrorFeedback(Pack):
         residual_N, codec_memory = cast("tuple[Tensor, Memory]", memory)
         wanted_N = delta_N + residual_N  # the old residual is needed if the round is aborted
         if isinstance(self.codec, Sketch):
-            return (
-                wanted_N,
-                memory,
-            )  # `update_residual` finds the error after the exchange
+            return wanted_N, memory  # `update_residual` finds the error after the exchange
         packed = self.codec.encode(wanted_N, ctx)
         for where, sent in self.codec.decode_slices(packed, wanted_N, ctx):
             wanted_N[where].sub_(sent)

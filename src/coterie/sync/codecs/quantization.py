@@ -229,7 +229,7 @@ class Blockwise(Codec):
 
     def _scale_bytes(self) -> int:
         """Return the size of a scale: 4 for a float32, or 2 for a bfloat16."""
-        return 4
+        return SCALE_BYTES if self._code_bits() == 4 else 4
 
     def _scale_dtype(self, like: Tensor) -> torch.dtype:
         return like[:0].float().dtype if self._scale_bytes() == 4 else bfloat16_dtype(like)
@@ -454,9 +454,6 @@ class Stochastic(Blockwise):
     def _scale(self, peak_K: Tensor) -> Tensor:
         return _int8_step(peak_K) if self.bits == 8 else int4_step(peak_K)
 
-    def _scale_bytes(self) -> int:
-        return 4 if self.bits == 8 else SCALE_BYTES
-
     def _quantize(self, blocks_KB: Tensor, scale_K1: Tensor, ctx: StepContext) -> Tensor:
         max_level, zero_code = (INT8_MAX, 0) if self.bits == 8 else (INT4_MAX, INT4_ZERO)
         dither_KB = _random_int16(blocks_KB.flatten(), ctx.generator).view(blocks_KB.shape).float()
@@ -547,9 +544,6 @@ class Int4(Blockwise):
     def _code_bits(self) -> int:
         return 4
 
-    def _scale_bytes(self) -> int:
-        return SCALE_BYTES
-
     def _scale(self, peak_K: Tensor) -> Tensor:
         return int4_step(peak_K)
 
@@ -596,9 +590,6 @@ class E3M0(Blockwise):
 
     def _code_bits(self) -> int:
         return 4
-
-    def _scale_bytes(self) -> int:
-        return SCALE_BYTES
 
     def _scale(self, peak_K: Tensor) -> Tensor:
         return peak_K.mul_(ROUND_UP).clamp_(TINY, MAX_PEAK)
