@@ -1,7 +1,7 @@
-"""Splits the samples of an epoch into rounds, and each round into one lease for each member.
+"""Splits the samples of an epoch into rounds, and each round into one lease for each agent.
 
 A position is an index into the shuffled order of one data epoch. A block names the positions of its
-rounds. All members and the coordinator split it with the same functions, so each position has
+rounds. All agents and the coordinator split it with the same functions, so each position has
 exactly one owner without further messages.
 """
 
@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from coterie.errors import CheckpointError, JobError
 
-MIN_MEMBER_SAMPLES = 2  # of a round, if another member can give one or take one
+MIN_MEMBER_SAMPLES = 2  # of a round, if another agent can give one or take one
 ABSORB_RATIO = 10  # a share this large takes one more sample in about the same time
 Span = tuple[int, int]  # positions start..stop, stop excluded
 PoolKey = tuple[int, str]  # the index of a part of an epoch, and an owner in it
@@ -90,10 +90,10 @@ def apportion(total: int, weights: Mapping[K, int]) -> dict[K, int]:
 
 
 def samples_per_member(total: int, shares: Mapping[str, int]) -> dict[str, int]:
-    """Divide the samples of a round among members in proportion to their shares.
+    """Divide the samples of a round among agents in proportion to their shares.
 
-    A member with a larger share never gets a single sample, since batch normalisation needs two:
-    the member with the most samples gives it one more, or takes the single one over.
+    An agent with a larger share never gets a single sample, since batch normalisation needs two:
+    the agent with the most samples gives it one more, or takes the single one over.
 
     >>> samples_per_member(10, {"a": 60, "b": 4}), samples_per_member(3, {"a": 60, "b": 40})
     ({'a': 8, 'b': 2}, {'a': 3, 'b': 0})
@@ -127,7 +127,7 @@ def absorb_single_samples(shares: Mapping[str, int]) -> dict[str, int]:
 def num_to_take(num: int, total: int, batch: int, num_members: int = 1) -> int:
     """Return how many of `total` samples to take when `num` are due.
 
-    Fewer are taken if less than two per member would remain, unless the batch is too small for
+    Fewer are taken if less than two per agent would remain, unless the batch is too small for
     that.
 
     >>> num_to_take(64, 65, batch=64), num_to_take(64, 69, batch=64, num_members=4)
@@ -141,9 +141,9 @@ def num_to_take(num: int, total: int, batch: int, num_members: int = 1) -> int:
 
 
 def min_round_members(shares: Mapping[str, int], min_samples: int) -> int:
-    """Return the number of members that need samples in the last round of an epoch.
+    """Return the number of agents that need samples in the last round of an epoch.
 
-    With `min_samples=1`, the aggregation rule needs a contribution from every member.
+    With `min_samples=1`, the aggregation rule needs a contribution from every agent.
 
     >>> [min_round_members({"a": 8, "b": 8}, num) for num in (MIN_MEMBER_SAMPLES, 1)]
     [1, 2]
@@ -155,7 +155,7 @@ def min_round_members(shares: Mapping[str, int], min_samples: int) -> int:
 class EpochPart:
     """A part of an epoch, from the end of the previous part up to `stop`, and its owners' shares.
 
-    Used where members own tasks: each part holds the samples of some tasks.
+    Used where agents own tasks: each part holds the samples of some tasks.
     """
 
     stop: int
@@ -173,7 +173,7 @@ def have_distinct_owners(parts: Sequence[EpochPart]) -> bool:
 
 @dataclass(frozen=True)
 class Lease:
-    """One member's samples of one round, and its batch size.
+    """One agent's samples of one round, and its batch size.
 
     `part_stops` are the ends of the epoch's parts; empty if all positions are shuffled together.
     """
@@ -207,9 +207,9 @@ def cut_round(
     batch: int | None = None,
     min_samples: int = MIN_MEMBER_SAMPLES,
 ) -> dict[str, Lease]:
-    """Split the positions of one round among members, in proportion to their shares.
+    """Split the positions of one round among agents, in proportion to their shares.
 
-    A step takes the member's share, or the same `batch` for all members: slow members then take
+    A step takes the agent's share, or the same `batch` for all agents: slow agents then take
     fewer steps. With `min_samples=1` a lease may hold a single sample, for aggregation rules that
     need as many contributions as possible.
 
@@ -238,7 +238,7 @@ def cut_block(
 ) -> tuple[dict[str, Lease], ...]:
     """Split a block into rounds of `steps_per_sync` steps on `sum(shares)` samples.
 
-    The last round is shorter. If the epoch has parts, members get the samples they own, and each
+    The last round is shorter. If the epoch has parts, agents get the samples they own, and each
     step takes the same fraction of what each owner has left.
 
     >>> [sum(k.num_samples for k in r.values()) for r in cut_block([(0, 20)], {"a": 3, "b": 1}, 2)]
@@ -311,7 +311,7 @@ def _cut_parts(
     batch: int | None,
     parts: Sequence[EpochPart],
 ) -> tuple[dict[str, Lease], ...]:
-    """Split a block into rounds in which each member trains on the samples that it owns."""
+    """Split a block into rounds in which each agent trains on the samples that it owns."""
     part_stops = tuple(part.stop for part in parts)
     pools: dict[PoolKey, tuple[Span, ...]] = {}
     for number, (part, part_spans) in enumerate(

@@ -1,6 +1,6 @@
 """Shared types of training: the layout of the flat parameter vector, messages and batches.
 
-Shape suffixes: N parameters, M members, B samples of a batch. torch is imported for its types only:
+Shape suffixes: N parameters, M agents, B samples of a batch. torch is imported for its types only:
 transforms never create a vector from nothing, so the coordinator parses and prices a strategy
 without loading torch.
 """
@@ -106,7 +106,7 @@ class Layout:
 
 @dataclass(frozen=True)
 class Message:
-    """One member's contribution to a synchronisation, weighted by its number of samples."""
+    """One agent's contribution to a synchronisation, weighted by its number of samples."""
 
     member: str
     payload: Tensor
@@ -118,11 +118,11 @@ class StepContext:
     """The state of a round that transforms may depend on."""
 
     round: int = 0
-    generator: torch.Generator | None = None  # this member's own, for transforms that draw
-    num_steps: int = 1  # optimizer steps in this member's update
-    mean_steps: float = 1.0  # their mean over members, weighted like the updates
-    num_members: int = 1  # members that contribute an update
-    staleness: int = 0  # updates the server applied since this member read the global parameters
+    generator: torch.Generator | None = None  # this agent's own, for transforms that draw
+    num_steps: int = 1  # optimizer steps in this agent's update
+    mean_steps: float = 1.0  # their mean over agents, weighted like the updates
+    num_members: int = 1  # agents that contribute an update
+    staleness: int = 0  # updates the server applied since this agent read the global parameters
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from functools import cached_property
 from coterie.errors import JobError
 
 DEFAULT_FAILURES_PER_S = 1 / 86_400  # one a day: the prior until failures are counted
-# Until one is measured: members are never ready at the same moment, and each has to be woken.
+# Until one is measured: agents are never ready at the same moment, and each has to be woken.
 FIRST_SYNC_OVERHEAD_S = 0.004
 UNLIMITED_BATCH = 1 << 30  # samples: more than any batch
 
@@ -76,7 +76,7 @@ class Device:
 
 @dataclass(frozen=True)
 class Link:
-    """A network link between two members, as measured over the real transport."""
+    """A network link between two agents, as measured over the real transport."""
 
     a: str
     b: str
@@ -115,7 +115,7 @@ class World:
 
     devices: tuple[Device, ...]
     links: tuple[Link, ...]
-    batch: int  # samples of one optimizer step, over all members
+    batch: int  # samples of one optimizer step, over all agents
     num_train: int  # samples in one data epoch
     meeting_s: float = 0.0  # measured seconds of a synchronisation beyond the predicted ones
     chain: tuple[Layer, ...] = ()  # the layers of a sequential model, if they were measured
@@ -158,7 +158,7 @@ class World:
         return replace(self, links=tuple(sorted(known.values(), key=lambda k: (k.a, k.b))))
 
     def subset(self, members: tuple[str, ...]) -> World:
-        """Return a copy with only these members and the links among them."""
+        """Return a copy with only these agents and the links among them."""
         kept = frozenset(members)
         if kept.issuperset(device.name for device in self.devices):
             return self  # called often, also with a thousand devices
@@ -172,15 +172,15 @@ class World:
 
 @dataclass(frozen=True)
 class Option:
-    """A strategy with the members' shares, and its predicted performance."""
+    """A strategy with the agents' shares, and its predicted performance."""
 
     strategy: str  # its expression
-    shares: Mapping[str, int]  # samples of a step, by member
+    shares: Mapping[str, int]  # samples of a step, by agent
     round_s: float  # predicted seconds of one round, the synchronisation included
     exchange_s: float  # of which the synchronisation
     samples_per_round: float  # the mean: the last round of an epoch is shorter
     efficiency: float  # progress per sample relative to plain synchronous steps, 0..1
-    survival: float  # probability that no member is lost within a round, 0..1
+    survival: float  # probability that no agent is lost within a round, 0..1
     refused: str = ""  # why it is impossible; empty if it is possible
     hidden_s: float = 0.0  # part of the synchronisation that overlaps with computation
 

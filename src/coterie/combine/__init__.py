@@ -1,17 +1,14 @@
 """Aggregation rules, which combine the update vectors of several agents or tasks into one.
 
 Every rule takes `rows`, a sequence of M tensors of shape (N,), and `weight_M`, their M weights,
-which
-are usually sample counts. It returns a new tensor of shape (N,). Rows with weight zero are ignored.
-A rule raises `TrainingError` if there are too few rows, or if a weight is negative or not finite.
-Callers must leave out rows that are not finite, and should sort the rows, because the last bit of a
-sum depends on their order.
+which are usually sample counts. It returns a new tensor of shape (N,). Rows with weight zero are
+ignored. A rule raises `TrainingError` if there are too few rows, or if a weight is negative or not
+finite. Callers must leave out rows that are not finite, and should sort the rows, because the last
+bit of a sum depends on their order.
 
 Robust rules tolerate faulty rows. Conflict rules reconcile correct rows with different goals, such
-as
-the gradients of several tasks. Weights are trusted: an agent that claims more than half of all
-samples
-determines the median. Use equal weights if agents could lie about them.
+as the gradients of several tasks. Weights are trusted: an agent that claims more than half of all
+samples determines the median. Use equal weights if agents could lie about them.
 """
 
 from __future__ import annotations

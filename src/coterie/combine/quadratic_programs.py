@@ -24,10 +24,8 @@ def solve_nonnegative_qp(quadratic_MM: Array, slope_KM: Array) -> Array:
     """Minimise ½·xᵀQx + cᵀx over x ≥ 0 for each row c of `slope_KM`, and return the rows x.
 
     Q is a Gram matrix, and each c lies in its range. Block pivoting (Júdice and Pires 1994) is
-    tried first.
-    If it does not converge in a few steps, the active-set method takes over (Lawson and Hanson
-    1974,
-    Solving Least Squares Problems, chapter 23).
+    tried first. If it does not converge in a few steps, the active-set method takes over (Lawson
+    and Hanson 1974, Solving Least Squares Problems, chapter 23).
 
     >>> solve_nonnegative_qp(np.eye(2), np.array([[-3.0, 1.0]]))
     array([[3., 0.]])

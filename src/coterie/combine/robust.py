@@ -190,8 +190,7 @@ def kin(rows: Sequence[Tensor], weight_M: Sequence[float]) -> Tensor:
 
     The similarity is the mean cosine with the other rows, clamped at zero. If no row is similar to
     another, the result is the weighted mean. This is no defence against attacks, because colluding
-    rows
-    are similar.
+    rows are similar.
 
     >>> import torch
     >>> rows = [torch.tensor([1.0, 0.0]), torch.tensor([3.0, 0.0]), torch.tensor([-9.0, 0.0])]

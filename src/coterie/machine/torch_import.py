@@ -17,8 +17,7 @@ def import_torch(*users: str) -> None:
     """Import torch and the modules in `users` quickly, unless torch is already being imported.
 
     Their objects live as long as the process, so they are frozen. Otherwise the garbage collector
-    would
-    scan them during the import, during training and for about a second at exit.
+    would scan them during the import, during training and for about a second at exit.
     """
     if "torch" in sys.modules or not gc.isenabled():
         return

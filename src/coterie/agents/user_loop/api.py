@@ -200,8 +200,7 @@ class ScriptAgent(ABC):
         """Share the rollouts of a reinforcement learning script. Call this instead of `prepare`.
 
         The script takes its share of the steps in its own environments, and trains on them with its
-        own
-        optimizer. The agents average their parameters between rollouts.
+        own optimizer. The agents average their parameters between rollouts.
 
         Args:
             model: The networks whose parameters are averaged.
@@ -224,8 +223,7 @@ class ScriptAgent(ABC):
         """Report evaluation metrics of the current model, as in `me.score(accuracy=0.9)`.
 
         The weights with the best value of the first metric are saved as `best.safetensors` in the
-        run's
-        folder, even if agents fail. Only the first agent's call counts.
+        run's folder, even if agents fail. Only the first agent's call counts.
 
         Args:
             metrics: Numbers, or tensors with one element.
@@ -400,8 +398,8 @@ def join(track: str | Sequence[str] = ()) -> ScriptAgent:
     """Connect a training script to the run that started it.
 
     The script also works with plain Python, and then trains alone. With other agents, Coterie
-    replaces
-    `Tensor.backward`, `torch.save` and torch's gradient clipping functions for the whole process.
+    replaces `Tensor.backward`, `torch.save` and torch's gradient clipping functions for the whole
+    process.
 
     Args:
         track: The experiment trackers that receive the run, such as "tensorboard" or "mlflow".

@@ -59,9 +59,8 @@ class SharedScheduler:
     """A scheduler that advances with the run's common steps, or with its epochs.
 
     If the script first calls it inside an epoch, it advances with every step, and otherwise with
-    every
-    epoch. When the script passes a value, such as a validation loss, the first agent's value is
-    used.
+    every epoch. When the script passes a value, such as a validation loss, the first agent's value
+    is used.
     """
 
     def __init__(

@@ -153,8 +153,7 @@ class GroupAgent(ScriptAgent):
         """Return the status that decides whether the script may write files.
 
         An agent without samples has the current weights, but lacks state such as a moving average.
-        The
-        first agent always writes, because a script may save on that agent only.
+        The first agent always writes, because a script may save on that agent only.
         """
         is_idle = self._loop is not None and self._loop.is_idle and not self.is_first
         status = self.status
@@ -273,8 +272,7 @@ class GroupAgent(ScriptAgent):
         """Report the script's exception and wait to be released. Return False if no run is active.
 
         If the exception occurs during a step, other agents take over the samples, and raise it too
-        if the
-        script is at fault. An exception between steps may reach them much later.
+        if the script is at fault. An exception between steps may reach them much later.
         """
         if self._loop is None or not self._loop.has_begun or self._loop.is_over:
             return False
@@ -361,8 +359,7 @@ def run_script(context: ScriptContext) -> str:
     """Run a job's script as an agent, and return the reason why it ended.
 
     Exceptions are reported to the coordinator, which decides whether the other agents continue. If
-    they
-    do, this function raises AgentFailed.
+    they do, this function raises AgentFailed.
     """
     agent, output = GroupAgent(context), deque[str](maxlen=MAX_OUTPUT_CHARS)
     prints = ScriptPrints(lambda: agent.things is not None, lambda: agent.is_first, agent.say)
