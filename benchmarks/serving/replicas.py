@@ -21,8 +21,7 @@ import psutil
 from benchmarks.common.report import make_parser, print_table, ratio
 from coterie.machine.throttle import CgroupThrottle
 from coterie.serving.figures import quantile
-from coterie.serving.replicas.pool import ReplicaPool
-from coterie.serving.replicas.routing import Routing
+from coterie.serving.replicas.pool import ReplicaPool, Routing
 from coterie.serving.replicas.service import ReplicaService
 from coterie.serving.replicas.wire import Request, response_from_frames
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -29,10 +30,13 @@ from coterie.knowledge import (
 )
 from coterie.knowledge.acceptance import AcceptanceResult
 from coterie.knowledge.distillation import LabelDistillation, SharedInputs
-from coterie.knowledge.exchange import TeacherRecord
+from coterie.knowledge.exchange import (
+    TeacherRecord,
+)
 from coterie.knowledge.prototype_sharing import PrototypeSharing
 from coterie.knowledge.transfer_method import Change, LossChange
 from coterie.knowledge.update_store import ReceivedUpdates
+from coterie.runs.event_log import EventLog
 from coterie.sync.codecs import Int8
 from tests.knowledge.conftest import Make, samples
 
@@ -405,3 +409,17 @@ def test_active_updates_that_no_longer_fit_do_not_block_new_ones(make: Make) -> 
     assert sorted(accepted(exchange.learn(updates))) == ["bob", "cid"]
     ann.step(), bob.step()
     assert accepted(exchange.learn([PrototypeSharing().teach(bob).to_bytes()])) == ["bob"]
+
+
+def test_outcomes_can_be_logged(tmp_path: Path) -> None:
+    events = [
+        UpdateAccepted("bob", 3, "ann", "labels", 10, 0.5, 0.1, 1.0),
+        UpdateRejected("bob", 3, "eve", "labels", 10, "it is not finite"),
+        UpdateStoreFailed("bob", 3, "connection refused"),
+    ]
+    with EventLog(tmp_path / "events.jsonl", clock=lambda: 0.0) as log:
+        for event in events:
+            written = log.write(event.kind, **event.fields())
+            assert written["kind"] == event.kind
+            assert written["pupil"] == "bob"
+            assert "\n" not in event.line()

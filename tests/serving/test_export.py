@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 from coterie.errors import JobError
 from coterie.runs.signature import InputTensor, Signature
 from coterie.serving.export import check_export, export_model
-from coterie.serving.export_inputs import Cases
+from coterie.serving.made_up_inputs import Cases
 from coterie.serving.open import open_model
 
 ROWS = torch.arange(8.0).reshape(2, 1, 2, 2)

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import pytest
 import torch
+from safetensors.torch import save_model
+from torch import nn
 
 import coterie
+from coterie.serving.export import export_model
+from coterie.serving.open import open_model
 
 
 def test_load_gives_the_trained_module(train):
@@ -42,3 +46,16 @@ def test_weights_of_another_model_are_refused(train):
 def test_unknown_devices_are_refused(train):
     with pytest.raises(coterie.JobError, match="Choose another, such as cpu"):
         coterie.load(train(), device="toaster")
+
+
+def tied():
+    first, last = nn.Linear(2, 2), nn.Linear(2, 2)
+    last.weight = first.weight
+    return nn.Sequential(first, last)
+
+
+def test_shared_weights_that_are_stored_once_are_loaded_and_exported(tmp_path):
+    save_model(trained := tied(), str(tmp_path / "net.safetensors"))
+    model = open_model(tmp_path / "net.safetensors", model=tied, device="cpu")
+    assert torch.equal(model.module[1].weight, trained[1].weight)
+    assert export_model(model, "safetensors", tmp_path / "out.safetensors").largest_difference == 0

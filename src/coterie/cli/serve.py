@@ -240,10 +240,8 @@ def invite(session: ServeSession, source: sources.Source) -> Invitation | None:
 def serve_in_stages(session: ServeSession, source: sources.Source) -> None:
     """Serve requests with one process per pipeline stage until this process is stopped."""
     from coterie.serving.replacing import NewerModels
-    from coterie.serving.stages.keeper import StageSettings
-    from coterie.serving.stages.outline import Outline
-    from coterie.serving.stages.service import StageService
-    from coterie.serving.stages.weights import MappedWeights
+    from coterie.serving.stages.outline import MappedWeights, Outline
+    from coterie.serving.stages.service import StageService, StageSettings
 
     options, invitation = session.options, invite(session, source)
     named = replace(source, name=options.name or source.name)

@@ -5,22 +5,41 @@ Every row below the header becomes a sample, is reported in a note, or causes an
 
 from __future__ import annotations
 
+import csv
 import functools
+import io
 import math
 import re
 import unicodedata
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.data.csv_records import Cells, CsvText, Record
-from coterie.data.table_numbers import is_missing, is_number, readings
 from coterie.errors import JobError
 from coterie.runs.event_text import join_some
 
+_NUMBER = re.compile(r"[-+]?(\d+(\.\d*)?|\.\d+)([eE][-+]?\d+)?")
+# Indian grouping has pairs of digits before the last three: 12,34,567.
+_GROUPED = {
+    mark: re.compile(rf"[-+]?[1-9](\d?\d?(\{mark}\d{{3}})+|\d?(\{mark}\d\d)+\{mark}\d{{3}})")
+    for mark in ".,"
+}
+_SPACED = re.compile(r"[-+]?\d{1,3}([ '’]\d{3})+([.,]\d*)?")  # 1 234 567
+_SPELLINGS = str.maketrans("−\uff0d\uff0e\u00a0\u202f\u2009", "--.   ")
+_TRUTH = {"true": 1.0, "false": 0.0}
+_MISSING = {"nan", "na", "n/a", "#n/a", "null", "none", "?", "-", "\\n", "inf", "-inf", "infinity"}
+SEPARATORS = "\t;|,"  # the comma comes last, because it also occurs inside numbers
+MAX_CELL_CHARS = 1 << 30  # Python's default limit is too low for long texts
+NUM_PREVIEW_RECORDS = 200
+
+_SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*(\r\n|\r|\n)')  # as Excel reads it
+_QUOTED = re.compile(r'"[^"]*"')
+
+Cells = tuple[str, ...]
 TEXT_COLUMN = "text"
 MAX_TITLE_ROWS = 20
 MAX_LISTED_COLUMNS = 30
@@ -37,6 +56,188 @@ _LABEL = re.compile(
 MAX_LABEL_CHARS = 60
 # After this many labelled rows that are not totals, the label is an ordinary value.
 MAX_DOUBTS = 10
+
+
+def readings(cell: str) -> tuple[float | None, float | None]:
+    """Return a cell's value with a decimal point and with a decimal comma, or None for each.
+
+    >>> readings("1.234,5"), readings("1.250"), readings("0.250"), readings("3 kg")
+    ((None, 1234.5), (1.25, 1250.0), (0.25, None), (None, None))
+    """
+    if cell.isdecimal():
+        value = _finite(float(cell))
+        return value, value
+    text = cell.strip().translate(_SPELLINGS)
+    if _SPACED.fullmatch(text):
+        text = re.sub("[ '’]", "", text)
+    return _parse(text, ".", ","), _parse(text, ",", ".")
+
+
+def is_number(cell: str) -> bool:
+    """Check whether a cell is a number with either decimal mark."""
+    return readings(cell) != (None, None)
+
+
+def is_missing(cell: str) -> bool:
+    """Check whether a cell holds a common marker for a missing value, such as NaN."""
+    return cell.strip().lower() in _MISSING
+
+
+def _parse(text: str, decimal: str, group: str) -> float | None:
+    whole, mark, fraction = text.partition(decimal)
+    if group in whole:
+        if not _GROUPED[group].fullmatch(whole):
+            return None
+        whole = whole.replace(group, "")
+    plain = whole + ("." if mark else "") + fraction
+    return _finite(float(plain)) if _NUMBER.fullmatch(plain) else _TRUTH.get(text.lower())
+
+
+def _finite(value: float) -> float | None:
+    return value if math.isfinite(value) else None
+
+
+@dataclass(frozen=True)
+class Record:
+    """The cells of a row, and the lines of the file on which it starts and ends."""
+
+    line: int
+    last_line: int
+    cells: Cells
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether all cells are blank."""
+        return not "".join(self.cells).strip()
+
+
+@dataclass(frozen=True)
+class CsvText:
+    """The lines of a CSV file, with one candidate for its separator."""
+
+    lines: Sequence[str]
+    separator: str
+    first_line: int = 1
+
+    @classmethod
+    def candidates(
+        cls, text: str, wanted: Sequence[str] = (), has_text: bool = False
+    ) -> list[CsvText]:
+        """Return the text with each possible separator, the preferred one first.
+
+        Spaces are never a separator if the table `has_text`.
+        """
+        csv.field_size_limit(MAX_CELL_CHARS)
+        lines = io.StringIO(text, newline="").readlines()
+        if stated := _SEPARATOR_LINE.match(text):
+            return [cls(lines[1:], stated[1], first_line=2)]
+        found = [cls(lines, separator) for separator in SEPARATORS]
+        if not has_text and _is_space_separated(lines):
+            found.append(cls(_with_single_spaces(lines, wanted), " "))
+        if text.startswith("# "):  # numpy.savetxt writes its header as a comment.
+            names = lines[0][2:]
+            if not any(map(is_number, re.split(f"[{SEPARATORS}]", names))):
+                found += [cls([names, *lines[1:]], separator) for separator in SEPARATORS]
+        return found
+
+    def preview(self) -> list[Cells]:
+        """Return the first rows that are not blank lines, without checking their quotes."""
+        rows = csv.reader(self.lines, delimiter=self.separator, skipinitialspace=self._is_padded())
+        filled = (tuple(row) for row in rows if len(row) > 1 or "".join(row).strip())
+        return list(islice(filled, NUM_PREVIEW_RECORDS))
+
+    def records(self) -> Iterator[Record]:
+        """Yield all records, and raise `JobError` for a quote that is not closed properly."""
+        is_padded = self._is_padded()
+        reader = csv.reader(
+            self.lines, delimiter=self.separator, skipinitialspace=is_padded, strict=True
+        )
+        while (start := reader.line_num) < len(self.lines):
+            try:
+                cells = next(reader)
+            except csv.Error:
+                cells = self._split_loosely(start, reader.line_num, is_padded)
+            last_line = reader.line_num - 1 + self.first_line
+            yield Record(start + self.first_line, last_line, tuple(cells))
+
+    def joined_rows(self, records: Sequence[Record]) -> list[Record]:
+        """Return the records that may be several rows between two stray quotes."""
+        spanning = (record for record in records if record.last_line > record.line)
+        return [record for record in spanning if self._has_a_row_in_each_line(record)]
+
+    def _has_a_row_in_each_line(self, record: Record) -> bool:
+        """Check whether each line has all cells, and no word where a number belongs."""
+        width = len(record.cells)
+        quoted = next(n for n, cell in enumerate(record.cells) if "\n" in cell or "\r" in cell)
+        # The quoted text may contain separators, so later cells are counted from the end.
+        places = [n - width * (n > quoted) for n, c in enumerate(record.cells) if is_number(c)]
+        rows = (line.split(self.separator) for line in self._lines_of(record) if line.strip())
+        return all(
+            len(row) >= width and not any(_is_word(row[place]) for place in places) for row in rows
+        )
+
+    def _lines_of(self, record: Record) -> Sequence[str]:
+        return self.lines[record.line - self.first_line : record.last_line - self.first_line + 1]
+
+    def _is_padded(self) -> bool:
+        """Check whether a space follows the separators, as in `a, "b, c"`."""
+        top = _QUOTED.sub("q", "".join(self.lines[:NUM_PREVIEW_RECORDS]))
+        padded = f"{self.separator} "
+        return top.partition(self.separator)[2].startswith(" ") and (
+            2 * top.count(padded) > top.count(self.separator)
+        )
+
+    def _split_loosely(self, start: int, end: int, is_padded: bool) -> list[str]:
+        """Split a single line in which something follows a closing quote."""
+        line, separator = self.lines[start].rstrip("\r\n"), self.separator
+        if end > start + 1 or line.count('"') % 2:
+            raise JobError(
+                f"A quote in line {start + self.first_line} is not closed at the end of its cell: "
+                f'{line!r:.60}. Close or remove it. Inside a quoted cell, write a quote as "".'
+            )
+        sep = re.escape(separator)
+        padding = " *" if is_padded else ""
+        cell = re.compile(rf'{sep}{padding}(?:"((?:[^"]|"")*)" *(?={sep}|$)|([^{sep}]*))')
+        found = cell.findall(separator + line)
+        return [quoted.replace('""', '"') or literal for quoted, literal in found]
+
+
+def _is_space_separated(lines: Sequence[str]) -> bool:
+    """Check whether most lines hold values between spaces, as `numpy.savetxt` writes them.
+
+    A column of numbers such as 1 234, in which spaces group the digits, does not count.
+    """
+    filled = (line for line in lines if line.strip() and not line.startswith("#"))
+    top = [*islice(filled, NUM_PREVIEW_RECORDS)]
+    rows = [
+        line
+        for line in top
+        if not set(line) & set(SEPARATORS)
+        and len(cells := line.split()) > 1
+        and any(map(is_number, cells))
+    ]
+    return 2 * len(rows) >= len(top) and not all(map(is_number, rows))
+
+
+def _with_single_spaces(lines: Sequence[str], wanted: Sequence[str]) -> list[str]:
+    """Normalise the spaces, and blank the comments, except those that may name the columns.
+
+    A comment that holds only numbers stays, because it may be a sample.
+    """
+    rows, names = [line.split() for line in lines], {name.casefold() for name in wanted}
+    first = next(n for n, line in enumerate(lines) if line.strip() and not line.startswith("#"))
+    for n, line in enumerate(lines):
+        if line.startswith("#") and any(map(_is_word, words := line[1:].split())):
+            is_header = n == first - 1 and len(words) == len(rows[first])
+            is_header = is_header and not any(map(is_number, words))
+            has_name = n < first and not names.isdisjoint(map(str.casefold, words))
+            rows[n] = words if is_header or has_name else []
+    return [" ".join(row) + "\n" for row in rows]
+
+
+def _is_word(cell: str) -> bool:
+    value = cell.strip().strip('"')
+    return bool(value) and not is_number(value) and not is_missing(value)
 
 
 @dataclass(frozen=True)

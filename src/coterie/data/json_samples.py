@@ -11,8 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from coterie.data.arrays import TensorSpec
-from coterie.data.csv_table import TEXT_COLUMN, find_columns
-from coterie.data.table_numbers import readings
+from coterie.data.csv_table import TEXT_COLUMN, find_columns, readings
 from coterie.errors import JobError
 
 _SURROGATE = re.compile("[\ud800-\udfff]")

@@ -17,7 +17,15 @@ if TYPE_CHECKING:
     from coterie.knowledge.acceptance import AcceptAll, AcceptanceResult, AcceptanceTest
     from coterie.knowledge.affinity_graph import AffinityGraph, build_affinity_graph
     from coterie.knowledge.distillation import FeatureDistillation, LabelDistillation, SharedInputs
-    from coterie.knowledge.exchange import ExchangeSettings, KnowledgeExchange, TeacherTrust
+    from coterie.knowledge.exchange import (
+        ExchangeSettings,
+        KnowledgeEvent,
+        KnowledgeExchange,
+        TeacherTrust,
+        UpdateAccepted,
+        UpdateRejected,
+        UpdateStoreFailed,
+    )
     from coterie.knowledge.experience_sharing import SampleSharing, TransitionSharing
     from coterie.knowledge.fusion import FixedAlpha, LearnedAlpha, ParameterFusion
     from coterie.knowledge.knowledge_update import (
@@ -25,12 +33,6 @@ if TYPE_CHECKING:
         KnowledgeUpdate,
         Packing,
         UpdateValidation,
-    )
-    from coterie.knowledge.outcomes import (
-        KnowledgeEvent,
-        UpdateAccepted,
-        UpdateRejected,
-        UpdateStoreFailed,
     )
     from coterie.knowledge.policy_distillation import PolicyDistillation
     from coterie.knowledge.prototype_sharing import PrototypeSharing
@@ -96,13 +98,13 @@ __all__ = [
 _MODULES = {
     "LossChange": "coterie.knowledge.transfer_method",
     "UpdateStore": "coterie.knowledge.update_store",
-    "UpdateStoreFailed": "coterie.knowledge.outcomes",
+    "UpdateStoreFailed": "coterie.knowledge.exchange",
     "Change": "coterie.knowledge.transfer_method",
     "ToyTask": "coterie.knowledge.toy_student",
     "TransferMethod": "coterie.knowledge.transfer_method",
     "UpdateValidation": "coterie.knowledge.knowledge_update",
     "EpisodicMethod": "coterie.knowledge.toy_student",
-    "KnowledgeEvent": "coterie.knowledge.outcomes",
+    "KnowledgeEvent": "coterie.knowledge.exchange",
     "Evidence": "coterie.knowledge.knowledge_update",
     "FixedAlpha": "coterie.knowledge.fusion",
     "ParameterFusion": "coterie.knowledge.fusion",
@@ -113,8 +115,8 @@ _MODULES = {
     "LabelDistillation": "coterie.knowledge.distillation",
     "LearnedAlpha": "coterie.knowledge.fusion",
     "KnowledgeUpdate": "coterie.knowledge.knowledge_update",
-    "UpdateRejected": "coterie.knowledge.outcomes",
-    "UpdateAccepted": "coterie.knowledge.outcomes",
+    "UpdateRejected": "coterie.knowledge.exchange",
+    "UpdateAccepted": "coterie.knowledge.exchange",
     "LinearMethod": "coterie.knowledge.toy_student",
     "MemoryUpdateStore": "coterie.knowledge.update_store",
     "StudentBatch": "coterie.knowledge.student",

@@ -14,9 +14,14 @@ from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
-from coterie.knowledge.rows import check_rows, update_of_rows
 from coterie.knowledge.student import Student, StudentBatch
-from coterie.knowledge.transfer_method import ExperienceChange, LossChange, measure_evidence
+from coterie.knowledge.transfer_method import (
+    ExperienceChange,
+    LossChange,
+    check_rows,
+    measure_evidence,
+    update_of_rows,
+)
 
 INPUTS, TARGETS, PRIORITY = "inputs", "targets", "priority"
 # The number of steps that a row stands for, stored in one byte.

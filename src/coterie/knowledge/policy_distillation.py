@@ -12,9 +12,8 @@ from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
-from coterie.knowledge.rows import check_rows, update_of_rows
 from coterie.knowledge.student import Student
-from coterie.knowledge.transfer_method import ParameterChange
+from coterie.knowledge.transfer_method import ParameterChange, check_rows, update_of_rows
 
 
 @runtime_checkable

@@ -14,9 +14,8 @@ from torch import Tensor
 
 from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
-from coterie.knowledge.rows import check_rows, update_of_rows
 from coterie.knowledge.student import Student
-from coterie.knowledge.transfer_method import ExperienceChange
+from coterie.knowledge.transfer_method import ExperienceChange, check_rows, update_of_rows
 
 ENTRIES, VALUES, VISITS = "entries", "values", "visits"
 TIE_WEIGHT = 1e-3  # the weight of the student's own value, in visits

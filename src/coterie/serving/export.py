@@ -24,7 +24,7 @@ from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs.signature import Signature
-from coterie.serving.export_inputs import BATCH, Axis, Case, Cases, axis_of, sizes_to_check
+from coterie.serving.made_up_inputs import BATCH, Axis, Case, Cases, axis_of, sizes_to_check
 from coterie.serving.open import OpenedModel
 from coterie.serving.policy import check_traceable
 from coterie.serving.predictions import writing

@@ -13,9 +13,8 @@ import torch
 from torch import Tensor
 
 from coterie.errors import JobError
-from coterie.serving.export_inputs import open_axes
 from coterie.serving.huggingface import TextGenerator, max_tokens
-from coterie.serving.made_up_inputs import DTYPES, make_up_inputs
+from coterie.serving.made_up_inputs import DTYPES, make_up_inputs, open_axes
 from coterie.serving.open import OpenedModel
 from coterie.serving.preprocessing import arrange_inputs
 from coterie.serving.torch_model import TorchModel, call_module, name_outputs

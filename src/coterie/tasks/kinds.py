@@ -34,11 +34,10 @@ from coterie.tasks.collecting import collector_of
 from coterie.tasks.columns import temporary_ray_client
 from coterie.tasks.contrastive import Contrastive
 from coterie.tasks.lightning import Lightning
-from coterie.tasks.multitask import MultiTask
+from coterie.tasks.multitask import MultiTask, UnfitTask
 from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.references import instantiate, remedy_for, resolve
 from coterie.tasks.reinforcement.base import ReinforcementTask
-from coterie.tasks.sources import UnfitTask
 from coterie.tasks.supervised import Supervised
 from coterie.tasks.views import by_shape
 from coterie.tasks.weighing import Balance, GradientConflictRule, LossWeighting

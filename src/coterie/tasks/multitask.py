@@ -8,31 +8,22 @@ from __future__ import annotations
 import copy
 import math
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import accumulate
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
 import torch
 from torch import Tensor, nn
 
-from coterie.config.task_specs import TEST_LOSS, TaskOwners, check_task_owners
+from coterie.config.task_specs import TEST_LOSS, TaskOwners, check_task_owners, splits_tasks
 from coterie.errors import JobError
 from coterie.tasks.base import DatasetTask, HeadTask, NamedTask
-from coterie.tasks.groups import (
-    SourceBatch,
-    TaskLoss,
-    drop_answers,
-    encode_jointly,
-    encode_separately,
-    find_non_finite,
-    has_single_sample,
-    is_finite,
-    select_rows,
-)
 from coterie.tasks.huggingface import in_training_mode
+from coterie.tasks.keras import keep_mask
 from coterie.tasks.network import MultiTaskNet
+from coterie.tasks.passes import Streamed, Transformed
 from coterie.tasks.samples import (
     ModelSource,
     accept_single_sample,
@@ -41,26 +32,251 @@ from coterie.tasks.samples import (
     eval_mode,
     to_device,
 )
-from coterie.tasks.sources import (
-    SampleSource,
-    UnfitTask,
-    bind_to_columns,
-    check_any_remaining,
-    check_names,
-    check_owners,
-    collect_sources,
-    drop_left_out,
-)
-from coterie.tasks.tables import Table
+from coterie.tasks.supervised import Supervised, predict_pairs
+from coterie.tasks.tables import Table, TableColumn
 from coterie.tasks.weighing import (
     MIN_LOSS,
     Balance,
+    FixedWeights,
     GradientConflictRule,
     LossStatistics,
     LossWeighting,
     resolve_balance,
 )
 from coterie.types import Batch
+
+T = TypeVar("T")
+
+
+class UnfitTask(NamedTuple):
+    """A task that must be left out of a `MultiTask`, and the reason."""
+
+    name: str
+    reason: str
+
+
+class SampleSource(NamedTuple):
+    """A range of consecutively indexed samples: one task's dataset, or a shared table."""
+
+    size: int
+    tasks: tuple[str, ...]
+    table: Table | None
+
+
+def check_names(parent: str, names: Sequence[str]) -> None:
+    """Raise JobError for task names that cannot be used in parameter and metric names."""
+    if not names:
+        raise JobError(f"{parent}: There are no tasks. Add at least one.")
+    for i, name in enumerate(names):
+        if hasattr(nn.ModuleDict, name):
+            raise JobError(
+                f"{parent}: The task name {name!r} is reserved by torch. Rename the task."
+            )
+        if not name or set(name) & set("./") or name in names[:i]:
+            raise JobError(
+                f"{parent}: Task names must be unique and must not be empty or contain '.' or '/'. "
+                f"Rename {name!r}{', which occurs twice' if name in names[:i] else ''}."
+            )
+
+
+def check_owners(place: TaskOwners, sources: Sequence[SampleSource], balance: Balance) -> None:
+    """Raise JobError if the placement splits a table, or tasks that the balance compares."""
+    if not isinstance(place, str):
+        for source in sources:
+            if len({frozenset(place[name]) for name in source.tasks}) > 1:
+                raise JobError(
+                    f"{' and '.join(source.tasks)} share a table, so they must be placed on the "
+                    "same agents."
+                )
+    may_differ = len(sources) > 1 and splits_tasks(place)
+    if may_differ and (isinstance(balance, GradientConflictRule) or balance.needs_all):
+        raise JobError(
+            f"The balance {balance} compares tasks, but they are placed on different agents. Use "
+            "`equal`, `uncertainty` or fixed weights, or place the tasks everywhere."
+        )
+
+
+def check_any_remaining(
+    parent: str, remaining: Collection[str], left_out: Mapping[str, str]
+) -> None:
+    """Raise JobError if no task is left, with the reason for each."""
+    if not remaining:
+        reasons = " ".join(f"{name}: {reason}" for name, reason in left_out.items())
+        raise JobError(f"{parent}: None of the tasks can be trained. {reasons}")
+
+
+def drop_left_out(setting: T, left_out: Collection[str]) -> T:
+    """Remove the given tasks from a per-task setting, and return other settings unchanged.
+
+    >>> drop_left_out({"a": 1, "b": 2}, ["b"]), drop_left_out("equal", ["b"])
+    ({'a': 1}, 'equal')
+    """
+    if isinstance(setting, FixedWeights):
+        return replace(setting, weights=drop_left_out(setting.weights, left_out))
+    if not isinstance(setting, Mapping):
+        return setting
+    return cast("T", {name: value for name, value in setting.items() if name not in left_out})
+
+
+def bind_to_columns(task: HeadTask | UnfitTask, tables: dict[Any, Table]) -> HeadTask | UnfitTask:
+    """Replace a task's tables with its own columns of them. Tasks share equal tables."""
+    if isinstance(task, UnfitTask):
+        return task
+    if isinstance(train := getattr(task, "train", None), Streamed | Transformed):
+        raise JobError(
+            f"{task.name}: A {type(train).__name__} dataset cannot be used with a shared trunk. "
+            "Use a plain map-style dataset, or train this task on its own."
+        )
+    if not isinstance(task, Supervised):
+        return task
+    if task.predict is not predict_pairs:
+        raise JobError(
+            f"{task.name} cannot use `predict` with a shared trunk. Make `collate` return (inputs, "
+            "targets) pairs instead."
+        )
+    columns: dict[str, Any] = {"train": task.train, "test": task.test}
+    for role, dataset in columns.items():
+        if isinstance(dataset, Table):
+            table = tables.setdefault(task.args[role], dataset)
+            columns[role] = column = table.column(task.name)
+            if not len(column):
+                return UnfitTask(task.name, f"The `{role}` table has no targets for this task.")
+    return Supervised(
+        task.name,
+        task.model,
+        **columns,
+        loss=task.criterion,
+        metrics=task.metrics,
+        collate=task.collate,
+    )
+
+
+def collect_sources(tasks: Mapping[str, HeadTask]) -> Iterator[SampleSource]:
+    """Yield the private datasets and shared tables in the order of the tasks."""
+    seen_tables: list[Table] = []
+    for name, task in tasks.items():
+        if not isinstance(task.train, TableColumn):
+            yield SampleSource(task.num_train, (name,), None)
+        elif not any(task.train.table is table for table in seen_tables):
+            table = task.train.table
+            seen_tables.append(table)
+            sharing = [
+                other_name
+                for other_name, other_task in tasks.items()
+                if isinstance(other_task.train, TableColumn) and other_task.train.table is table
+            ]
+            yield SampleSource(len(table), tuple(sharing), table)
+
+
+class SourceBatch(NamedTuple):
+    """The inputs from one source, with the targets of each task.
+
+    `answers` maps each task to its labelled rows (None for all rows) and their targets.
+    """
+
+    inputs: Any
+    answers: Mapping[str, tuple[Tensor | None, Any]]
+    size: int  # training samples, without the support samples of `Prototypes`
+
+
+class TaskLoss(NamedTuple):
+    """A task's mean loss on a batch, and the factor that corrects for unequal dataset sizes."""
+
+    loss: Tensor
+    scale: float
+
+
+def encode_separately(trunk: nn.Module, groups: Sequence[SourceBatch]) -> Sequence[Any]:
+    """Compute the features of each group with its own forward pass of the trunk."""
+    return [trunk(group.inputs) for group in groups]
+
+
+def encode_jointly(trunk: nn.Module, groups: Sequence[SourceBatch]) -> Sequence[Any]:
+    """Compute the features of all groups in one forward pass if their inputs are compatible."""
+    inputs = [group.inputs for group in groups]
+    input_kinds = {
+        (tensor.dtype, tensor.shape[1:]) if isinstance(tensor, Tensor) else None
+        for tensor in inputs
+    }
+    if len(groups) < 2 or None in input_kinds or len(input_kinds) > 1:
+        return encode_separately(trunk, groups)
+    encoded = trunk(torch.cat(inputs))
+    ends = list(accumulate(len(tensor) for tensor in inputs))
+    return [
+        select_rows(encoded, slice(end - len(tensor), end))
+        for tensor, end in zip(inputs, ends, strict=True)
+    ]
+
+
+def select_rows(encoded: Any, selection: Tensor | slice) -> Any:
+    """Select samples from features, which may be a tensor or a tuple of tensors."""
+    if isinstance(encoded, Tensor):
+        return keep_mask(encoded, encoded[selection], lambda mask: mask[selection])
+    return type(encoded)(select_rows(part, selection) for part in encoded)
+
+
+def is_finite(group: SourceBatch) -> bool:
+    """Return whether a group's inputs are finite. Only floating-point tensors are checked.
+
+    >>> [is_finite(SourceBatch(torch.tensor([x]), {}, 1)) for x in (1.0, torch.nan)]
+    [True, False]
+    """
+    inputs = group.inputs
+    if not isinstance(inputs, Tensor) or not inputs.is_floating_point():
+        return True
+    return bool(inputs.sum().isfinite()) or bool(inputs.isfinite().all())
+
+
+def has_single_sample(groups: Sequence[SourceBatch]) -> bool:
+    """Return whether the trunk or a head may receive a batch of one sample.
+
+    >>> answers = {"a": (None, torch.ones(3)), "b": (torch.tensor([2]), torch.ones(1))}
+    >>> has_single_sample([SourceBatch(torch.ones(3), answers, 3)])
+    True
+    """
+    return any(
+        group.size == 1 or any(rows is not None and len(rows) == 1 for rows, _ in answers)
+        for group in groups
+        for answers in [group.answers.values()]
+    )
+
+
+def find_non_finite(losses: Mapping[str, TaskLoss]) -> list[str]:
+    """Return the names of the tasks whose loss is not finite.
+
+    >>> values = {"a": torch.tensor(1.0), "b": torch.tensor(torch.inf)}
+    >>> find_non_finite({name: TaskLoss(value, 1) for name, value in values.items()})
+    ['b']
+    """
+    if not losses:
+        return []
+    finite_M = torch.stack([task_loss.loss.detach() for task_loss in losses.values()]).isfinite()
+    if bool(finite_M.all()):
+        return []
+    return [
+        name
+        for name, is_task_finite in zip(losses, finite_M.tolist(), strict=True)
+        if not is_task_finite
+    ]
+
+
+def drop_answers(groups: Sequence[SourceBatch], names: Collection[str]) -> list[SourceBatch]:
+    """Remove the targets of some tasks, and then the groups that have no targets left.
+
+    >>> group = SourceBatch(torch.ones(1), {"a": (None, 1), "b": (None, 2)}, 1)
+    >>> [list(each.answers) for each in drop_answers([group], ["b"])]
+    [['a']]
+    >>> drop_answers([group], ["a", "b"])
+    []
+    """
+    remaining = [
+        group._replace(
+            answers={name: answer for name, answer in group.answers.items() if name not in names}
+        )
+        for group in groups
+    ]
+    return [group for group in remaining if group.answers]
+
 
 Encode = Callable[[nn.Module, Sequence[SourceBatch]], Sequence[Any]]
 

@@ -14,7 +14,7 @@ from coterie.agents.separate.task_learner import StudentSettings, TaskStudent
 from coterie.agents.separate.transfer_settings import make_exchange_rules, make_transfer_methods
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.knowledge import KnowledgeExchange
-from coterie.knowledge.outcomes import UpdateAccepted, UpdateRejected
+from coterie.knowledge.exchange import UpdateAccepted, UpdateRejected
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.supervised import Supervised

@@ -14,11 +14,9 @@ from safetensors.torch import save_file
 
 from coterie.serving.open import open_model
 from coterie.serving.source import Source
-from coterie.serving.stages.outline import Outline, build_untrained
-from coterie.serving.stages.pipeline import StagedModel
-from coterie.serving.stages.remote_stage import RemoteStage
+from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
+from coterie.serving.stages.pipeline import RemoteStage, StagedModel
 from coterie.serving.stages.stage import StageWorker
-from coterie.serving.stages.weights import MappedWeights
 
 NETS = """
 import torch
@@ -94,7 +92,7 @@ async def answer_in_stages(source, outline, workers, inputs):
 @pytest.mark.parametrize("name", ["chain", "Shifted"])
 def test_stages_answer_as_the_whole_model(saved_run, name, monkeypatch):
     monkeypatch.setattr("coterie.serving.stages.stage.MEASURE_S", 0.0)
-    monkeypatch.setattr("coterie.serving.stages.weights.PART_BYTES", 100)
+    monkeypatch.setattr("coterie.serving.stages.outline.PART_BYTES", 100)
     source = saved_run(name)
     outline = Outline.open(source)
     assert all(parameter.is_meta for parameter in outline.model.module.parameters())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from coterie.tasks.multi_agent.collector import PastOpponents
+from coterie.tasks.multi_agent.algorithms import PastOpponents
 
 
 def test_a_few_versions_are_kept_from_all_of_the_run():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from coterie.tasks.multi_agent.collector import turn_advantages
+from coterie.tasks.multi_agent.algorithms import turn_advantages
 from coterie.tasks.reinforcement.segments import Horizon, Segment
 
 

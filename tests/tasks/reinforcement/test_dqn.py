@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 import coterie
 from coterie.tasks.reinforcement.dqn import QNetwork
-from coterie.tasks.reinforcement.replay import Transitions
+from coterie.tasks.reinforcement.replay_task import Transitions
 from coterie.types import Batch
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from coterie.tasks.environments.native import Grids
-from coterie.tasks.reinforcement.table_collector import GridWalk
+from coterie.tasks.reinforcement.table_task import GridWalk
 
 
 @pytest.mark.parametrize("options", [{}, {"max_episode_steps": 3}])

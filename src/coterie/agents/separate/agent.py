@@ -32,8 +32,13 @@ from coterie.config.job import Job
 from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec
 from coterie.errors import CoterieError, UserCodeError, quoted
-from coterie.knowledge.exchange import STORE_ERRORS, KnowledgeExchange
-from coterie.knowledge.outcomes import KnowledgeEvent, UpdateAccepted, UpdateStoreFailed
+from coterie.knowledge.exchange import (
+    STORE_ERRORS,
+    KnowledgeEvent,
+    KnowledgeExchange,
+    UpdateAccepted,
+    UpdateStoreFailed,
+)
 from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import UpdateStore
 from coterie.machine.torch_device import device_time_s

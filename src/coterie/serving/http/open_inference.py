@@ -19,15 +19,17 @@ from typing_extensions import TypedDict
 from coterie.config.validation import quoted_value
 from coterie.data.arrays import TensorSpec
 from coterie.serving.http.body import Body
-from coterie.serving.http.json_body import STRICT, explain, parse_json
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import (
+    STRICT,
     Array,
     array_from_binary,
     array_from_json,
     binary_from_array,
     datatype_of,
+    explain,
     json_from_array,
+    parse_json,
 )
 from coterie.serving.input_forms import Form, forms_named, input_forms, read_first
 from coterie.serving.model import Arrays, ServedModel

@@ -12,7 +12,7 @@ from typing import Any
 import orjson
 
 from coterie.serving.http import descriptions
-from coterie.serving.http.openapi import describe_api
+from coterie.serving.http.descriptions import describe_api
 from coterie.serving.http.response import Receive, Refusal, Response, json_response
 from coterie.serving.model import ServedModel
 

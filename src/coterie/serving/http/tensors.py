@@ -1,4 +1,4 @@
-"""Converts between NumPy arrays and the JSON or binary tensors of requests and responses."""
+"""Parses request bodies, and converts between NumPy arrays and JSON or binary tensors."""
 
 from __future__ import annotations
 
@@ -11,12 +11,17 @@ from itertools import chain
 from typing import Any
 
 import numpy as np
+import orjson
 from numpy.typing import NDArray
+from pydantic import ConfigDict, ValidationError
+from pydantic_core import from_json
 
 from coterie.config.validation import quoted_value
 from coterie.data.arrays import DATATYPES
+from coterie.serving.http.body import Body
 from coterie.serving.http.response import Refusal
 
+STRICT = ConfigDict(strict=True)  # rejects numbers in quotes
 Array = NDArray[Any]
 
 LENGTH_PREFIX = struct.Struct("<I")  # precedes each element of a binary BYTES tensor
@@ -30,6 +35,46 @@ _JSON_TYPES: dict[str, tuple[frozenset[type], str]] = {
 }
 _DATATYPE_NAMES = {dtype: name for name, dtype in DATATYPES.items()}
 _NUMBER_TYPES = frozenset(dtype for dtype, name in _DATATYPE_NAMES.items() if name != "BYTES")
+
+
+def parse_json(text: Body) -> Any:
+    """Parse JSON, accepting the NaN and Infinity that Python clients write.
+
+    >>> parse_json(b'{"instances": [NaN]}')
+    {'instances': [nan]}
+    """
+    try:
+        return orjson.loads(text)
+    except orjson.JSONDecodeError:
+        return _parse_with_nan(text)
+
+
+def _parse_with_nan(text: Body) -> Any:
+    try:
+        return from_json(text)
+    except ValueError as error:
+        start = quoted_value(text[:40].decode(errors="replace"))
+        detail = f"starts with {start}" if text else "is empty"
+        raise Refusal(400, f"The body is not valid JSON ({error}). It {detail}.") from None
+
+
+def explain(error: ValidationError) -> str:
+    """Describe the first validation error of a request, with the path of its field.
+
+    >>> from pydantic import TypeAdapter
+    >>> try:
+    ...     TypeAdapter(dict[str, list[int]]).validate_python({"shape": [1, "a"]})
+    ... except ValidationError as error:
+    ...     explain(error)
+    "shape[1] must be a valid integer, not 'a'."
+    """
+    first = error.errors()[0]
+    path = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in first["loc"])
+    field = path.removeprefix(".") or "The body"
+    if first["type"] == "missing":
+        return f"The field {field} is missing."
+    expected = first["msg"].partition(" should be ")[2].partition(",")[0] or first["msg"]
+    return f"{field} must be {expected}, not {quoted_value(first['input'])}."
 
 
 def datatype_of(array: Array) -> str:

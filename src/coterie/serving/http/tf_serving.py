@@ -16,10 +16,9 @@ import orjson
 
 from coterie.config.validation import quoted_value
 from coterie.data.arrays import TensorSpec
-from coterie.serving.http.json_body import parse_json
 from coterie.serving.http.open_inference import check_shape
 from coterie.serving.http.response import Refusal
-from coterie.serving.http.tensors import Array, array_from_json, json_from_array
+from coterie.serving.http.tensors import Array, array_from_json, json_from_array, parse_json
 from coterie.serving.input_forms import forms_named, input_forms, read_first
 from coterie.serving.model import Arrays, ServedModel
 from coterie.serving.rows import rows_first

@@ -1,12 +1,13 @@
-"""Describes a model without loading its weights: its inputs, outputs and possible cut points."""
+"""Describes a model and its cut points without loading it, and reads its weights in parts."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+import safetensors.torch
 import torch
 from torch import Tensor, nn
 
@@ -15,7 +16,7 @@ from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
 from coterie.runs.signature import Signature
-from coterie.serving.load import TrainedModel, built_by_user
+from coterie.serving.load import TrainedModel, built_by_user, fitting_weights, read_stored
 from coterie.serving.made_up_inputs import make_up_inputs
 from coterie.serving.open import describe_model
 from coterie.serving.preprocessing import arrange_inputs
@@ -27,7 +28,35 @@ from coterie.tasks.samples import built
 from coterie.training.pipeline_stages import split_model
 from coterie.world import Layer
 
+PART_BYTES = 4 << 20  # Parts are small, because requests queue behind them on the link.
 NO_MEMORY, IN_MEMORY = "meta", "cpu"  # devices of torch
+
+
+@dataclass(frozen=True)
+class MappedWeights:
+    """Memory-mapped tensors, which stay readable after a run deletes their file."""
+
+    version: str
+    tensors: Mapping[str, Tensor]
+
+    @classmethod
+    def open(cls, source: Source, step: str, module: nn.Module) -> MappedWeights:
+        """Map a source's weights, or raise `CheckpointError` if they do not fit `module`."""
+        stored, weights = read_stored(source, step)
+        fitting = fitting_weights(module, weights)
+        own = module.state_dict().items()
+        return cls(stored.version, {name: fitting[name].to(like.dtype) for name, like in own})
+
+    def parts(self, names: Iterable[str]) -> Iterator[bytes]:
+        """Yield the named tensors in safetensors format, grouping the small ones."""
+        part: dict[str, Tensor] = {}
+        for name in names:
+            part[name] = self.tensors[name].clone()  # safetensors refuses shared memory
+            if sum(each.nbytes for each in part.values()) >= PART_BYTES:
+                yield safetensors.torch.save(part)
+                part = {}
+        if part:
+            yield safetensors.torch.save(part)
 
 
 @dataclass(frozen=True)

@@ -27,8 +27,13 @@ from coterie.tasks.environments.games import (
     seen_columns,
 )
 from coterie.tasks.environments.layouts import Bounds
-from coterie.tasks.environments.old_gym import as_gymnasium_space
-from coterie.tasks.environments.spaces import MASK, ActionMap, ObservationMap, spaces_of
+from coterie.tasks.environments.spaces import (
+    MASK,
+    ActionMap,
+    ObservationMap,
+    as_gymnasium_space,
+    spaces_of,
+)
 
 OBSERVATION = "observation"
 

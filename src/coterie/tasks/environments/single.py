@@ -23,13 +23,13 @@ from coterie.config.reinforcement_specs import SPACE_VERSION
 from coterie.errors import CheckpointError, CoterieError, JobError, TrainingError, quoted
 from coterie.tasks.environments.base import Indices, Outcome
 from coterie.tasks.environments.layouts import Choices
-from coterie.tasks.environments.old_gym import with_gymnasium_calls
 from coterie.tasks.environments.spaces import (
     MASK,
     ActionMap,
     ObservationMap,
     find_mask_columns,
     spaces_of,
+    with_gymnasium_calls,
 )
 
 MAX_FAILURES = 5  # consecutive failures of one environment

@@ -1,12 +1,15 @@
-"""Multi-agent PPO: independent learners, a centralised critic, and self-play.
+"""Multi-agent PPO with independent learners, a centralised critic or self-play, and its rollouts.
 
-Legend: E episodes, V games, K running games, P players, W columns of a table, X action dimensions.
+Legend: E episodes, T steps plus one, V games, K running games, P players, W columns of a table, X
+action dimensions, M players of a team, C = V × M team players in all games, N = T × C rows.
 """
 
 from __future__ import annotations
 
+import copy
 import functools
 import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, cast
@@ -19,14 +22,22 @@ from torch import Tensor, nn
 from coterie.errors import JobError
 from coterie.tasks.environments import Spaces
 from coterie.tasks.environments.base import Indices
-from coterie.tasks.environments.games import Players, kind_of, random_actions
+from coterie.tasks.environments.games import (
+    ACTING,
+    REWARD,
+    TERMINATED,
+    TRUNCATED,
+    Players,
+    kind_of,
+    random_actions,
+)
 from coterie.tasks.environments.make import Game
 from coterie.tasks.environments.probe import resolve_bytes_of_players
-from coterie.tasks.multi_agent.collector import GameCollector, PastOpponents, alternating_seats
 from coterie.tasks.multi_agent.matches import Choose, Matches, play_matches
 from coterie.tasks.multi_agent.policies import (
     GamePolicies,
     Sharing,
+    Team,
     TeamPolicy,
     grouped,
     policy_teams,
@@ -36,9 +47,240 @@ from coterie.tasks.reinforcement.episodes import record_episode
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
 from coterie.tasks.reinforcement.ppo import PPO
-from coterie.tasks.reinforcement.segments import Horizon, minibatches
+from coterie.tasks.reinforcement.segments import (
+    Experience,
+    Horizon,
+    Segment,
+    advantages,
+    discounted_sums,
+    minibatches,
+)
 from coterie.tasks.samples import device_of, eval_mode
 from coterie.types import Batch
+
+NUM_EXAMPLE_STEPS = 8  # steps of each game in the example batch
+
+
+class _Played:
+    """A rollout of all games. An extra last step holds the tables that follow the rollout."""
+
+    def __init__(self, num_steps: int, num_games: int, model: GamePolicies) -> None:
+        shape, (num_players, width) = (num_steps + 1, num_games), model.joint.observation_shape
+        size = model.joint.action_size // num_players
+        self.before_TVPW, self.after_TVPW = np.zeros((2, *shape, num_players, width), np.float32)
+        self.actions_TVPX = np.zeros((*shape, num_players, size), dtype=np.float32)
+        self.is_over_TV, self.is_valid_TV = np.zeros((2, *shape), dtype=bool)
+
+
+class GameCollector:
+    """Collects rollouts with the current policies. A batch is a team's index and its experience."""
+
+    def __init__(
+        self,
+        model: GamePolicies,
+        episodes: OngoingEpisodes,
+        horizon: Horizon,
+        minibatches: Callable[[Experience], Iterator[Batch]],
+        opponents: PastOpponents | None = None,
+    ) -> None:
+        self._model, self._episodes, self._horizon = model, episodes, horizon
+        self._minibatches, self._opponents = minibatches, opponents
+        self._sums_VP = np.zeros((episodes.num, len(model.players)), dtype=np.float32)
+        self._device = device_of(model)
+        self.remarks = episodes.remarks
+
+    def collect(self, num_samples: int) -> Iterator[Batch]:
+        """Take `num_samples` game steps, and yield the minibatches of each team in turn."""
+        with suitable_threads(self._model):  # also covers the optimizer's steps
+            for number, experience in enumerate(self.experiences(num_samples)):
+                for batch in self._minibatches(experience):
+                    yield replace(batch, data=(number, batch.data))
+
+    def example(self) -> Batch:
+        experiences = self.experiences(NUM_EXAMPLE_STEPS * self._episodes.num)
+        number, largest = max(enumerate(experiences), key=lambda each: len(each[1].actions_N))
+        return Batch((number, largest), len(largest.actions_N))
+
+    @torch.no_grad()
+    def experiences(self, num_samples: int) -> list[Experience]:
+        """Take `num_samples` game steps, and return the experience of each team."""
+        played = self._play(num_samples)
+        experiences = [self._experience(team, played) for team in self._model.teams]
+        tables_BPW = self._tensor(played.before_TVPW[played.is_valid_TV])
+        for team in self._model.teams:  # last, because the rollout used the old statistics
+            is_acting_N = tables_BPW[:, team.rows, ACTING].flatten() > 0
+            if is_acting_N.any():
+                team.scaled.update(team.observations(tables_BPW)[is_acting_N])
+        return experiences
+
+    def _play(self, num_samples: int) -> _Played:
+        episodes, opponents = self._episodes, self._opponents
+        episodes.begin()
+        firsts = range(0, num_samples, episodes.num)
+        played = _Played(len(firsts), episodes.num, self._model)
+        opponent = opponents.draw() if opponents else None
+        for step, first in enumerate(firsts):
+            played.before_TVPW[step] = episodes.observations_V
+            tables_VPW = self._tensor(played.before_TVPW[step])
+            actions_VPX = played.actions_TVPX[step]
+            actions_VPX[:] = self._model.choose(tables_VPW, TeamPolicy.draw).cpu().numpy()
+            if opponents and opponent:
+                others_VPX = opponent.choose(tables_VPW, TeamPolicy.draw).cpu().numpy()
+                actions_VPX[opponents.seats_VP] = others_VPX[opponents.seats_VP]
+            num = min(episodes.num, num_samples - first)
+            outcome = episodes.step(actions_VPX[:num].reshape(num, -1))
+            played.after_TVPW[step, :num] = outcome.observations
+            played.is_over_TV[step, :num] = outcome.terminated | outcome.truncated
+            played.is_valid_TV[step, :num] = True
+            played.is_valid_TV[step, list(outcome.lost)] = False
+        played.before_TVPW[-1] = episodes.observations_V
+        if opponents:  # do not train on the actions of past policies
+            played.before_TVPW[:, opponents.seats_VP, ACTING] = 0.0
+        return played
+
+    def _experience(self, team: TeamPolicy, played: _Played) -> Experience:
+        steps = self._steps(team, played)
+        inputs_N = self._model.inputs(team, self._tensor(played.before_TVPW).flatten(0, 1))
+        values_TC = team.values(inputs_N).reshape(steps.rewards_TV.shape).cpu().numpy()
+        is_acting_TC = _column(played.before_TVPW, team, ACTING) > 0
+        advantages_TC, counts_TC = turn_advantages(steps, is_acting_TC, values_TC, self._horizon)
+        counts_N = self._tensor(counts_TC).flatten()
+        chosen_NX = self._tensor(played.actions_TVPX[:, :, team.rows]).flatten(0, 2)
+        size = team.spaces.action_size
+        actions_N = chosen_NX[:, :size] if size else chosen_NX[:, 0].long()
+        return Experience(
+            inputs_N[counts_N],
+            actions_N[counts_N],
+            team.log_probabilities(inputs_N, actions_N)[0][counts_N],
+            self._tensor(advantages_TC[counts_TC]),
+            self._tensor((advantages_TC + values_TC)[counts_TC]),
+        )
+
+    def _steps(self, team: TeamPolicy, played: _Played) -> Segment:
+        """Return a team's rollout with scaled rewards, in which truncated episodes are
+        bootstrapped.
+        """
+        after_TVPW, size = played.after_TVPW, len(team.rows)
+        is_terminated_TC = _column(after_TVPW, team, TERMINATED) > 0
+        is_cut_TC = (_column(after_TVPW, team, TRUNCATED) > 0) | played.is_over_TV.repeat(size, 1)
+        is_cut_TC &= ~is_terminated_TC
+        steps = Segment(*is_cut_TC.shape)
+        steps.rewards_TV[:] = _column(after_TVPW, team, REWARD)
+        steps.has_ended_TV[:] = is_terminated_TC | is_cut_TC
+        steps.is_valid_TV[:] = played.is_valid_TV.repeat(size, axis=1)
+        if team.returns.is_normalised:
+            sums_C = self._sums_VP[:, team.rows].ravel()
+            sums_TC = discounted_sums(steps, sums_C, self._horizon.gamma)
+            self._sums_VP[:, team.rows] = sums_C.reshape(-1, size)
+            team.returns.update(self._tensor(sums_TC[:-1].ravel()))
+            steps.rewards_TV /= float(team.returns.variance.sqrt()) + 1e-8
+        if is_cut_TC.any():
+            is_cut_TVM = is_cut_TC.reshape(len(after_TVPW), -1, size)
+            has_cut_TV = is_cut_TVM.any(2)
+            last_N = team.values(self._model.inputs(team, self._tensor(after_TVPW[has_cut_TV])))
+            estimates = last_N.cpu().numpy()[is_cut_TVM[has_cut_TV].ravel()]
+            steps.rewards_TV[is_cut_TC] += self._horizon.gamma * estimates
+        return steps
+
+    def _tensor(self, values: NDArray[Any]) -> Tensor:
+        return torch.from_numpy(values).to(self._device)
+
+    def state(self) -> dict[str, Any]:
+        state = {**self._episodes.state(), "sums": torch.from_numpy(self._sums_VP.copy())}
+        if opponents := self._opponents:
+            state |= {"versions": list(opponents.versions), "num_versions": opponents.num_seen}
+        return state
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        self._episodes.restore(state)
+        if state["sums"].shape == self._sums_VP.shape:
+            self._sums_VP = state["sums"].numpy().copy()
+        if self._opponents and "versions" in state:
+            self._opponents.versions = list(state["versions"])
+            self._opponents.num_seen = state["num_versions"]
+
+    def restart(self) -> None:
+        self._episodes.restore({})
+        self._sums_VP[:] = 0.0
+
+
+def _column(tables_TVPW: NDArray[Any], team: TeamPolicy, column: int) -> NDArray[Any]:
+    """Return one column of the tables for a team's players in all games, with shape (T, C)."""
+    return tables_TVPW[..., column][..., team.rows].reshape(len(tables_TVPW), -1)
+
+
+def turn_advantages(
+    steps: Segment, is_acting_TC: NDArray[np.bool_], values_TC: NDArray[Any], horizon: Horizon
+) -> tuple[NDArray[np.float32], NDArray[np.bool_]]:
+    """Return the advantage of each decision, and a mask of the steps that are decisions.
+
+    A decision earns all rewards until the player's next one, and discounting counts decisions
+    instead of steps. The last step must be invalid, because it only holds the observations after
+    the rollout.
+
+    >>> steps = Segment(num_steps=3, num_environments=1)
+    >>> steps.rewards_TV[:2, 0], steps.is_valid_TV[:2] = (1.0, 2.0), True
+    >>> acts_TC, values_TC = np.array([[True], [False], [True]]), np.array([[0.0], [9.0], [4.0]])
+    >>> found_TC, counts_TC = turn_advantages(steps, acts_TC, values_TC, Horizon(0.5, 1.0))
+    >>> found_TC[counts_TC].tolist()
+    [5.0]
+    """
+    rewards_TC, has_ended_TC = steps.rewards_TV.copy(), steps.has_ended_TV.copy()
+    is_known_TC = steps.is_valid_TV.copy()
+    waits_TC = ~has_ended_TC[:-1] & ~is_acting_TC[1:]
+    for step in np.flatnonzero(waits_TC.any(1))[::-1]:
+        rewards_TC[step] += waits_TC[step] * rewards_TC[step + 1]
+        has_ended_TC[step] |= waits_TC[step] & has_ended_TC[step + 1]
+        is_known_TC[step] &= ~waits_TC[step] | is_known_TC[step + 1]
+    is_known_TC &= is_acting_TC
+    num_steps, num = rewards_TC.shape
+    decisions_first = (np.argsort(~is_acting_TC, axis=0, kind="stable"), np.arange(num))
+    turns = Segment(num_steps, num)
+    turns.rewards_TV[:] = rewards_TC[decisions_first]
+    turns.has_ended_TV[:] = has_ended_TC[decisions_first]
+    turns.is_valid_TV[:] = is_known_TC[decisions_first]
+    found_TC = np.empty_like(rewards_TC)
+    found_TC[decisions_first] = advantages(
+        turns, values_TC[decisions_first], np.zeros(num), horizon
+    )
+    return found_TC, is_known_TC
+
+
+class PastOpponents:
+    """A uniform sample of past policies (Bansal et al. 2018), which play the seats in `seats_VP`.
+
+    A policy that plays only its current self can cycle and forget how to beat older strategies.
+    """
+
+    def __init__(self, model: GamePolicies, seats_VP: NDArray[np.bool_], size: int) -> None:
+        self.seats_VP = seats_VP
+        self.versions: list[dict[str, Tensor]] = []
+        self.num_seen = 0
+        self._model, self._size = model, size
+        self._opponent = copy.deepcopy(model).requires_grad_(False)
+
+    def draw(self) -> GamePolicies:
+        """Offer the current policy to the reservoir sample, and return a random member of it."""
+        self.num_seen += 1
+        is_full = len(self.versions) >= self._size
+        at = int(torch.randint(self.num_seen, ())) if is_full else len(self.versions)
+        if at < self._size:
+            weights = self._model.state_dict()
+            self.versions[at : at + 1] = [{k: v.to("cpu", copy=True) for k, v in weights.items()}]
+        self._opponent.load_state_dict(self.versions[int(torch.randint(len(self.versions), ()))])
+        return self._opponent
+
+
+def alternating_seats(sides: Sequence[Team], num_games: int) -> NDArray[np.bool_]:
+    """Return a mask of one side's players in each game, alternating between the sides.
+
+    >>> alternating_seats([[0], [1, 2]], 3).astype(int).tolist()
+    [[1, 0, 0], [0, 1, 1], [1, 0, 0]]
+    """
+    seats_VP = np.zeros((num_games, sum(map(len, sides))), dtype=bool)
+    for first, side in enumerate(sides):
+        seats_VP[first :: len(sides), side] = True
+    return seats_VP
 
 
 @dataclass(frozen=True, eq=False)

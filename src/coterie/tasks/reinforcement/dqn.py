@@ -27,8 +27,7 @@ from coterie.tasks.reinforcement.networks import (
     head,
     make_body,
 )
-from coterie.tasks.reinforcement.replay import Transitions
-from coterie.tasks.reinforcement.replay_task import Exploration, ReplayTask
+from coterie.tasks.reinforcement.replay_task import Exploration, ReplayTask, Transitions
 from coterie.types import Batch
 
 

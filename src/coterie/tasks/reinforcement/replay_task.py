@@ -1,4 +1,4 @@
-"""The base class and the collector of off-policy algorithms that train from a replay buffer.
+"""The replay buffer, collector and base class of off-policy algorithms.
 
 Legend: V environments, N samples, A discrete actions.
 """
@@ -6,12 +6,13 @@ Legend: V environments, N samples, A discrete actions.
 from __future__ import annotations
 
 import abc
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor, nn
 
 from coterie.former_names import with_former_attributes
@@ -19,11 +20,177 @@ from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.reinforcement.masks import as_tensor
 from coterie.tasks.reinforcement.networks import suitable_threads
 from coterie.tasks.reinforcement.ongoing import OngoingEpisodes
-from coterie.tasks.reinforcement.replay import Replay
 from coterie.tasks.samples import device_of
 from coterie.types import Batch
 
+CORRECTION = 0.5  # β, the exponent of the importance-sampling weights
+MIN_ERROR = 1e-3  # keeps every priority above zero
 NUM_EXAMPLES = 16  # steps in the example batch
+
+
+class Transitions(NamedTuple):
+    """A batch of transitions from a replay buffer."""
+
+    observations_N: Tensor
+    actions_N: Tensor
+    rewards_N: Tensor
+    next_observations_N: Tensor  # the final observation where an episode ended
+    goes_on_N: Tensor  # 0 after termination, otherwise gamma ** (steps spanned - 1)
+    weights_N: Tensor  # importance-sampling weights
+    errors_N: Tensor  # the loss writes the TD errors into this tensor
+    next_masks_NA: Tensor | None = None  # action masks of the next observations
+
+    def to(self, device: torch.device) -> Transitions:
+        return Transitions._make(None if each is None else each.to(device) for each in self)
+
+
+def as_transitions(columns: Sequence[Tensor], weights_N: Tensor) -> Transitions:
+    """Build a batch of transitions from the columns of a replay buffer."""
+    observations, actions, rewards, next_observations, goes_on, *masks = columns
+    errors_N = torch.zeros(len(weights_N))
+    return Transitions(
+        observations, actions, rewards, next_observations, goes_on, weights_N, errors_N, *masks
+    )
+
+
+class Replay:
+    """A ring buffer of the newest `size` transitions.
+
+    A transition is sampled with a probability proportional to its TD error to the power of
+    `priority` (Schaul et al. 2016), so 0 samples uniformly. Each sample spans up to `n_step`
+    consecutive steps of its episode.
+
+    >>> replay = Replay(size=2, priority=0.0)
+    >>> for reward in range(3):
+    ...     column = np.full((1, 1), reward, dtype=np.float32)
+    ...     replay.add(column, column[0], column[0], column, np.array([False]))
+    >>> len(replay), sorted(set(replay.draw(50)[1].rewards_N.tolist()))
+    (2, [1.0, 2.0])
+    """
+
+    def __init__(self, size: int, priority: float, n_step: int = 1, gamma: float = 1.0) -> None:
+        self._n_step, self._gamma = n_step, gamma
+        self._size, self._priority = size, priority
+        self._columns: list[NDArray[Any]] = []  # allocated when the first step is added
+        self._num_added = 0
+        self._priorities = np.zeros(size, dtype=np.float64)
+        self._highest = 1.0  # the priority of new steps
+        self._gaps = np.zeros(size, dtype=np.int64)  # offset of the episode's next step, or 0
+        self._newest: dict[int, int] = {}  # index of each environment's latest step
+
+    def __len__(self) -> int:
+        return min(self._num_added, self._size)
+
+    def add(self, *columns_V: NDArray[Any], next_masks_VA: NDArray[Any] | None = None) -> None:
+        """Add steps as observations, actions, rewards, next observations and terminations."""
+        *values, is_over_V = columns_V
+        given = [*values, 1.0 - is_over_V.astype(np.float32)]
+        if not self._columns:
+            self._columns = [np.zeros((self._size, *v.shape[1:]), v.dtype) for v in given]
+        has_masks = len(self._columns) > len(given)
+        if next_masks_VA is not None and not has_masks:
+            self._columns.append(np.ones((self._size, next_masks_VA.shape[1]), dtype=bool))
+        if next_masks_VA is not None or has_masks:
+            given.append(np.array(True) if next_masks_VA is None else next_masks_VA)
+        positions = (self._num_added + np.arange(len(is_over_V))) % self._size
+        for column, values_V in zip(self._columns, given, strict=True):
+            column[positions] = values_V
+        self._priorities[positions] = self._highest
+        self._gaps[positions] = 0
+        self._num_added += len(positions)
+
+    def link(self, environments: Sequence[int]) -> None:
+        """Append the most recently added steps to the episodes of these environments."""
+        for number, environment in enumerate(environments, self._num_added - len(environments)):
+            previous = self._newest.get(environment)
+            if previous is not None and previous >= self._num_added - self._size:
+                self._gaps[previous % self._size] = number - previous
+            self._newest[environment] = number
+
+    def end_episodes(self, environments: Iterable[int]) -> None:
+        """Mark the episodes of these environments as finished."""
+        for environment in environments:
+            self._newest.pop(environment, None)
+
+    def newest(self, num: int) -> list[NDArray[Any]]:
+        """Return the columns of the newest `num` steps.
+
+        The fifth column is 0 where the episode terminated and 1 elsewhere. A sixth column holds the
+        next action masks if the environment provides them.
+        """
+        positions = np.arange(self._num_added - min(num, len(self)), self._num_added) % self._size
+        return [column[positions] for column in self._columns]
+
+    def draw(self, num: int) -> tuple[NDArray[np.intp], Transitions]:
+        """Sample `num` transitions, and return their positions and the batch."""
+        num_known = len(self)
+        if self._priority:
+            sums = np.cumsum(self._priorities[:num_known])
+            draws = torch.rand(num, dtype=torch.float64).numpy()
+            positions = np.searchsorted(sums, draws * sums[-1], side="right")
+            positions = np.minimum(positions, num_known - 1)
+            weights = (self._priorities[positions] / sums[-1] * num_known) ** -CORRECTION
+            weights_N = (weights / weights.max()).astype(np.float32)
+        else:
+            positions = torch.randint(num_known, (num,)).numpy()
+            weights_N = np.ones(num, dtype=np.float32)
+        chosen = [torch.from_numpy(column) for column in self._look_ahead(positions)]
+        return positions, as_transitions(chosen, torch.from_numpy(weights_N))
+
+    def _look_ahead(self, first_N: NDArray[np.intp]) -> tuple[NDArray[Any], ...]:
+        """Combine each step with its successors into one n-step transition."""
+        observations, actions, rewards, next_observations, goes_on, *masks = self._columns
+        last_N, sums_N, factors_N = first_N, rewards[first_N], np.ones(len(first_N), np.float32)
+        for _ in range(self._n_step - 1):
+            gaps_N = self._gaps[last_N]
+            last_N, has_next_N = (last_N + gaps_N) % self._size, gaps_N > 0
+            factors_N[has_next_N] *= self._gamma
+            sums_N += has_next_N * factors_N * rewards[last_N]
+        ends = next_observations[last_N], factors_N * goes_on[last_N]
+        return (
+            observations[first_N],
+            actions[first_N],
+            sums_N,
+            *ends,
+            *(each[last_N] for each in masks),
+        )
+
+    def set_errors(self, positions: NDArray[np.intp], errors_N: Tensor) -> None:
+        """Update the priorities of these transitions from their TD errors."""
+        if self._priority:
+            found = (errors_N.double().abs().cpu().numpy() + MIN_ERROR) ** self._priority
+            self._priorities[positions] = found
+            self._highest = max(self._highest, float(found.max()))
+
+    def state(self) -> dict[str, Any]:
+        """Return the contents of the buffer for a checkpoint."""
+        num = len(self)
+        return {
+            "columns": [torch.from_numpy(column[:num].copy()) for column in self._columns],
+            "priorities": torch.from_numpy(self._priorities[:num].copy()),
+            "num_added": self._num_added,
+            "highest": self._highest,
+            "gaps": torch.from_numpy(self._gaps[:num].copy()),
+            "ages": [(key, self._num_added - number) for key, number in self._newest.items()],
+        }
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Load a saved state. If it does not fit into this buffer, keep the newest steps."""
+        columns = [column.numpy() for column in state["columns"]]
+        priorities = state["priorities"].numpy()
+        order = np.arange(len(priorities))
+        self._columns, self._num_added = [], state["num_added"]
+        if len(order) != self._size:  # reorder, oldest step first
+            order = np.roll(order, -self._num_added)[-self._size :]
+            self._num_added = len(order)
+        for column in columns:
+            self._columns.append(np.zeros((self._size, *column.shape[1:]), column.dtype))
+            self._columns[-1][: len(order)] = column[order]
+        self._priorities[: len(order)] = priorities[order]
+        self._highest = state["highest"]
+        self._gaps[: len(order)] = state["gaps"].numpy()[order] if "gaps" in state else 0
+        ages = state.get("ages", ())
+        self._newest = {key: self._num_added - age for key, age in ages if age <= len(order)}
 
 
 class Explorer(Protocol):

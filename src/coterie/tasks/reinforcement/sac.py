@@ -25,8 +25,7 @@ from coterie.tasks.reinforcement.networks import (
     feature_size,
     make_features,
 )
-from coterie.tasks.reinforcement.replay import Transitions
-from coterie.tasks.reinforcement.replay_task import Exploration, ReplayTask
+from coterie.tasks.reinforcement.replay_task import Exploration, ReplayTask, Transitions
 from coterie.types import Batch
 
 MIN_LOG_DEVIATION, MAX_LOG_DEVIATION = -20.0, 2.0

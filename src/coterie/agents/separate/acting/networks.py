@@ -20,8 +20,7 @@ from coterie.knowledge.experience_sharing import PRIORITY
 from coterie.tasks.reinforcement import DQN, Adam
 from coterie.tasks.reinforcement.episodes import Episodes, play_episodes
 from coterie.tasks.reinforcement.masks import call_policy, masked
-from coterie.tasks.reinforcement.replay import as_transitions
-from coterie.tasks.reinforcement.replay_task import ReplayCollector, ReplayTask
+from coterie.tasks.reinforcement.replay_task import ReplayCollector, ReplayTask, as_transitions
 from coterie.tasks.samples import device_of, eval_mode
 from coterie.training.learner import LearnerSetup
 from coterie.types import Batch

@@ -21,7 +21,7 @@ from coterie.agents.separate.acting.student import ActingStudent
 from coterie.agents.separate.task_learner import StudentSettings
 from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.experience_sharing import MAX_REPEATS, PRIORITY, REPEATS
-from coterie.tasks.reinforcement.table_collector import Step, TableCollector
+from coterie.tasks.reinforcement.table_task import Step, TableCollector
 from coterie.training.learner import LearnerSetup
 
 

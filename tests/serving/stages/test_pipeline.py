@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from coterie.serving.stages import remote_stage
-from coterie.serving.stages.remote_stage import RemoteStage
+from coterie.serving.stages import pipeline as remote_stage
+from coterie.serving.stages.pipeline import RemoteStage
 from coterie.transport.data.calls import CallLost
 
 

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from coterie.errors import KnowledgeUpdateError
-from coterie.knowledge.rows import update_of_rows
+from coterie.knowledge.transfer_method import update_of_rows
 
 ANN = SimpleNamespace(name="ann", task="a", num_steps=1, num_samples=1, held_out=torch.Tensor)
 

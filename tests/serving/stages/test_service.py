@@ -14,10 +14,9 @@ from coterie.serving.http.response import Refusal
 from coterie.serving.replicas.wire import Request, response_from_frames
 from coterie.serving.source import Source
 from coterie.serving.stages import stage
-from coterie.serving.stages.keeper import PipelineKeeper, StageSettings
-from coterie.serving.stages.outline import Outline, build_untrained
-from coterie.serving.stages.remote_stage import RemoteStage
-from coterie.serving.stages.weights import MappedWeights
+from coterie.serving.stages.outline import MappedWeights, Outline, build_untrained
+from coterie.serving.stages.pipeline import RemoteStage
+from coterie.serving.stages.service import PipelineKeeper, StageSettings
 from coterie.transport.data.calls import CallLost
 from tests.support.served_run import PATH, REQUEST, make_run, save_weights
 
