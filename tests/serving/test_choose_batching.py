@@ -226,7 +226,7 @@ def test_stages_divide_a_batch_only_if_its_rows_are_independent(name):
     async def predict():
         outline = await with_batching(opened(function), stages)
         asks = tuple(stage.run for stage in stages)
-        staged = StagedModel("m", outline, asks, asyncio.get_running_loop())
+        staged = StagedModel(outline, asks, asyncio.get_running_loop())
         return await asyncio.to_thread(staged.predict, {"input": batch.numpy()})
 
     stages = [Stage(nn.Identity()), Stage(function)]

@@ -22,11 +22,10 @@ from coterie.federation.owner import on_data
 from coterie.federation.splits import GuestData, hold_out
 from coterie.federation.terms import Terms
 from coterie.runs.event_text import join_some
-from coterie.serving.choose_preprocessing import make_transform
 from coterie.serving.raw_tables import Transform, transform_of, transform_rows, transformed
 from coterie.tasks.base import NamedTask
 from coterie.tasks.data_signature import DATATYPES, describe_data
-from coterie.tasks.references import instantiate
+from coterie.tasks.references import instantiate, resolve_function
 from coterie.tasks.samples import MapStyle, eval_mode, resolve_dataset
 
 
@@ -114,7 +113,7 @@ class OwnData:
 
     def _named_transform(self) -> Transform | None:
         if self.file.transform is not None:
-            return make_transform(self.file.transform, self.file.root)
+            return resolve_function(self.file.transform, self.file.root)
         return transform_of(self.job)
 
     def _transform(self) -> Transform | None:

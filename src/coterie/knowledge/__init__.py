@@ -95,59 +95,31 @@ __all__ = [
     "look_ahead",
 ]
 
-_MODULES = {
-    "LossChange": "coterie.knowledge.transfer_method",
-    "UpdateStore": "coterie.knowledge.update_store",
-    "UpdateStoreFailed": "coterie.knowledge.exchange",
-    "Change": "coterie.knowledge.transfer_method",
-    "ToyTask": "coterie.knowledge.toy_student",
-    "TransferMethod": "coterie.knowledge.transfer_method",
-    "UpdateValidation": "coterie.knowledge.knowledge_update",
-    "EpisodicMethod": "coterie.knowledge.toy_student",
-    "KnowledgeEvent": "coterie.knowledge.exchange",
-    "Evidence": "coterie.knowledge.knowledge_update",
-    "FixedAlpha": "coterie.knowledge.fusion",
-    "ParameterFusion": "coterie.knowledge.fusion",
-    "AcceptanceTest": "coterie.knowledge.acceptance",
-    "AffinityGraph": "coterie.knowledge.affinity_graph",
-    "ReceivedUpdates": "coterie.knowledge.update_store",
-    "FeatureDistillation": "coterie.knowledge.distillation",
-    "LabelDistillation": "coterie.knowledge.distillation",
-    "LearnedAlpha": "coterie.knowledge.fusion",
-    "KnowledgeUpdate": "coterie.knowledge.knowledge_update",
-    "UpdateRejected": "coterie.knowledge.exchange",
-    "UpdateAccepted": "coterie.knowledge.exchange",
-    "LinearMethod": "coterie.knowledge.toy_student",
-    "MemoryUpdateStore": "coterie.knowledge.update_store",
-    "StudentBatch": "coterie.knowledge.student",
-    "AcceptAll": "coterie.knowledge.acceptance",
-    "Packing": "coterie.knowledge.knowledge_update",
-    "ParameterChange": "coterie.knowledge.transfer_method",
-    "SharedInputs": "coterie.knowledge.distillation",
-    "PrototypeSharing": "coterie.knowledge.prototype_sharing",
-    "Student": "coterie.knowledge.student",
-    "ExchangeSettings": "coterie.knowledge.exchange",
-    "SampleSharing": "coterie.knowledge.experience_sharing",
-    "ToyStudent": "coterie.knowledge.toy_student",
-    "KnowledgeExchange": "coterie.knowledge.exchange",
-    "AuxiliaryLoss": "coterie.knowledge.student",
-    "TransitionSharing": "coterie.knowledge.experience_sharing",
-    "TableFusion": "coterie.knowledge.table_fusion",
-    "PolicyDistillation": "coterie.knowledge.policy_distillation",
-    "TeacherTrust": "coterie.knowledge.exchange",
-    "AcceptanceResult": "coterie.knowledge.acceptance",
-    "cross_loss": "coterie.knowledge.task_affinity",
-    "cross_loss_row": "coterie.knowledge.task_affinity",
-    "build_affinity_graph": "coterie.knowledge.affinity_graph",
-    "look_ahead": "coterie.knowledge.task_affinity",
-}
+# These modules are searched in order, so the ones that do not import torch come first.
+_MODULES = (
+    "affinity_graph",
+    "update_store",
+    "acceptance",
+    "distillation",
+    "exchange",
+    "experience_sharing",
+    "fusion",
+    "knowledge_update",
+    "policy_distillation",
+    "prototype_sharing",
+    "table_fusion",
+    "task_affinity",
+    "toy_student",
+    "transfer_method",
+)
 
 
 def __getattr__(name: str) -> object:
     name = NAMES[__name__].get(name, name)
-    if name not in _MODULES:
+    if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(importlib.import_module(_MODULES[name]), name)
+    modules = (importlib.import_module(f"{__name__}.{module}") for module in _MODULES)
+    return next(getattr(module, name) for module in modules if hasattr(module, name))
 
 
 def __dir__() -> list[str]:

@@ -104,7 +104,7 @@ class AffinityGraph:
         yield f"{len(groups)} group{'s' if len(groups) > 1 else ''} by {self.measure}: {listed}"
         indices = range(len(self.names))
         known = [
-            (i, j) for i in indices for j in indices if i != j and _is_known(self.help_MM[i][j])
+            (i, j) for i in indices for j in indices if i != j and math.isfinite(self.help_MM[i][j])
         ]
         for i, j in sorted(known, key=lambda pair: -self.help_MM[pair[0]][pair[1]]):
             value = self.help_MM[i][j]
@@ -118,7 +118,7 @@ class AffinityGraph:
         data: dict[str, Any] = asdict(self)
         for key in ("help_MM", "error_MM"):
             data[key] = [
-                [value if _is_known(value) else None for value in row] for row in data[key]
+                [value if math.isfinite(value) else None for value in row] for row in data[key]
             ]
         return json.dumps({**data, "groups": self.groups()}, indent=1, allow_nan=False)
 
@@ -154,7 +154,7 @@ class AffinityGraph:
             xml.SubElement(node, "data", key="group").text = str(group_of[name])
         for teacher, row in zip(self.names, self.help_MM, strict=True):
             for student, value in zip(self.names, row, strict=True):
-                if teacher != student and _is_known(value):
+                if teacher != student and math.isfinite(value):
                     edge = xml.SubElement(graph_element, "edge", source=teacher, target=student)
                     xml.SubElement(edge, "data", key="help").text = repr(value)
         xml.indent(root)
@@ -192,7 +192,7 @@ class AffinityGraph:
     def _mean_help(self, one: Sequence[int], other: Sequence[int]) -> tuple[float, float]:
         """Return the mean help between two groups in both directions, and its standard error."""
         pairs = [(i, j) for i in one for j in other] + [(j, i) for i in one for j in other]
-        known = [(i, j) for i, j in pairs if _is_known(self.help_MM[i][j])]
+        known = [(i, j) for i, j in pairs if math.isfinite(self.help_MM[i][j])]
         if not known:
             return -math.inf, 0.0
         mean = math.fsum(self.help_MM[i][j] for i, j in known) / len(known)
@@ -224,10 +224,6 @@ def build_affinity_graph(
         tuple(tuple(cell[part] for cell in row) for row in cells) for part in (0, 1)
     )
     return AffinityGraph(names, measure, help_MM, error_MM)
-
-
-def _is_known(value: float) -> bool:
-    return math.isfinite(value)
 
 
 def _draw(graph: AffinityGraph, path: Path) -> None:
@@ -263,12 +259,12 @@ def _draw_edges(
     graph: AffinityGraph, axes: Any, position_of: Mapping[str, tuple[float, float]]
 ) -> None:
     max_help = max(
-        (help_value for row in graph.help_MM for help_value in row if _is_known(help_value)),
+        (help_value for row in graph.help_MM for help_value in row if math.isfinite(help_value)),
         default=0.0,
     )
     for teacher, row in zip(graph.names, graph.help_MM, strict=True):
         for student, value in zip(graph.names, row, strict=True):
-            if teacher != student and _is_known(value) and value > 0:
+            if teacher != student and math.isfinite(value) and value > 0:
                 axes.annotate(
                     "",
                     xy=position_of[student],

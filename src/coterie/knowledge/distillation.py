@@ -18,7 +18,7 @@ from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.feature_alignment import fit_linear_map
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
-from coterie.knowledge.transfer_method import LossChange, measure_evidence
+from coterie.knowledge.transfer_method import LossChange, create_update
 
 LOGITS, FEATURES = "logits", "features"
 
@@ -107,16 +107,8 @@ class LabelDistillation:
         """Create an update with the teacher's logits for the shared inputs."""
         with torch.no_grad():
             logits_UC = teacher.predictions(self.pool.inputs_U)
-        return KnowledgeUpdate(
-            teacher.name,
-            teacher.task,
-            self.name,
-            teacher.num_steps,
-            {LOGITS: logits_UC.float()},
-            measure_evidence(teacher),
-            basis=self.pool.digest,
-            classes=teacher.classes,
-        )
+        arrays = {LOGITS: logits_UC.float()}
+        return create_update(teacher, self.name, arrays, self.pool.digest, classes=teacher.classes)
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Reject an update that refers to other inputs or lacks one of the student's classes."""
@@ -193,15 +185,8 @@ class FeatureDistillation:
         """Create an update with the teacher's features for the shared inputs."""
         with torch.no_grad():
             features_UE = teacher.features(self.pool.inputs_U)
-        return KnowledgeUpdate(
-            teacher.name,
-            teacher.task,
-            self.name,
-            teacher.num_steps,
-            {FEATURES: features_UE.float()},
-            measure_evidence(teacher),
-            basis=self.pool.digest,
-        )
+        arrays = {FEATURES: features_UE.float()}
+        return create_update(teacher, self.name, arrays, self.pool.digest)
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Reject an update that refers to other inputs."""

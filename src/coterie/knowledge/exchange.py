@@ -27,7 +27,14 @@ TestUpdates = Callable[[UpdatesByTeacher], AcceptanceResult]  # applies them if 
 
 
 @dataclass(frozen=True)
-class UpdateAccepted:
+class _Event:
+    def fields(self) -> dict[str, Any]:
+        """Return the event's fields for the log, without its kind."""
+        return asdict(self)
+
+
+@dataclass(frozen=True)
+class UpdateAccepted(_Event):
     """A student applied an update. The gain belongs to all updates that were applied together.
 
     >>> print(UpdateAccepted("bob", 40, "ann", "labels", 370, 0.02, 0.01, 0.5).line())
@@ -52,13 +59,9 @@ class UpdateAccepted:
             f"{self.num_bytes:,} bytes"
         )
 
-    def fields(self) -> dict[str, Any]:
-        """Return the event's fields for the log, without its kind."""
-        return asdict(self)
-
 
 @dataclass(frozen=True)
-class UpdateRejected:
+class UpdateRejected(_Event):
     """A student rejected an update.
 
     >>> print(UpdateRejected("bob", 40, "eve", "labels", 9, "it would do harm").line())
@@ -80,13 +83,9 @@ class UpdateRejected:
             f"{self.num_steps}: {self.reason}"
         )
 
-    def fields(self) -> dict[str, Any]:
-        """Return the event's fields for the log, without its kind."""
-        return asdict(self)
-
 
 @dataclass(frozen=True)
-class UpdateStoreFailed:
+class UpdateStoreFailed(_Event):
     """The update store could not be written or read, so the student continues alone.
 
     >>> print(UpdateStoreFailed("bob", 40, "connection refused").line())
@@ -104,10 +103,6 @@ class UpdateStoreFailed:
             f"{self.pupil} could not reach the update store at step {self.num_steps} and trains "
             f"on alone: {self.reason}"
         )
-
-    def fields(self) -> dict[str, Any]:
-        """Return the event's fields for the log, without its kind."""
-        return asdict(self)
 
 
 KnowledgeEvent = UpdateAccepted | UpdateRejected | UpdateStoreFailed

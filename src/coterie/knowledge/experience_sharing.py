@@ -5,7 +5,7 @@ Legend of shape suffixes: B samples of a batch, K samples of an update, T transi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, runtime_checkable
 
@@ -19,7 +19,7 @@ from coterie.knowledge.transfer_method import (
     ExperienceChange,
     LossChange,
     check_rows,
-    measure_evidence,
+    create_update,
     update_of_rows,
 )
 
@@ -60,15 +60,8 @@ class SampleSharing:
         if not len(targets_B):
             raise KnowledgeUpdateError(f"{teacher.name} has no samples to share.")
         chosen_K = draw_balanced(targets_B, self.num_samples, teacher.num_steps)
-        return KnowledgeUpdate(
-            teacher.name,
-            teacher.task,
-            self.name,
-            teacher.num_steps,
-            {INPUTS: inputs_B[chosen_K], TARGETS: targets_B[chosen_K].long()},
-            measure_evidence(teacher),
-            classes=teacher.classes,
-        )
+        arrays = {INPUTS: inputs_B[chosen_K], TARGETS: targets_B[chosen_K].long()}
+        return create_update(teacher, self.name, arrays, classes=teacher.classes)
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Reject samples that have another shape or none of the student's classes."""
@@ -186,7 +179,7 @@ class TransitionSharing:
             name: torch.cat([lesson.arrays[name] for lesson in weighted])
             for name in weighted[0].arrays
         }
-        absorb: Callable[[Mapping[str, Tensor]], None] = _as_replay_student(pupil).absorb
+        absorb = _as_replay_student(pupil).absorb
         return ExperienceChange(lambda: absorb(arrays), self.rehearsal_steps)
 
 

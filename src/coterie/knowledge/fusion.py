@@ -18,7 +18,7 @@ from coterie import combine
 from coterie.errors import CoterieError, KnowledgeUpdateError
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student
-from coterie.knowledge.transfer_method import ParameterChange, measure_evidence
+from coterie.knowledge.transfer_method import ParameterChange, create_update
 from coterie.types import Layout
 
 AggregationFunction = Callable[[Sequence[Tensor], Sequence[float]], Tensor]
@@ -174,10 +174,7 @@ class ParameterFusion:
         shared = self._shared_layout(teacher)
         views = teacher.layout.views(teacher.vector().float())
         arrays = {name: views[name] for name in shared.names}
-        task, num_steps = teacher.task, teacher.num_steps
-        return KnowledgeUpdate(
-            teacher.name, task, self.name, num_steps, arrays, measure_evidence(teacher)
-        )
+        return create_update(teacher, self.name, arrays)
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Reject parameters whose names or shapes differ from the student's."""

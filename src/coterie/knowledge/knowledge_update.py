@@ -95,7 +95,7 @@ class KnowledgeUpdate:
     @property
     def norm(self) -> float:
         """The L2 norm of all float arrays together."""
-        squares = [a.double().square().sum() for a in self.arrays.values() if _is_float(a)]
+        squares = [a.double().square().sum() for a in self.arrays.values() if a.is_floating_point()]
         return math.sqrt(float(sum(squares)))
 
     def to_bytes(self, packing: Packing | None = None) -> bytes:
@@ -112,7 +112,7 @@ class KnowledgeUpdate:
         Returns:
             The bytes, and the residual to pass with the next update.
         """
-        floats = {name: array for name, array in self.arrays.items() if _is_float(array)}
+        floats = {name: array for name, array in self.arrays.items() if array.is_floating_point()}
         if not floats:
             return self._serialize(self.arrays, {}), torch.zeros(0)
         vector_N = torch.cat([array.reshape(-1).float() for array in floats.values()])
@@ -297,10 +297,6 @@ def _unpack_arrays(
     return {name: array for name, array in arrays.items() if name != PACKED_KEY} | unpacked
 
 
-def _is_float(array: Tensor) -> bool:
-    return array.dtype.is_floating_point
-
-
 def _check_name(role: str, name: object) -> None:
     if not isinstance(name, str) or not name or len(name) > MAX_NAME_LEN or not name.isprintable():
         raise KnowledgeUpdateError(
@@ -336,7 +332,7 @@ def _check_array(name: str, array: Tensor) -> None:
             f"The array {name} has the unsupported dtype {array.dtype}. Convert it to one of "
             f"{dtype_names}."
         )
-    if _is_float(array) and not bool(array.isfinite().all()):
+    if array.is_floating_point() and not bool(array.isfinite().all()):
         raise KnowledgeUpdateError(
             f"The array {name} contains NaN or infinity. Check the samples, or lower the learning "
             "rate."

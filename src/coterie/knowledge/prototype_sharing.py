@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import compress
 
 import torch
 from torch import Tensor
@@ -17,7 +18,7 @@ from coterie.errors import KnowledgeUpdateError
 from coterie.knowledge.feature_alignment import fit_procrustes
 from coterie.knowledge.knowledge_update import KnowledgeUpdate
 from coterie.knowledge.student import Student, StudentBatch
-from coterie.knowledge.transfer_method import LossChange, measure_evidence
+from coterie.knowledge.transfer_method import LossChange, create_update
 
 MEANS, COUNTS = "means", "counts"
 
@@ -51,20 +52,9 @@ class PrototypeSharing:
         has_samples_C = count_C > 0
         if not bool(has_samples_C.any()):
             raise KnowledgeUpdateError(f"{teacher.name} has no samples to share.")
-        classes = [
-            name
-            for name, has_samples in zip(teacher.classes, has_samples_C, strict=True)
-            if has_samples
-        ]
-        return KnowledgeUpdate(
-            teacher.name,
-            teacher.task,
-            self.name,
-            teacher.num_steps,
-            {MEANS: means_CD[has_samples_C].float(), COUNTS: count_C[has_samples_C].float()},
-            measure_evidence(teacher),
-            classes=tuple(classes),
-        )
+        classes = tuple(compress(teacher.classes, has_samples_C))
+        arrays = {MEANS: means_CD[has_samples_C].float(), COUNTS: count_C[has_samples_C].float()}
+        return create_update(teacher, self.name, arrays, classes=classes)
 
     def check(self, lesson: KnowledgeUpdate, pupil: Student) -> None:
         """Reject an update that is malformed or has no class in common with the student."""

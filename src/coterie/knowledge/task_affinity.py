@@ -93,8 +93,7 @@ def cross_loss_row(
         JobError: If the student has no samples.
     """
     row: AffinityRow = {}
-    own_knowledge = measure_knowledge(pupil, pupil.predictions, pupil.classes)
-    if own_knowledge is not None:
+    if own_knowledge := measure_knowledge(pupil, pupil.predictions, pupil.classes):
         row[pupil.name] = own_knowledge
     local_params_N = pupil.vector()
     mismatched: list[KnowledgeUpdate] = []
@@ -105,14 +104,12 @@ def cross_loss_row(
                 mismatched.append(lesson)
                 continue
             _load_parameters(lesson, pupil)
-            found = _relative_knowledge(pupil, pupil_losses, pupil.predictions, pupil.classes)
-            if found is not None:
+            if found := _relative_knowledge(pupil, pupil_losses, pupil.predictions, pupil.classes):
                 row[lesson.teacher] = found
     finally:
         pupil.place(local_params_N)
     for lesson in mismatched:
-        found = _knowledge_of_peer(pupil, lesson, peer) if peer is not None else None
-        if found is not None:
+        if peer is not None and (found := _knowledge_of_peer(pupil, lesson, peer)):
             row[lesson.teacher] = found
     return row
 

@@ -236,8 +236,7 @@ class ToyStudent:
 
     def vector(self) -> Tensor:
         """Return a flat copy of the parameters."""
-        with torch.no_grad():
-            return torch.cat([p.detach().reshape(-1) for p in self._parameters])
+        return torch.cat([p.detach().reshape(-1) for p in self._parameters])
 
     def place(self, vector_N: Tensor) -> None:
         """Set the parameters from a flat vector."""
@@ -253,7 +252,8 @@ class ToyStudent:
 
     def predictions(self, inputs_B: Tensor) -> Tensor:
         """Return the logits, with shape (B, C)."""
-        return self._predict(self.features(inputs_B))
+        features_BD = self.features(inputs_B)
+        return self.course.method.predictions(self.model["head"], features_BD, self._class_means)
 
     def examples(self) -> tuple[Tensor, Tensor]:
         """Return all training inputs and their class indices."""
@@ -352,9 +352,6 @@ class ToyStudent:
             (auxiliary_loss(self, batch) for auxiliary_loss in self._auxiliary_losses.values()),
             start=own_loss,
         )
-
-    def _predict(self, features_BD: Tensor) -> Tensor:
-        return self.course.method.predictions(self.model["head"], features_BD, self._class_means)
 
     def _class_means(self) -> Tensor:
         if self._cached_means is None:  # expensive, and constant until the next step

@@ -17,8 +17,7 @@ def update_of_rows(
     teacher: Student, method: str, rows: Mapping[str, Tensor], max_bytes: int | None
 ) -> KnowledgeUpdate:
     """Create an update from as many leading rows as fit into `max_bytes`, including the header."""
-    source = (teacher.name, teacher.task, method, teacher.num_steps)
-    update = KnowledgeUpdate(*source, rows, measure_evidence(teacher), _basis_of(teacher))
+    update = create_update(teacher, method, rows, _basis_of(teacher))
     if max_bytes is None or (num_bytes := len(update.to_bytes())) <= max_bytes:
         return update
     header_bytes = num_bytes - sum(array.nbytes for array in rows.values())
@@ -143,8 +142,17 @@ class TransferMethod(Protocol):
         """
 
 
-def measure_evidence(teacher: Student) -> Evidence:
-    """Return the teacher's number of samples and its mean held-out utility."""
+def create_update(
+    teacher: Student,
+    method: str,
+    arrays: Mapping[str, Tensor],
+    basis: str = "",
+    classes: tuple[str, ...] = (),
+) -> KnowledgeUpdate:
+    """Create an update whose evidence is the teacher's samples and its mean held-out utility."""
     utility_S = teacher.held_out()
     utility = float(utility_S.mean()) if utility_S.numel() else None
-    return Evidence(float(teacher.num_samples), utility)
+    evidence = Evidence(float(teacher.num_samples), utility)
+    return KnowledgeUpdate(
+        teacher.name, teacher.task, method, teacher.num_steps, arrays, evidence, basis, classes
+    )

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
 import sys
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from coterie.config.fields import CallableRef
 from coterie.config.use_spec import UseSpec
 from coterie.data.arrays import TensorSpec
 from coterie.data.images import ImageTransform, convert_image, decode_image
@@ -40,7 +36,7 @@ from coterie.serving.sentence_embeddings import SentenceEncoder, TextSettings
 from coterie.serving.source import Source
 from coterie.tasks.data_signature import INPUT, find_image_modes, find_transform
 from coterie.tasks.kinds import from_spec
-from coterie.tasks.references import instantiate, resolve
+from coterie.tasks.references import resolve_function
 
 TEXT, TEXT_PAIR = "text", "text_pair"  # as in the pipelines of transformers
 TEXTS = (TensorSpec(INPUT, "BYTES", (-1,), "text"),)
@@ -58,7 +54,7 @@ def choose_preprocessing(
     modes: tuple[str, ...] = ()
     if use.transform is not None:
         assert use.raw_content is not None  # guaranteed by the validator of UseSpec
-        transform, content = make_transform(use.transform, source.root), use.raw_content
+        transform, content = resolve_function(use.transform, source.root), use.raw_content
         shape = (-1,) * len(input_shape) if use.columns is None else (len(use.columns),)
     elif signature.content and use.tokenizer is None:
         transform, modes = _transform_of_data(source)
@@ -73,19 +69,6 @@ def choose_preprocessing(
         modes = (use.image_mode,) if use.image_mode else modes
         transform = ImageTransform(transform, modes, input_shape)
     return transform_samples(transform, content, shape)
-
-
-def make_transform(ref: CallableRef, root: str | Path) -> SampleTransform:
-    """Return the function that a reference names, or an instance if it names a class.
-
-    >>> make_transform(CallableRef(call="builtins:round", kwargs={"ndigits": 1}), ".")(0.31)
-    0.3
-    """
-    target: Any = resolve(ref, root)
-    if inspect.isclass(target):
-        made: SampleTransform = instantiate(ref, root)
-        return made
-    return functools.partial(target, **ref.kwargs) if ref.kwargs else target
 
 
 def _transform_of_data(source: Source) -> tuple[SampleTransform, tuple[str, ...]]:

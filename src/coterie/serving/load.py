@@ -74,9 +74,8 @@ def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signat
             case SeparateSpec():
                 raise JobError("This run has several separate tasks. Name one of them as RUN/TASK.")
             case MultiSpec():
-                return load_weights(
-                    _build_network(spec, root, weights), _without(weights, "balance.")
-                )
+                network = {n: v for n, v in weights.items() if not n.startswith("balance.")}
+                return load_weights(_build_network(spec, root, weights), network)
             case ClustersSpec():
                 samples = _stand_in_samples(weights, signature)
                 return load_weights(instantiate(spec.model, root, samples), weights)
@@ -103,8 +102,10 @@ def load_weights(module: nn.Module, weights: Weights) -> nn.Module:
 def fitting_weights(module: nn.Module, weights: Weights) -> Weights:
     """Rename weights to the module's own keys, or raise `CheckpointError` on a mismatch."""
     own_state = module.state_dict(keep_vars=True)
-    fitting = [weights, *(_without_prefix(weights, prefix) for prefix in WRAPPER_PREFIXES)]
-    fitting = [_with_shared(each, own_state) for each in fitting]
+    fitting = (
+        _with_shared({name.removeprefix(prefix): v for name, v in weights.items()}, own_state)
+        for prefix in ("", *WRAPPER_PREFIXES)
+    )
     found = next((each for each in fitting if not find_difference(own_state, each)), None)
     if found is None:
         raise CheckpointError(
@@ -139,14 +140,6 @@ def _with_shared(weights: Weights, own_state: Weights) -> Weights:
     stored = {id(own): weights[name] for name, own in own_state.items() if name in weights}
     shared = {name: stored[id(own)] for name, own in own_state.items() if id(own) in stored}
     return {**shared, **weights}
-
-
-def _without(weights: Weights, prefix: str) -> dict[str, Tensor]:
-    return {name: values for name, values in weights.items() if not name.startswith(prefix)}
-
-
-def _without_prefix(weights: Weights, prefix: str) -> dict[str, Tensor]:
-    return {name.removeprefix(prefix): values for name, values in weights.items()}
 
 
 @dataclass(frozen=True)

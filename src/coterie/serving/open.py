@@ -192,12 +192,8 @@ def _input_shape(part: nn.Module) -> tuple[int, ...] | None:
     match part:
         case nn.Linear():
             return (part.in_features,)
-        case nn.Conv1d():
-            return (part.in_channels, -1)
-        case nn.Conv2d():
-            return (part.in_channels, -1, -1)
-        case nn.Conv3d():
-            return (part.in_channels, -1, -1, -1)
+        case nn.Conv1d() | nn.Conv2d() | nn.Conv3d():
+            return (part.in_channels, *(-1 for _ in part.kernel_size))
         case nn.RNNBase():
             return (-1, part.input_size)
         case nn.Embedding():

@@ -117,9 +117,7 @@ def _softmax(logits_BC: NDArray[Any]) -> NDArray[np.float64]:
     with np.errstate(invalid="ignore"):
         shifted_BC = logits_BC.astype(np.float64) - logits_BC.max(axis=1, keepdims=True)
     exponentials_BC = np.exp(shifted_BC)
-    probabilities_BC: NDArray[np.float64] = exponentials_BC / exponentials_BC.sum(
-        axis=1, keepdims=True
-    )
+    probabilities_BC: NDArray[np.float64] = exponentials_BC / exponentials_BC.sum(1, keepdims=True)
     return probabilities_BC
 
 

@@ -19,9 +19,9 @@ from torch.utils.data import ConcatDataset, Subset, TensorDataset
 from coterie.config.job import Job
 from coterie.data.datasets import is_raw
 from coterie.errors import UserCodeError, quoted
-from coterie.serving.choose_preprocessing import make_transform
 from coterie.tasks.base import NamedTask
 from coterie.tasks.kinds import from_spec
+from coterie.tasks.references import resolve_function
 
 Transform = Callable[[Any], Any]
 
@@ -67,7 +67,7 @@ def transform_of(job: Job, task: NamedTask | None = None) -> Transform | None:
     if callable(given) and not isinstance(given, type):
         function: Transform = given
         return function
-    return make_transform(use.transform, job.root) if use and use.transform else None
+    return resolve_function(use.transform, job.root) if use and use.transform else None
 
 
 def with_transformed_tables(task: NamedTask, transform: Transform | None) -> NamedTask:

@@ -118,7 +118,5 @@ class Source:
         """Return the version that `weights` would find, without reading the weights."""
         if self.is_run:
             return newest_run_version(self.path, step, self.learner, self.task)
-        newest = max(
-            (p for p in [self.path, *self.path.glob("*")]), key=lambda p: p.stat().st_mtime
-        )
-        return str(int(newest.stat().st_mtime))
+        newest = max(path.stat().st_mtime for path in (self.path, *self.path.glob("*")))
+        return str(int(newest))

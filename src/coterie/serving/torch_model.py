@@ -155,15 +155,12 @@ def _find_tensors(value: Any, only_tensors: bool = False) -> list[tuple[tuple[st
 
 def as_array(output: Tensor) -> NDArray[Any]:
     """Convert an output to an array that the protocols support. Complex numbers become pairs."""
-    array: NDArray[Any]
     if output.dtype in PLAIN_DTYPES:
         try:
-            array = output.cpu().numpy()
+            return output.cpu().numpy()
         except (TypeError, RuntimeError):  # such as for a sparse tensor
-            array = as_plain_tensor(output).numpy(force=True)
-    else:
-        array = as_plain_tensor(output).numpy(force=True)
-    return array
+            return as_plain_tensor(output).numpy(force=True)
+    return as_plain_tensor(output).numpy(force=True)
 
 
 def as_plain_tensor(output: Tensor) -> Tensor:

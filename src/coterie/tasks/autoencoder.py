@@ -5,7 +5,7 @@ Legend of shape suffixes: B samples of a batch, S test samples.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -78,7 +78,6 @@ class Autoencoder(DatasetTask):
     anomalies: DatasetSource | None = None
     error: ErrorFunction = squared_error
     collate: Collate | None = None
-    args: Mapping[str, Any] = field(init=False, repr=False)
     train_samples: UnlabelledSamples = field(init=False, repr=False)
     held_out: UnlabelledSamples = field(init=False, repr=False)
     anomaly_samples: UnlabelledSamples | None = field(init=False, repr=False)

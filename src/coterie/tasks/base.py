@@ -154,6 +154,7 @@ class DatasetTask(abc.ABC):
     """
 
     __dataclass_fields__: ClassVar[dict[str, dataclasses.Field[Any]]]
+    args: Mapping[str, Any] = dataclasses.field(init=False, repr=False)  # as in `NamedTask`
     train_samples: Sized = dataclasses.field(init=False, repr=False)
     use: Mapping[str, Any] | None = None
 

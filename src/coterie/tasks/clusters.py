@@ -6,9 +6,9 @@ clusters.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Protocol, cast, runtime_checkable
+from typing import ClassVar, Protocol, cast, runtime_checkable
 
 import torch
 import torch.nn.functional as F
@@ -283,7 +283,6 @@ class Clusters(DatasetTask):
     test: DatasetSource
     labelled: DatasetSource | None = None
     collate: Collate | None = None
-    args: Mapping[str, Any] = field(init=False, repr=False)
     train_samples: UnlabelledSamples = field(init=False, repr=False)
     held_out: UnlabelledSamples = field(init=False, repr=False)
     labelled_samples: UnlabelledSamples | None = field(init=False, repr=False)

@@ -6,9 +6,9 @@ Legend of shape suffixes: B samples of a batch, V = 2B views, E features.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from typing import ClassVar
 
 import torch
 import torch.nn.functional as F
@@ -119,7 +119,6 @@ class Contrastive(DatasetTask):
     group: int | None = None
     labelled: DatasetSource | None = None
     collate: Collate | None = None
-    args: Mapping[str, Any] = field(init=False, repr=False)
     train_samples: UnlabelledSamples = field(init=False, repr=False)
     held_out: UnlabelledSamples = field(init=False, repr=False)
     labelled_samples: UnlabelledSamples | None = field(init=False, repr=False)

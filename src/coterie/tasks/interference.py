@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 import torch
@@ -104,11 +105,11 @@ def interference(
         batches = [task.sample(model, rng, size) for _ in range(num_batches)]
         for length in (reach * SHORTER**number for number in range(MAX_SHORTENINGS + 1)):
             effects = [_effects(task, model, batch, length) for batch in batches]
-            gains = [gain for _, gain in effects]
-            if not (torch.stack(gains).nanmean(0).diagonal() < 0).any():
+            cosines, gains = map(torch.stack, zip(*effects, strict=True))
+            if not (gains.nanmean(0).diagonal() < 0).any():
                 break
-    cosines = [cosine for cosine, _ in effects]
-    return Interference(tuple(task.tasks), _mean(cosines), _mean(gains), _standard_error(gains))
+    matrices = cosines.nanmean(0), gains.nanmean(0), _standard_error(gains)
+    return Interference(tuple(task.tasks), *(tuple(map(tuple, m.tolist())) for m in matrices))
 
 
 def _effects(
@@ -122,8 +123,10 @@ def _effects(
     gradients = {name: _flat_gradient(loss, trunk) for name, loss in losses.items()}
     gain = {}
     for name, gradient_N in gradients.items():
-        with _TrialStep(trunk, gradient_N, reach) as has_moved, torch.no_grad():
-            losses_after = task.parts(model, groups, batch.size) if has_moved else task_losses
+        losses_after = task_losses
+        if gradient_N.norm():
+            with torch.no_grad(), _trial_step(trunk, gradient_N, reach):
+                losses_after = task.parts(model, groups, batch.size)
         gain[name] = {
             other: 1 - float(losses_after[other].loss / losses[other].detach()) for other in losses
         }
@@ -131,30 +134,20 @@ def _effects(
     return _to_tensor(task, cosine), _to_tensor(task, gain)
 
 
-class _TrialStep:
-    """Moves the trunk along a gradient, and restores it exactly afterwards."""
-
-    def __init__(self, trunk: list[nn.Parameter], direction_N: Tensor, reach: float) -> None:
-        self.trunk, self.direction_N, self.reach = trunk, direction_N, reach
-        self.saved_parameters = [p.detach().clone() for p in trunk]
-
-    def __enter__(self) -> bool:
-        direction_norm = float(self.direction_N.norm())
-        if not direction_norm:
-            return False
-        trunk_norm = float(torch.cat([p.reshape(-1) for p in self.saved_parameters]).norm())
-        parts = self.direction_N.split_with_sizes([p.numel() for p in self.trunk])
-        with torch.no_grad():
-            for parameter, part in zip(self.trunk, parts, strict=True):
-                parameter.sub_(
-                    part.view_as(parameter), alpha=self.reach * trunk_norm / direction_norm
-                )
-        return True
-
-    def __exit__(self, *_: object) -> None:
-        with torch.no_grad():
-            for parameter, saved in zip(self.trunk, self.saved_parameters, strict=True):
-                parameter.copy_(saved)
+@contextmanager
+def _trial_step(trunk: list[nn.Parameter], direction_N: Tensor, reach: float) -> Iterator[None]:
+    """Move the trunk along a gradient, and restore it exactly afterwards."""
+    saved = [parameter.detach().clone() for parameter in trunk]
+    trunk_norm = float(torch.cat([p.reshape(-1) for p in saved]).norm())
+    length = reach * trunk_norm / float(direction_N.norm())
+    parts = direction_N.split_with_sizes([p.numel() for p in trunk])
+    try:
+        for parameter, part in zip(trunk, parts, strict=True):
+            parameter.sub_(part.view_as(parameter), alpha=length)
+        yield
+    finally:
+        for parameter, value in zip(trunk, saved, strict=True):
+            parameter.copy_(value)
 
 
 def _flat_gradient(loss: Tensor, trunk: list[nn.Parameter]) -> Tensor:
@@ -170,30 +163,15 @@ def _cosines(gradients: Mapping[str, Tensor], gradient_N: Tensor) -> dict[str, f
 
 
 def _to_tensor(task: MultiTask, found: Mapping[str, Mapping[str, float]]) -> Tensor:
-    nan = float("nan")
-    return torch.tensor(
-        [
-            [found.get(row_task, {}).get(column_task, nan) for column_task in task.tasks]
-            for row_task in task.tasks
-        ],
-        dtype=torch.float64,
-    )
+    rows = [[found.get(i, {}).get(j, math.nan) for j in task.tasks] for i in task.tasks]
+    return torch.tensor(rows, dtype=torch.float64)
 
 
-def _mean(matrices: Sequence[Tensor]) -> TaskMatrix:
-    return _to_tuples(torch.stack(list(matrices)).nanmean(0))
-
-
-def _standard_error(matrices: Sequence[Tensor]) -> TaskMatrix:
+def _standard_error(stacked: Tensor) -> Tensor:
     """Compute the standard error of the mean, which is NaN for a single batch."""
-    stacked = torch.stack(list(matrices))
     num_batches = stacked.isfinite().sum(0)
     squared_deviation = (stacked - stacked.nanmean(0)).square().nansum(0)
-    return _to_tuples((squared_deviation / (num_batches * (num_batches - 1))).sqrt())
-
-
-def _to_tuples(matrix: Tensor) -> TaskMatrix:
-    return tuple(map(tuple, matrix.tolist()))
+    return (squared_deviation / (num_batches * (num_batches - 1))).sqrt()
 
 
 def _format_row(label: str, cells: Sequence[str], widths: Sequence[int]) -> str:

@@ -260,11 +260,8 @@ def _check_is_trained_plainly(model: Any, keras: Any) -> None:
     for method in STEP_METHODS:
         if getattr(type(model), method) is not getattr(keras.Model, method):
             raise JobError(
-                (
-                    f"{type(model).__name__} overrides {method}(), which Coterie would not call. "
-                    "Add extra losses with add_loss(), or "
-                )
-                + own_loop
+                f"{type(model).__name__} overrides {method}(), which Coterie would not call. "
+                f"Add extra losses with add_loss(), or {own_loop}"
             )
     if model.dtype_policy.name == "mixed_float16":
         raise JobError(

@@ -8,6 +8,7 @@ import json
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar, cast
 
+from pydantic import BaseModel
 from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
@@ -27,7 +28,7 @@ from coterie.config.task_specs import (
 )
 from coterie.errors import JobError, UserCodeError, quoted
 from coterie.machine.torch_device import fork_random_state
-from coterie.tasks.autoencoder import Autoencoder, squared_error
+from coterie.tasks.autoencoder import Autoencoder
 from coterie.tasks.base import HeadTask, IndexedTask, NamedTask
 from coterie.tasks.clusters import Clusters
 from coterie.tasks.collecting import collector_of
@@ -36,13 +37,20 @@ from coterie.tasks.contrastive import Contrastive
 from coterie.tasks.lightning import Lightning
 from coterie.tasks.multitask import MultiTask, UnfitTask
 from coterie.tasks.prototypes import Prototypes
-from coterie.tasks.references import instantiate, remedy_for, resolve
+from coterie.tasks.references import instantiate, remedy_for, resolve, resolve_function
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.supervised import Supervised
-from coterie.tasks.views import by_shape
 from coterie.tasks.weighing import Balance, GradientConflictRule, LossWeighting
 
 T = TypeVar("T", bound=NamedTask)
+DATASET_TASKS: dict[type[BaseModel], Callable[..., NamedTask]] = {
+    TaskSpec: Supervised,
+    AutoencoderSpec: Autoencoder,
+    ContrastiveSpec: Contrastive,
+    ClustersSpec: Clusters,
+    LightningSpec: Lightning,
+    PrototypesSpec: Prototypes,
+}
 
 
 def from_spec(
@@ -79,28 +87,12 @@ def from_spec(
 
 def from_spec_on(name: str, spec: AnySpec, root: str, train: Any, test: Any) -> NamedTask:
     """Build a supervised or autoencoder task on the given datasets instead of the job's."""
-    if isinstance(spec, AutoencoderSpec):
-        return _build_autoencoder(
-            name, spec, root, lambda ref: train if ref is spec.train else test
-        )
-    assert isinstance(spec, TaskSpec)
-    return _build_supervised(name, spec, root, lambda ref: train if ref is spec.train else test)
+    assert isinstance(spec, TaskSpec | AutoencoderSpec)
+    return _build_on_datasets(name, spec, root, lambda ref: train if ref is spec.train else test)
 
 
 def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
     match spec:
-        case TaskSpec():
-            return _build_supervised(name, spec, root, functools.partial(instantiate, root=root))
-        case AutoencoderSpec():
-            return _build_autoencoder(name, spec, root, functools.partial(instantiate, root=root))
-        case ContrastiveSpec():
-            return _build_contrastive(name, spec, root)
-        case ClustersSpec():
-            return _build_clusters(name, spec, root)
-        case LightningSpec():
-            return _build_lightning(name, spec, root)
-        case PrototypesSpec():
-            return _build_prototypes(name, spec, root, functools.partial(instantiate, root=root))
         case MultiSpec():
             return _build_multitask(name, spec, root)
         case ReinforcementSpec():
@@ -110,88 +102,32 @@ def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
                 f"{name}: This needs a single task, but the job has separate tasks with their own "
                 "models."
             )
+    return _build_on_datasets(name, spec, root, functools.partial(instantiate, root=root))
 
 
-def _build_supervised(
-    name: str, spec: TaskSpec, root: str, load_dataset: Callable[[CallableRef], Any]
-) -> Supervised:
-    return Supervised(
-        name,
-        model_source(spec.model, root),
-        load_dataset(spec.train),
-        load_dataset(spec.test),
-        _resolve_function(spec.loss, root),
-        metrics={key: _resolve_function(ref, root) for key, ref in spec.metrics.items()},
-        collate=_resolve_function(spec.collate, root),
-        predict=_resolve_function(spec.predict, root),
-        weight=_resolve_function(spec.weight, root),
-    )
+def _build_on_datasets(
+    name: str, spec: AnySpec, root: str, load_dataset: Callable[[CallableRef], Any]
+) -> NamedTask:
+    """Build a task whose arguments have the same names as the keys of its section."""
 
+    def argument(key: str, value: Any) -> Any:
+        match key:
+            case "model" if isinstance(spec, ClustersSpec):  # It is called with initial samples.
+                return functools.partial(instantiate, value, root)
+            case "model" | "head":
+                return model_source(value, root)
+            case "train" | "test":
+                return load_dataset(value)
+            case "anomalies" | "labelled":
+                return instantiate(value, root)
+            case "metrics" if isinstance(spec, TaskSpec):
+                return {metric: resolve_function(ref, root) for metric, ref in value.items()}
+        return resolve_function(value, root) if isinstance(value, CallableRef) else value
 
-def _build_autoencoder(
-    name: str, spec: AutoencoderSpec, root: str, load_dataset: Callable[[CallableRef], Any]
-) -> Autoencoder:
-    return Autoencoder(
-        name,
-        model_source(spec.model, root),
-        load_dataset(spec.train),
-        load_dataset(spec.test),
-        anomalies=instantiate(spec.anomalies, root) if spec.anomalies else None,
-        error=_resolve_function(spec.error, root) if spec.error else squared_error,
-        collate=_resolve_function(spec.collate, root),
-    )
-
-
-def _build_contrastive(name: str, spec: ContrastiveSpec, root: str) -> Contrastive:
-    return Contrastive(
-        name,
-        model_source(spec.model, root),
-        instantiate(spec.train, root),
-        instantiate(spec.test, root),
-        views=_resolve_function(spec.views, root) if spec.views else by_shape,
-        head=model_source(spec.head, root) if spec.head else None,
-        temperature=spec.temperature,
-        group=spec.group,
-        labelled=instantiate(spec.labelled, root) if spec.labelled else None,
-        collate=_resolve_function(spec.collate, root),
-    )
-
-
-def _build_clusters(name: str, spec: ClustersSpec, root: str) -> Clusters:
-    return Clusters(
-        name,
-        functools.partial(instantiate, spec.model, root),
-        instantiate(spec.train, root),
-        instantiate(spec.test, root),
-        labelled=instantiate(spec.labelled, root) if spec.labelled else None,
-        collate=_resolve_function(spec.collate, root),
-    )
-
-
-def _build_lightning(name: str, spec: LightningSpec, root: str) -> Lightning:
-    return Lightning(
-        name,
-        model_source(spec.model, root),
-        instantiate(spec.train, root),
-        instantiate(spec.test, root),
-        metrics=spec.metrics,
-        collate=_resolve_function(spec.collate, root),
-    )
-
-
-def _build_prototypes(
-    name: str, spec: PrototypesSpec, root: str, load_dataset: Callable[[CallableRef], Any]
-) -> Prototypes:
-    return Prototypes(
-        name,
-        model_source(spec.model, root),
-        load_dataset(spec.train),
-        load_dataset(spec.test),
-        ways=spec.ways,
-        shots=spec.shots,
-        temperature=spec.temperature,
-        collate=_resolve_function(spec.collate, root),
-    )
+    section = next(each for each in DATASET_TASKS if isinstance(spec, each))
+    values = {key: getattr(spec, key) for key in section.model_fields if key not in ("kind", "use")}
+    arguments = {key: argument(key, value) for key, value in values.items() if value is not None}
+    return DATASET_TASKS[section](name, **arguments)
 
 
 def reinforcement_task(name: str, spec: ReinforcementSpec, root: str) -> ReinforcementTask:
@@ -227,9 +163,7 @@ def _build_multitask(name: str, spec: MultiSpec, root: str) -> MultiTask:
 
     def build_head(each: str, part: HeadSpec) -> HeadTask | UnfitTask:
         try:
-            if isinstance(part, TaskSpec):
-                return _build_supervised(each, part, root, instantiate_once)
-            return _build_prototypes(each, part, root, instantiate_once)
+            return cast("HeadTask", _build_on_datasets(each, part, root, instantiate_once))
         except JobError as error:
             return UnfitTask(each, str(error))
 
@@ -335,12 +269,3 @@ def _find_problem(task: MultiTask, name: str) -> str:
     except JobError as error:
         return str(error).removeprefix(f"{name}: ")
     return ""
-
-
-def _resolve_function(ref: CallableRef | None, root: str) -> Any:
-    if ref is None:
-        return None
-    target = resolve(ref, root)
-    if isinstance(target, type):
-        return instantiate(ref, root)
-    return functools.partial(target, **ref.kwargs) if ref.kwargs else target

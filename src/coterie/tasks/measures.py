@@ -48,9 +48,7 @@ def adjusted_mutual_information(found_S: Tensor, true_S: Tensor) -> float:
     table_KC = table_KC.view(num_found, num_true).double()
     sizes_K, sizes_C, num = table_KC.sum(1), table_KC.sum(0), float(len(found_S))
     entropy = (_entropy(sizes_K / num) + _entropy(sizes_C / num)) / 2
-    mutual_information = (
-        _entropy(sizes_K / num) + _entropy(sizes_C / num) - _entropy(table_KC / num)
-    )
+    mutual_information = 2 * entropy - _entropy(table_KC / num)
     if num_found == num_true == 1 or num_found == num_true == num:
         return 1.0  # one group, or one per sample: the groupings are equal
     expected = _expected_mutual_info(sizes_K, sizes_C, num)

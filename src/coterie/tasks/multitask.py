@@ -10,8 +10,8 @@ import math
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext
-from dataclasses import dataclass, field, replace
-from itertools import accumulate
+from dataclasses import dataclass, replace
+from itertools import accumulate, compress
 from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
 import torch
@@ -153,19 +153,13 @@ def bind_to_columns(task: HeadTask | UnfitTask, tables: dict[Any, Table]) -> Hea
 
 def collect_sources(tasks: Mapping[str, HeadTask]) -> Iterator[SampleSource]:
     """Yield the private datasets and shared tables in the order of the tasks."""
-    seen_tables: list[Table] = []
+    tables = {n: t.train.table for n, t in tasks.items() if isinstance(t.train, TableColumn)}
     for name, task in tasks.items():
-        if not isinstance(task.train, TableColumn):
+        sharing = tuple(other for other, table in tables.items() if table is tables.get(name))
+        if not sharing:
             yield SampleSource(task.num_train, (name,), None)
-        elif not any(task.train.table is table for table in seen_tables):
-            table = task.train.table
-            seen_tables.append(table)
-            sharing = [
-                other_name
-                for other_name, other_task in tasks.items()
-                if isinstance(other_task.train, TableColumn) and other_task.train.table is table
-            ]
-            yield SampleSource(len(table), tuple(sharing), table)
+        elif name == sharing[0]:
+            yield SampleSource(len(tables[name]), sharing, tables[name])
 
 
 class SourceBatch(NamedTuple):
@@ -251,13 +245,7 @@ def find_non_finite(losses: Mapping[str, TaskLoss]) -> list[str]:
     if not losses:
         return []
     finite_M = torch.stack([task_loss.loss.detach() for task_loss in losses.values()]).isfinite()
-    if bool(finite_M.all()):
-        return []
-    return [
-        name
-        for name, is_task_finite in zip(losses, finite_M.tolist(), strict=True)
-        if not is_task_finite
-    ]
+    return list(compress(losses, (~finite_M).tolist()))
 
 
 def drop_answers(groups: Sequence[SourceBatch], names: Collection[str]) -> list[SourceBatch]:
@@ -329,7 +317,6 @@ class MultiTask(DatasetTask):
     sources: tuple[SampleSource, ...]
     place: TaskOwners
     left_out: Mapping[str, str]  # reasons by task
-    args: Mapping[str, Any] = field(repr=False)  # recreates the task in other processes
 
     def __init__(
         self,
@@ -348,16 +335,16 @@ class MultiTask(DatasetTask):
         left_out = {each.name: each.reason for each in resolved if isinstance(each, UnfitTask)}
         usable = {each.name: each for each in resolved if not isinstance(each, UnfitTask)}
         check_any_remaining(name, usable, left_out)
-        values = {
-            "name": name,
-            "trunk": trunk,
-            "tasks": usable,
-            "balance": resolve_balance(drop_left_out(balance, left_out)),
-            "sources": tuple(collect_sources(usable)),
-            "place": drop_left_out(place, left_out),
-            "left_out": left_out,
-            "use": use,
-            "args": {
+        self._set_fields(
+            name=name,
+            trunk=trunk,
+            tasks=usable,
+            balance=resolve_balance(drop_left_out(balance, left_out)),
+            sources=tuple(collect_sources(usable)),
+            place=drop_left_out(place, left_out),
+            left_out=left_out,
+            use=use,
+            args={
                 "trunk": trunk,
                 "tasks": {task.name: task for task in tasks},
                 **dict.fromkeys(("train", "test")),  # each task has its own
@@ -366,8 +353,7 @@ class MultiTask(DatasetTask):
                 "priority": dict(priority or {}),
                 "use": use,
             },
-        }
-        self._set_fields(**values)
+        )
         check_owners(self.place, self.sources, self.balance)
         if not isinstance(self.balance, GradientConflictRule):
             self.balance.memory(tuple(usable))  # refuses weights of unknown tasks
@@ -494,10 +480,7 @@ class MultiTask(DatasetTask):
         return self._compute_losses(model, groups, encode_separately, size)
 
     def _finite_losses(
-        self,
-        model: MultiTaskNet,
-        batch: Batch,
-        encode: Encode,
+        self, model: MultiTaskNet, batch: Batch, encode: Encode
     ) -> tuple[Sequence[SourceBatch], dict[str, TaskLoss]]:
         """Return the groups and losses of the tasks whose loss is finite.
 

@@ -13,7 +13,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
 from torch.utils.data import IterableDataset, get_worker_info
 
 from coterie.errors import JobError
@@ -23,7 +22,19 @@ from coterie.tasks.samples import MapStyle, resolve_dataset
 SampleTransform = Callable[[Any], Any]
 
 
-class Transformed:
+class _EpochAware:
+    """A dataset whose epoch is in shared memory, so that persistent DataLoader workers see it."""
+
+    def __init__(self) -> None:
+        self._data_epoch = torch.zeros((), dtype=torch.int64)
+        self._data_epoch.share_memory_()  # type: ignore[no-untyped-call]
+
+    def set_epoch(self, data_epoch: int) -> None:
+        """Set the epoch of index 0, for loaders that index every epoch from 0."""
+        self._data_epoch.fill_(data_epoch)
+
+
+class Transformed(_EpochAware):
     """A dataset with a random augmentation that is seeded by the sample and the epoch.
 
     A sample is augmented identically on every agent, and differently in each epoch.
@@ -42,7 +53,7 @@ class Transformed:
 
     def __init__(self, dataset: MapStyle, transform: SampleTransform, seed: int = 0) -> None:
         self.dataset, self.transform, self.seed = dataset, transform, seed
-        self._data_epoch = _shared_number()
+        super().__init__()
 
     def __len__(self) -> int:
         return len(self.dataset)
@@ -54,17 +65,6 @@ class Transformed:
             if isinstance(sample, tuple | list):
                 return type(sample)([self.transform(sample[0]), *sample[1:]])
             return self.transform(sample)
-
-    def set_epoch(self, data_epoch: int) -> None:
-        """Set the epoch of index 0, for loaders that index every epoch from 0."""
-        self._data_epoch.fill_(data_epoch)
-
-
-def _shared_number() -> Tensor:
-    """Create a zero in shared memory, so that persistent DataLoader workers see its changes."""
-    number = torch.zeros((), dtype=torch.int64)
-    number.share_memory_()  # type: ignore[no-untyped-call]
-    return number
 
 
 @contextmanager
@@ -90,7 +90,7 @@ def seeded_rng(*seed_parts: int) -> Iterator[None]:
         random.setstate(saved_states[2])
 
 
-class Streamed:
+class Streamed(_EpochAware):
     """A map-style view of a stream. Every agent reads the whole stream and keeps its own samples.
 
     Reading an earlier index restarts the stream. If the stream has a method `set_epoch`, as those
@@ -120,7 +120,7 @@ class Streamed:
             raise JobError(f"`num_samples` must be at least 1, but is {num_samples}.")
         self.stream = stream
         self._num_samples = num_samples
-        self._data_epoch = _shared_number()
+        super().__init__()
         self._iterator: Iterator[Any] | None = None
         self._current_epoch = self._num_read = 0  # the position of the iterator
 
@@ -148,10 +148,6 @@ class Streamed:
     def __getitems__(self, indices: Sequence[int]) -> list[Any]:
         found = {index: self[index] for index in sorted(set(indices))}
         return [found[index] for index in indices]
-
-    def set_epoch(self, data_epoch: int) -> None:
-        """Set the epoch of index 0, for loaders that index every epoch from 0."""
-        self._data_epoch.fill_(data_epoch)
 
     def _restart(self, data_epoch: int) -> None:
         worker = get_worker_info()

@@ -7,7 +7,7 @@ classes.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
@@ -26,7 +26,7 @@ from coterie.tasks.samples import (
     DatasetSource,
     MapStyle,
     ModelSource,
-    batches,
+    UnlabelledSamples,
     built,
     device_of,
     eval_mode,
@@ -77,7 +77,6 @@ class Prototypes(DatasetTask):
     shots: int = 2
     temperature: float = 20.0
     collate: Collate | None = None
-    args: Mapping[str, Any] = field(init=False, repr=False)
     train_samples: MapStyle = field(init=False, repr=False)
     held_out: MapStyle = field(init=False, repr=False)
     labels: tuple[int, ...] = field(init=False, repr=False)  # by class index
@@ -165,31 +164,24 @@ class Prototypes(DatasetTask):
 
     def score(self, model: nn.Module) -> dict[str, float]:
         """Return `accuracy` and `test_loss` over all classes."""
+        device, labels = device_of(model), torch.tensor(self.labels)
+        num_correct, losses = 0, []
         with eval_mode(model):
-            means_CD = self._train_means(model)
-            num_correct, losses = 0, []
-            for logits_BC, targets_B in self._predict_held_out(model, means_CD):
+            features = [
+                model(x.to(device)).flatten(1) for x, _ in self._batches(self.train_samples)
+            ]
+            means_CD, _ = class_means(
+                torch.cat(features), self.class_index_S.to(device), len(labels)
+            )
+            for inputs, labels_B in self._batches(self.held_out):
+                logits_BC = nearness(
+                    model(inputs.to(device)).flatten(1), means_CD, self.temperature
+                )
+                targets_B = torch.searchsorted(labels, labels_B).to(device)
                 num_correct += int((logits_BC.argmax(1) == targets_B).sum())
                 losses.append(float(F.cross_entropy(logits_BC, targets_B, reduction="sum")))
         num_samples = len(self.held_out)
         return {"accuracy": num_correct / num_samples, TEST_LOSS: math.fsum(losses) / num_samples}
-
-    def _train_means(self, model: nn.Module) -> Tensor:
-        device = device_of(model)
-        parts = [
-            model(split_labelled(data)[0].to(device)).flatten(1)
-            for _, data in batches(self.train_samples, self.collate or default_collate)
-        ]
-        return class_means(torch.cat(parts), self.class_index_S.to(device), len(self.labels))[0]
-
-    def _predict_held_out(self, model: nn.Module, means_CD: Tensor) -> list[tuple[Tensor, Tensor]]:
-        predictions, labels = [], torch.tensor(self.labels)
-        for _, data in batches(self.held_out, self.collate or default_collate):
-            inputs, labels_B = split_labelled(data)
-            features_BD = model(inputs.to(means_CD.device)).flatten(1)
-            targets_B = torch.searchsorted(labels, labels_B).to(means_CD.device)
-            predictions.append((nearness(features_BD, means_CD, self.temperature), targets_B))
-        return predictions
 
     def _draw_support(self, indices: Sequence[int], query_B: Tensor) -> Tensor:
         """Draw support samples. Queries are used only if their class has too few others."""
@@ -206,10 +198,11 @@ class Prototypes(DatasetTask):
         )
 
     def _inputs(self, indices: Sequence[int]) -> Tensor:
-        return split_labelled(gather(self.train_samples, indices, self.collate or default_collate))[
-            0
-        ]
+        data = gather(self.train_samples, indices, self.collate or default_collate)
+        return split_labelled(data)[0]
 
     def _labels(self, samples: MapStyle) -> Tensor:
-        found = batches(samples, self.collate or default_collate)
-        return torch.cat([split_labelled(data)[1] for _, data in found])
+        return torch.cat([labels for _, labels in self._batches(samples)])
+
+    def _batches(self, samples: MapStyle) -> Iterator[tuple[Tensor, Tensor]]:
+        return UnlabelledSamples(samples, self.collate or default_collate).labelled_batches()

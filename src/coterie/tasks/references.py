@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
 import inspect
 import re
@@ -101,6 +102,18 @@ def instantiate(ref: CallableRef, root: str | Path, *args: object) -> Any:
         raise UserCodeError(
             f"{ref.call} failed with {quoted(error).rstrip('.')}. {remedy}"
         ) from error
+
+
+def resolve_function(ref: CallableRef, root: str | Path) -> Callable[..., Any]:
+    """Return the referenced function with its arguments bound, or an instance if it is a class.
+
+    >>> resolve_function(CallableRef(call="builtins:round", kwargs={"ndigits": 1}), ".")(0.31)
+    0.3
+    """
+    target = resolve(ref, root)
+    if isinstance(target, type):
+        return cast(Callable[..., Any], instantiate(ref, root))
+    return functools.partial(target, **ref.kwargs) if ref.kwargs else target
 
 
 def import_module(name: str, root: str | Path) -> ModuleType:

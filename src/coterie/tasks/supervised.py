@@ -158,7 +158,6 @@ class Supervised(DatasetTask):
     collate: Collate
     predict: Predict
     get_weight: Callable[[Any], float] | None
-    args: Mapping[str, Any] = field(repr=False)  # recreates the task in other processes
 
     # Written out, because the argument `loss` cannot be a field beside the method `loss`.
     def __init__(
@@ -177,7 +176,9 @@ class Supervised(DatasetTask):
             )
         metrics = dict(options.get("metrics") or {})
         collate, predict = options.get("collate"), options.get("predict")
-        args = {"model": model, "train": train, "test": test, "loss": loss, "metrics": metrics}
+        args: dict[str, Any] = {"model": model, "train": train, "test": test, "loss": loss}
+        args["metrics"] = metrics
+        args |= {key: options.get(key) for key in ("collate", "predict", "weight", "use")}
         self._set_fields(
             name=name,
             model=model,
@@ -189,13 +190,7 @@ class Supervised(DatasetTask):
             predict=predict or predict_pairs,
             get_weight=options.get("weight"),
             use=options.get("use"),
-            args={
-                **args,
-                "collate": collate,
-                "predict": predict,
-                "weight": options.get("weight"),
-                "use": options.get("use"),
-            },
+            args=args,
         )
 
     @property

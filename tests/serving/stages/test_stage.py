@@ -84,7 +84,7 @@ async def answer_in_stages(source, outline, workers, inputs):
         assert [seconds > 0 for seconds in layers_s] == [True] * len(names)
         await stage.store(weights.parts(n for each in layers for n in outline.weight_names[each]))
         await stage.load(outline, names[1:2], index)
-    model = StagedModel("x", outline.model, [s.run for s in stages], asyncio.get_running_loop())
+    model = StagedModel(outline.model, [s.run for s in stages], asyncio.get_running_loop())
     return await asyncio.to_thread(model.predict, inputs)
 
 

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from types import SimpleNamespace
 
 import numpy as np
 import torch
 
 from coterie.data.arrays import TensorSpec
-from coterie.serving.model import Batching
+from coterie.serving.preprocessing import Preprocessing
 from coterie.serving.stages.pipeline import StagedModel
 from coterie.serving.stages.stage import pack_tensors, unpack_tensors
+from coterie.serving.torch_model import TorchModel
 
 
 def test_parts_follow_one_another_and_come_back_in_order():
@@ -30,10 +30,10 @@ def test_parts_follow_one_another_and_come_back_in_order():
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
-    preprocessing = SimpleNamespace(prepare=lambda inputs: torch.from_numpy(inputs["input"]))
+    preprocessing = Preprocessing((), lambda inputs: torch.from_numpy(inputs["input"]))
     outputs = (TensorSpec("output", "FP32", (-1, 1)),)
-    outline = SimpleNamespace(preprocessing=preprocessing, outputs=outputs, batching=Batching())
-    model = StagedModel("x", outline, (double, double), loop)
+    outline = TorchModel("x", "1", torch.nn.Identity(), None, preprocessing, outputs)
+    model = StagedModel(outline, (double, double), loop)
     answered = model.predict({"input": np.array([[9.0], [5.0], [1.0]], np.float32)})
     loop.call_soon_threadsafe(loop.stop)
     thread.join()

@@ -23,15 +23,14 @@ from coterie.transport.data.calls import CallAnswerer
 LAST_RESPONSES_S = 0.5  # the time that a hung replica gets to send its error responses
 
 
-def run_replica(
-    app: ServingApp, address: str, key: JoinKey, name: str, forwarder: str = ""
-) -> None:
-    """Handle the requests that a front server forwards, until this process exits."""
+def run_child_replica(app: ServingApp, name: str) -> None:
+    """Handle the requests that the parent process forwards, until this process exits."""
+    address, key = read_parent()
     about = orjson.dumps({"model": app.model.name, "version": app.model.version})
 
     async def run() -> None:
         async with ending_on_hang() as app.on_hang:
-            await CallAnswerer(address, key, name, [about], forwarder).run(partial(respond, app))
+            await CallAnswerer(address, key, name, [about]).run(partial(respond, app))
 
     with asyncio.Runner(loop_factory=auto_loop_factory()) as runner:  # uvloop, if it is installed
         runner.run(run())
@@ -51,12 +50,6 @@ async def ending_on_hang() -> AsyncIterator[Callable[[bool], None]]:
             yield on_hang
     except TimeoutError:
         raise CoterieError("This replica has ended because its model hangs.") from None
-
-
-def run_child_replica(app: ServingApp, name: str) -> None:
-    """Run a replica for the parent process."""
-    address, key = read_parent()
-    run_replica(app, address, key, name)
 
 
 def read_parent() -> tuple[str, JoinKey]:

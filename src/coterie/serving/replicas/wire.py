@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from coterie.serving.http.response import Response
+from coterie.serving.http.response import Headers, Response
 
 Frames = Sequence[Any]  # bytes or other buffers
-Headers = Sequence[tuple[bytes, bytes]]
-
 SEPARATOR = b"\n"  # occurs in no method or header
 
 

@@ -11,10 +11,9 @@ from typing import Any
 
 from numpy.typing import NDArray
 
-from coterie.data.arrays import TensorSpec
 from coterie.serving.choose_batching import model_batching
 from coterie.serving.http.app import Limits, ServingApp
-from coterie.serving.model import Arrays, Batching
+from coterie.serving.model import Arrays
 from coterie.serving.replicas.replica import respond
 from coterie.serving.replicas.wire import Frames
 from coterie.serving.rows import batch_axes, fit_outputs, join_outputs
@@ -98,41 +97,19 @@ class RemoteStage:
         return results
 
 
-@dataclass(frozen=True)
 class StagedModel:
     """A model that preprocesses locally and computes on remote stages.
 
-    `outline` describes the model, and has no weights.
+    `outline` describes the model, and has no weights. `loop` is the loop that calls the stages.
     """
 
-    name: str
-    outline: TorchModel
-    stages: tuple[StageCall, ...]
-    loop: asyncio.AbstractEventLoop  # the loop that calls the stages
-
-    @property
-    def version(self) -> str:
-        return self.outline.version
-
-    @property
-    def inputs(self) -> tuple[TensorSpec, ...]:
-        return self.outline.inputs
-
-    @property
-    def outputs(self) -> tuple[TensorSpec, ...]:
-        return self.outline.outputs
-
-    @property
-    def class_names(self) -> tuple[str, ...]:
-        return self.outline.class_names
-
-    @property
-    def logits(self) -> frozenset[str]:
-        return self.outline.logits
-
-    @property
-    def batching(self) -> Batching:
-        return self.outline.batching
+    def __init__(
+        self, outline: TorchModel, stages: Sequence[StageCall], loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self.outline, self.stages, self.loop = outline, stages, loop
+        self.name, self.version, self.batching = outline.name, outline.version, outline.batching
+        self.inputs, self.outputs = outline.inputs, outline.outputs
+        self.class_names, self.logits = outline.class_names, outline.logits
 
     def predict(self, inputs: Arrays) -> dict[str, NDArray[Any]]:
         """Split a batch into micro-batches, so that the stages compute in parallel."""
@@ -160,7 +137,7 @@ async def with_batching(outline: TorchModel, stages: Sequence[RemoteStage]) -> T
     """Test on the loaded stages whether requests can share batches, and record the result."""
     calls, loop = tuple(stage.run for stage in stages), asyncio.get_running_loop()
     batching = await asyncio.to_thread(
-        model_batching, outline, lambda model: StagedModel(model.name, model, calls, loop)
+        model_batching, outline, lambda model: StagedModel(model, calls, loop)
     )
     return replace(outline, batching=batching)
 
@@ -177,7 +154,7 @@ class Pipeline:
     ) -> None:
         self.version, self.stages = outline.version, tuple(stages)
         calls, loop = tuple(stage.run for stage in stages), asyncio.get_running_loop()
-        self._app = ServingApp(StagedModel(outline.name, outline, calls, loop), limits)
+        self._app = ServingApp(StagedModel(outline, calls, loop), limits)
         self._app.on_hang = on_hang
         self._num_open, self._has_responded = 0, asyncio.Event()
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, Literal
 
@@ -101,7 +101,8 @@ def _split(configuration: Any) -> tuple[list[Optimizer], list[tuple[Any, str | N
         case Mapping() if "optimizer" in configuration:
             return _split([configuration])
         case [*parts] if _are(parts, Mapping) and all("optimizer" in part for part in parts):
-            return [part["optimizer"] for part in parts], list(_schedules_in(parts))
+            pairs = [(part.get("lr_scheduler"), part.get("monitor")) for part in parts]
+            return [part["optimizer"] for part in parts], [p for p in pairs if p[0] is not None]
         case [*optimizers] if _are(optimizers, Optimizer):
             return optimizers, []
     raise JobError(
@@ -109,12 +110,6 @@ def _split(configuration: Any) -> tuple[list[Optimizer], list[tuple[Any, str | N
         "one optimizer, two lists of optimizers and schedulers, or a dict with the key "
         "'optimizer'."
     )
-
-
-def _schedules_in(parts: Sequence[Mapping[str, Any]]) -> Iterator[tuple[Any, str | None]]:
-    for part in parts:
-        if part.get("lr_scheduler") is not None:
-            yield part["lr_scheduler"], part.get("monitor")
 
 
 def _are(parts: Sequence[object], kind: type) -> bool:

@@ -13,7 +13,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -233,7 +233,6 @@ class Lightning(DatasetTask):
     test: Any
     metrics: Sequence[str] = ()
     collate: Collate | None = None
-    args: Mapping[str, Any] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         self._set_fields(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from numbers import Real
-from typing import Any, NamedTuple, TypedDict, Unpack
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -50,22 +50,6 @@ REPLACED_METHODS = {  # module method: its replacement in TrainerView
     "optimizers": "find_optimizers",
     "print": "print_text",
 }
-
-
-class LogOptions(TypedDict, total=False):
-    """The remaining arguments of `self.log`.
-
-    The distributed ones have no effect, because a single agent evaluates all samples.
-    """
-
-    reduce_fx: Reduction
-    enable_graph: bool
-    sync_dist: bool
-    sync_dist_group: Any
-    add_dataloader_idx: bool
-    batch_size: int | None
-    metric_attribute: str | None
-    rank_zero_only: bool
 
 
 class Levels(NamedTuple):
@@ -347,9 +331,12 @@ class TrainerView:
         logger: bool | None = None,
         on_step: bool | None = None,
         on_epoch: bool | None = None,
-        **options: Unpack[LogOptions],
+        **options: Any,
     ) -> None:
-        """Implement `LightningModule.log`."""
+        """Implement `LightningModule.log`.
+
+        Options such as `sync_dist` have no effect, because a single agent evaluates all samples.
+        """
         state = self.fit_state
         if state.hook in SILENT_HOOKS or not state.hook:
             where = state.hook or "code outside a hook"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import functools
 import statistics
-from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
@@ -82,14 +82,11 @@ def play_episodes(
     """
     steps_at_once = is_array_native(source)  # extra copies cost almost nothing
     num = num_episodes if steps_at_once else min(num_episodes, max_environments)
-    environments = make_environments(source, num, seed)
-    try:
+    with closing(make_environments(source, num, seed)) as environments:
         results: list[Episodes] = [Episodes() for _ in range(environments.num)]
         quotas_V = np.full(environments.num, num_episodes // environments.num)
         quotas_V[: num_episodes % environments.num] += 1
         _play_quotas(act, environments, quotas_V, results, max_steps)
-    finally:
-        environments.close()
     return Episodes(
         [value for each in results for value in each.returns],
         [value for each in results for value in each.lengths],
@@ -145,14 +142,9 @@ def record_episode(act: Act, source: EnvironmentSource, seed: int, path: Path) -
     Raises JobError if the environment cannot render images.
     """
     require_package("PIL", f"the image {path}")
-    return write_gif(_frames(act, source, seed), path)
-
-
-def write_gif(arrays: Iterable[Any], path: Path) -> int:
-    """Write frames to a GIF, and return their number."""
     from PIL import Image
 
-    frames = [Image.fromarray(array) for array in arrays]
+    frames = [Image.fromarray(array) for array in _frames(act, source, seed)]
     try:
         frames[0].save(
             path, "GIF", save_all=True, append_images=frames[1:], duration=FRAME_MS, loop=0

@@ -226,33 +226,17 @@ class Exploration:
         return 1.0 + done * (self.last - 1.0) if self.falls_for else self.last
 
 
-@dataclass(frozen=True)
-class Updates:
-    """The frequency, batch size and Polyak coefficient of gradient updates."""
-
-    per_step: float
-    num_samples: int
-    tau: float
-
-
 class ReplayCollector:
     """Adds the current policy's steps to a replay buffer, and samples batches from it."""
 
-    def __init__(
-        self,
-        model: nn.Module,
-        explorer: Explorer,
-        episodes: OngoingEpisodes,
-        replay: Replay,
-        exploration: Exploration,
-        updates: Updates,
-    ) -> None:
-        self._model, self._explorer = model, explorer
-        self._episodes, self.replay = episodes, replay
-        self._exploration, self._updates = exploration, updates
+    def __init__(self, model: nn.Module, task: ReplayTask) -> None:
+        self._model, self._explorer = model, cast("Explorer", model)
+        self._task, self._exploration = task, task.schedule()
+        self._episodes = OngoingEpisodes(task.environment_source, task.num_environments)
+        self.replay = Replay(task.buffer_size, task.priority, task.n_step, task.gamma)
         self._num_steps = 0
         self._num_due = 0.0  # carries fractions of an update over
-        self.remarks = episodes.remarks
+        self.remarks = self._episodes.remarks
 
     def collect(self, num_samples: int) -> Iterator[Batch]:
         """Take `num_samples` steps, and yield a batch whenever an update is due."""
@@ -263,7 +247,7 @@ class ReplayCollector:
                 num_samples -= num_acting
                 if self._num_steps < self._exploration.learning_starts or not self.replay:
                     continue
-                self._num_due += num_acting * self._updates.per_step
+                self._num_due += num_acting * self._task.updates_per_step
                 while self._num_due >= 1:
                     self._num_due -= 1
                     yield from self._draw()
@@ -290,12 +274,12 @@ class ReplayCollector:
         self._num_steps += num_acting
 
     def _draw(self) -> Iterator[Batch]:
-        num, device = self._updates.num_samples, device_of(self._model)
+        num, device = self._task.replay_batch, device_of(self._model)
         positions, drawn = self.replay.draw(num)
         data = drawn.to(device)
         yield Batch(data, num)
         self.replay.set_errors(positions, data.errors_N)
-        self._explorer.follow(self._updates.tau)
+        self._explorer.follow(self._task.tau)
 
     def example(self) -> Batch:
         for _ in range(-(-NUM_EXAMPLES // self._episodes.num)):
@@ -343,11 +327,4 @@ class ReplayTask(ReinforcementTask, abc.ABC):
         """Return the schedule of random actions."""
 
     def collector(self, model: nn.Module) -> ReplayCollector:
-        return ReplayCollector(
-            model,
-            cast("Explorer", model),
-            OngoingEpisodes(self.environment_source, self.num_environments),
-            Replay(self.buffer_size, self.priority, self.n_step, self.gamma),
-            self.schedule(),
-            Updates(self.updates_per_step, self.replay_batch, self.tau),
-        )
+        return ReplayCollector(model, self)
