@@ -122,7 +122,7 @@ def test_the_run_fails_if_no_member_is_finite(
     run = played(strategy)
     assert run.run.is_done
     (error,) = run.of("error")
-    assert "finite" in error["text"] or "all have failed" in error["text"]
+    assert "The loss is nan" in error["text"] or "have failed" in error["text"]
 
 
 # The star road: nothing that comes from outside is believed
@@ -181,5 +181,5 @@ def test_a_quorum_larger_than_the_group_is_refused(played: Play) -> None:
     run = played("parameter-server(4)")
     (error,) = run.of("error")
     assert "needs 4 agents" in error["text"]
-    assert "found 3" in error["text"]
+    assert "the job has 3" in error["text"]
     assert run.of("committed") == []
