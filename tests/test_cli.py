@@ -842,14 +842,14 @@ class TestAudit:
         write_run(runs / "first", *learned([[0, 6]], [[6, 10]]))
         result = coterie("audit", "first", "--runs", runs)
         assert result.exit_code == 0
-        assert result.stdout == "Epoch 1: each of its 10 samples was trained exactly once.\n"
+        assert result.stdout == "Epoch 1: each of its 10 samples was learned exactly once.\n"
 
     def test_lost_and_repeated_samples_are_printed_and_set_the_exit_code(self, runs: Path) -> None:
         write_run(runs / "first", *learned([[0, 6]], [[4, 9]]))
         result = coterie("audit", "first", "--runs", runs)
         assert result.exit_code == 1
         assert result.stdout == (
-            "Epoch 1: of its 10 samples 1 was never trained (position 9) "
+            "Epoch 1: of its 10 samples 1 was never learned (position 9) "
             "and 2 more than once (4 to 5).\n"
         )
         reply = last_json(coterie("audit", "first", "--runs", runs, "--json"))

@@ -60,6 +60,7 @@ def break_down(monkeypatch: pytest.MonkeyPatch, who: str, num_rounds: int) -> li
             member.learner.task = whole
 
     monkeypatch.setattr(step, "compute", working)
+    monkeypatch.setattr("coterie.agents.group.worker.compute", working)
     return broken
 
 

@@ -22,7 +22,7 @@ def test_simulated_guests_get_their_data_from_a_function(tmp_path):
 @pytest.mark.parametrize("is_simulated", [True, False])
 def test_the_owners_test_data_are_never_trained_on(tmp_path, is_simulated):
     job = small_job({"guests": 2, "personal": ["2.*"]}, task=TASK)
-    with pytest.raises(JobError, match="has only test data"):
+    with pytest.raises(JobError, match=r"only test data|test data only"):
         launch_federation(job, is_simulated, tmp_path, None, len)
 
 

@@ -83,19 +83,19 @@ def test_summaries_contain_positions() -> None:
     (found,) = audit(finished(9, {"a": spans})).epoch_audits
     assert (found.lost, found.repeated) == (((2, 3), (8, 9)), ((3, 4), (5, 6)))
     assert found.summary == (
-        "Epoch 1: of its 9 samples 2 were never trained (positions 2, 8) "
+        "Epoch 1: of its 9 samples 2 were never learned (positions 2, 8) "
         "and 2 more than once (3, 5)."
     )
 
 
 def test_summaries_list_a_limited_number_of_spans() -> None:
     (found,) = audit(finished(40, {"a": [[n, n + 1] for n in range(0, 40, 2)]})).epoch_audits
-    assert found.summary.endswith("never trained (positions 1, 3, 5, 7, 9, 15 more spans).")
+    assert found.summary.endswith("never learned (positions 1, 3, 5, 7, 9, 15 more spans).")
 
 
 def test_a_summary_can_contain_only_repetitions() -> None:
     (found,) = audit(finished(4, {"a": [[0, 4]], "b": [[1, 2]]})).epoch_audits
-    assert found.summary == "Epoch 1: of its 4 samples 1 was trained more than once (position 1)."
+    assert found.summary == "Epoch 1: of its 4 samples 1 was learned more than once (position 1)."
 
 
 @pytest.mark.parametrize("leases", [None, [1], {"a": [[1, 2, 3]]}, {"a": 5}])
@@ -152,9 +152,9 @@ def progress(**row: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("num_samples", "summary"),
     [
-        (25, "greek: each of its 10 samples was trained once in each of 2 epochs."),
-        (22, "greek: of the 10 samples in each of 2 epochs 3 were never trained."),
-        (26, "greek: of the 10 samples in each of 2 epochs 1 was trained more than once."),
+        (25, "greek: each of its 10 samples was learned once in each of 2 epochs."),
+        (22, "greek: of the 10 samples in each of 2 epochs 3 were never learned."),
+        (26, "greek: of the 10 samples in each of 2 epochs 1 was learned more than once."),
     ],
 )
 def test_learners_of_separate_tasks_are_audited_by_their_counts(

@@ -20,7 +20,7 @@ class EpochAudit:
     """The samples of a complete epoch that were not trained on exactly once.
 
     >>> EpochAudit(0, 10, lost=((9, 10),), repeated=((2, 5),)).summary
-    'Epoch 1: of its 10 samples 1 was never trained (position 9) and 3 more than once (2 to 4).'
+    'Epoch 1: of its 10 samples 1 was never learned (position 9) and 3 more than once (2 to 4).'
     """
 
     data_epoch: int
@@ -34,13 +34,13 @@ class EpochAudit:
         """The result as a sentence. Epochs count from 1, and shuffled positions from 0."""
         prefix = f"Epoch {self.data_epoch + 1}: "
         if not (self.lost or self.repeated or self.unrecorded):
-            return prefix + f"each of its {self.num_train:,} samples was trained exactly once."
+            return prefix + f"each of its {self.num_train:,} samples was learned exactly once."
         parts: list[str] = []
-        for spans, what in ((self.lost, "never trained"), (self.repeated, "more than once")):
+        for spans, what in ((self.lost, "never learned"), (self.repeated, "more than once")):
             if spans:
                 num = count_positions(spans)
                 verb = "" if parts else "was " if num == 1 else "were "
-                outcome = what if parts or spans is self.lost else f"trained {what}"
+                outcome = what if parts or spans is self.lost else f"learned {what}"
                 parts.append(f"{num:,} {verb}{outcome} ({_format_spans(spans, not parts)})")
         if num := count_positions(self.unrecorded):
             listed = _format_spans(self.unrecorded, not parts)
@@ -60,7 +60,7 @@ class LearnerAudit:
     """A comparison of a separate task's sample count with its number of epochs.
 
     >>> LearnerAudit("greek", num_epochs=3, num_train=40, num_lost=2).summary
-    'greek: of the 40 samples in each of 3 epochs 2 were never trained.'
+    'greek: of the 40 samples in each of 3 epochs 2 were never learned.'
     """
 
     learner: str
@@ -75,10 +75,10 @@ class LearnerAudit:
         epochs = "1 epoch" if self.num_epochs == 1 else f"each of {self.num_epochs:,} epochs"
         num_different = self.num_lost or self.num_repeated
         if not num_different:
-            outcome = f"each of its {self.num_train:,} samples was trained once in {epochs}."
+            outcome = f"each of its {self.num_train:,} samples was learned once in {epochs}."
             return f"{self.learner}: {outcome}"
         verb = "was" if num_different == 1 else "were"
-        outcome = "never trained" if self.num_lost else "trained more than once"
+        outcome = "never learned" if self.num_lost else "learned more than once"
         return (
             f"{self.learner}: of the {self.num_train:,} samples in {epochs} {num_different:,} "
             f"{verb} {outcome}."
@@ -132,8 +132,8 @@ def audit(events: Iterable[Event]) -> Audit:
             leases are malformed.
 
     >>> run = {"kind": "run", "num_train": 10}
-    >>> trained = {"kind": "committed", "data_epoch": 0, "leases": {"a": [[0, 6]], "b": [[5, 9]]}}
-    >>> found = audit([run, trained, {"kind": "epoch", "data_epoch": 0}])
+    >>> learned = {"kind": "committed", "data_epoch": 0, "leases": {"a": [[0, 6]], "b": [[5, 9]]}}
+    >>> found = audit([run, learned, {"kind": "epoch", "data_epoch": 0}])
     >>> found.num_lost, found.num_repeated
     (1, 1)
     """
