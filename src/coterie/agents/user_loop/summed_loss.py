@@ -205,7 +205,11 @@ def _may_be_counts(divisors: Tensor, shape: tuple[int, ...]) -> bool:
 
 
 def _with_inner_scale(term: SummedTerm) -> SummedTerm | None:
-    """Add the factors that are applied before the sum, or return None for a weighted mean."""
+    """Record the constants that scale a term's values before they are summed.
+
+    For `(0.5 * errors).sum()`, this adds 0.5 to the term's factors. If the values have weights
+    that add up to one, the term is really a mean, and the result is None.
+    """
     for node in _elementwise_chain(term.node) if _kind(term.node) == "Sum" else ():
         if _kind(node) not in _LINEAR and not _is_scaling(node):
             break
@@ -218,7 +222,7 @@ def _with_inner_scale(term: SummedTerm) -> SummedTerm | None:
 
 
 def _are_normalised(weights: Any, shape: tuple[int, ...]) -> bool:
-    """Return whether the weights cover the batch and sum to one, which makes a weighted mean."""
+    """Return whether there are weights for every sample of the batch, and they sum to one."""
     has_all = weights.dim() == len(shape) and weights.shape[0] == shape[0]
     return has_all and weights.is_floating_point() and abs(float(weights.sum()) - 1) < 1e-3
 

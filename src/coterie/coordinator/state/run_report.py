@@ -42,7 +42,10 @@ def progress_report(run: Run) -> events.Progress:
 
 
 def _ideal_per_s(run: Run, names: Iterable[str]) -> float | None:
-    """Return the sum of the agents' standalone speeds, or None for a user's script."""
+    """Return the samples per second that the agents would train without any communication.
+
+    The result is None for a user's script, because its loop is never timed on one agent alone.
+    """
     return None if run.job.script else sum(map(run.measurements.solo_per_s, names))
 
 
@@ -57,7 +60,10 @@ def _measured_vs_equal(run: Run) -> float | None:
 
 
 def _predicted_vs_equal(planning: PlanningState) -> float | None:
-    """Return the predicted speed of the plan divided by the predicted speed of equal shares."""
+    """Predict the speed-up of the plan over giving every agent the same batch size.
+
+    Both speeds are predictions, so an error that they have in common cancels.
+    """
     plan, equal_per_s = planning.plan, planning.equal_shares_per_s
     if plan is None or not equal_per_s or len(plan.shares) < 2:
         return None
