@@ -120,16 +120,10 @@ def coterie(
 
 
 for command in (
-    *(init.init, init.schema, init.examples, train.demo, train.train, join.join),
-    *(train.federate, predict.predict, serve.serve, predict.export, evaluate.evaluate),
+    *(init.init, init.schema, init.examples, train.demo, train.train, train.federate, join.join),
+    *(predict.predict, predict.export, serve.serve, evaluate.evaluate, dashboard.dashboard),
     *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
-    *(
-        inspect_run.graph,
-        inspect_run.doctor,
-        dashboard.dashboard,
-        inspect_run.plot,
-        inspect_run.track,
-    ),
+    *(inspect_run.graph, inspect_run.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
 ):
     app.command(rich_help_panel=SECTIONS[command.__name__])(command)

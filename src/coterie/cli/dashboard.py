@@ -6,10 +6,12 @@ import os
 import re
 import secrets
 import signal
+import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -38,6 +40,15 @@ PACKAGES = ("starlette", "orjson", "prometheus_client", "uvicorn")
 DEFAULT_PORT = 8900
 VARIABLES = "COTERIE_DASHBOARD_"  # followed by HOST, PORT, TOKEN or TOKEN_FILE
 
+TlsCert = Annotated[
+    Path | None, typer.Option(metavar="FILE", help="A certificate in PEM format. Turns on HTTPS.")
+]
+TlsKey = Annotated[
+    Path | None,
+    typer.Option(
+        metavar="FILE", help="The certificate's private key, if it is in a separate file."
+    ),
+]
 WithDashboard = Annotated[
     bool,
     typer.Option("--dashboard", help="Show the run in a browser while this command is running."),
@@ -66,16 +77,8 @@ class DashboardOptions:
             "exist.",
         ),
     ] = None
-    tls_cert: Annotated[
-        Path | None,
-        typer.Option(metavar="FILE", help="A certificate in PEM format. Turns on HTTPS."),
-    ] = None
-    tls_key: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE", help="The certificate's private key, if it is in a separate file."
-        ),
-    ] = None
+    tls_cert: TlsCert = None
+    tls_key: TlsKey = None
 
     def given_token(self) -> str:
         """Return the token from a file or the environment, or "" if there is none."""
@@ -161,18 +164,27 @@ def open_dashboard(is_wanted: bool, write_output: WriteOutput) -> Iterator[Calla
 
 
 @contextmanager
-def events_to_dashboard(
-    is_wanted: bool, show: EventCallback, write_output: WriteOutput
+def showing_run(
+    write_output: WriteOutput, has_dashboard: bool, as_json: bool, as_lines: bool = False
 ) -> Iterator[EventCallback]:
-    """Yield a callback that shows events and adds their run to a dashboard if one is wanted."""
-    with open_dashboard(is_wanted, write_output) as show_run:
+    """Yield a callback that shows a run's events on the screen, and in a dashboard if wanted."""
+    from rich.console import Console
 
-        def show_event(event: dict[str, Any]) -> None:
-            if event["kind"] == "run":
-                show_run(Path(event["folder"]))
-            show(event)
+    from coterie.monitor.screen import PlainScreen, Screen, choose_screen
 
-        yield show_event if is_wanted else show
+    @cache  # The screen opens at the first event, so that a rejected job draws nothing.
+    def screen() -> Screen:
+        file = sys.stderr if as_json else sys.stdout  # With --json, stdout is for the result.
+        opened = PlainScreen(file) if as_json or as_lines else choose_screen(Console())
+        return stack.enter_context(closing(opened))
+
+    def show(event: dict[str, Any]) -> None:
+        if has_dashboard and event["kind"] == "run":
+            show_run(Path(event["folder"]))
+        screen().show(event)
+
+    with ExitStack() as stack, open_dashboard(has_dashboard, write_output) as show_run:
+        yield show
 
 
 def _variable(name: str) -> str:

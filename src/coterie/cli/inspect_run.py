@@ -69,17 +69,12 @@ def explain(
         learned = agent_report.report_learning(events)
         lines += agent_report.describe_learning(learned)
         transfers = knowledge_report.TransferGraph.of(events)
-        knowledge_fields = {"knowledge": transfers.as_dict()} if transfers.students else {}
-        learned_fields = {"learned": learned} if learned else {}
-        write_output(
-            {
-                "folder": str(folder),
-                "decisions": decisions,
-                **knowledge_fields,
-                **learned_fields,
-            },
-            lines or ["This run has not made a plan yet."],
-        )
+        report: dict[str, Any] = {"folder": str(folder), "decisions": decisions}
+        if transfers.students:
+            report["knowledge"] = transfers.as_dict()
+        if learned:
+            report["learned"] = learned
+        write_output(report, lines or ["This run has not made a plan yet."])
 
 
 def graph(
@@ -217,14 +212,11 @@ def top(
 
         folder, console = find_run(run, runs) if run else latest_run(runs), Console()
         if as_json:
-            write_output(
-                {"folder": str(folder), **run_view.read_run_view(folder / EVENTS_FILE).as_dict()},
-                (),
-            )
+            view = run_view.read_run_view(folder / EVENTS_FILE)
+            write_output({"folder": str(folder), **view.as_dict()}, ())
         elif once or not console.is_interactive:
-            console.print(
-                run_view.render_run(run_view.read_run_view(folder / EVENTS_FILE), console.width)
-            )
+            view = run_view.read_run_view(folder / EVENTS_FILE)
+            console.print(run_view.render_run(view, console.width))
         else:
             with suppress(KeyboardInterrupt):  # Ctrl-C closes the display and leaves the run alone.
                 run_view.LiveRunView(folder / EVENTS_FILE).watch(console)
@@ -298,7 +290,6 @@ def plot(
         coterie plot digits digits-2 --out curve.svg
     """
     with command_output(as_json) as write_output:
-        from coterie.cli.protect_inputs import check_outputs
         from coterie.monitor.plots import comparison, files
 
         files.check_suffix(out)

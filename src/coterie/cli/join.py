@@ -202,7 +202,6 @@ def _read_key(text_or_path: str | None) -> Path | JoinKey:
 
 def _check_access(endpoint: str, key: Path | JoinKey, name: str, waits: bool) -> None:
     """Check the key before the slow import of torch."""
-    from coterie.machine.addresses import address_towards
     from coterie.transport.control import channel
     from coterie.transport.control.keys import JoinKey
 

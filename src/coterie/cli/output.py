@@ -2,29 +2,24 @@
 
 from __future__ import annotations
 
-import functools
 import json
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import contextmanager
 from difflib import get_close_matches
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NoReturn
+from typing import Annotated, Any, NoReturn
 
 import typer
 
 from coterie.config.hidden_secrets import hide_secrets
 from coterie.errors import EXIT_REFUSED, CoterieError, JobError
 from coterie.monitor.error_lines import print_error, printable_lines
-from coterie.runs.event_text import EventCallback
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER as DEFAULT_RUNS_FOLDER
 from coterie.runs.find_run import EVENTS_FILE as EVENTS_FILE
 from coterie.runs.find_run import find_run as find_run
 from coterie.runs.find_run import runs_in as runs_in
-
-if TYPE_CHECKING:
-    from coterie.monitor.screen import Screen
 
 # Receives the output both as JSON data and as lines. With --json, lines without data go to stderr.
 WriteOutput = Callable[[Mapping[str, Any] | None, Sequence[str]], None]
@@ -134,29 +129,6 @@ def exit_with_summary(
     if "error" in summary:
         print_error(str(summary["error"]))
     raise typer.Exit(exit_code)
-
-
-def screen_factory(as_json: bool, as_lines: bool) -> Callable[[], Screen]:
-    """Return a function that opens the screen for a run's events."""
-    from rich.console import Console
-
-    from coterie.monitor.screen import PlainScreen, choose_screen
-
-    if as_json:
-        return lambda: PlainScreen(sys.stderr)  # stdout is for the JSON
-    return lambda: PlainScreen(sys.stdout) if as_lines else choose_screen(Console())
-
-
-@contextmanager
-def lazy_screen(open_screen: Callable[[], Screen]) -> Iterator[EventCallback]:
-    """Open the screen at the first event, so that a rejected job draws nothing."""
-    with ExitStack() as exit_stack:
-
-        @functools.cache
-        def screen() -> Screen:
-            return exit_stack.enter_context(closing(open_screen()))
-
-        yield lambda event: screen().show(event)
 
 
 @contextmanager

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coterie.cli.dashboard import WithDashboard, events_to_dashboard
+from coterie.cli.dashboard import WithDashboard, showing_run
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -22,8 +22,6 @@ from coterie.cli.output import (
     WriteOutput,
     command_output,
     exit_with_summary,
-    lazy_screen,
-    screen_factory,
 )
 from coterie.errors import JobError
 
@@ -231,10 +229,7 @@ def simulate(
         epochs = [] if options.epochs is None else [f"until.epochs={options.epochs}"]
         job, described = load_job(path, [*epochs, *(overrides or ())]), load_cluster(cluster)
         kills = tuple(map(planning.parse_kill, options.kill or ()))
-        with (
-            lazy_screen(screen_factory(as_json, as_lines=False)) as on_screen,
-            events_to_dashboard(options.dashboard, on_screen, write_output) as show,
-        ):
+        with showing_run(write_output, options.dashboard, as_json) as show:
             exit_code, summary = planning.simulate(
                 job, described, runs, show, kills, 1.0 if options.failures else 0.0
             )

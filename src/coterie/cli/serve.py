@@ -18,19 +18,13 @@ from coterie.cli.containers import wait_until
 from coterie.cli.dashboard import open_dashboard
 from coterie.cli.model_options import ModelOptions, Source
 from coterie.cli.option_groups import expand_options
-from coterie.cli.output import (
-    DEFAULT_RUNS_FOLDER,
-    AsJson,
-    RunsFolder,
-    command_output,
-)
+from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.cli.serve_options import ServeOptions, ServeSession
 from coterie.errors import JobError
 from coterie.machine.addresses import LOOPBACK_HOSTS
 from coterie.runs.find_run import is_run
 
 if TYPE_CHECKING:
-    from coterie.cli.serve_options import ServeOptions, ServeSession
     from coterie.serving import source as sources
     from coterie.serving.http.access import Access
     from coterie.serving.http.app import ServingApp

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from coterie.cli.dashboard import WithDashboard
+from coterie.cli.dashboard import TlsCert, TlsKey, WithDashboard
 from coterie.cli.model_options import ModelOptions
 from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
@@ -51,16 +51,8 @@ class ServeOptions(ModelOptions):
             "exist.",
         ),
     ] = None
-    tls_cert: Annotated[
-        Path | None,
-        typer.Option(metavar="FILE", help="A certificate in PEM format. Turns on HTTPS."),
-    ] = None
-    tls_key: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE", help="The certificate's private key, if it is in a separate file."
-        ),
-    ] = None
+    tls_cert: TlsCert = None
+    tls_key: TlsKey = None
     max_batch: Annotated[
         int, typer.Option(min=1, help="The maximum number of samples in one forward pass.")
     ] = 64

@@ -7,7 +7,8 @@ import shlex
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
 from itertools import dropwhile
@@ -18,7 +19,7 @@ import typer
 from typer.core import TyperCommand
 
 from coterie.cli.containers import RestartOptions
-from coterie.cli.dashboard import WithDashboard, events_to_dashboard
+from coterie.cli.dashboard import WithDashboard, showing_run
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -32,11 +33,9 @@ from coterie.cli.output import (
     WriteOutput,
     command_output,
     exit_with_summary,
-    lazy_screen,
     newest_run,
     parse_overrides,
     reject_option,
-    screen_factory,
 )
 from coterie.errors import CoterieError, JobError
 from coterie.machine.addresses import LOOPBACK_HOSTS
@@ -45,7 +44,6 @@ from coterie.tracebacks import split_traceback
 
 if TYPE_CHECKING:
     from coterie.config.job import Job
-    from coterie.monitor.screen import Screen
 
 # Options after the script belong to the script.
 RUN_SETTINGS = {"allow_interspersed_args": False, "ignore_unknown_options": True}
@@ -154,10 +152,7 @@ def demo(
         if what == "knowledge":
             from coterie.launch.knowledge_demo import compare_arms
 
-            with (
-                lazy_screen(screen_factory(as_json, as_lines)) as on_screen,
-                events_to_dashboard(dashboard, on_screen, write_output) as show,
-            ):
+            with showing_run(write_output, dashboard, as_json, as_lines) as show:
                 result = compare_arms(name, runs, show)
             write_output(result.as_dict(), [result.describe()])
             return
@@ -167,7 +162,8 @@ def demo(
             )
         from coterie.launch.demo import job
 
-        run_job(job(name), runs, None, screen_factory(as_json, as_lines), write_output, dashboard)
+        screen = showing_run(write_output, dashboard, as_json, as_lines)
+        run_job(job(name), runs, None, screen, write_output)
 
 
 @dataclass(frozen=True)
@@ -201,14 +197,8 @@ def train(
         job = options.with_keys(load_job(path, [*options.overrides(), *overrides]))
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
         resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
-        run_job(
-            job,
-            runs,
-            resume_path,
-            screen_factory(as_json, as_lines),
-            write_output,
-            options.dashboard,
-        )
+        screen = showing_run(write_output, options.dashboard, as_json, as_lines)
+        run_job(job, runs, resume_path, screen, write_output)
 
 
 def find_resume_path(name: str, runs: Path, resume: bool, resume_from: Path | None) -> Path | None:
@@ -222,21 +212,20 @@ def run_job(
     job: Job,
     runs: Path,
     resume_path: Path | None,
-    open_screen: Callable[[], Screen],
+    screen: AbstractContextManager[EventCallback],
     write_output: WriteOutput,
-    dashboard: bool = False,
 ) -> None:
     """Run a job, show its events, and exit with its exit code."""
     from coterie.launch.choose_trainer import launch
     from coterie.machine.child_process import EXIT_INTERRUPTED
 
-    with (
-        lazy_screen(open_screen) as on_screen,
-        events_to_dashboard(dashboard, on_screen, write_output) as show,
-    ):
-        result = launch(
-            job, runs=runs, resume=resume_path, show=with_join_instructions(job, show, write_output)
-        )
+    def show(event: dict[str, Any]) -> None:
+        if event["kind"] == "run" and job.agents.remote:
+            write_output(None, _join_instructions(event, job))
+        on_screen(event)
+
+    with screen as on_screen:
+        result = launch(job, runs=runs, resume=resume_path, show=show)
     has_raised = bool(split_traceback(str(result.summary.get("error", "")))[1])
     may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
     if may_resume and (command := result.resume_command):
@@ -244,17 +233,11 @@ def run_job(
     exit_with_summary(result.summary, result.exit_code, write_output)
 
 
-def with_join_instructions(
-    job: Job, show: EventCallback, write_output: WriteOutput
-) -> EventCallback:
-    """Wrap an event callback so that it also prints how remote agents can join."""
-
-    def show_instructions(event: dict[str, Any]) -> None:
-        if event["kind"] == "run":
-            write_output(None, _join_instructions(event, job))
-        show(event)
-
-    return show_instructions if job.agents.remote else show
+def _who_can_join(event: Event, role: str, everyone: str) -> str:
+    is_loopback = event["endpoint"].rpartition(":")[0] in LOOPBACK_HOSTS
+    return (
+        f"Only {role} on this machine (set `listen` to admit others)" if is_loopback else everyone
+    )
 
 
 def _join_instructions(event: Event, job: Job) -> list[str]:
@@ -270,12 +253,7 @@ def _join_instructions(event: Event, job: Job) -> list[str]:
         key_text = key_file.name
     if job.given_keys and minutes is None:  # Keep long-lived keys out of collected logs.
         key_text = shlex.quote(str(job.given_keys / RUN_KEY_FILE))
-    is_loopback = event["endpoint"].rpartition(":")[0] in LOOPBACK_HOSTS
-    who_can_join = (
-        "Only agents on this machine (set `listen` to admit others)"
-        if is_loopback
-        else "Other machines"
-    )
+    who_can_join = _who_can_join(event, "agents", "Other machines")
     time_limit = "" if minutes is None else f" It is valid for {minutes:g} min."
     return [
         f"{who_can_join} can join at any time with:",
@@ -298,16 +276,11 @@ class ScriptRunOptions(LearnOptions):
 
     def reject_run_options(self) -> None:
         """Raise JobError for options that have no effect with `--alone`."""
-        changed_options = (
-            f"--{f.name}" for f in fields(self) if getattr(self, f.name) != f.default
-        )
-        given = [
-            option.replace("_", "-").replace("changed-keys", "set") for option in changed_options
-        ]
-        if given != ["--alone"] and not (
-            set(given) == {"--alone", "--agents"} and self.agents == 1
-        ):
-            others = ", ".join(option for option in given if option != "--alone")
+        changed = [f.name for f in fields(self) if getattr(self, f.name) != f.default]
+        allowed = ("alone", "agents") if self.agents == 1 else ("alone",)
+        if set(changed).difference(allowed):
+            flags = (f"--{name.replace('_', '-')}" for name in changed if name != "alone")
+            others = ", ".join(flags).replace("changed-keys", "set")
             raise JobError(f"--alone starts no agents, so it cannot be combined with {others}.")
 
 
@@ -341,8 +314,8 @@ def run(
             options.reject_run_options()
             raise typer.Exit(run_plain_python(words))
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
-        open_screen = screen_factory(as_json, as_lines=False)
-        run_job(job, runs, resume_path, open_screen, write_output, options.dashboard)
+        screen = showing_run(write_output, options.dashboard, as_json)
+        run_job(job, runs, resume_path, screen, write_output)
 
 
 def run_plain_python(arguments: Sequence[str]) -> int:
@@ -402,12 +375,12 @@ class OpenRunOptions(RestartOptions, LearnOptions):
 
     def agent_settings(self, agents: Mapping[str, Any]) -> dict[str, Any]:
         """Return the job's `agents` section with these options applied."""
-        given = {"key_minutes": self.key_minutes}
         remote, ship = max(agents["remote"], self.wait), agents["ship"] or self.ship
-        given_settings = {key: value for key, value in given.items() if value is not None}
+        if self.key_minutes is not None:
+            agents = {**agents, "key_minutes": self.key_minutes}
         if self.agents == 0:
             agents = {**agents, "local": 0, "speeds": None, "spares": 0}
-        return {**agents, "remote": remote, "ship": ship, **given_settings}
+        return {**agents, "remote": remote, "ship": ship}
 
 
 @expand_options(OpenRunOptions)
@@ -443,8 +416,8 @@ def up(
         )
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
         resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
-        open_screen = screen_factory(as_json, as_lines=False)
-        run_job(job, runs, resume_path, open_screen, write_output, options.dashboard)
+        screen = showing_run(write_output, options.dashboard, as_json)
+        run_job(job, runs, resume_path, screen, write_output)
 
 
 def load_job_or_script(path: Path, args: Sequence[str], overrides: Sequence[str]) -> Job:
@@ -526,10 +499,7 @@ def federate(
         resume = options.resume_or_exit(job, runs, resume, write_output)
         from coterie.launch.federate import launch_federation
 
-        with (
-            lazy_screen(screen_factory(as_json, as_lines)) as screen,
-            events_to_dashboard(options.dashboard, screen, write_output) as on_screen,
-        ):
+        with showing_run(write_output, options.dashboard, as_json, as_lines) as on_screen:
 
             def show(event: dict[str, Any]) -> None:
                 if event["kind"] == "run" and not options.simulate:
@@ -571,14 +541,9 @@ def _invitation(event: Event, job: Job) -> list[str]:
     folder = job.given_keys or Path(event["folder"])
     files = read_sources(Terms.of(job).job_at(job.root))
     key = shlex.quote(str(folder / guest_key_file(job.federation.names[0])))
-    who = (
-        "Only guests on this machine (set `listen` to admit others)"
-        if host in LOOPBACK_HOSTS
-        else "Guests"
-    )
     return [
         f"Give each guest its own secret key, {folder / guest_key_file('NAME')}"
         + (f", and {', '.join(files)}." if files else "."),
-        f"{who} can join at any time, for example with:",
+        f"{_who_can_join(event, 'guests', 'Guests')} can join at any time, for example with:",
         f"  coterie join {address} --key {key} --data my_data.yaml",
     ]

@@ -42,12 +42,7 @@ class Engine(JobSection):
 
     @model_validator(mode="after")
     def _check_consistency(self) -> Engine:
-        fields = type(self).model_fields.items()
-        ray_options = [
-            k
-            for k, f in fields
-            if k != "kind" and getattr(self, k) != f.get_default(call_default_factory=True)
-        ]
+        ray_options = [key for key in self.model_dump(exclude_defaults=True) if key != "kind"]
         if self.kind == "local" and ray_options:
             raise JobError(
                 f"`engine.{ray_options[0]}` only applies to Ray. Remove it, or set `engine.kind: "

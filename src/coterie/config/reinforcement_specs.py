@@ -26,26 +26,14 @@ ALGORITHMS = {  # short names for module:class
 SPACE_VERSION: Final = 2  # the newest version of the rules that scale observations and actions
 ADAM = "coterie.tasks.reinforcement:Adam"
 _DEFAULTS: Mapping[str, Mapping[str, Any]] = {  # defaults of other job keys
-    ALGORITHMS["ppo"]: {
-        "batch": 2048,
-        "optimizer": {"call": ADAM, "with": {"lr": 3e-4, "eps": 1e-5}},
-    },
-    ALGORITHMS["dqn"]: {
-        "batch": 256,
-        "optimizer": {"call": ADAM, "with": {"lr": 1e-3}},
-    },
-    ALGORITHMS["sac"]: {
-        "batch": 256,
-        "optimizer": {"call": ADAM, "with": {"lr": 1e-3}},
-    },
-    **{ALGORITHMS[name]: {"batch": 200, "optimizer": ADAM} for name in ("q-learning", "sarsa")},
-    **{
-        ALGORITHMS[name]: {
-            "batch": 2048,
-            "optimizer": {"call": ADAM, "with": {"lr": 2e-3, "eps": 1e-5}},
-        }
-        for name in ("ippo", "mappo", "self-play")
-    },
+    ALGORITHMS[name]: {"batch": batch, "optimizer": {"call": ADAM, "with": adam} if adam else ADAM}
+    for names, batch, adam in (
+        (("ppo",), 2048, {"lr": 3e-4, "eps": 1e-5}),
+        (("dqn", "sac"), 256, {"lr": 1e-3}),
+        (("q-learning", "sarsa"), 200, None),
+        (("ippo", "mappo", "self-play"), 2048, {"lr": 2e-3, "eps": 1e-5}),
+    )
+    for name in names
 }
 
 

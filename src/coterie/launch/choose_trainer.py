@@ -199,7 +199,7 @@ def _pinned(spec: ReinforcementSpec, stored: Mapping[str, Any] | None) -> Reinfo
     return spec.model_copy(update={"space_version": version})
 
 
-def with_space_versions(setups: Mapping[str, LearnerSetup], job: Job) -> dict[str, LearnerSetup]:
+def with_space_versions(setups: Setups, job: Job) -> dict[str, LearnerSetup]:
     """Update setups that were built before the job's space versions were pinned."""
     changed = dict(setups)
     for name, setup in setups.items():

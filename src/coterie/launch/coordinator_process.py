@@ -123,12 +123,8 @@ class CoordinatorProcess:
             return self._finish()
 
     def _start_run(self) -> None:
-        start = _start_event(
-            self.coordinator.run,
-            self._run_folder,
-            self._control_server.endpoint,
-            self._resume is not None,
-        )
+        run, endpoint = self.coordinator.run, self._control_server.endpoint
+        start = _start_event(run, self._run_folder, endpoint, self._resume is not None)
         self._recorder.start(start, self._resume, self.skipped_warning)
         self._agents.start()
 
@@ -217,9 +213,6 @@ class CoordinatorProcess:
         if is_needed and self._parameter_server.popen is None:
             self._parameter_server.start()
 
-    def _record_signs_of_life(self, names: set[str]) -> None:
-        self.coordinator.run.membership.record_signs_of_life(names, time.monotonic())
-
     def _inject_drill_fault(self) -> None:
         """Kill the drill's agent, within a second after the drill's point in the run."""
         drill, now_s = self.job.drill, time.monotonic()
@@ -239,7 +232,8 @@ class CoordinatorProcess:
             mark_alive()
             trim_logs(self._run_folder)
             server = {SERVER} if self._parameter_server.is_active() else set()
-            self._record_signs_of_life(self._agents.active_agents() | server)
+            active = self._agents.active_agents() | server
+            self.coordinator.run.membership.record_signs_of_life(active, time.monotonic())
             self._connections.send_to_all(Heartbeat())
             # A broken connection may have lost the message.
             for name, message in self.coordinator.run.membership.unacknowledged():

@@ -122,7 +122,7 @@ class _CoordinatorSupervisor:
 
     def restart_if_needed(self, has_decided: bool) -> bool:
         """Restart a coordinator that ended before its run, and return whether it did."""
-        if not self._may_restart():
+        if not self._starts.record_exit(time.monotonic()) or self.is_stop_requested:
             return False
         if self.popen.returncode == EXIT_MODEL_LOST:
             has_checkpoint = checkpoint.newest_checkpoint(self._run_folder) is not None
@@ -137,9 +137,6 @@ class _CoordinatorSupervisor:
         if self.is_stop_requested:
             self.popen.send_signal(STOP_SIGNALS[0])
         return True
-
-    def _may_restart(self) -> bool:
-        return self._starts.record_exit(time.monotonic()) and not self.is_stop_requested
 
     def interrupt(self) -> None:
         """Ask the coordinator to save and stop. A second call stops it, a third kills it."""

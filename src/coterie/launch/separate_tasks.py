@@ -169,7 +169,7 @@ class SeparateTasksEngine:
         """Run until the end, and return the coordinator in its final state."""
         assert self.coordinator is not None
         self.coordinator.start(0.0)
-        self.coordinator.receive(SERVER, Hello(**_hello_fields(SERVER, IN_MEMORY)), self.now_s)
+        self.coordinator.receive(SERVER, _hello(SERVER, IN_MEMORY), self.now_s)
         for name in self._agent_names:
             self._add_agent(name)
         while self.coordinator is None or not self.coordinator.run.is_done:
@@ -197,7 +197,7 @@ class SeparateTasksEngine:
         self._flush()
 
     def _add_agent(self, name: str) -> None:
-        hello = Hello(**_hello_fields(name, ""))
+        hello = _hello(name)
         store_args = self._update_store, lambda *_: None
         separate_agent = SeparateAgent(
             self.job, hello, *store_args, self._setups, hello.device, self._probe_clock(name)
@@ -303,16 +303,17 @@ class SeparateTasksEngine:
             self.job, len(self._agent_names), resume, self.events
         )
         self.coordinator.start(self.now_s)
-        self.coordinator.receive(SERVER, Hello(**_hello_fields(SERVER, IN_MEMORY)), self.now_s)
+        self.coordinator.receive(SERVER, _hello(SERVER, IN_MEMORY), self.now_s)
         for agent in self._agents.values():
             agent.inbox.append(WhoAreYou())
 
 
-def _hello_fields(name: str, store: str) -> dict[str, Any]:
-    memory_bytes = memory_available_bytes()
-    machine_fields = {
-        "cores": granted_cores(),
-        "memory_bytes": memory_bytes,
-        "device": best_device(),
-    }
-    return {"name": name, "pid": os.getpid(), "endpoint": store, **machine_fields}
+def _hello(name: str, store: str = "") -> Hello:
+    return Hello(
+        name=name,
+        pid=os.getpid(),
+        endpoint=store,
+        cores=granted_cores(),
+        memory_bytes=memory_available_bytes(),
+        device=best_device(),
+    )

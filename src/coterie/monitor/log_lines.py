@@ -14,9 +14,8 @@ from coterie.monitor.screen import plain_lines
 from coterie.monitor.screen_state import ScreenState
 from coterie.runs import event_log
 from coterie.runs.event_text import Event, text_of
+from coterie.runs.find_run import EVENTS_FILE
 from coterie.runs.process_logs import LogLine, LogReader, list_log_names
-
-EVENTS_FILE = "events.jsonl"
 
 
 @dataclass(frozen=True)

@@ -113,11 +113,14 @@ class RunView:
         return (last - first) / (last_s - first_s) if last_s > first_s else None
 
     @property
+    def strategy(self) -> str:
+        """The strategy of the current plan, or "" if there is none."""
+        return text_of(mapping_of(self.screen_state.latest_event("decision"), "chosen"), "strategy")
+
+    @property
     def message_bytes(self) -> int | None:
         """The bytes that an agent sends per synchronisation, or None if unknown."""
-        latest = self.screen_state.latest_event
-        strategy = text_of(mapping_of(latest("decision"), "chosen"), "strategy")
-        return contribution_bytes(strategy, latest("layout"))
+        return contribution_bytes(self.strategy, self.screen_state.latest_event("layout"))
 
     def as_dict(self) -> dict[str, Any]:
         """Return the view as JSON data."""
@@ -137,9 +140,7 @@ class RunView:
         return {
             "name": text_of(screen_state.latest_event("run"), "name"),
             "over": self.is_over,
-            "strategy": text_of(
-                mapping_of(screen_state.latest_event("decision"), "chosen"), "strategy"
-            ),
+            "strategy": self.strategy,
             "rounds": number_of(progress, "round"),
             "rounds_per_s": self.rounds_per_s,
             "per_s": number_of(progress, "per_s"),

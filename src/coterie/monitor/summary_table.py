@@ -31,9 +31,8 @@ def summary_rows(summary: Event, is_resumed: bool = False) -> list[tuple[str, st
     texts = {
         n: _VALUE_TEXTS[n](v) for n in _VALUE_TEXTS if (v := number_of(summary, n)) is not None
     }
-    if (
-        is_resumed and "seconds" in texts and "pupils" not in summary
-    ):  # Separate tasks keep their clock.
+    # Separate tasks keep their clock.
+    if is_resumed and "seconds" in texts and "pupils" not in summary:
         texts["seconds"] += " since the resume"
     failure_keys = ("kills_survived", "rejoined", "samples_lost", "samples_repeated", "pause_s")
     knowledge_keys = ("handed_over", "lessons_taken", "lessons_refused")

@@ -14,10 +14,10 @@ import errno
 import os
 import re
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count, zip_longest
+from itertools import chain, count, zip_longest
 from pathlib import Path, PurePosixPath
 from typing import Any, cast
 
@@ -330,13 +330,10 @@ def _has_unique_content(entry: Path, successor: Path, kind: str) -> bool:
         later = read_meta(successor)[2] if kind == "replaced" else manifest
     except CheckpointError:
         return False  # damaged
-    files = {path.relative_to(entry).as_posix() for path in _files_in(entry)}
+    paths = (path for path in entry.rglob("*") if path.is_symlink() or not path.is_dir())
+    files = {path.relative_to(entry).as_posix() for path in paths}
     has_user_files = bool(files - {*manifest, META_FILE})
     return has_user_files or _weights_of(manifest) != _weights_of(later)
-
-
-def _files_in(folder: Path) -> Iterator[Path]:
-    return (path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir())
 
 
 def _weights_of(manifest: Mapping[str, Any]) -> dict[str, Any]:
@@ -350,9 +347,7 @@ def free_path(path: Path) -> Path:
     PosixPath('no/such/file')
     """
     numbered = (path.with_name(f"{path.name}-{number}") for number in count(2))
-    return (
-        path if not os.path.lexists(path) else next(p for p in numbered if not os.path.lexists(p))
-    )
+    return next(each for each in chain([path], numbered) if not os.path.lexists(each))
 
 
 def _prune(folder: Path, step: int, keep: int) -> None:

@@ -26,17 +26,12 @@ def find_run(run: str, runs: Path, is_suggested: Callable[[Path], bool] = bool) 
     """Return the folder of a run, given its name or path. Raise JobError if there is none."""
     for folder in _folders_of(run, runs):
         return folder
-    newest = ", ".join(
-        folder.name for folder in [*filter(is_suggested, runs_in(runs))][:NUM_SUGGESTED]
+    suggested = [folder.name for folder in runs_in(runs) if is_suggested(folder)]
+    newest = ", ".join(suggested[:NUM_SUGGESTED])
+    hint = (
+        f"The newest runs there are {newest}." if newest else "There are no runs there. Set --runs."
     )
-    raise JobError(
-        f"{run!r} is neither a run folder nor the name of a run in {runs}."
-        + (
-            f" The newest runs there are {newest}."
-            if newest
-            else " There are no runs there. Set --runs."
-        )
-    )
+    raise JobError(f"{run!r} is neither a run folder nor the name of a run in {runs}. {hint}")
 
 
 def is_run(run: str, runs: Path) -> bool:

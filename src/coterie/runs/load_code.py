@@ -97,9 +97,8 @@ def _model_call(job: Job, spec: AnySpec | None) -> tuple[Sequence[str], str]:
 def _call_text(ref: CallableRef) -> tuple[Sequence[str], str]:
     module, _, name = ref.call.partition(":")
     parts = module.split(".")
-    if module == "this.process" or not all(map(str.isidentifier, parts)):
-        return (), "...  # your model"
-    if any(map(keyword.iskeyword, [*parts, *ref.kwargs])):
+    is_importable = module != THIS_PROCESS and all(map(str.isidentifier, parts))
+    if not is_importable or any(map(keyword.iskeyword, [*parts, *ref.kwargs])):
         return (), "...  # your model"
     arguments = ", ".join(_argument_text(key, value) for key, value in ref.kwargs.items())
     return (module,), f"{module}.{name}({arguments})"

@@ -43,12 +43,11 @@ def find_resume_point(job: Job, resume: Path | None) -> ResumePoint | None:
     check_unused(_folder_of_run(resume) or resume)
     saved, skipped_warning = checkpoint.load_resumable(resume)
     check_run_meta(saved, is_separate=isinstance(job.task, SeparateSpec))
-    resume_point = ResumePoint(saved.folder, skipped_warning)
-    if resume_point.skipped_warning:
-        print(f"{WARNING_PREFIX}{resume_point.skipped_warning}", file=sys.stderr)
+    if skipped_warning:
+        print(f"{WARNING_PREFIX}{skipped_warning}", file=sys.stderr)
     if run_folder := _folder_of_run(resume):
         _warn_of_ignored_changes(job, run_folder / "job.yaml")
-    return resume_point
+    return ResumePoint(saved.folder, skipped_warning)
 
 
 def _warn_of_ignored_changes(job: Job, previous_job_file: Path) -> None:
@@ -158,10 +157,8 @@ def check_run_meta(saved: LoadedCheckpoint, is_separate: bool) -> None:
         expected.model_validate(saved.meta)
     except ValidationError as error:
         first = error.errors()[0]
-        where, tasks = (
-            ".".join(map(str, first["loc"])),
-            "separate tasks" if is_separate else "a job",
-        )
+        where = ".".join(map(str, first["loc"]))
+        tasks = "separate tasks" if is_separate else "a job"
         raise CheckpointError(
             f"{saved.folder} is not a checkpoint of {tasks}: its meta is invalid at {where} "
             f"({first['msg']}). Resume from a checkpoint that a run of this job has written."

@@ -93,9 +93,8 @@ def agents(digest: Digest) -> dict[str, dict[str, Any]]:
         row["tasks"] = [task for task, of in tasks.items() if of.get("agent") == name]
         if row["tasks"] and not row["is_absent"]:
             row["state"] = "training"
-        if (
-            len(rows) == 1 and row["per_s"] is None and not row["is_absent"]
-        ):  # A lone agent sends no reports.
+        # A lone agent sends no reports.
+        if len(rows) == 1 and row["per_s"] is None and not row["is_absent"]:
             row["per_s"] = number_of(digest.latest.get("progress", {}), "per_s")
     return rows
 
