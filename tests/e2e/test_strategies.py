@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 
 from coterie.config.job import Job
-from coterie.engines.simulation import simulation
 from coterie.sync import fragments
 from coterie.sync.codecs import Codec, ErrorFeedback
 from coterie.sync.strategy import Strategy
@@ -29,6 +28,7 @@ from coterie.types import BYTES_PER_VALUE, Layout, StepContext
 from coterie.world import Device, Link, World
 from tests.e2e.agent_group import AgentGroup, GroupRun
 from tests.e2e.scripted_coordinator import NAMES, NUM_ROUNDS, ScriptedCoordinator
+from tests.support.simulate import simulate as simulate_job
 
 pytestmark = pytest.mark.processes
 
@@ -127,7 +127,7 @@ def simulate(
     hosts = (*members, "switch")
     links = tuple(Link(a, b, 0.001, 1e6) for a in members for b in hosts if a < b)
     world = World(devices, links, batch=1, num_train=1)
-    result = simulation.simulate(job, setup_from_job(job, "cpu"), world)
+    result = simulate_job(job, setup_from_job(job, "cpu"), world)
     assert coordinator.run.is_done, f"{strategy} did not end: {coordinator.received[-9:]}"
     return {
         name: Snapshot(**unpack_state(pack_state(vars(result.workers[name].snapshot()))))

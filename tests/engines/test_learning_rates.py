@@ -11,7 +11,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.engines.simulation.simulation import SimulationResult, simulate
+from coterie.engines.simulation.simulation import SimulationResult
 from coterie.leases import Lease
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.tasks.base import IndexedTask
@@ -21,6 +21,7 @@ from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import sample_order_of
 from coterie.world import Device, Link, World
 from tests.support.lightning_modules import LightningModule
+from tests.support.simulate import simulate
 
 NUM_TRAIN, BATCH, NUM_EPOCHS = 48, 12, 5
 INPUTS = torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(1))

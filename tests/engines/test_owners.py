@@ -14,7 +14,7 @@ from torch.utils.data import TensorDataset
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.config.task_specs import MultiSpec
 from coterie.engines.simulation.faults import Fault
-from coterie.engines.simulation.simulation import SimulationResult, simulate
+from coterie.engines.simulation.simulation import SimulationResult
 from coterie.planner.explain import describe_decisions, explain
 from coterie.runs.audit import audit
 from coterie.runs.checkpoint_writer import ResumeState
@@ -22,6 +22,7 @@ from coterie.tasks import MultiTask, Supervised
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import SampleOrder
 from coterie.world import Device, Link, World
+from tests.support.simulate import simulate
 
 GENERATOR = torch.Generator().manual_seed(7)
 NUM = {"kind": 40, "real": 24, "sign": 16}

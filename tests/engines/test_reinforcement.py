@@ -11,11 +11,12 @@ import torch
 import coterie
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
-from coterie.engines.simulation.simulation import SimulationResult, simulate
+from coterie.engines.simulation.simulation import SimulationResult
 from coterie.runs.audit import audit
 from coterie.training.learner import LearnerSetup
 from coterie.world import Device, Link, World
 from tests.support.refusals import refusal
+from tests.support.simulate import simulate
 
 EPOCH, BATCH = 256, 64
 PACE_S = {"a": 1e-4, "b": 2e-4, "c": 4e-4}  # of a step

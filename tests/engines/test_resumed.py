@@ -16,13 +16,14 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.coordinator import lifecycle
-from coterie.engines.simulation.simulation import SimulationResult, simulate
+from coterie.engines.simulation.simulation import SimulationResult
 from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.serialization import pack_state, unpack_state
 from coterie.training.snapshot import MODEL_FILE
 from coterie.world import Device, Link, World
+from tests.support.simulate import simulate
 
 NUM_TRAIN, BATCH = 64, 8  # an epoch is 8 steps
 INPUTS = torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(1))

@@ -19,7 +19,6 @@ from torch.optim import lr_scheduler
 from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.engines.simulation.simulation import simulate
 from coterie.errors import CheckpointError, JobError, TrainingError
 from coterie.launch.single_device import SingleDeviceRun
 from coterie.monitor.screen import PlainScreen
@@ -35,6 +34,7 @@ from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.training.sample_order import SampleOrder
 from coterie.world import Device, Link, World
+from tests.support.simulate import simulate
 
 NUM_TRAIN, BATCH = 30, 8
 INPUTS = torch.randn(NUM_TRAIN, 4, generator=torch.Generator().manual_seed(1))

@@ -14,12 +14,12 @@ from torch.utils.data import TensorDataset
 
 from coterie.config.job import Job
 from coterie.config.task_specs import MultiSpec
-from coterie.engines.simulation.simulation import simulate
 from coterie.errors import JobError, NonFiniteError
 from coterie.tasks import MISSING, GradientConflictRule, MultiTask, Supervised, Table, validate_task
 from coterie.tasks.kinds import check_stop_conditions
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.world import Device, Link, World
+from tests.support.simulate import simulate
 
 NUM = 12
 INPUTS = torch.randn(NUM, 4, generator=torch.Generator().manual_seed(1))

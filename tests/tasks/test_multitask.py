@@ -13,7 +13,7 @@ from torch.nn import functional as F
 from torch.utils.data import TensorDataset
 
 from coterie.config.job import CallableRef, Job, TaskSpec
-from coterie.engines.simulation.simulation import SimulationResult, simulate
+from coterie.engines.simulation.simulation import SimulationResult
 from coterie.errors import JobError
 from coterie.runs.audit import audit
 from coterie.tasks import (
@@ -30,6 +30,7 @@ from coterie.tasks.weighing import FixedWeights
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.training.sample_order import SampleOrder
 from coterie.world import Device, Link, World
+from tests.support.simulate import simulate
 
 GENERATOR = torch.Generator().manual_seed(3)
 NUM = 40

@@ -5,14 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from coterie.capacity.variants import (
-    MIN_NOTABLE_GAIN,
-    Variant,
-    capitalized,
-    evaluate_variants,
-)
+from coterie.capacity.variants import MIN_NOTABLE_GAIN, Variant, evaluate_variants
 from coterie.config.cluster import Cluster
 from coterie.coordinator.decisions.preferences import refine_first_decision
 from coterie.coordinator.decisions.replanning import with_reachable_quorum
@@ -20,12 +15,11 @@ from coterie.coordinator.state.run_report import decision_to_event
 from coterie.planner import explain
 from coterie.planner.decide import decide
 from coterie.runs.event_text import format_duration, format_number
+from coterie.runs.plan_text import capitalize
 from coterie.sync.parser import parse
+from coterie.sync.strategy import Strategy
 from coterie.types import Layout
 from coterie.world import Decision, Option, World
-
-if TYPE_CHECKING:
-    from coterie.sync.strategy import Strategy
 
 LINK_SPEEDUP = 10.0
 DEFAULT_CAUSE = "a described cluster"
@@ -136,7 +130,7 @@ def describe_forecast(result: Forecast) -> Iterator[str]:
         else:
             yield f"Until {key}: {format_duration(seconds)}."
     for variant in result.machine_variants:
-        yield f"{capitalized(variant.what)}: {variant.describe(_describe_gain)}."
+        yield f"{capitalize(variant.what)}: {variant.describe(_describe_gain)}."
     yield from _describe_bottleneck(result)
 
 

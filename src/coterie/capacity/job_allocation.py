@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any, Protocol
 
 from coterie.capacity.forecast import Forecast, JobOutline, describe_forecast, forecast_world
-from coterie.capacity.variants import MIN_NOTABLE_GAIN, Variant, capitalized, evaluate_variants
+from coterie.capacity.variants import MIN_NOTABLE_GAIN, Variant, evaluate_variants
 from coterie.config.cluster import Cluster, JobStepCost, KnownJob, ModelTooLargeError
 from coterie.errors import JobError
 from coterie.planner.decide import best_on_all_devices, decide
@@ -29,6 +29,7 @@ from coterie.planner.placement.tasks import (
     device_sets,
 )
 from coterie.runs.event_text import format_number
+from coterie.runs.plan_text import capitalize
 from coterie.world import World
 
 MAX_ALTERNATIVES = 8
@@ -133,7 +134,7 @@ def describe_allocation(allocation: ClusterAllocation) -> Iterator[str]:
         )
         yield f"Rejected: {machines_text}: utility {alternative.utility:.2f}, {comparison}."
     for variant in allocation.machine_variants:
-        yield f"{capitalized(variant.what)}: {variant.describe(_describe_utility)}."
+        yield f"{capitalize(variant.what)}: {variant.describe(_describe_utility)}."
     for job in allocation.jobs:
         if job.forecast is not None:
             yield from describe_forecast(job.forecast)
@@ -268,10 +269,8 @@ class _GoodputCache:
                 machines: self._goodput_per_s(cluster, request, machines) for machines in sets
             }
             solo, reason = _solo_goodput(cluster, request)
-            by_set |= {
-                machines: max(by_set.get(machines, 0.0), goodput)
-                for machines, goodput in solo.items()
-            }
+            for machines, goodput in solo.items():
+                by_set[machines] = max(by_set.get(machines, 0.0), goodput)
             goodput_per_s[request.job_name] = by_set
             solo_goodput_per_s[request.job_name] = max(by_set.values())
             if not solo_goodput_per_s[request.job_name]:

@@ -14,11 +14,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from coterie.capacity.variants import Variant, capitalized, evaluate_variants
+from coterie.capacity.variants import Variant, evaluate_variants
 from coterie.config.cluster import Cluster, LinkSpec, MachineSpec, RequestStream
 from coterie.errors import JobError
 from coterie.planner.placement.offloading import Offloading, ServingSite, expected_s, offload
 from coterie.runs.event_text import format_duration, format_number
+from coterie.runs.plan_text import capitalize
 
 
 @dataclass(frozen=True)
@@ -103,11 +104,11 @@ def place_requests(cluster: Cluster) -> RequestPlacement:
     >>> placement.fractions, round(placement.expected_s, 3)
     ({'camera': 0.0, 'cloud': 1.0}, 0.21)
     """
-    requests = _requests_of(cluster)
+    requests = requests_of(cluster)
     num_clients, servers, best = _best_offloading(cluster, requests)
 
     def evaluate(what: str, other: Cluster) -> Variant:
-        return _compare(what, _best_offloading(other, _requests_of(other))[-1].expected_s, best)
+        return _compare(what, _best_offloading(other, requests_of(other))[-1].expected_s, best)
 
     return RequestPlacement(
         requests=requests,
@@ -123,12 +124,13 @@ def place_requests(cluster: Cluster) -> RequestPlacement:
 
 def answer_times_s(cluster: Cluster) -> dict[str, float]:
     """Return the inference time on each kind of machine that can serve requests."""
-    requests = _requests_of(cluster)
+    requests = requests_of(cluster)
     times_s = {kind.name: _answer_s(requests, kind) for kind in cluster.machines}
     return {name: seconds for name, seconds in times_s.items() if seconds is not None}
 
 
-def _requests_of(cluster: Cluster) -> RequestStream:
+def requests_of(cluster: Cluster) -> RequestStream:
+    """Return the requests that a cluster file describes, or raise JobError."""
     if cluster.requests is None:
         raise JobError(
             "The cluster file describes no requests. Under `requests`, set the machines that "
@@ -268,7 +270,7 @@ def describe_placement(placement: RequestPlacement) -> Iterator[str]:
     for variant in placement.rejected:
         yield f"Rejected: {variant.what}: {variant.describe(_describe_time)}."
     for variant in placement.machine_variants:
-        yield f"{capitalized(variant.what)}: {variant.describe(_describe_time)}."
+        yield f"{capitalize(variant.what)}: {variant.describe(_describe_time)}."
 
 
 def _describe_server(server: ServingMachines) -> str:

@@ -129,11 +129,9 @@ def _best(
         return None
     whole, split = plan.whole, plan.split
     if split is not None and plan.is_split:
-        other = (
-            f"unsplit: {format_duration(whole.expected_s)}"
-            if whole
-            else "unsplit, it fits on no machine"
-        )
+        other = "unsplit, it fits on no machine"
+        if whole:
+            other = f"unsplit: {format_duration(whole.expected_s)}"
         return PipelinePlan(
             tuple(stage.kind for stage in split.stages),
             tuple(stage.layers for stage in split.stages),

@@ -20,8 +20,9 @@ from coterie.capacity.request_placement import (
     answer_times_s,
     describe_placement,
     place_requests,
+    requests_of,
 )
-from coterie.config.cluster import Cluster, MachineSpec, RequestStream
+from coterie.config.cluster import Cluster, MachineSpec
 from coterie.errors import JobError, format_size
 from coterie.machine.resources import MEMORY_FRACTION
 from coterie.runs.event_text import format_duration
@@ -128,7 +129,7 @@ def _world_of_request(
     """
     from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR
 
-    client, requests = _client_of(cluster), _requests_of(cluster)
+    client, requests = _client_of(cluster), requests_of(cluster)
     others = [kind for kind in cluster.machines if kind.name in answer_s and kind is not client]
     others = sorted(others, key=lambda kind: answer_s[kind.name])[: MAX_MACHINES - 1]
     num_each = (MAX_MACHINES - 1) // max(1, len(others))
@@ -165,7 +166,7 @@ def _evaluate(
     answer_s: Mapping[str, float],
 ) -> ServingSplit:
     """Predict the response time for stages on these kinds of machines."""
-    client, requests = _client_of(cluster), _requests_of(cluster)
+    client, requests = _client_of(cluster), requests_of(cluster)
     requests_per_s = client.count * requests.per_s
     order = [kind for kind, _ in stages]
     layers = {layer.name: layer for layer in chain}
@@ -191,13 +192,8 @@ def _evaluate(
     return ServingSplit(served, math.fsum(transfer_s), math.fsum([*waits_s, *transfer_s]))
 
 
-def _requests_of(cluster: Cluster) -> RequestStream:
-    assert cluster.requests is not None, "a placement has checked it"
-    return cluster.requests
-
-
 def _client_of(cluster: Cluster) -> MachineSpec:
-    asked_by = _requests_of(cluster).asked_by
+    asked_by = requests_of(cluster).asked_by
     return next(kind for kind in cluster.machines if kind.name == asked_by)
 
 
@@ -310,11 +306,9 @@ def describe_serving_plan(plan: ServingPlan) -> Iterator[str]:
     yield "Chosen: the whole model on each serving machine."
     yield from describe_placement(plan.whole)
     if plan.split is not None:
-        found = (
-            f"{format_duration(plan.split.expected_s)} per request"
-            if math.isfinite(plan.split.expected_s)
-            else "it cannot serve all requests"
-        )
+        found = "it cannot serve all requests"
+        if math.isfinite(plan.split.expected_s):
+            found = f"{format_duration(plan.split.expected_s)} per request"
         yield f"Rejected: splitting the model, with {plan.split.describe()}: {found}."
     else:
         yield (

@@ -59,12 +59,3 @@ def evaluate_variants(
         except JobError as error:
             variants.append(Variant(what, None, refused=str(error)))
     return tuple(variants)
-
-
-def capitalized(text: str) -> str:
-    """Capitalize the first letter, and leave the others unchanged.
-
-    >>> capitalized("one more PC")
-    'One more PC'
-    """
-    return text[:1].upper() + text[1:]

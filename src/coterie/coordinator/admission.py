@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
-from coterie.config.user_code import digests
 from coterie.coordinator.owners import check_sources
 from coterie.coordinator.rounds.frozen_weights import files_for_welcome
 from coterie.coordinator.state.agents import AgentRecord, torch_mismatch
@@ -57,11 +56,8 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
         known.hello = hello  # the agent now listens for its peers
         return
     if run.is_ending or known:
-        reason = (
-            "the run is ending"
-            if run.is_ending
-            else f"an agent named {hello.name} is already connected"
-        )
+        duplicate = f"an agent named {hello.name} is already connected"
+        reason = "the run is ending" if run.is_ending else duplicate
         outbox.send(hello.name, messages.Stop(reason=reason, at_once=True))
         return
     if warning := torch_mismatch(hello, (m.hello for m in membership.members.values())):
@@ -71,13 +67,7 @@ def handle_hello(run: Run, hello: messages.Hello) -> None:
     membership.members[hello.name] = AgentRecord(hello, FailureDetector(run.now_s))
     outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
     files = files_for_welcome(run)
-    welcome = messages.Welcome(
-        job=run.job.model_dump(by_alias=True, mode="json"),
-        num_files=len(files),
-        code_digests=digests(run.source_files),
-        source_files=run.source_files if run.job.agents.ship else {},
-    )
-    outbox.send(hello.name, welcome)
+    outbox.send(hello.name, run.make_welcome(len(files)))
     for file, data in files.items():
         for chunk in split_file(-1, file, data):
             outbox.send(hello.name, chunk)

@@ -72,18 +72,8 @@ GOODBYE_TIMEOUT_S = 3.0
 
 def run_lifecycle(run: Run) -> Steps:
     """Run all stages, or continue the run of a coordinator that was killed."""
-    stages = (
-        (reconnect_members,)
-        if run.membership.is_reconnecting
-        else (
-            wait_for_agents,
-            probe_devices,
-            form_first_group,
-            probe_unknown_links,
-            make_first_plan,
-        )
-    )
-    for stage in stages:
+    stages = wait_for_agents, probe_devices, form_first_group, probe_unknown_links, make_first_plan
+    for stage in (reconnect_members,) if run.membership.is_reconnecting else stages:
         if not (run.stop_reason or run.progress.script_end_reason):
             yield from stage(run)
     fractions = COMPARISON_FRACTIONS if run.job.baselines else ()
@@ -358,12 +348,8 @@ def finish(run: Run) -> Steps:
 
     def alive() -> list[str]:
         """Return the scripts that still run. They may take any time to evaluate and save."""
-        is_alive = (
-            name
-            for name, agent in suspects.items()
-            if agent.detector.liveness(run.now_s) is Liveness.ALIVE
-        )
-        return [*members, *is_alive]
+        states = {name: agent.detector.liveness(run.now_s) for name, agent in suspects.items()}
+        return [*members, *(name for name, state in states.items() if state is Liveness.ALIVE)]
 
     yield Wait(lambda: not alive(), "scripts to end", alive)
 
@@ -405,10 +391,6 @@ def _late_agents(membership: GroupMembership) -> list[str]:
     return [*membership.loading_names, *building, *server]
 
 
-def _ready_agents(membership: GroupMembership) -> list[str]:
-    return sorted(name for name, member in membership.members.items() if member.ready is not None)
-
-
 def _missing_text(run: Run) -> str:
     """Explain which agents are missing when a run cannot start."""
     membership, timeout_s = run.membership, run.job.agents.join_timeout_s
@@ -417,7 +399,8 @@ def _missing_text(run: Run) -> str:
             f"The parameter server did not start within {timeout_s:g} s. Check the run's log, or "
             "raise `agents.join_timeout_s`."
         )
-    ready, late = _ready_agents(membership), _late_agents(membership)
+    ready = sorted(name for name, member in membership.members.items() if member.ready is not None)
+    late = _late_agents(membership)
     late_text = f"{format_names(late)} did not build the task. " if late else ""
     return (
         f"Only {len(ready)} of {run.num_agents} agents were ready within {timeout_s:g} s "

@@ -48,11 +48,7 @@ from coterie.transport.control.encoding import BadMessage
 from coterie.transport.control.messages import (
     OUT_OF_MEMORY,
     SERVER,
-    CodeRaised,
-    ScriptEndedEarly,
-    SharedValue,
     Stop,
-    TrackersWanted,
 )
 from coterie.world import Device, Layer, Link
 
@@ -76,19 +72,11 @@ def handle_message(run: Run, name: str, message: Any) -> None:
             handle_refused(run, name, message)
         case messages.RoundReport():
             _handle_report(run, name, message)
-        case CodeRaised():
+        case messages.CodeRaised():
             handle_raised(run, name, message)
         case messages.Rejection() | messages.DataWarning():
             run.outbox.log_problem(message)
-        case (
-            messages.UserEpochStarted()
-            | messages.UserLoopEnded()
-            | messages.ScriptOutput()
-            | SharedValue()
-            | ScriptEndedEarly()
-            | TrackersWanted()
-            | messages.RunFailed()
-        ):
+        case _ if isinstance(message, user_scripts.ScriptMessage):
             user_scripts.handle_script_message(run, name, message)
         case _:
             _handle_reply(run, name, message)
@@ -308,7 +296,7 @@ def _handle_state_chunk(
         results.complete_checkpoint(outbox, now_s)
 
 
-def handle_raised(run: Run, name: str, raised: CodeRaised) -> None:
+def handle_raised(run: Run, name: str, raised: messages.CodeRaised) -> None:
     """Stop the agent that raised an exception, or end the run."""
     if run.final_failure or name not in run.membership.members:
         return  # the run is already ending, or the agent has left
@@ -340,7 +328,7 @@ def _can_others_continue(run: Run, name: str) -> bool:
     return bool(others) or find_successor(run, without=name) is not None
 
 
-def failure_text(job: Job, agents: str, raised: CodeRaised) -> str:
+def failure_text(job: Job, agents: str, raised: messages.CodeRaised) -> str:
     """Explain why a run ends after an exception on these agents, and what to do about it."""
     if raised.place == OUT_OF_MEMORY:
         return f"Memory ran out on {agents}. {_batch_advice(job, raised.fitting_fraction)}"

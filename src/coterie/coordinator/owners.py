@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import accumulate
-from typing import TYPE_CHECKING
 
+from coterie.config.job import Job
 from coterie.config.task_specs import MultiSpec, TaskOwners, check_agents
+from coterie.coordinator.state.run_state import Run
 from coterie.errors import JobError
 from coterie.former_names import add_former_names
 from coterie.leases import EpochPart, apportion
@@ -21,12 +22,8 @@ from coterie.planner.cost.goodput import predict, shares_for
 from coterie.planner.listing import format_names, format_shares
 from coterie.runs import events
 from coterie.sync.parser import parse
-
-if TYPE_CHECKING:
-    from coterie.config.job import Job
-    from coterie.coordinator.state.run_state import Run
-    from coterie.types import Layout
-    from coterie.world import Decision, Option, World
+from coterie.types import Layout
+from coterie.world import Decision, Option, World
 
 TaskSources = Sequence[tuple[tuple[str, ...], int]]  # each source's tasks and number of samples
 

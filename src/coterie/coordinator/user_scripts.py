@@ -51,12 +51,11 @@ def _request_trackers(run: Run, name: str, message: TrackersWanted) -> None:
     if not run.is_remote(name):
         run.outbox.log(events.Track(member=name, trackers=trackers))
     elif not run.own_agents and not run.job.track:
-        advice = f"Start the run with --set track={','.join(trackers)} instead."
-        run.outbox.log(
-            events.RunWarning(
-                text=f"{name} joined remotely, so it cannot start experiment trackers. {advice}"
-            )
+        text = (
+            f"{name} joined remotely, so it cannot start experiment trackers. Start the run with "
+            f"--set track={','.join(trackers)} instead."
         )
+        run.outbox.log(events.RunWarning(text=text))
 
 
 def _share_value(run: Run, name: str, message: SharedValue) -> None:

@@ -117,12 +117,9 @@ class GuestRun:
             self._num_saves = saved.step
             self._restore(saved.files)
         source = file.source(file.test or file.train)
-        named = (
-            source
-            if isinstance(source, CallableRef)
-            else CallableRef(call=f"{THIS_PROCESS}:Dataset")
-        )
-        task = job.task.model_copy(update={"train": named, "test": named})
+        if not isinstance(source, CallableRef):
+            source = CallableRef(call=f"{THIS_PROCESS}:Dataset")
+        task = job.task.model_copy(update={"train": source, "test": source})
         write_job_file(self._folder, dump_job(job.model_copy(update={"task": task})))
         self._run.start(events.Run(batch=job.batch))
         self._run.log(events.ModelSignature(**self._data.terms.signature.model_dump()))

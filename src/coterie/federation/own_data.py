@@ -64,11 +64,8 @@ class OwnData:
 
     def _read_table(self, path: Path) -> MapStyle:
         assert self.job.federation is not None
-        signature, own_names, label = (
-            self.terms.signature,
-            self.file.columns,
-            self.job.federation.label,
-        )
+        signature, own_names = self.terms.signature, self.file.columns
+        label = self.job.federation.label
         if not signature.columns:
             raise _needs_python(path, "column names in the job's `task.use`")
         if unknown := own_names.keys() - {*signature.columns, label}:
@@ -99,10 +96,8 @@ class OwnData:
         if self.terms.target is not None:
             if not signature.classes:
                 raise _needs_python(folder, "class names in the job's `task.use`")
-            names, place = (
-                [p.relative_to(folder).parts[0] for p in paths],
-                f"the folders of {folder}",
-            )
+            names = [p.relative_to(folder).parts[0] for p in paths]
+            place = f"the folders of {folder}"
             numbers = {n: class_number(n, signature.classes, place) for n in dict.fromkeys(names)}
             targets = self._as_targets(torch.tensor([numbers[name] for name in names]), folder)
         if transform is not None:

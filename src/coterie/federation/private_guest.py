@@ -50,10 +50,8 @@ class PrivateGuest(Guest):
         super().__init__(name, task, has_test, trainer)
         job = trainer.job
         assert job.privacy is not None
-        self._privacy, self._num_steps = (
-            job.privacy,
-            trainer.settings.num_steps(task.num_train, job.batch),
-        )
+        self._privacy = job.privacy
+        self._num_steps = trainer.settings.num_steps(task.num_train, job.batch)
         self._sum: SumClient | None = None
         self._noisy: tuple[object, Tensor] | None = None  # the last request, and its update
         self.records: RecordPrivacy | None = None

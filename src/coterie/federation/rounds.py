@@ -199,9 +199,8 @@ class PlainRounds(Rounds):
         """Refuse updates whose norm is far above the usual, and return the caps for the rest."""
         caps = Caps.among(self._usual_sizes(), self.settings)
         if self.settings.rule == "fltrust":  # a majority of tiny updates must not set the cap
-            trusted_P = self.aggregation.trusted_update(self.state)[
-                : self.aggregation.layout.num_parameters
-            ]
+            num = self.aggregation.layout.num_parameters
+            trusted_P = self.aggregation.trusted_update(self.state)[:num]
             least = self.settings.max_norm_ratio * math.sqrt(float(trusted_P @ trusted_P))
             caps = replace(caps, norm=max(caps.norm, least))
         for name in sorted(self._updates):

@@ -10,11 +10,7 @@ from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from coterie.config.federation import Federation
-from coterie.errors import (
-    CheckpointError,
-    TrainingError,
-    quoted,
-)
+from coterie.errors import CheckpointError, TrainingError, quoted
 from coterie.federation.aggregation import FederationState
 from coterie.federation.frozen_weights import differing
 from coterie.federation.owner import OwnerAgent
@@ -84,10 +80,8 @@ class FederatedRun:
         self._owner, self._job, self._link, self._run = owner, owner.job, link, run
         self._state, parties = _starting_point(owner, saved)
         owner.personal = parties.get("personal", owner.personal)
-        ledger_file, committed = (
-            run.folder / LEDGER_FILE,
-            saved.meta.get("ledger") if saved else None,
-        )
+        ledger_file = run.folder / LEDGER_FILE
+        committed = saved.meta.get("ledger") if saved else None
         self._rounds = make_rounds(
             owner.job, owner.aggregation, self._state, run.log, ledger_file, committed
         )

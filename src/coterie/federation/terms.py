@@ -80,11 +80,8 @@ class Terms(WireMessage):
         """Return the job for a guest's machine. The model's name stands in for the datasets."""
         try:
             data = {key: value for key, value in self.job.items() if key in _JOB_KEYS}
-            data["task"] = {
-                **data["task"],
-                "train": data["task"]["model"],
-                "test": data["task"]["model"],
-            }
+            model = data["task"]["model"]
+            data["task"] = {**data["task"], "train": model, "test": model}
             data["task"].pop("anomalies", None)
             settings = {key: self.job["federation"][key] for key in _FEDERATION_KEYS}
             settings["download"] = self.job["federation"].get("download", "fp32")

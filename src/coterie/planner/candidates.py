@@ -12,31 +12,21 @@ are high, the strategies are also offered with a server, together with Decoupled
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from itertools import islice
 
-from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups
+from coterie.planner.cost.goodput import solo_samples_per_s
+from coterie.planner.partition.fast_link_groups import Groups, find_fast_link_groups, probe_time_s
 from coterie.sync import recipes
 from coterie.sync.codecs import ChunkTopK, ErrorFeedback, Int4, Int8
 from coterie.sync.exchange import Reduce
 from coterie.sync.groups import Islands
 from coterie.sync.outer_optimizers import Outer
-from coterie.sync.strategy import chain
+from coterie.sync.strategy import Strategy, chain
 from coterie.sync.transforms import DyLU, Every
-from coterie.world import World
-
-if TYPE_CHECKING:
-    from coterie.sync.strategy import Strategy
-
-
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import islice
-
-from coterie.planner.cost.goodput import solo_samples_per_s
-from coterie.planner.partition.fast_link_groups import probe_time_s
-from coterie.world import Link
+from coterie.world import Link, World
 
 MAX_LOCAL_STEPS = 512  # the efficiency priors were not measured beyond this
 MIN_DILOCO_STEPS = 65  # high outer momentum does not help with fewer local steps
@@ -127,12 +117,7 @@ def with_server_transport(strategy: Strategy) -> Strategy | None:
     if is_streaming or strategy.worker_grouping is not None or not isinstance(exchange, Reduce):
         return None
     server_exchange = replace(exchange, transport="server")
-    return chain(
-        *(
-            server_exchange if transform is exchange else transform
-            for transform in strategy.transforms
-        )
-    )
+    return chain(*(server_exchange if each is exchange else each for each in strategy.transforms))
 
 
 def _peer_to_peer_strategies(
@@ -148,9 +133,11 @@ def _peer_to_peer_strategies(
         for codec in CODECS:
             yield chain(Every(num_steps), codec, Reduce(), LOW_MOMENTUM)
         yield chain(Every(num_steps), ErrorFeedback(ChunkTopK()), Reduce(), LOW_MOMENTUM)
-        yield from _overlapping(num_steps)
-        if num_steps >= MIN_STREAMING_STEPS:
-            yield from _streaming(num_steps)
+        for overlap in _overlaps(num_steps) if num_steps > 2 else ():
+            yield chain(Every(num_steps, overlap=overlap), CODECS[0], Reduce(), LOW_MOMENTUM)
+        if num_steps >= MIN_STREAMING_STEPS and num_steps % NUM_FRAGMENTS == 0:
+            for overlap in _overlaps(num_steps // NUM_FRAGMENTS):
+                yield recipes.streaming_diloco(num_steps, NUM_FRAGMENTS, overlap)
         if num_steps >= MIN_DILOCO_STEPS:
             yield recipes.diloco(num_steps)
             yield recipes.diloco_int8(num_steps)
@@ -160,7 +147,9 @@ def _peer_to_peer_strategies(
         if is_large:
             yield recipes.noloco(num_steps)
         if groups:
-            yield from _hierarchical(num_steps, groups)
+            outer = HIGH_MOMENTUM if num_steps >= MIN_DILOCO_STEPS else LOW_MOMENTUM
+            for codec in CODECS:
+                yield chain(Every(num_steps), Islands(groups), codec, Reduce(), outer)
 
 
 def _local_step_counts(world: World) -> list[int]:
@@ -172,24 +161,9 @@ def _local_step_counts(world: World) -> list[int]:
     return step_counts
 
 
-def _overlapping(num_steps: int) -> Iterator[Strategy]:
-    """Yield strategies that keep training during the synchronisation."""
-    for overlap in sorted({1, int(MAX_OVERLAP_FRACTION * num_steps)}) if num_steps > 2 else ():
-        local_steps = Every(num_steps, overlap=overlap)
-        yield chain(local_steps, CODECS[0], Reduce(), LOW_MOMENTUM)
-
-
-def _streaming(num_steps: int) -> Iterator[Strategy]:
-    steps_per_fragment = num_steps // NUM_FRAGMENTS
-    if num_steps % NUM_FRAGMENTS == 0:
-        for overlap in sorted({1, int(MAX_OVERLAP_FRACTION * steps_per_fragment)}):
-            yield recipes.streaming_diloco(num_steps, NUM_FRAGMENTS, overlap)
-
-
-def _hierarchical(num_steps: int, groups: Groups) -> Iterator[Strategy]:
-    outer = HIGH_MOMENTUM if num_steps >= MIN_DILOCO_STEPS else LOW_MOMENTUM
-    for codec in CODECS:
-        yield chain(Every(num_steps), Islands(groups), codec, Reduce(), outer)
+def _overlaps(num_steps: int) -> list[int]:
+    """Return the numbers of steps that may overlap with a synchronisation."""
+    return sorted({1, int(MAX_OVERLAP_FRACTION * num_steps)})
 
 
 def _has_unequal_speeds(world: World) -> bool:

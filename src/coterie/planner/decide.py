@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
 
 from coterie.errors import JobError
 from coterie.planner.candidates import MAX_ONE_BY_ONE, candidate_strategies, member_sets
@@ -28,11 +27,9 @@ from coterie.planner.reasons import (
     rejected_options,
 )
 from coterie.sync.groups import Pipeline
+from coterie.sync.strategy import Strategy
 from coterie.types import Layout
 from coterie.world import Decision, Option, World
-
-if TYPE_CHECKING:
-    from coterie.sync.strategy import Strategy
 
 AS_REQUESTED = "As requested, "
 

@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from coterie.config.job import Job
 from coterie.config.support import unsupported
 from coterie.config.task_specs import MultiSpec
 from coterie.errors import JobError, StrategyError
 from coterie.planner.cost.goodput import predict
 from coterie.planner.listing import format_shares
 from coterie.sync.groups import Pipeline, WorkerGrouping
+from coterie.sync.strategy import Strategy
 from coterie.sync.transforms import Only
 from coterie.types import Layout
 from coterie.world import Decision, World
-
-if TYPE_CHECKING:
-    from coterie.config.job import Job
-    from coterie.sync.strategy import Strategy
 
 
 def check_script_strategy(strategy: Strategy) -> None:

@@ -283,9 +283,8 @@ def with_more_local_steps(
     ]
     same_kind = [each for each in longer_rounds if each.profile.kind == chosen.profile.kind]
     next_steps = min((each.profile.steps_per_sync for each in same_kind), default=0)
-    return _best_or_none(
-        [each for each in same_kind if each.profile.steps_per_sync == next_steps] or longer_rounds
-    )
+    nearest = [each for each in same_kind if each.profile.steps_per_sync == next_steps]
+    return _best_or_none(nearest or longer_rounds)
 
 
 def _with_fewer_local_steps(

@@ -13,12 +13,12 @@ from torch.utils.data import TensorDataset
 from coterie.agents.group.round_state import PendingReport
 from coterie.config.job import Job
 from coterie.engines.simulation.faults import Fault
-from coterie.engines.simulation.simulation import simulate
 from coterie.monitor.screen import efficiency
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.tasks.supervised import Supervised
 from coterie.training.learner import LearnerSetup
 from coterie.world import Device, Link, World
+from tests.support.simulate import simulate
 
 NUM_TRAIN, BATCH = 60, 6
 NAMES = "abc"

@@ -15,7 +15,7 @@ from coterie.config.job import CallableRef, Job, TaskSpec
 from coterie.coordinator.coordinator import Coordinator
 from coterie.coordinator.decisions import replanning
 from coterie.engines.simulation.faults import Fault
-from coterie.engines.simulation.simulation import Simulation, SimulationResult, simulate
+from coterie.engines.simulation.simulation import Simulation, SimulationResult
 from coterie.planner.cost.communication import profile_of
 from coterie.runs.audit import Audit, audit
 from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
@@ -29,6 +29,7 @@ from coterie.transport.data.in_memory import MemoryTransport, PendingCollective
 from coterie.world import Device, Link, World
 from tests.engines.conftest import finished_epochs
 from tests.support.refusals import refusal
+from tests.support.simulate import simulate
 
 NUM_TRAIN, BATCH = 60, 8
 UNDER_WAY_S = 2.3  # the first round is over by then, four epochs are not

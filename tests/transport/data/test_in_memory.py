@@ -206,7 +206,6 @@ def test_opposite_directions_are_separate_operations() -> None:
 
 def test_a_group_is_formed_when_all_members_have_called() -> None:
     transport = transport_of("ann", "bob")
-    assert transport.members(1) == ("ann", "bob")
     assert transport.submit("bob", PendingCollective(1, "form")) is None
     assert transport.submit("ann", PendingCollective(1, "form")) == {"ann": None, "bob": None}
 

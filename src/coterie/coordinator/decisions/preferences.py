@@ -98,11 +98,9 @@ def _choose_instead(decision: Decision, other: Option) -> Decision:
     if other == best:
         return decision
     gain = best.goodput_per_s / other.goodput_per_s - 1
-    doubt = (
-        ", which would shrink if synchronising is slower than predicted"
-        if gain >= MIN_CHANGE_GAIN
-        else ""
-    )
+    doubt = ""
+    if gain >= MIN_CHANGE_GAIN:
+        doubt = ", which would shrink if synchronising is slower than predicted"
     reason = (
         f"{other.strategy} on {format_names(other.shares)} is chosen. {best.strategy} on "
         f"{format_names(best.shares)} is predicted to gain {gain:.1%}{doubt}, and a change must "

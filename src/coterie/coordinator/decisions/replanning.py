@@ -50,8 +50,7 @@ def decide_plan(run: Run, cause: str) -> None:
     """Make a plan from the current estimates. It applies from the next block of rounds."""
     if run.is_interrupted:
         return
-    decision = _make_decision(run, cause)
-    decision = add_owners(run, decision)
+    decision = add_owners(run, _make_decision(run, cause))
     log_decision_outcome(run)
     _warn_if_strategy_is_unused(run, decision)
     run.planning.decisions.append(decision)

@@ -188,9 +188,8 @@ def recover_group(run: Run) -> Steps:
     membership = run.membership
     run.progress.begin_recovery(_usual_round_s(run))
     run.results.partial_checkpoint = None  # members drop requests of an aborted group
-    membership.server.is_used |= (
-        run.planning.is_asynchronous
-    )  # the first plan may have just chosen a server
+    # The first plan may have just chosen a server.
+    membership.server.is_used |= run.planning.is_asynchronous
     yield from wait_for_server(run)
     survivors = [name for name in membership.group.members if name in membership.up_to_date]
     survivors = survivors or continue_from_copy(run)

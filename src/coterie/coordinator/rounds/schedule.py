@@ -146,11 +146,9 @@ def missing_reports(run: Run, last_round: int) -> list[str]:
 def _awaited_round(run: Run, first_round: int) -> int:
     """Return the round that triggers the next block, which precedes a one-round block."""
     last_round = run.progress.ledger.next_round - 1
-    return (
-        first_round - 1
-        if first_round >= last_round
-        else _report_round(run, first_round, last_round)
-    )
+    if first_round >= last_round:
+        return first_round - 1
+    return _report_round(run, first_round, last_round)
 
 
 def _report_round(run: Run, first_round: int, last_round: int) -> int:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 from coterie.config.job import Job
-from coterie.config.user_code import digests
+from coterie.coordinator.admission import IdentityQueries
 from coterie.coordinator.separate.placement import LearnerPlacement, record_affinity, update_groups
 from coterie.coordinator.separate.run_state import LearnerState, SeparateRun, files_of
 from coterie.coordinator.state.agents import AgentRecord
@@ -39,7 +39,6 @@ from coterie.transport.control.task_messages import (
 
 CHECKPOINT_INTERVAL_S = 2.0
 GOODBYE_TIMEOUT_S = 10.0  # agents that are silent this long at the end are no longer awaited
-IDENTITY_QUERY_S = 1.0  # between requests to an unknown agent to introduce itself
 
 
 class SeparateCoordinator(BaseCoordinator[SeparateRun]):
@@ -69,7 +68,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         self._last_progress_s = self._ending_since_s = self._last_saved_s = 0.0
         self._has_unsaved_state = False
         self._waits = WaitMonitor(self.run.membership, self.run.outbox)
-        self._last_queried_s: dict[str, float] = {}  # by agent
+        self._identity_queries = IdentityQueries()
         if resume is not None:
             for learner in self.run.learners.values():
                 learner.files = files_of(learner.name, resume.files)
@@ -96,7 +95,8 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         if name in run.membership.members:
             run.membership.members[name].detector.record(now_s)
         elif name != SERVER and not isinstance(message, messages.Hello | messages.Goodbye):
-            self._query_identity(name)
+            if self._identity_queries.is_due(name, now_s):  # it was given up, but is alive
+                run.outbox.send(name, messages.WhoAreYou())
             return
         is_routine = self._is_routine(message)
         self._handle_message(name, message)
@@ -211,13 +211,6 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
             run.outbox.send(name, messages.Dismissal())
             self._remove_agent(name, reason)
 
-    def _query_identity(self, name: str) -> None:
-        """Ask a living agent that was given up to introduce itself again."""
-        now_s = self.run.now_s
-        if now_s - self._last_queried_s.get(name, -IDENTITY_QUERY_S) >= IDENTITY_QUERY_S:
-            self._last_queried_s[name] = now_s
-            self.run.outbox.send(name, messages.WhoAreYou())
-
     def _handle_hello(self, hello: messages.Hello) -> None:
         run, outbox = self.run, self.run.outbox
         if hello.name == SERVER:
@@ -231,12 +224,7 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         state = "returned" if run.membership.suspects.pop(hello.name, None) else "joined"
         run.add_agent(hello)
         outbox.log(events.Agent(member=hello.name, state=state, cores=hello.cores, pid=hello.pid))
-        welcome = messages.Welcome(
-            job=run.job.model_dump(by_alias=True, mode="json"),
-            code_digests=digests(run.source_files),
-            source_files=run.source_files if run.job.agents.ship else {},
-        )
-        outbox.send(hello.name, welcome)
+        outbox.send(hello.name, run.make_welcome())
 
     def _handle_capabilities(self, name: str, capabilities: TaskCapabilities) -> None:
         run = self.run
@@ -372,11 +360,10 @@ class SeparateCoordinator(BaseCoordinator[SeparateRun]):
         if run.capabilities:
             self._placement.update("late agents are no longer awaited")
         elif not self._is_restarted:
-            problem = (
+            run.fail(
                 f"None of the {run.num_agents} agents was ready within "
-                f"{run.job.agents.join_timeout_s:.0f} s."
+                f"{run.job.agents.join_timeout_s:.0f} s. See their logs, or start them sooner."
             )
-            run.fail(f"{problem} See their logs, or start them sooner.")
             return False
         return True
 

@@ -5,6 +5,7 @@ It uses no sockets, clocks or files. The engine carries out what is in the outbo
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -179,10 +180,9 @@ class SeparateRun(BaseRun):
 
     def summary(self) -> events.Summary:
         """Return the results of the run."""
-        published: dict[str, int] = {}
+        published: Counter[str] = Counter()
         for report in (r.last_report for r in self.learners.values() if r.last_report):
-            for transfer_method, num in report.published_bytes.items():
-                published[transfer_method] = published.get(transfer_method, 0) + num
+            published.update(report.published_bytes)
         learners = list(self.learners.values())
         return events.Summary(
             accuracy=self.metrics.get("accuracy"),
@@ -194,7 +194,7 @@ class SeparateRun(BaseRun):
             handed_over=self.num_handed_over,
             lessons_taken=sum(r.num_accepted for r in learners),
             lessons_refused=sum(r.num_rejected for r in learners),
-            published_bytes=published,
+            published_bytes=dict(published),
             groups=self.groups,
             pupils={r.name: r.to_row() for r in learners},
         )
@@ -283,17 +283,13 @@ class SeparateRun(BaseRun):
             if assignment == before:
                 continue
             held = {*self.capabilities[agent].holds, *(before.students if before else ())}
-            for name in assignment.students:
-                if name not in held:
-                    self._send_state(agent, self.learners[name])
+            for learner in (self.learners[n] for n in assignment.students if n not in held):
+                for file, data in learner.files.items():
+                    for chunk in split_file(learner.num_saved_steps, file, data):
+                        self.outbox.send(agent, chunk)
             self.sent_assignments[agent] = assignment
             self.capabilities[agent] = self.capabilities[agent].model_copy(update={"holds": {}})
             self.outbox.send(agent, assignment)
-
-    def _send_state(self, agent: str, learner: LearnerState) -> None:
-        for file, data in learner.files.items():
-            for chunk in split_file(learner.num_saved_steps, file, data):
-                self.outbox.send(agent, chunk)
 
     def add_checkpoint(self) -> None:
         """Save the last states of all learners."""

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from typing import Any, Generic, TypeVar
 
 from coterie.config.job import Job
+from coterie.config.user_code import digests
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.runs import events
 from coterie.runs.checkpoint_writer import CheckpointData
@@ -14,7 +15,7 @@ from coterie.runs.events import Offence, Record, RunWarning
 from coterie.runs.file_data import FileData
 from coterie.runs.limits import Limits
 from coterie.transport.control import messages
-from coterie.transport.control.messages import SERVER, Hello, Stop, WireMessage
+from coterie.transport.control.messages import SERVER, Hello, Stop, Welcome, WireMessage
 
 
 class BaseRun:
@@ -46,6 +47,15 @@ class BaseRun:
     def is_fenced(self, hello: Hello) -> bool:
         """Return whether this is a server that has been replaced."""
         return hello.name == SERVER and hello.pid in self.membership.server.fenced_pids
+
+    def make_welcome(self, num_files: int = 0) -> Welcome:
+        """Return the message that gives a new agent the job. `num_files` state files follow it."""
+        return Welcome(
+            job=self.job.model_dump(by_alias=True, mode="json"),
+            num_files=num_files,
+            code_digests=digests(self.source_files),
+            source_files=self.source_files if self.job.agents.ship else {},
+        )
 
     def expel(self, name: str, reason: str) -> None:
         """Stop and evict an agent that has sent invalid messages."""

@@ -103,10 +103,7 @@ class GroupMembership(AgentRegistry):
         self.server.is_used = uses_server
         self.has_equal_optimizers = has_equal_optimizers  # whether all hold the same state
         self.is_reconnecting = False  # the coordinator has restarted, and waits for its agents
-        self._init_group()
-        self._init_history()
 
-    def _init_group(self) -> None:
         self.group = Membership(version=0, members=(), store_endpoint="")
         self.group_acks: dict[str, GroupFormed] = {}  # by member that has joined the group
         self.up_to_date: set[str] = set()  # members that hold the newest parameters
@@ -117,7 +114,6 @@ class GroupMembership(AgentRegistry):
         self.digests: dict[int, dict[str, int]] = {}  # the agents' parameter digests by round
         self.last_digest_s = 0.0  # when they were requested
 
-    def _init_history(self) -> None:
         self.last_pids: dict[str, int] = {}  # for every agent that has ever connected
         self.reported_dead: set[str] = set()
         self.known_devices: dict[str, Device] = {}  # kept for lost agents, in case they return

@@ -159,10 +159,8 @@ class SampleLedger:
                 self.partitioned_epochs.add(data_epoch)
         parts = parts if data_epoch in self.partitioned_epochs else ()
         size = steps_per_sync * sum(shares.values())
-        left, num_counted = (
-            count_positions(self.free[data_epoch]),
-            min_round_members(shares, min_samples),
-        )
+        left = count_positions(self.free[data_epoch])
+        num_counted = min_round_members(shares, min_samples)
         num = num_to_take(num_rounds * size, left, size, num_counted)
         spans, self.free[data_epoch] = split_spans_evenly(self.free[data_epoch], num, parts)
         rounds = cut_block(spans, shares, steps_per_sync, batch, parts, min_samples)
@@ -189,9 +187,7 @@ class SampleLedger:
         self._finalize_before(before=number)
         issued = self.issued.pop(number)
         kept = self._release(issued, cohort)
-        self.has_unlogged_release = (
-            self.has_unlogged_release or kept.num_samples < issued.num_samples
-        )
+        self.has_unlogged_release |= kept.num_samples < issued.num_samples
         self.provisional[number] = kept
         self.committed = max(self.committed, number)
         self.num_steps += kept.num_steps
@@ -321,13 +317,10 @@ class SampleLedger:
         self.free[epoch] = subtract_spans(free, spans)
         parts = [EpochPart(part["stop"], part["shares"]) for part in event.get("parts", ())]
         self.partitioned_epochs |= {epoch} if parts else set()
-        cut_arguments = (
-            event["every"],
-            event["batch"],
-            parts,
-            event.get("least", MIN_MEMBER_SAMPLES),
+        min_samples = event.get("least", MIN_MEMBER_SAMPLES)
+        rounds = cut_block(
+            spans, event["shares"], event["every"], event["batch"], parts, min_samples
         )
-        rounds = cut_block(spans, event["shares"], *cut_arguments)
         for number, leases in enumerate(rounds, start=event["first_round"]):
             self.issued[number] = RoundLeases(epoch, leases)
         self.next_round = event["first_round"] + len(rounds)

@@ -116,16 +116,10 @@ class AgentPlacer:
         for name, agent_placement in self._placements.items():
             if agent_placement.slot.node_id in previous_ids - living_ids:
                 self._report("unreachable", member=name, reason="Ray has lost its node")
-            is_slow = (
-                now_s > agent_placement.starts.started_s + SLOW_START_S
-                and not agent_placement.pid
-                and agent_placement.restart_at_s is None
-            )
-            if (
-                is_slow
-                and name not in self._slow_starts_reported
-                and agent_placement.slot.node_id in living_ids
-            ):
+            is_starting = not agent_placement.pid and agent_placement.restart_at_s is None
+            is_slow = is_starting and now_s > agent_placement.starts.started_s + SLOW_START_S
+            is_new = name not in self._slow_starts_reported
+            if is_slow and is_new and agent_placement.slot.node_id in living_ids:
                 self._slow_starts_reported.add(name)
                 text = f"The node of {name} has had no room for it for {SLOW_START_S:.0f} s."
                 self._report("warning", text=f"{text} Check the cluster with ray status.")
@@ -199,12 +193,8 @@ class AgentPlacer:
         with suppress(RayError):
             agent_placement.pid = ray.get(self._actors[name].pid.remote(), timeout=TICK_S)
             if agent_placement.pid:
-                self._report(
-                    "placed",
-                    member=name,
-                    node=agent_placement.slot.node_id[:8],
-                    pid=agent_placement.pid,
-                )
+                node = agent_placement.slot.node_id[:8]
+                self._report("placed", member=name, node=node, pid=agent_placement.pid)
 
     def _handle_exit(self, name: str, reference: Any) -> None:
         agent_placement, now_s = self._placements[name], time.monotonic()

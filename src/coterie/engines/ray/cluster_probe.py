@@ -59,14 +59,14 @@ def resolve_ray_job(job: Job) -> Job:
     else:
         engine = engine.model_copy(update={"address": find_cluster(engine.address, os.environ)})
         verify_access(engine.address)
-        node_rows = json.loads(_query_cluster("count", engine.address, COUNT_TIMEOUT_S))
-        unlimited_engine = engine.model_copy(update={"most": ALL})
-        num_fitting = len(
-            plan_placements(parse_node_table(node_rows), {}, unlimited_engine, 0.0).slots_to_fill
+        nodes = parse_node_table(
+            json.loads(_query_cluster("count", engine.address, COUNT_TIMEOUT_S))
         )
+        unlimited_engine = engine.model_copy(update={"most": ALL})
+        num_fitting = len(plan_placements(nodes, {}, unlimited_engine, 0.0).slots_to_fill)
         if num_fitting == 0 and agents.local == AUTO:
             raise JobError(
-                f"None of the {len(parse_node_table(node_rows))} nodes of {engine.address} has "
+                f"None of the {len(nodes)} nodes of {engine.address} has "
                 "the resources that `engine` asks for. Ask for less, or set `agents` to the "
                 "number of agents to wait for."
             )
@@ -135,11 +135,11 @@ def find_cluster(address: str, env: Mapping[str, str], option: str = "engine.add
 def verify_access(address: str) -> None:
     """Raise JoinError unless the cluster accepts this machine's token and no other one."""
     check_listening(address)
-    foreign_probe = _start_access_probe(
-        address, {AUTH_MODE_VAR: "token", AUTH_TOKEN_VAR: secrets.token_hex(32)}
+    foreign_probe = _start_client(
+        "check", address, {AUTH_MODE_VAR: "token", AUTH_TOKEN_VAR: secrets.token_hex(32)}
     )
     # Without a token, Ray's client ends before it connects.
-    own_probe = _start_access_probe(address, {}) if has_token(os.environ) else foreign_probe
+    own_probe = _start_client("check", address, {}) if has_token(os.environ) else foreign_probe
     replies = {probe: _read_reply(probe) for probe in (foreign_probe, own_probe)}
     check_replies(address, replies[own_probe], replies[foreign_probe], os.environ)
 
@@ -218,19 +218,13 @@ def listen_address(address: str, listen: str) -> str:
     return f"{local_address((head, int(head_port)))}:{port}"
 
 
-def _client_command(action: str, address: str) -> list[str]:
-    return [sys.executable, "-m", "coterie.engines.ray", action, address]
-
-
-def _start_access_probe(address: str, env: Mapping[str, str]) -> subprocess.Popen[str]:
-    env = {**with_token_auth(os.environ), **env}
-    pipe, devnull = subprocess.PIPE, subprocess.DEVNULL
+def _start_client(action: str, address: str, env: Mapping[str, str]) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        _client_command("check", address),
-        env=env,
-        stdin=devnull,
-        stdout=pipe,
-        stderr=devnull,
+        [sys.executable, "-m", "coterie.engines.ray", action, address],
+        env={**with_token_auth(os.environ), **env},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE if action == "count" else subprocess.DEVNULL,
         text=True,
     )
 
@@ -247,14 +241,7 @@ def _read_reply(probe: subprocess.Popen[str]) -> AccessReply:
 
 def _query_cluster(action: str, address: str, max_silence_s: float) -> str:
     """Run a client of the cluster and return its output. Raise JoinError if it fails."""
-    client = subprocess.Popen(
-        _client_command(action, address),
-        env=with_token_auth(os.environ),
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
+    client = _start_client(action, address, {})
     try:
         output, error_output = read_to_end(client, max_silence_s)
         found = (error_output.strip() or f"code {client.returncode}").rpartition("\n")[2]

@@ -138,9 +138,8 @@ class NodeAgent:
         exit_line = shell.stdout.readline()
         shell.wait()
         exit_code = int(exit_line) if exit_line else EXIT_UNKNOWN
-        return (
-            128 - exit_code if 128 < exit_code < 192 else exit_code
-        )  # a shell adds 128 to signals
+        # A shell adds 128 to the number of a signal.
+        return 128 - exit_code if 128 < exit_code < 192 else exit_code
 
     def _running_pid(self) -> int:
         """Return the agent's process ID, whichever actor started it, or 0."""

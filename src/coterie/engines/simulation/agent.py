@@ -55,11 +55,7 @@ class SimulatedAgent:
     @property
     def coroutines(self) -> list[AgentCoroutine]:
         """The running coroutines."""
-        return [
-            coroutine
-            for coroutine in (self.main_coroutine, self.background_sync)
-            if coroutine is not None
-        ]
+        return list(filter(None, (self.main_coroutine, self.background_sync)))
 
     def has_abort_order(self) -> bool:
         """Return whether a queued message aborts collective operations."""

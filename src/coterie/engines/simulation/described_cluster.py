@@ -76,12 +76,9 @@ class ClusterSimulation(Simulation):
             case messages.ProbeSteps(batch_sizes=sizes):
                 self._send_to_coordinator(name, self._probe_result(name, sizes))
             case messages.ProbeLinks(group_version=version):
-                self._send_to_coordinator(
-                    name,
-                    messages.LinkMeasurements(
-                        group_version=version, links=self._unreported_links(name)
-                    ),
-                )
+                links = self._unreported_links(name)
+                measured = messages.LinkMeasurements(group_version=version, links=links)
+                self._send_to_coordinator(name, measured)
             case _:
                 super()._deliver(name, message)
 
@@ -99,12 +96,11 @@ class ClusterSimulation(Simulation):
 
     def _unreported_links(self, name: str) -> tuple[tuple[str, float, float], ...]:
         """Return an agent's links that the coordinator has no measurements of."""
+        run = self.coordinator.run
         return tuple(
             (link.b if name == link.a else link.a, link.latency_s, link.bytes_per_s)
-            for link in self._links_by_reporter(self.coordinator.run.membership.group.version).get(
-                name, ()
-            )
-            if frozenset((link.a, link.b)) not in self.coordinator.run.measurements.links
+            for link in self._links_by_reporter(run.membership.group.version).get(name, ())
+            if frozenset((link.a, link.b)) not in run.measurements.links
         )
 
     def _group_by_reporter(self, version: int) -> Mapping[str, Sequence[Link]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 import torch
@@ -30,9 +29,7 @@ from coterie.transport.data.in_memory import MemoryTransport, PendingCollective
 from coterie.world import Link, World
 
 PENDING = object()  # stands for a result that takes time or needs other agents
-RESULT_SPREAD = (
-    0.02  # the last member receives a collective's result this much later than the first
-)
+RESULT_SPREAD = 0.02  # the last agent gets a collective's result this much later than the first
 
 
 class EffectEngine(VirtualTimeEngine):
@@ -86,12 +83,10 @@ class EffectEngine(VirtualTimeEngine):
             answer = convert(answer)
         while True:
             try:
-                is_error = isinstance(answer, CoterieError)
-                effect = (
-                    coroutine.generator.throw(answer)
-                    if is_error
-                    else coroutine.generator.send(answer)
-                )
+                if isinstance(answer, CoterieError):
+                    effect = coroutine.generator.throw(answer)
+                else:
+                    effect = coroutine.generator.send(answer)
             except StopIteration as end:
                 self._finish_coroutine(name, coroutine, end.value)
                 return
@@ -167,7 +162,9 @@ class EffectEngine(VirtualTimeEngine):
             case effects.StreamGradient(run, batches):
                 self._stream_gradients(name, agent, coroutine, run, batches)
             case effects.RunPipeline():
-                self._run_pipeline_pass(name, agent, coroutine, effect)
+                layers = self._world.chain or self.coordinator.run.measurements.model_layers
+                world = replace(self._world, chain=layers)
+                self._resume_later(name, coroutine, *pipeline_pass(agent, effect, name, world))
 
     def _perform_group_effect(
         self, name: str, agent: SimulatedAgent, coroutine: AgentCoroutine, effect: Any
@@ -175,7 +172,11 @@ class EffectEngine(VirtualTimeEngine):
         match effect:
             case effects.StartCollective(collective):
                 agent.background_sync = background_sync = AgentCoroutine(collective)
-                begin = partial(self._start_background_sync, name, agent, background_sync)
+
+                def begin() -> None:
+                    if self._agents.get(name) is agent and agent.background_sync is background_sync:
+                        self._resume(name, background_sync, None)
+
                 self._schedule(0.0, lambda: self._run_in_agent(name, begin, is_internal=True))
                 return background_sync
             case effects.FinishCollective(handle):
@@ -186,21 +187,12 @@ class EffectEngine(VirtualTimeEngine):
                 return None
             case effects.ReceiveBytes(channel, wait, patience_s):
                 coroutine.waits_for, coroutine.channel = "data", channel
-                if (
-                    (message := agent.take_server_message(channel)) is None
-                    and wait
-                    and patience_s is not None
-                ):
+                message = agent.take_server_message(channel)
+                if message is None and wait and patience_s is not None:
                     self._resume_later(name, coroutine, patience_s, None)
                 return message or (PENDING if wait else None)
         self._join_collective(name, coroutine, effect)
         return PENDING
-
-    def _start_background_sync(
-        self, name: str, agent: SimulatedAgent, background_sync: AgentCoroutine
-    ) -> None:
-        if self._agents.get(name) is agent and agent.background_sync is background_sync:
-            self._resume(name, background_sync, None)
 
     def _stream_gradients(
         self,
@@ -252,20 +244,6 @@ class EffectEngine(VirtualTimeEngine):
             self._last_sum = self._world, key, collective_cost_s(call, members, links)
         return self._last_sum[2]
 
-    def _run_pipeline_pass(
-        self,
-        name: str,
-        agent: SimulatedAgent,
-        coroutine: AgentCoroutine,
-        effect: effects.RunPipeline,
-    ) -> None:
-        """Run one stage of a batch, which ends after the whole backward pass."""
-        world = replace(
-            self._world, chain=self._world.chain or self.coordinator.run.measurements.model_layers
-        )
-        passing_s, answer = pipeline_pass(agent, effect, name, world)
-        self._resume_later(name, coroutine, passing_s, answer)
-
     def _resume_later(
         self,
         name: str,
@@ -285,10 +263,8 @@ class EffectEngine(VirtualTimeEngine):
     def _join_collective(self, name: str, coroutine: AgentCoroutine, effect: Any) -> None:
         coroutine.waits_for = "collective"
         if isinstance(effect, effects.FormGroup):
-            if (
-                name in self._memberships
-                and self._memberships[name].server_address != effect.membership.server_address
-            ):
+            previous = self._memberships.get(name)
+            if previous and previous.server_address != effect.membership.server_address:
                 self._agents[name].server_messages.clear()
             self._memberships[name] = effect.membership
             self._transport.add_group(effect.membership.version, effect.membership.members)

@@ -36,6 +36,7 @@ from coterie.runs.limits import INTERRUPTED
 from coterie.runs.recorder import RunEnd, RunRecorder
 from coterie.runs.run_folder import open_run_folder
 from coterie.sync.parser import parse
+from coterie.sync.strategy import Strategy
 from coterie.sync.transforms import Only
 from coterie.transport.control.messages import SERVER, ProbeSteps
 from coterie.types import Layout
@@ -43,7 +44,6 @@ from coterie.world import Layer, World
 
 if TYPE_CHECKING:
     from coterie.engines.simulation.simulation import SimulationResult
-    from coterie.sync.strategy import Strategy
     from coterie.training.learner import ModelLearner
 
 MEASURE_S = 0.6  # at each of two batch sizes
@@ -178,7 +178,8 @@ def simulate(
     with (
         open_run_folder(job, runs, None) as folder,
         _SimulationRecorder(folder, show, hidden_kinds) as run,
-        _single_threaded(),
+        _torch_threads(1),  # simulated agents take turns on small batches
+        fork_random_state(),
         call_on_interrupt(run.interrupt),
     ):
         run.start(_start_event(job, world))
@@ -251,13 +252,6 @@ def _torch_threads(num: int) -> Iterator[None]:
         yield
     finally:
         torch.set_num_threads(before)
-
-
-@contextmanager
-def _single_threaded() -> Iterator[None]:
-    """Use one torch thread, because simulated agents take turns on small batches."""
-    with _torch_threads(1), fork_random_state():
-        yield
 
 
 def on_all_machines(job: Job, cluster: Cluster) -> Job:

@@ -20,7 +20,6 @@ from coterie.engines.simulation.agent import AgentCoroutine, SimulatedAgent, fre
 from coterie.engines.simulation.effect_engine import EffectEngine
 from coterie.engines.simulation.faults import Fault, degraded
 from coterie.errors import Aborted, CoterieError
-from coterie.machine.torch_device import fork_random_state
 from coterie.runs.checkpoint_writer import CheckpointData, ResumeState
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control import messages
@@ -64,20 +63,13 @@ class Simulation(EffectEngine):
         """Run until the end, or until `limit_s` of virtual time."""
         self.coordinator.start(0.0)
         self._send_heartbeats()
-        while (
-            not self.coordinator.run.is_done
-            and self._now_s < limit_s
-            and self._process_next_event()
-        ):
-            pass
+        while not self.coordinator.run.is_done and self._now_s < limit_s:
+            if not self._process_next_event():
+                break
         living_workers = {n: a.worker for n, a in self._agents.items() if a.worker is not None}
         workers = dict(sorted({**self._finished_workers, **living_workers}.items()))
-        records = (
-            self._driver.events,
-            summary(self.coordinator.run).fields(),
-            self._driver.checkpoints,
-        )
-        return SimulationResult(*records, workers, self._now_s)
+        driver, fields = self._driver, summary(self.coordinator.run).fields()
+        return SimulationResult(driver.events, fields, driver.checkpoints, workers, self._now_s)
 
     def _process_next_event(self) -> bool:
         if self.coordinator.run.membership.server.is_used and not self._is_server_started:
@@ -168,15 +160,3 @@ class Simulation(EffectEngine):
         self._send_to_coordinator(name, worker.learner.ready())
         agent.main_coroutine = AgentCoroutine(worker.run_loop())
         self._resume(name, agent.main_coroutine, None)
-
-
-def simulate(
-    job: Job,
-    setup: LearnerSetup,
-    world: World,
-    faults: Sequence[Fault] = (),
-    resume: ResumeState | None = None,
-) -> SimulationResult:
-    """Run a job on a described world. The same arguments give bitwise the same result."""
-    with fork_random_state():
-        return Simulation(job, setup, world, faults, resume).run()

@@ -47,10 +47,8 @@ class CoordinatorDriver:
             return
         hello = message.hello if isinstance(message, messages.Reconnected) else message
         if isinstance(hello, messages.Hello):
-            if (
-                name in self.coordinator.run.membership.members
-                and self._pids.get(name) == hello.pid
-            ):
+            is_connected = name in self.coordinator.run.membership.members
+            if is_connected and self._pids.get(name) == hello.pid:
                 return  # a duplicate response to two queries
             self._pids[name] = hello.pid
         if name in self._pids:
@@ -181,9 +179,8 @@ class VirtualTimeEngine(ABC):
         agent = self._agents.get(name)
         if agent is not None and is_internal and agent.stuck_actions is not None:
             agent.stuck_actions.append(action)
-            agent.stuck_since_s = (
-                self._now_s if agent.stuck_since_s is None else agent.stuck_since_s
-            )
+            if agent.stuck_since_s is None:
+                agent.stuck_since_s = self._now_s
         elif agent is None or agent.held_actions is None or (is_internal and not agent.is_stopped):
             action()
         else:

@@ -16,21 +16,17 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TYPE_CHECKING
 
 from coterie.planner.partition import batch_shares
 from coterie.planner.partition.pipelines import pipeline_step_s
 from coterie.sync.exchange import Exchange, LinkSpeed, Payload, Reduce, bottleneck_speed
 from coterie.sync.fragments import buckets, split
 from coterie.sync.groups import Islands
+from coterie.sync.strategy import Strategy
 from coterie.sync.transforms import EfficiencyPrior, Every, Transform
-from coterie.types import Layout
+from coterie.types import BYTES_PER_VALUE, Layout
 from coterie.world import Device, Link, World
 
-if TYPE_CHECKING:
-    from coterie.sync.strategy import Strategy
-
-BYTES_PER_VALUE = 4  # vectors are exchanged and averaged in float32
 BACKWARD_FRACTION = 2 / 3  # the backward pass costs twice as much as the forward pass
 # CPU time of a synchronisation and of each byte. An agent with part of a core waits for it.
 SYNC_CORE_S, CORE_S_PER_BYTE = 9e-3, 1.5e-9

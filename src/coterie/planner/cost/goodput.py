@@ -17,17 +17,20 @@ per sample. Asynchronous strategies have no common round, and use `predict_async
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from statistics import fmean
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
 from coterie.errors import JobError
 from coterie.leases import MIN_MEMBER_SAMPLES
 from coterie.planner.cost.communication import (
+    SERVER_BYTES_PER_S,
+    SERVER_SYNC_S,
     Cohort,
     StrategyProfile,
     codec_s,
     cohort_of,
+    core_sharing_s,
     core_wait_s,
     hidden_s,
     mean_s,
@@ -43,27 +46,14 @@ from coterie.planner.partition.batch_shares import (
     equal_shares,
     exact_shares,
     shares_with_all,
+    uniform_batch,
 )
 from coterie.planner.partition.pipelines import pipeline_shares
-from coterie.sync.groups import Pipeline
-from coterie.types import Layout
-from coterie.world import Device, Option, World
-
-if TYPE_CHECKING:
-    from coterie.sync.strategy import Strategy
-
-
-from collections.abc import Collection, Iterable
-from typing import NamedTuple
-
-from coterie.planner.cost.communication import (
-    SERVER_BYTES_PER_S,
-    SERVER_SYNC_S,
-    core_sharing_s,
-)
-from coterie.planner.partition.batch_shares import uniform_batch
 from coterie.sync.exchange import LinkSpeed
-from coterie.world import Link
+from coterie.sync.groups import Pipeline
+from coterie.sync.strategy import Strategy
+from coterie.types import Layout
+from coterie.world import Device, Link, Option, World
 
 
 def sizes_to_time(batch: int) -> tuple[int, int]:

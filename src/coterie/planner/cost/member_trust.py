@@ -108,11 +108,8 @@ def find_outliers(
         noise_factor = (
             1.0 if has_dynamic_steps else math.sqrt(max(1.0, typical_samples / each.num_samples))
         )
-        norm_ratio = (
-            _comparable_norm(each, has_dynamic_steps) / (typical_norm * noise_factor)
-            if typical_norm > 0
-            else 1.0
-        )
+        norm = _comparable_norm(each, has_dynamic_steps)
+        norm_ratio = norm / (typical_norm * noise_factor) if typical_norm > 0 else 1.0
         if norm_ratio > MAX_NORM_RATIO:
             trust = 2.0 ** math.floor(2 * math.log2(MAX_NORM_RATIO / norm_ratio))
             outliers[name] = (

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from coterie.planner.cost.communication import BYTES_PER_VALUE, StrategyProfile
+from coterie.planner.cost.communication import StrategyProfile
 from coterie.sync.codecs import ErrorFeedback
 from coterie.sync.fragments import is_large
 from coterie.sync.groups import Pipeline
 from coterie.sync.large_vectors import applies_in_place, reduces_whole
+from coterie.types import BYTES_PER_VALUE
 from coterie.world import World
 
 SLICE_VECTORS = 1.25  # measured for temporary slices, including heap fragmentation

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from coterie.planner.cost.communication import Cohort, StrategyProfile, num_effective_members
 from coterie.planner.partition.pipelines import is_single_pipeline
 from coterie.sync.groups import WorkerGrouping
-from coterie.world import EfficiencyEstimate, World
+from coterie.world import EfficiencyEstimate
 
 PRIOR_UNCERTAINTY = 0.5  # relative error of the predicted loss of progress, across tasks
 HISTORY_LENGTH = 200  # reports in a slope
@@ -40,7 +40,7 @@ def conservative_efficiency(profile: StrategyProfile, cohort: Cohort) -> float:
     if is_single_pipeline(profile.worker_grouping, tuple(cohort.shares)):
         return 1.0
     prior = prior_efficiency(profile, cohort)
-    estimate = estimate_for(cohort.world, profile.kind)
+    estimate = next((e for e in cohort.world.learned if e.kind == profile.kind), NO_ESTIMATE)
     doubt = estimate.doubt if estimate.num_reports else uncertainty_of(prior)
     return min(1.0, prior * estimate.factor) * math.exp(-doubt)
 
@@ -74,11 +74,6 @@ def uncertainty_of(prior: float) -> float:
     (0.0, 0.125)
     """
     return PRIOR_UNCERTAINTY * (1 - prior)
-
-
-def estimate_for(world: World, kind: str) -> EfficiencyEstimate:
-    """Return the correction that this run's losses give for a kind of strategy."""
-    return next((each for each in world.learned if each.kind == kind), NO_ESTIMATE)
 
 
 @dataclass(frozen=True)
@@ -184,12 +179,8 @@ class EfficiencyTracker:
         variance = MIN_ERROR**2 + sum(v / slope**2 for slope, v in slopes)
         if variance > MAX_ERROR**2:
             return ()
-        return self._correct_estimates(
-            previous,
-            current,
-            math.log(current.slope_and_variance[0] / previous.slope_and_variance[0]),
-            variance,
-        )
+        ratio = math.log(slopes[1][0] / slopes[0][0])
+        return self._correct_estimates(previous, current, ratio, variance)
 
     def _correct_estimates(
         self, previous: LossTrend, current: LossTrend, ratio: float, variance: float

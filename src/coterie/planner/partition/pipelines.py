@@ -21,21 +21,19 @@ from coterie.planner.partition.batch_shares import batch_s, check_times
 from coterie.sync.exchange import Reduce
 from coterie.sync.groups import Pipeline
 from coterie.sync.outer_optimizers import Outer
-from coterie.sync.strategy import chain
+from coterie.sync.strategy import Strategy, chain
 from coterie.sync.transforms import Every
-from coterie.types import Layout
+from coterie.types import BYTES_PER_VALUE, Layout
 from coterie.world import Layer, World
 
 if TYPE_CHECKING:
     from coterie.planner.partition.pipeline_split import PipelineSplit
-    from coterie.sync.strategy import Strategy
 
 MICRO_BATCH_COUNTS = (4, 16)  # fewer have less overhead, and more have smaller bubbles
 LOCAL_STEP_COUNTS = (8, 64, 512, 4096)  # limited by an epoch
 MAX_SPLIT_DEVICES = 6  # only the fastest are considered, so that planning takes milliseconds
 # Full-size vectors beside a stage: the model, global parameters, update and exchange buffer.
 NUM_EXTRA_VECTORS = 4
-BYTES_PER_VALUE = 4
 
 
 def pipeline_candidates(world: World, layout: Layout) -> dict[Strategy, dict[str, int]]:
@@ -91,11 +89,7 @@ def pipeline_step_s(pipeline: object, shares: Mapping[str, int], world: World) -
     Returns None without a pipeline, with too few agents for one, or if the layers were not
     measured.
     """
-    if (
-        not isinstance(pipeline, Pipeline)
-        or len(shares) < pipeline.min_members
-        or not _has_layers(world, pipeline)
-    ):
+    if not isinstance(pipeline, Pipeline) or not _can_predict(pipeline, len(shares), world):
         return None
     groups = {pipeline.pipeline_of(name, tuple(shares)) for name in shares}
     return max(
@@ -152,11 +146,7 @@ def fits_in_memory(
     >>> [fits_in_memory(Pipeline((at,)), {"a": 4, "b": 4}, world, layout) for at in "23"]
     [True, False]
     """
-    if (
-        not isinstance(pipeline, Pipeline)
-        or len(shares) < pipeline.min_members
-        or not _has_layers(world, pipeline)
-    ):
+    if not isinstance(pipeline, Pipeline) or not _can_predict(pipeline, len(shares), world):
         return False
     reserved_bytes = NUM_EXTRA_VECTORS * BYTES_PER_VALUE * layout.size
     for group, sources in {pipeline.pipeline_of(name, tuple(shares)) for name in shares}:
@@ -233,6 +223,10 @@ def _possible_splits(world: World, reserved_bytes: int) -> Iterator[PipelineSpli
             yield quickest_split(world, num_micro_batches, capacity_bytes, min_stages=2)
         except JobError:  # there is no such split, and the user did not ask for one
             continue
+
+
+def _can_predict(pipeline: Pipeline, num_agents: int, world: World) -> bool:
+    return num_agents >= pipeline.min_members and _has_layers(world, pipeline)
 
 
 def _has_layers(world: World, pipeline: Pipeline) -> bool:

@@ -16,6 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cache, partial
 from itertools import combinations
 
 from coterie.planner.placement.tasks import DeviceRequest, assign_devices
@@ -24,7 +25,6 @@ from coterie.world import Device, World
 SURVIVAL_HORIZON_S = 600.0  # the horizon for an agent's chance of survival
 RESTART_S = 1.0  # time that a move costs, for the state's transfer and cold caches
 
-_SLOT_SEPARATOR = "#"  # between an agent's name, which never contains it, and a slot number
 COLOCATION_VALUE = 0.05  # relative bonus for sharing an agent with all related learners
 MIN_REPORTED_LOSS = 0.001  # fraction of the total utility
 MIN_GAIN = 1e-9  # smaller relative differences count as ties
@@ -91,7 +91,9 @@ def assign_learners(
     """
     if not learners or not agents:
         return LearnerAssignment({}, {each.name: "there is no agent" for each in learners})
-    world, slots = _slots(agents, len(learners))
+    numbers = range(1, len(learners) + 1)
+    slots = {f"{agent.name}#{k}": (agent.name, k) for agent in agents for k in numbers}
+    world = World(tuple(Device(name, 0.0, 1.0, 1) for name in slots), (), 1, 1)
     agent_names = {agent.name for agent in agents}
     solo_utilities = {
         each.name: {agent.name: _solo_utility(each, agent, agent_names) for agent in agents}
@@ -99,12 +101,12 @@ def assign_learners(
     }
 
     def utility(name: str, slot: tuple[str, ...]) -> float:
-        agent, number = _parse_slot(slot[0])
+        agent, number = slots[slot[0]]
         return solo_utilities[name][agent] * (math.sqrt(number) - math.sqrt(number - 1))
 
     requests = [DeviceRequest(each.name, each.priority) for each in learners]
     assignment = assign_devices(world, requests, utility, sets=[(slot,) for slot in slots])
-    best = {name: _parse_slot(slot[0])[0] for name, slot in assignment.placed.items()}
+    best = {name: slots[slot[0]][0] for name, slot in assignment.placed.items()}
     values = {
         each.name: {
             agent: each.priority * value for agent, value in solo_utilities[each.name].items()
@@ -138,19 +140,6 @@ def _solo_utility(learner: LearnerRequest, agent: AgentProfile, agent_names: set
     is_moving = learner.agent in agent_names and learner.agent != agent.name
     kept_fraction = learner.age_s / (learner.age_s + RESTART_S) if is_moving else 1.0
     return kept_fraction * survival / math.sqrt(max(step_s, 1e-6))
-
-
-def _slots(agents: Sequence[AgentProfile], num_learners: int) -> tuple[World, list[str]]:
-    names = [
-        f"{agent.name}{_SLOT_SEPARATOR}{k}" for agent in agents for k in range(1, num_learners + 1)
-    ]
-    devices = tuple(Device(name, 0.0, 1.0, 1) for name in names)
-    return World(devices, (), 1, 1), names
-
-
-def _parse_slot(slot: str) -> tuple[str, int]:
-    agent, _, number = slot.rpartition(_SLOT_SEPARATOR)
-    return agent, int(number)
 
 
 # -- colocation -----------------------------------------------------------------------------------
@@ -212,13 +201,11 @@ def colocate_related(
     {'a': 'pi', 'b': 'pi', 'c': 'pc', 'd': 'pc'}
     """
     bonuses = _colocation_bonuses(best, values, affinities)
-    cache: dict[tuple[str, frozenset[str]], float] = {}
 
+    @cache
     def value_of(agent: str, names: frozenset[str]) -> float:
-        if (agent, names) not in cache:
-            bonus = math.fsum(bonuses.get(pair, 0.0) for pair in combinations(sorted(names), 2))
-            cache[agent, names] = agent_utility(values, agent, names) + bonus
-        return cache[agent, names]
+        bonus = math.fsum(bonuses.get(pair, 0.0) for pair in combinations(sorted(names), 2))
+        return agent_utility(values, agent, names) + bonus
 
     improved = [
         _improve_by_moves(start, affinities, value_of)
@@ -278,11 +265,9 @@ def describe_colocation(
             mentioned.update(colocated)
     if not parts:
         return ""
-    cost = (
-        f", which costs {utility_loss:.1%} of the total utility"
-        if utility_loss >= MIN_REPORTED_LOSS
-        else ""
-    )
+    cost = ""
+    if utility_loss >= MIN_REPORTED_LOSS:
+        cost = f", which costs {utility_loss:.1%} of the total utility"
     return f"{'; '.join(parts)}, so their updates need no network{cost}"
 
 
@@ -310,17 +295,7 @@ def _improve_by_moves(
     while True:
         learners_by_agent = _group_by_agent(placement)
 
-        def gain(
-            change: Mapping[str, str], learners_by_agent: LearnersByAgent = learners_by_agent
-        ) -> float:
-            agents = {agent for agent, names in learners_by_agent.items() if names & change.keys()}
-            agents |= set(change.values())
-            after = math.fsum(
-                value_of(agent, _learners_after(learners_by_agent, agent, change))
-                for agent in agents
-            )
-            return after - math.fsum(value_of(agent, learners_by_agent[agent]) for agent in agents)
-
+        gain = partial(_gain, learners_by_agent, value_of)
         best = max(_possible_moves(placement, learners_by_agent, affinities), key=gain, default={})
         min_gain = MIN_GAIN * math.fsum(value_of(*each) for each in learners_by_agent.items())
         if not (best and gain(best) > min_gain):
@@ -345,11 +320,17 @@ def _possible_moves(
                 )
 
 
-def _learners_after(
-    learners_by_agent: LearnersByAgent, agent: str, change: Mapping[str, str]
-) -> frozenset[str]:
-    staying = learners_by_agent[agent].difference(change)
-    return staying | frozenset(name for name, target in change.items() if target == agent)
+def _gain(
+    learners_by_agent: LearnersByAgent, value_of: UtilityOnAgent, change: Mapping[str, str]
+) -> float:
+    """Return the utility that is gained by moving learners to the agents in `change`."""
+    agents = {agent for agent, names in learners_by_agent.items() if names & change.keys()}
+    agents |= set(change.values())
+    after = []
+    for agent in agents:
+        arriving = {name for name, target in change.items() if target == agent}
+        after.append(value_of(agent, learners_by_agent[agent].difference(change) | arriving))
+    return math.fsum(after) - math.fsum(value_of(each, learners_by_agent[each]) for each in agents)
 
 
 def _group_by_agent(placement: AgentOfLearner) -> LearnersByAgent:

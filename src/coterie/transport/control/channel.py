@@ -7,7 +7,6 @@ operations.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import secrets
@@ -332,9 +331,7 @@ class ControlServer:
         self._admission = admission or Admission(frozenset({own_key}), own_key=own_key)
         self._authenticator = ThreadAuthenticator(self._context)
         self._authenticator.start()
-        self._authenticator.configure_curve_callback(
-            domain="*", credentials_provider=self._admission
-        )
+        self._authenticator.configure_curve_callback("*", self._admission)
         self._socket = router = self._context.socket(zmq.ROUTER)
         router.curve_server, router.curve_secretkey = True, keys.server_secret
         router.router_handover = True
@@ -393,7 +390,7 @@ class ControlServer:
 
 def _send_if_connected(dealer: zmq.Socket[bytes], frames: list[bytes] | list[zmq.Frame]) -> None:
     # After a refusal ZeroMQ does not reconnect, so a blocking send would never return.
-    with contextlib.suppress(zmq.Again):
+    with suppress(zmq.Again):
         dealer.send_multipart(frames, zmq.NOBLOCK)
 
 

@@ -20,6 +20,7 @@ from typing import NamedTuple
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
+from coterie.machine.borrowed_socket import borrowed_socket
 from coterie.runs.liveness import mark_alive
 from coterie.transport.control import channel
 from coterie.transport.control.admission import Admission
@@ -210,11 +211,8 @@ class GuestClient:
 
 
 def _source_port(frame: zmq.Frame) -> int:
-    source = socket.socket(fileno=int(frame.get(zmq.SRCFD)))
-    try:
+    with borrowed_socket(int(frame.get(zmq.SRCFD))) as source:
         return int(source.getpeername()[1]) if source.family == socket.AF_INET else 0
-    finally:
-        source.detach()  # ZeroMQ owns the descriptor.
 
 
 def _make_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int) -> zmq.Socket[bytes]:

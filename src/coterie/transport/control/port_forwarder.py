@@ -97,12 +97,12 @@ class PortForwarder:
     async def _serve(self) -> None:
         accepting = self._loop.create_task(self._accept())
         await self._closing.wait()
-        await _cancel_all(accepting)
+        await cancel_all(accepting)
         self._listen_socket.close()
-        await _cancel_all(*self._unidentified.values())
+        await cancel_all(*self._unidentified.values())
         if self._connections:
             await asyncio.wait(self._connections, timeout=DRAIN_TIMEOUT_S)
-        await _cancel_all(*self._connections)
+        await cancel_all(*self._connections)
 
     async def _accept(self) -> None:
         while True:
@@ -168,7 +168,7 @@ class PortForwarder:
                 await asyncio.wait(copies, timeout=DRAIN_TIMEOUT_S)
         finally:
             self._from_clients.pop(port, None)
-            await _cancel_all(*copies)
+            await cancel_all(*copies)
 
 
 class _OneWayCopy:
@@ -234,7 +234,8 @@ class _OneWayCopy:
             self.done.set_exception(TimeoutError("the peer accepts no data"))
 
 
-async def _cancel_all(*futures: asyncio.Future[None]) -> None:
+async def cancel_all(*futures: asyncio.Future[None]) -> None:
+    """Cancel the futures, and wait until all of them have ended."""
     for future in futures:
         future.cancel()
     await asyncio.gather(*futures, return_exceptions=True)

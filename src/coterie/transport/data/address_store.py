@@ -43,9 +43,7 @@ class AddressStoreServer:
     def __init__(self, address: str) -> None:
         public_key, secret_key = zmq.curve_keypair()
         self._values: dict[bytes, bytes] = {}
-        self._waiting: dict[
-            bytes, Request
-        ] = {}  # by client, which waits for one response at a time
+        self._waiting: dict[bytes, Request] = {}  # by client, each has one open request
         self._socket = _configure(_CONTEXT.socket(zmq.ROUTER))
         self._socket.curve_server = True  # it never sends its public key: clients have to know it
         self._socket.curve_secretkey = secret_key

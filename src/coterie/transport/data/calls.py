@@ -23,7 +23,12 @@ from coterie.transport.control.admission import Admission
 from coterie.transport.control.channel import LINGER_MS
 from coterie.transport.control.handshake import Handshake, HandshakeMonitor
 from coterie.transport.control.keys import JoinKey
-from coterie.transport.control.port_forwarder import LOOPBACK, name_of_identity, padded_identity
+from coterie.transport.control.port_forwarder import (
+    LOOPBACK,
+    cancel_all,
+    name_of_identity,
+    padded_identity,
+)
 from coterie.transport.data.relay import BUFFER_BYTES, split_address
 
 CHUNK_BYTES, JOINED_BYTES = 1 << 18, 1 << 16
@@ -126,7 +131,7 @@ class CallServer:
         """Fail all open calls and close the port. Calling it again does nothing."""
         if self._context.closed:
             return
-        await _cancel(self._tasks)
+        await cancel_all(*self._tasks)
         for name in list(self._open):
             await self._send(name, [GOODBYE])
             self.forget(name)
@@ -199,7 +204,7 @@ class CallAnswerer:
             for task in done:
                 task.result()
         finally:
-            await _cancel([*loops, *self._answers.values()])
+            await cancel_all(*loops, *self._answers.values())
             self._dealer.disable_monitor()
             self._context.destroy(linger=LINGER_MS)
 
@@ -295,9 +300,3 @@ def _configure(sock: zmq.asyncio.Socket) -> zmq.asyncio.Socket:
     sock.sndbuf = BUFFER_BYTES
     sock.heartbeat_ivl, sock.heartbeat_timeout = PING_MS, PING_TIMEOUT_MS
     return sock
-
-
-async def _cancel(tasks: Sequence[asyncio.Task[None]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

@@ -51,10 +51,6 @@ class MemoryTransport:
         """Set the agents of a group."""
         self._members[group_version] = members
 
-    def members(self, group_version: int) -> tuple[str, ...]:
-        """Return the agents of a group."""
-        return self._members[group_version]
-
     def submit(self, member: str, call: PendingCollective) -> dict[str, Any] | None:
         """Add an agent's call. Once all agents have called, return each agent's result."""
         participants = self._participants(call)

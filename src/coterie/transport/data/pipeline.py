@@ -19,12 +19,8 @@ from torch import Tensor, nn
 
 from coterie.errors import Aborted, JobError
 from coterie.transport.control.channel import Inbox
-from coterie.transport.data.process_group import (
-    NO_LIMIT,
-    GroupBuilder,
-    call_interruptibly,
-    call_or_abort,
-)
+from coterie.transport.data.address_store import NO_LIMIT
+from coterie.transport.data.process_group import GroupBuilder, call_interruptibly, call_or_abort
 
 HEADER_LENGTH = 128  # integers that announce the tensors for the next stage
 DTYPES = (

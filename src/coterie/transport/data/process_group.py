@@ -30,13 +30,12 @@ from coterie.machine.borrowed_socket import borrowed_socket
 from coterie.machine.torch_internals import gloo_group
 from coterie.transport.control.channel import Inbox
 from coterie.transport.data import nccl
-from coterie.transport.data.address_store import AddressStore, AddressStoreServer
+from coterie.transport.data.address_store import NO_LIMIT, AddressStore, AddressStoreServer
 from coterie.transport.data.nccl import NcclGroup, NcclWork, c10d, have_own_gpus
 
 RELEASE_POLL_S = 1.0  # between checks whether abandoned calls have ended
 CONNECT_TIMEOUT_S = 60.0  # between agents that are all present
 GATHER_POLL_S = 1.0  # after which an abandoned wait for agents ends
-NO_LIMIT = timedelta(days=365)
 
 
 class PeerToPeerTransport:
@@ -102,7 +101,7 @@ class PeerToPeerTransport:
         group = self._group(among)
         rows = [torch.empty_like(vector_N) for _ in range(group.size())]
         self.sent_bytes += vector_N.nbytes
-        self._run_collective(lambda: group.allgather([rows], [vector_N]))
+        self.wait(call_or_abort(lambda: group.allgather([rows], [vector_N])))
         return rows
 
     def all_to_all(self, parts: tuple[Tensor, ...], among: tuple[str, ...] = ()) -> list[Tensor]:
@@ -114,7 +113,7 @@ class PeerToPeerTransport:
         # Empty lists stand for equal sizes.
         split = ([own_size] * len(parts), sizes) if len(set(sizes)) > 1 else ([], [])
         self.sent_bytes += outgoing.nbytes
-        self._run_collective(lambda: group.alltoall_base(incoming, outgoing, *split))
+        self.wait(call_or_abort(lambda: group.alltoall_base(incoming, outgoing, *split)))
         return list(incoming.view(len(parts), own_size))
 
     def send_receive(self, to: str, origin: str, vector_N: Tensor) -> Tensor:
@@ -229,9 +228,6 @@ class PeerToPeerTransport:
     def _do_all(self, can_do: bool, participants: tuple[str, ...]) -> bool:
         """Return whether `can_do` is true on all of these agents."""
         return bool(self.all_reduce(torch.tensor([float(not can_do)]), participants) == 0)
-
-    def _run_collective(self, start: Callable[[], Any]) -> None:
-        self.wait(call_or_abort(start))
 
     def _run_in_thread(self, call: Callable[[], Any]) -> None:
         # Gloo has no futures for send and recv, and may block where they start; nor has NCCL.

@@ -308,9 +308,7 @@ class RelayServer(Mailbox):
         self._context = zmq.Context()
         self._authenticator = ThreadAuthenticator(self._context)
         self._authenticator.start()
-        self._authenticator.configure_curve_callback(
-            domain="*", credentials_provider=Admission(frozenset(agent_keys))
-        )
+        self._authenticator.configure_curve_callback("*", Admission(frozenset(agent_keys)))
         self._router = _configure(self._context.socket(zmq.ROUTER))
         self._router.curve_server, self._router.curve_secretkey = True, secret_key
         self._router.router_handover = True
