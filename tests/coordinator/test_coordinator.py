@@ -11,7 +11,7 @@ from coterie.coordinator.coordinator import (
     PROGRESS_INTERVAL_S,
     Coordinator,
 )
-from coterie.coordinator.state.failure_detector import EVICT_AFTER_S, STUCK_ROUNDS, STUCK_S
+from coterie.coordinator.state.agents import EVICT_AFTER_S, STUCK_ROUNDS, STUCK_S
 from coterie.transport.control import messages
 
 acts = st.lists(

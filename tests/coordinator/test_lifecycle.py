@@ -9,7 +9,7 @@ import pytest
 from coterie.coordinator import lifecycle
 from coterie.coordinator.coordinator import REMINDER_INTERVAL_S
 from coterie.coordinator.rounds.schedule import max_epochs
-from coterie.coordinator.state.failure_detector import STUCK_S
+from coterie.coordinator.state.agents import STUCK_S
 from coterie.transport.control import messages
 from tests.support.coordinator_harness import SCRIPT_JOB
 

@@ -10,8 +10,7 @@ import pytest
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from coterie.coordinator.coordinator import Coordinator
-from coterie.coordinator.restore import restore_run
+from coterie.coordinator.coordinator import Coordinator, restore_run
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.transport.control import messages

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.coordinator.state.failure_detector import EVICT_AFTER_S
+from coterie.coordinator.state.agents import EVICT_AFTER_S
 from coterie.coordinator.waits import REPORT_AFTER_S
 from coterie.planner.explain import describe_decisions, explain
 from coterie.runs.event_text import describe_event

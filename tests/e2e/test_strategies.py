@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from coterie.config.job import Job
+from coterie.engines.simulation import simulation
 from coterie.sync import fragments
 from coterie.sync.codecs import Codec, ErrorFeedback
 from coterie.sync.strategy import Strategy

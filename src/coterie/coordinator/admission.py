@@ -7,8 +7,7 @@ from dataclasses import dataclass, field
 
 from coterie.coordinator.owners import check_sources
 from coterie.coordinator.rounds.frozen_weights import files_for_welcome
-from coterie.coordinator.state.agents import AgentRecord, torch_mismatch
-from coterie.coordinator.state.failure_detector import FailureDetector
+from coterie.coordinator.state.agents import AgentRecord, FailureDetector, torch_mismatch
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import SampleLedger
 from coterie.coordinator.user_scripts import report_output

@@ -52,7 +52,7 @@ from coterie.coordinator.rounds.schedule import (
     wait_for_block,
 )
 from coterie.coordinator.rounds.strategy_trials import find_alternative, run_trial
-from coterie.coordinator.state.failure_detector import EVICT_AFTER_S, Liveness
+from coterie.coordinator.state.agents import EVICT_AFTER_S, Liveness
 from coterie.coordinator.state.membership import GroupMembership
 from coterie.coordinator.state.run_report import log_final, progress_report
 from coterie.coordinator.state.run_state import Run

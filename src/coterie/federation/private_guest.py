@@ -1,4 +1,8 @@
-"""A guest of a job with `privacy`. It enforces the agreed terms, whatever the server requests."""
+"""A guest of a job with `privacy`. It enforces the agreed terms, whatever the server requests.
+
+They have the scale of the data, such as 4e8 for the variance of salaries, so they are not clipped
+with the parameters. Each is a three-digit fixed-point number whose digits are summed separately.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,6 @@ from torch import Tensor
 
 from coterie.federation.guest import Guest
 from coterie.federation.local_training import LocalTrainer
-from coterie.federation.masked_statistics import to_digits
 from coterie.federation.messages import (
     BudgetUsed,
     FederationMessage,
@@ -27,7 +30,7 @@ from coterie.federation.messages import (
 from coterie.federation.terms import num_clipped, summed_norm
 from coterie.sync.privacy.accountant import budget_of, check_one_round
 from coterie.sync.privacy.ledger import BudgetSpent
-from coterie.sync.privacy.mechanism import GRID, clip_to_grid
+from coterie.sync.privacy.mechanism import GRID, Floats, Integers, clip_to_grid
 from coterie.tasks.base import IndexedTask
 from coterie.training.record_privacy import RecordPrivacy
 from coterie.training.state_guard import StateGuard, task_functions
@@ -130,3 +133,30 @@ def make_guest(
     if trainer.job.privacy is None:
         return Guest(name, task, has_test, trainer)
     return PrivateGuest(name, task, has_test, trainer, ledger_path)
+
+
+BASE = 2.0**40  # a word has 64 bits, so sums cannot overflow, and random words are recognised
+PLACES = (BASE, 1.0, 1 / BASE)
+
+
+def to_digits(values_S: Floats) -> Integers:
+    """Encode values of up to 1e24 in steps of 1e-12. Values that are not finite become zero.
+
+    >>> mean_of_digits(to_digits(np.array([4e8, -0.5])) + to_digits(np.array([2e8, 0.0])), 2)
+    array([ 3.0e+08, -2.5e-01])
+    """
+    rest_S = np.where(np.isfinite(values_S), values_S, 0).astype(np.float64)
+    digits = []
+    for place in PLACES:
+        digits.append(np.trunc(rest_S / place).clip(-BASE, BASE))
+        rest_S = rest_S - digits[-1] * place
+    return np.concatenate(digits).astype(np.int64)
+
+
+def mean_of_digits(sum_D: Integers, num_guests: int) -> Floats | None:
+    """Decode the mean of the guests' values. Return None if no honest guests have this sum."""
+    mean_D = sum_D / num_guests
+    if (np.abs(mean_D) > BASE).any():
+        return None
+    mean_S: Floats = np.array(PLACES) @ mean_D.reshape(len(PLACES), -1)
+    return mean_S

@@ -21,8 +21,8 @@ from coterie.config.job import Job
 from coterie.config.privacy import MIN_SECURE_GUESTS
 from coterie.errors import TrainingError
 from coterie.federation.aggregation import Aggregation, FederationState
-from coterie.federation.masked_statistics import PLACES, mean_of_digits
 from coterie.federation.messages import Receipt, Refusal, SecureStep, Update
+from coterie.federation.private_guest import PLACES, mean_of_digits
 from coterie.federation.roster import Expected, Wait, Waits
 from coterie.federation.rounds import PlainRounds, RoundResult, Rounds
 from coterie.federation.terms import num_clipped, summed_norm

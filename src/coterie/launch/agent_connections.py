@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from coterie.coordinator.admission import IdentityQueries
+from coterie.coordinator.state.agents import Liveness
 from coterie.coordinator.state.base_run import BaseRun
-from coterie.coordinator.state.failure_detector import Liveness
 from coterie.runs import events
 from coterie.runs.recorder import MemoryEvents
 from coterie.transport.control.channel import ControlServer, name_of_agent

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from coterie.coordinator.restore import restore_run
+from coterie.coordinator.coordinator import restore_run
 from coterie.transport.control import messages
 
 ENDLESS = {"epochs": 1e4}

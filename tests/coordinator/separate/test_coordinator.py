@@ -11,19 +11,17 @@ from coterie.coordinator.separate.run_state import LearnerState
 from coterie.transport.control.file_chunks import split_file
 from coterie.transport.control.messages import (
     SERVER,
+    AffinityReport,
     Goodbye,
     Heartbeat,
     Hello,
-    LeaveRequest,
-    Rejection,
-    Stop,
-)
-from coterie.transport.control.task_messages import (
-    AffinityReport,
     LearnerFailed,
     LearnerProgress,
     LearnerReleased,
+    LeaveRequest,
+    Rejection,
     StateSent,
+    Stop,
     TaskCapabilities,
 )
 

@@ -13,8 +13,7 @@ from coterie.config.knowledge import KnowledgeSettings
 from coterie.config.task_specs import SeparateSpec, SeparateTask
 from coterie.coordinator.separate.coordinator import SeparateCoordinator
 from coterie.transport.control.encoding import BadMessage, decode_from_agent
-from coterie.transport.control.messages import Hello
-from coterie.transport.control.task_messages import LearnerProgress, TaskCapabilities
+from coterie.transport.control.messages import Hello, LearnerProgress, TaskCapabilities
 
 TASKS = ("greek", "latin")
 ints = st.integers(-3, 40) | st.sampled_from([10**18, 2**200])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from coterie.coordinator.restore import restore_run
+from coterie.coordinator.coordinator import restore_run
 from coterie.coordinator.state import membership
 from coterie.coordinator.state.run_state import Run
 from coterie.sync.parser import parse

@@ -9,9 +9,8 @@ import pytest
 
 from coterie.config.cluster import Cluster, ClusterLinks, LinkSpec, MachineSpec
 from coterie.config.job import Job
-from coterie.engines.simulation.described_cluster import ClusterSimulation
 from coterie.engines.simulation.faults import Fault
-from coterie.engines.simulation.simulation import Simulation
+from coterie.engines.simulation.simulation import ClusterSimulation, Simulation
 from coterie.training.learner import LearnerSetup
 from coterie.world import World
 from tests.engines.conftest import finished_epochs

@@ -22,7 +22,9 @@ from coterie.transport.control.encoding import (
     encode,
 )
 from coterie.transport.control.messages import (
+    AffinityReport,
     AgentMessage,
+    AssignLearners,
     Block,
     CodeRaised,
     CoordinatorMessage,
@@ -37,6 +39,7 @@ from coterie.transport.control.messages import (
     Hello,
     HostReachability,
     JobRefused,
+    LearnerProgress,
     LeaveRequest,
     LinkMeasurements,
     Membership,
@@ -59,8 +62,10 @@ from coterie.transport.control.messages import (
     StateCopied,
     StepProfile,
     Stop,
+    TaskCapabilities,
     TaskReady,
     TrackersWanted,
+    TransferOutcome,
     UserEpochStarted,
     UserLoopEnded,
     Welcome,
@@ -365,3 +370,43 @@ def test_error_messages_are_short() -> None:
     with pytest.raises(BadMessage) as refusal:
         decode_from_agent([b'{"kind":"hello","name":' + b"9" * 100_000 + b"}"])
     assert len(str(refusal.value)) < 300
+
+
+SENT = [
+    TaskCapabilities(step_s={"greek": 0.1}, refused={"latin": "no data"}, holds={"greek": 7}),
+    TransferOutcome(pupil="bob", teacher="ann", currency="labels", num_bytes=9, num_steps=4,
+        reason="no"),
+    AffinityReport(pupil="bob", num_steps=30, affinities={"ann": (0.5, 0.1)}),
+    LearnerProgress(
+        pupil="bob", num_steps=4, num_samples=8, data_epoch=0, num_epochs=0.5, loss=float("nan"),
+    ),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("message", SENT, ids=lambda message: message.kind)
+def test_messages_from_agents_survive_encoding(message: TaskCapabilities) -> None:
+    read = decode_from_agent(encode(message))
+    assert encode(read) == encode(message)
+
+
+def test_assignments_survive_encoding() -> None:
+    assignment = AssignLearners(
+        students={"greek": 40}, groups=(("greek", "latin"),), store_address="h:1#k"
+    )
+    assert decode_from_coordinator(encode(assignment)) == assignment
+
+
+@pytest.mark.parametrize(
+    "frame",
+    [
+        b'{"kind":"task-capabilities","step_s":{"greek":-1.0}}',
+        b'{"kind":"task-capabilities","step_s":{"greek":NaN}}',
+        b'{"kind":"transfer-outcome","pupil":"bob"}',
+        b'{"kind":"assign-learners","students":{}}',
+        b'{"kind":"state-sent","pupil":"bob","num_steps":-1}',
+        b'{"kind":"affinity-report","pupil":"bob","num_steps":1,"affinities":{"ann":[1]}}',
+    ],
+)
+def test_invalid_messages_are_rejected(frame: bytes) -> None:
+    with pytest.raises(BadMessage):
+        decode_from_agent([frame])

@@ -15,7 +15,7 @@ from coterie.knowledge.student import Student
 from coterie.knowledge.task_affinity import PeerFactory, cross_loss_row
 from coterie.knowledge.transfer_method import TransferMethod
 from coterie.knowledge.update_store import UpdateStore
-from coterie.transport.control.task_messages import AffinityReport
+from coterie.transport.control.messages import AffinityReport
 
 MIN_STEPS_ALONE = 30  # before models are compared
 MAX_WAIT_STEPS = 300  # to wait for the models of slower learners, while training goes on

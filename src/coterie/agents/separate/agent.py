@@ -49,19 +49,17 @@ from coterie.training.job_setup import setup_for_task
 from coterie.training.learner import LearnerSetup, ModelLearner
 from coterie.transport.control.file_chunks import FileAssembler
 from coterie.transport.control.messages import (
+    AssignLearners,
     Goodbye,
     Hello,
-    StateChunk,
-    Stop,
-    WhoAreYou,
-)
-from coterie.transport.control.task_messages import (
-    AssignLearners,
     LearnerFailed,
     LearnerReleased,
+    StateChunk,
+    Stop,
     TaskCapabilities,
     TransferOutcome,
     UpdateStoreLost,
+    WhoAreYou,
 )
 
 REPORT_INTERVAL_S = 0.5  # between progress reports of a learner

@@ -26,8 +26,7 @@ from coterie.tasks.reinforcement.table_task import QLearning
 from coterie.training.learner import LearnerSetup
 from coterie.training.serialization import tensor_parts
 from coterie.transport.control.file_chunks import split_file
-from coterie.transport.control.messages import DataWarning, WireMessage
-from coterie.transport.control.task_messages import LearnerProgress, StateSent
+from coterie.transport.control.messages import DataWarning, LearnerProgress, StateSent, WireMessage
 
 Messages = list[WireMessage]
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from coterie.coordinator.decisions.measurements import NUM_AGREEING
 from coterie.coordinator.owners import parts_for_shares
-from coterie.coordinator.state.failure_detector import STUCK_ROUNDS
+from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_ledger
 from coterie.coordinator.state.run_state import Run
 from coterie.coordinator.state.sample_ledger import LeasedBlock

@@ -16,17 +16,16 @@ from coterie.config.job import Job
 from coterie.coordinator.admission import IdentityQueries
 from coterie.coordinator.separate.placement import LearnerPlacement, record_affinity, update_groups
 from coterie.coordinator.separate.run_state import LearnerState, SeparateRun, files_of
-from coterie.coordinator.state.agents import AgentRecord
+from coterie.coordinator.state.agents import AgentRecord, Liveness
 from coterie.coordinator.state.base_run import BaseCoordinator
-from coterie.coordinator.state.failure_detector import Liveness
 from coterie.coordinator.waits import Wait, WaitMonitor
 from coterie.runs import events
 from coterie.runs.checkpoint_writer import ResumeState
 from coterie.runs.limits import PROGRESS_INTERVAL_S
 from coterie.transport.control import messages
 from coterie.transport.control.file_chunks import FileAssembler
-from coterie.transport.control.messages import SERVER
-from coterie.transport.control.task_messages import (
+from coterie.transport.control.messages import (
+    SERVER,
     AffinityReport,
     LearnerFailed,
     LearnerProgress,

@@ -12,7 +12,7 @@ from coterie.planner.placement.learners import (
     describe_colocation,
 )
 from coterie.runs import events
-from coterie.transport.control.task_messages import AffinityReport
+from coterie.transport.control.messages import AffinityReport
 
 PLACEMENT_INTERVAL_S = 30.0  # between checks whether a move is worthwhile
 PLACEMENT_DELAY_S = 2.0  # the wait after a learner finishes, since others may finish soon

@@ -13,9 +13,8 @@ from typing import Any
 
 from coterie.config.job import Job
 from coterie.config.task_specs import BUDGETS, SeparateSpec
-from coterie.coordinator.state.agents import AgentRecord
+from coterie.coordinator.state.agents import AgentRecord, FailureDetector
 from coterie.coordinator.state.base_run import BaseRun
-from coterie.coordinator.state.failure_detector import FailureDetector
 from coterie.coordinator.state.membership import AgentRegistry
 from coterie.planner.placement.learners import (
     Affinities,
@@ -29,10 +28,12 @@ from coterie.runs.checkpoint_writer import CheckpointData
 from coterie.runs.failure_rate import failures_per_s
 from coterie.runs.limits import Limits, RecentSpeed
 from coterie.transport.control.file_chunks import FileAssembler, split_file
-from coterie.transport.control.messages import SERVER, Hello, StateChunk
-from coterie.transport.control.task_messages import (
+from coterie.transport.control.messages import (
+    SERVER,
     AssignLearners,
+    Hello,
     LearnerProgress,
+    StateChunk,
     TaskCapabilities,
 )
 

@@ -7,8 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations, pairwise, permutations
 
-from coterie.coordinator.state.agents import AgentRecord
-from coterie.coordinator.state.failure_detector import EVICT_AFTER_S, FailureDetector, Liveness
+from coterie.coordinator.state.agents import EVICT_AFTER_S, AgentRecord, FailureDetector, Liveness
 from coterie.runs.failure_rate import failures_per_s
 from coterie.transport.control.messages import SERVER, GroupFormed, Hello, Membership
 from coterie.world import Device

@@ -166,7 +166,7 @@ def simulate(
     `kills` lists machines with the virtual seconds at which they are killed. With a
     `failure_rate_factor`, machines also fail at random, that many times as often as described.
     """
-    from coterie.engines.simulation.described_cluster import ClusterSimulation
+    from coterie.engines.simulation.simulation import ClusterSimulation
 
     job, cluster = on_all_machines(job, cluster), cluster.for_job(job.name)
     learner = build_learner(job)

@@ -16,12 +16,13 @@ import coterie
 from coterie.errors import CoterieError, TrainingError
 from coterie.transport.control.messages import (
     AgentMessage,
+    AssignLearners,
     CoordinatorMessage,
+    LearnerMessage,
     StateChunk,
     Stop,
     WireMessage,
 )
-from coterie.transport.control.task_messages import AssignLearners, LearnerMessage
 
 _BY_KIND = Field(discriminator="kind")
 _AGENT_MESSAGE: TypeAdapter[Any] = TypeAdapter(Annotated[AgentMessage | LearnerMessage, _BY_KIND])

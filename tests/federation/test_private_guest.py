@@ -1,6 +1,6 @@
 import numpy as np
 
-from coterie.federation.masked_statistics import mean_of_digits, to_digits
+from coterie.federation.private_guest import mean_of_digits, to_digits
 
 
 def test_the_mean_of_fifty_guests_is_accurate_at_every_scale():

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coterie.coordinator.state.failure_detector import (
+from coterie.coordinator.state.agents import (
     EVICT_AFTER_S,
     MIN_MISSED_HEARTBEATS,
     FailureDetector,
