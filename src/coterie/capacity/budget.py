@@ -1,8 +1,7 @@
 """Finds the machines that are worth renting for a job within an hourly budget.
 
 If there are few combinations, all of them are predicted. Otherwise a local search starts from each
-kind of
-machine by itself.
+kind of machine by itself.
 """
 
 from __future__ import annotations
@@ -151,9 +150,7 @@ class _Search:
                     self.refusal = str(error)
 
     def starts(self) -> Iterator[Counts]:
-        """Yield 1, 2, 4, ... machines of each kind, alone and with free ones, and then fill the
-        budget.
-        """
+        """Yield 1, 2, 4, ... machines of each kind, alone and with free ones, and full budgets."""
         free = tuple(0 if kind.price_per_h else kind.count for kind in self._kinds)
         yield free
         for index, most in enumerate(self.limits):

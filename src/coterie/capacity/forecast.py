@@ -72,8 +72,7 @@ def forecast(cluster: Cluster, make_world: MakeWorld, outline: JobOutline) -> Fo
     """Plan a job on a described cluster and on its variants.
 
     `make_world` estimates the job's devices and links on a cluster. Raises JobError if the job
-    cannot run on the
-    described one.
+    cannot run on the described one.
 
     >>> from coterie.config.cluster import ClusterLinks, LinkSpec, MachineSpec
     >>> pc = MachineSpec(name="pc", count=2, overhead_ms=10, per_sample_ms=1)

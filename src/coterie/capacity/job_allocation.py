@@ -3,8 +3,7 @@
     total utility = Σ priority · √(goodput / goodput with all machines)
 
 The square root follows Sia (Jayaram Subramanya et al. 2023). Half of the speed is worth 0.71, so
-one job gets
-its first machine before another gets its last.
+one job gets its first machine before another gets its last.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
 """Decides which machines of a described cluster serve which fraction of its requests.
 
 A request takes 2 · latency + bytes / bandwidth on the network, plus the machine's inference time.
-Data from other
-machines is fetched sequentially. Machines and links each handle one request at a time. Requests
-queue at the
-slower of the two, and the other adds a constant delay.
+Data from other machines is fetched sequentially. Machines and links each handle one request at a
+time. Requests queue at the slower of the two, and the other adds a constant delay.
 """
 
 from __future__ import annotations
@@ -92,8 +90,7 @@ def place_requests(cluster: Cluster) -> RequestPlacement:
     """Distribute the requests among the kinds of machines to minimise the mean response time.
 
     Raises JobError if the cluster describes no requests, if they exceed the total capacity, or if
-    an inference
-    time is unknown.
+    an inference time is unknown.
 
     >>> from coterie.config.cluster import ClusterLinks, LinkSpec
     >>> machines = [MachineSpec(name="camera", count=2), MachineSpec(name="cloud")]

@@ -74,8 +74,7 @@ def plan_pipelines(
     """Form the best pipeline, and then further ones from the remaining machines.
 
     Without `num_stages`, the model is split where `coterie plan --serve` would split it. Raises
-    JobError if no
-    pipeline is possible.
+    JobError if no pipeline is possible.
     """
     left = sorted(machines, key=lambda machine: machine.name)
     if len(left) < (num_stages or 1):

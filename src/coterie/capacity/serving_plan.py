@@ -1,8 +1,7 @@
 """Decides whether a described cluster should replicate a served model or split it into stages.
 
 The stages of a split are queues in series. With λ requests per second, n machines for a stage of s
-seconds, and
-transfer times c:
+seconds, and transfer times c:
 
     expected_s = Σ 1 / (1/s − λ/n) + Σ c
 """
@@ -74,8 +73,8 @@ def best_serving_split(
     """Find the split with the shortest expected response time.
 
     `answer_s` is the whole model's inference time on each kind of machine. Returns None if the only
-    kind of machine
-    is faster with the whole model. Raises JobError if the machines cannot hold the model together.
+    kind of machine is faster with the whole model. Raises JobError if the machines cannot hold the
+    model together.
     """
     from coterie.planner.partition.pipeline_split import quickest_split  # loads numpy
 
@@ -107,9 +106,7 @@ def best_serving_split(
 def _in_two_stages(
     cluster: Cluster, chain: Sequence[Layer], answer_s: Mapping[str, float]
 ) -> Iterator[ServingSplit]:
-    """Yield every two-stage split, since the fastest path for one request may not carry all of
-    them.
-    """
+    """Yield every two-stage split, because the fastest path may be too narrow for all requests."""
     kinds = [kind for kind in cluster.machines if kind.name in answer_s]
     for (a, b), cut in product(permutations(kinds, 2), range(1, len(chain))):
         parts = [(a, chain[:cut]), (b, chain[cut:])]
@@ -124,8 +121,7 @@ def _world_of_request(
     """Describe one client and all machines for the pipeline planner, with their kinds and memory.
 
     The input is modelled as a first layer that is so large that only the client can hold it. Every
-    split
-    therefore includes the transfer from the client.
+    split therefore includes the transfer from the client.
     """
     from coterie.planner.partition.pipeline_split import TRAINING_MEMORY_FACTOR
 

@@ -287,7 +287,7 @@ def offer_next_epoch(run: Run) -> Steps:
 def train_asynchronously(run: Run) -> Steps:
     """Keep every agent busy until one of them has finished a round."""
     wait = keep_members_busy(run)
-    if run.progress.ledger.is_idle:  # every epoch is learned
+    if run.progress.ledger.is_idle:  # every epoch is trained
         yield from offer_next_epoch(run)
     else:
         yield wait
@@ -441,8 +441,7 @@ def save_for_leaving_agents(run: Run) -> Steps:
     """Finish the issued rounds and save, and then dismiss the agents that got SIGTERM.
 
     The others may be about to get the signal too, so a checkpoint is saved even if they could
-    continue.
-    A failure or a stop of the whole run takes precedence.
+    continue. A failure or a stop of the whole run takes precedence.
     """
     results = run.results
 

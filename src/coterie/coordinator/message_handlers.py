@@ -1,8 +1,7 @@
 """Updates the state of a run with the messages of its agents.
 
-If two agents raise the same exception, the task is at fault, and the run ends with a final
-checkpoint.
-Until then the machine may be at fault, so the other agents continue.
+If the user's code raises the same exception on two agents, the task is at fault, and the run ends
+with a final checkpoint. Until then the machine may be at fault, so the other agents continue.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Decides which agents own which tasks of a multi-task model.
 
 Batch shares are decided first, so that all agents finish a step together. Tasks are then assigned
-in
-order of priority. They go to their current owners if possible, and otherwise to the agents with the
-fewest failures and the most capacity. A task is split only if it clearly exceeds an agent's share.
+in order of priority. They go to their current owners if possible, and otherwise to the agents with
+the fewest failures and the most capacity. A task is split only if it clearly exceeds an agent's
+share.
 """
 
 from __future__ import annotations

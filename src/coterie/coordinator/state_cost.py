@@ -69,8 +69,7 @@ def chunk_sizes_bytes(run: Run, names: Collection[str]) -> dict[str, int]:
     """Return the chunk size in which each agent should send files.
 
     Large chunks cost less CPU time, but delay the reports and heartbeats behind them. Only local
-    agents
-    use the largest size.
+    agents use the largest size.
     """
     own = set(run.own_agents or ())
     return {

@@ -107,7 +107,8 @@ def _handle_loop_ended(run: Run, name: str) -> None:
 def _handle_early_end(run: Run, name: str, message: ScriptEndedEarly) -> None:
     """Handle a script that ended before its first batch.
 
-    If another member has trained, an exception is this script's own; else all would raise it.
+    If another agent has trained, the exception is specific to this script. Otherwise, all scripts
+    would raise it, so the run ends.
     """
     progress = run.progress
     if not message.reason:
@@ -160,9 +161,8 @@ def _needs_final_state(run: Run, name: str) -> bool:
     """Return whether an idle agent's script should get the final weights and continue.
 
     A local script does not if another local agent has trained, because it would overwrite that
-    agent's
-    files with results that lack the epochs it missed. A remote agent may use another folder, so its
-    script always continues.
+    agent's files with results that lack the epochs it missed. A remote agent may use another
+    folder, so its script always continues.
     """
     membership = run.membership
     member = membership.members.get(name)

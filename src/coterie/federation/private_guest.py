@@ -1,7 +1,8 @@
 """A guest of a job with `privacy`. It enforces the agreed terms, whatever the server requests.
 
-They have the scale of the data, such as 4e8 for the variance of salaries, so they are not clipped
-with the parameters. Each is a three-digit fixed-point number whose digits are summed separately.
+Running statistics have the scale of the data, such as 4e8 for the variance of salaries, so secure
+aggregation does not clip them with the parameters. Each is sent as a three-digit fixed-point number
+whose digits are summed separately. Shape suffixes: N shared values, S statistics, D their digits.
 """
 
 from __future__ import annotations

@@ -157,8 +157,7 @@ class Suspects:
     """Finds a guest that corrupts secure sums, although its messages are masked.
 
     All guests in a corrupted sum become suspects, and all guests in a valid one are cleared.
-    Cohorts
-    take as few suspects as possible, and only one at a time once enough guests are cleared.
+    Cohorts take as few suspects as possible, and only one at a time once enough guests are cleared.
     """
 
     def __init__(self) -> None:

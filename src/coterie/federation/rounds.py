@@ -1,5 +1,6 @@
-"""The rounds of a federation. They are generators of waits, so simulated and real guests share
-them.
+"""The rounds of a federation.
+
+Rounds are generators of waits, so that the same code drives simulated and real guests.
 """
 
 from __future__ import annotations

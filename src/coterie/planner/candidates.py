@@ -1,12 +1,10 @@
 """Lists the strategies and sets of agents to consider, few enough to predict every combination.
 
 Strategies that cannot win are left out: DyLU for similar speeds, fast-link groups if there are
-none,
-and gossip for few agents. PowerSGD, sign compression and single asynchronous updates are never
-offered,
-because they made less progress than local steps. If some agents cannot reach each other or
-latencies
-are high, the strategies are also offered with a server, together with Decoupled DiLoCo.
+none, and gossip for few agents. PowerSGD, sign compression and single asynchronous updates are
+never offered, because they made less progress than local steps. If some agents cannot reach each
+other or latencies are high, the strategies are also offered with a server, together with Decoupled
+DiLoCo.
 """
 
 from __future__ import annotations
@@ -49,8 +47,7 @@ def candidate_strategies(world: World, needs_local_steps: bool = False) -> tuple
     """List strategies that synchronise after 1, 2, 4, ... 512 steps, simplest first.
 
     Agents synchronise at least once per epoch. With `needs_local_steps`, only strategies in which
-    each
-    agent's optimizer steps on its own gradients are listed, even if an epoch is a single step.
+    each agent's optimizer steps on its own gradients are listed, even if an epoch is a single step.
 
     >>> strategies = candidate_strategies(World((), (), batch=64, num_train=160))
     >>> sorted({strategy.steps_per_sync for strategy in strategies})
@@ -184,23 +181,17 @@ def _server_saves_time(world: World) -> bool:
 
 
 def member_sets(world: World) -> Iterable[Members]:
-    """List the sets of agents to consider, by dropping the worst links and then the slowest
-    devices.
+    """List the sets of agents to consider, dropping the worst links and then the slowest devices.
 
     That gives at most n(n+1)/2 sets instead of 2ⁿ. A slow device does not delay a step, because its
-    share
-    is small. It costs time only in the synchronisation, or by failing. With more than 12 devices,
-    at least
-    an eighth is dropped at a time, which gives at most 36 sets. Devices that cannot hold one sample
-    are
-    never used, and with `use_all` no other device is dropped.
+    share is small. It costs time only in the synchronisation, or by failing. With more than 12
+    devices, at least an eighth is dropped at a time, which gives at most 36 sets. Devices that
+    cannot hold one sample are never used, and with `use_all` no other device is dropped.
 
     >>> from coterie.world import Device
     >>> pc, pi = Device("pc", 0.01, 0.001, 512), Device("pi", 0.02, 0.004, 512)
     >>> list(member_sets(World((pc, pi), (Link("pc", "pi", 0.0, 1e6),), 64, 1_000)))
     [('pc', 'pi'), ('pc',)]
-
-    With `use_all` no device is left out.
     """
     everyone = tuple(device.name for device in world.devices if device.max_batch > 0)
     is_large = len(everyone) > MAX_ONE_BY_ONE

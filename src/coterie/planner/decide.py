@@ -1,8 +1,7 @@
 """Chooses the strategy, the agents and their batch shares by predicting every option.
 
 The best option has the highest goodput, which is the product of samples per second, progress per
-sample
-and the probability that a round completes.
+sample and the probability that a round completes.
 """
 
 from __future__ import annotations

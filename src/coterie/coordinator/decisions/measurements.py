@@ -110,8 +110,7 @@ def _to_whole_steps(
     """Convert the timings of a pipeline stage to those of the whole model.
 
     Layer times are only roughly known. The first reports therefore set a baseline for the stage,
-    and only
-    deviations from it are attributed to the device.
+    and only deviations from it are attributed to the device.
     """
     member = run.membership.members.get(name)
     ratios = list(_stage_time_ratios(run, name, report.cohort, timings))
@@ -225,8 +224,7 @@ def awaits_more_jumps(run: Run) -> bool:
     """Return whether one agent's step time has jumped, and another's is about to.
 
     A script's first estimates are guesses, so they all jump in the same round. Replanning after the
-    first
-    of these reports would wrongly take work away from its sender.
+    first of these reports would wrongly take work away from its sender.
     """
     if run.job.script is None:
         return False
@@ -285,10 +283,9 @@ def update_sync_cost(run: Run, sync_s: float, shortest_s: float = math.inf) -> N
         sync_s = latency and codec time + a + c · transfer time on the probed links
 
     Until payloads of another size are measured, a deviation is attributed to the less certain of a
-    and c.
-    Agents that take turns at being late all wait, regardless of their links. The links are
-    therefore not
-    suspected if `shortest_s` is normal, or if more time is saved than the links can account for.
+    and c. Agents that take turns at being late all wait, regardless of their links. The links are
+    therefore not suspected if `shortest_s` is normal, or if more time is saved than the links can
+    account for.
     """
     strategy, measurements = run.planning.strategy, run.measurements
     if strategy is None or strategy.overlap:
@@ -425,8 +422,7 @@ def update_noise(changes: Sequence[tuple[AgentRecord, float]]) -> None:
     """Update each agent's noise estimate from the change between its successive measurements.
 
     A change that all agents share is left out, because it does not affect the batch shares. It
-    occurs when
-    agents run on one machine whose speed drifts.
+    occurs when agents run on one machine whose speed drifts.
     """
     num = len(changes)
     common = fmean(change for _, change in changes) if num > 1 else 0.0

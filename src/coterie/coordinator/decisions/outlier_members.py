@@ -76,8 +76,7 @@ def reprobe_left_out(run: Run) -> None:
     """Ask idle agents to time their steps again, at doubling intervals.
 
     Idle agents send no reports, but may have been slow only temporarily. The interval is reset once
-    an
-    agent has trained for longer than it.
+    an agent has trained for longer than it.
     """
     planning = run.planning
     present = planning.left_out & run.membership.members.keys()

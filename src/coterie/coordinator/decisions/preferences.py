@@ -26,8 +26,7 @@ def refine_first_decision(
     """Prefer one agent if a group gains little, and otherwise all agents if that costs little.
 
     A single agent needs no synchronisation, whose cost is still uncertain at the start. A strategy
-    that
-    the user requested is always used.
+    that the user requested is always used.
     """
     with_all = prefer_current(decision, layout, None)
     options = (decision.chosen, *decision.rejected)

@@ -100,8 +100,7 @@ def _choose_freely(run: Run, world: World, number: int, cause: str) -> Decision:
     """Choose the best option for `auto`.
 
     Only the first plan can choose an asynchronous strategy, and the run then keeps it, because the
-    server
-    holds the parameters and rounds are committed in any order.
+    server holds the parameters and rounds are committed in any order.
     """
     current = run.planning.strategy
     assert run.layout is not None
@@ -153,8 +152,7 @@ def usable_strategies(run: Run) -> Sequence[Strategy] | None:
     """Return the strategies that the optimizer supports, or None if it supports all.
 
     An optimizer that needs a closure cannot step on a shared gradient. One with a decaying learning
-    rate
-    cannot correct the early overshoot of outer momentum.
+    rate cannot correct the early overshoot of outer momentum.
     """
     needs_local_steps, forbids_momentum = _optimizer_needs(run)
     if not (needs_local_steps or forbids_momentum):

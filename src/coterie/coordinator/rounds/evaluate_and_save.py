@@ -1,7 +1,7 @@
 """The work between rounds: baselines, evaluations, checkpoints, standby copies and epoch ends.
 
-The copy stays in the coordinator's memory, and is sent only when it is needed. Steps since the copy
-are lost and are trained again.
+While one agent trains alone, a standby copy of its model lets an idle agent take over. The copy
+stays in the coordinator's memory until it is needed. Steps since the copy are trained again.
 """
 
 from __future__ import annotations
@@ -136,8 +136,7 @@ def evaluate(run: Run, trains_on: bool = False) -> Steps:
     """Have the fastest agent evaluate the model. With `trains_on`, the others keep training.
 
     Otherwise they wait for the result. To shorten that wait, the request is queued behind the
-    issued
-    rounds, and the plan is checked during the evaluation.
+    issued rounds, and the plan is checked during the evaluation.
     """
     if run.membership.is_aborted or not run.membership.group.members:
         return

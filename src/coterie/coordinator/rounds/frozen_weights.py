@@ -1,8 +1,8 @@
 """Avoids sending frozen weights between the coordinator and its agents more than once.
 
 The coordinator keeps the first file that contains them, and fills them into later files, so that
-every
-stored file is complete. An agent that already has the frozen weights receives files without them.
+every stored file is complete. An agent that already has the frozen weights receives files without
+them.
 """
 
 from __future__ import annotations

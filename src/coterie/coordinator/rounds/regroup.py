@@ -284,8 +284,7 @@ def admit_newcomers(run: Run) -> Steps:
     """Add newcomers to the group. They receive the parameters from an up-to-date member.
 
     Idle agents join too if their links to a newcomer are unknown, since a plan compares all agents.
-    A
-    large state is sent only to the agents that the next plan uses.
+    A large state is sent only to the agents that the next plan uses.
     """
     membership, arriving = run.membership, newcomers(run)
     if not run.planning.is_asynchronous:

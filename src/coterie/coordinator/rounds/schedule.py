@@ -96,8 +96,7 @@ def _round_steps(run: Run) -> int:
     """Return the number of local steps in the next round.
 
     `auto` uses fewer while the batch shares are based only on the initial timings. It does not if
-    that is
-    expensive, or if the synchronisation is spread over the steps.
+    that is expensive, or if the synchronisation is spread over the steps.
     """
     plan, strategy, members = run.planning.plan, run.planning.strategy, run.membership.members
     assert plan is not None

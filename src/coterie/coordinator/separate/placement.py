@@ -32,8 +32,8 @@ class LearnerPlacement:
         """Whether missing agents are no longer awaited.
 
         Tasks are independent, so once one agent is ready, the others may start later. The first
-        agent,
-        and agents that trained under an earlier coordinator, are awaited as long as they are alive.
+        agent, and agents that trained under an earlier coordinator, are awaited as long as they are
+        alive.
         """
         run, since_s = self._run, self._run.started_s
         if self._is_restarted or not run.capabilities:

@@ -68,7 +68,8 @@ class TrainingProgress:
         """Record and return how long an agent paused between two rounds.
 
         Evaluations, baselines and the next round itself do not count as a pause. `work_s` is the
-        agent's own time for that round, without its wait in an aborted synchronisation.
+        agent's own time for that round, without its wait in an aborted synchronisation. The result
+        is an estimate. It is 0 if that round was faster than usual by more than the delay.
         """
         round_s = max(work_s, self.interrupted_round_s)
         others = ((max(begin, since_s), end) for begin, end in self.non_training_times)

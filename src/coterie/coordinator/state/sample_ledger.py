@@ -222,8 +222,7 @@ class SampleLedger:
         """Return to round `number`, on which a new group has agreed.
 
         `members` keep their samples of the rounds up to `last_held`. Later rounds are cancelled,
-        and a
-        round that only lost agents had committed is open again.
+        and a round that only lost agents had committed is open again.
         """
         for later in [n for n in self.provisional if n > number]:
             self.issued[later] = self.provisional.pop(later)

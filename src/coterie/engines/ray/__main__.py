@@ -2,9 +2,8 @@
 
 This runs as its own process, `python -m coterie.engines.ray place RUN ENDPOINT PID`, because a Ray
 client exits with its cluster and the coordinator must not. On each node, an actor starts and
-watches
-an agent. The agent connects to the coordinator by itself, and outlives both the actor and Ray.
-Commands arrive on stdin and reports go to stdout, each as one line of JSON.
+watches an agent. The agent connects to the coordinator by itself, and outlives both the actor and
+Ray. Commands arrive on stdin and reports go to stdout, each as one line of JSON.
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ from coterie.machine.resources import granted_cores, visible_gpus
 AccessReply = Literal["accepted", "refused", "silent"]
 
 DIAL_TIMEOUT_S = 2.0
-# Of silence: on a busy machine a client of Ray takes long to load.
+# These limit silence, because Ray's client takes a long time to load on a busy machine.
 ACCESS_TIMEOUT_S, COUNT_TIMEOUT_S = 8.0, 45.0
 AUTH_MODE_VAR, AUTH_TOKEN_VAR = "RAY_AUTH_MODE", "RAY_AUTH_TOKEN"
 AUTH_TOKEN_PATH_VAR = "RAY_AUTH_TOKEN_PATH"

@@ -173,8 +173,7 @@ class VirtualTimeEngine(ABC):
         """Execute an action in an agent now, or when its fault is over.
 
         A stopped agent executes nothing. An agent that is cut off executes only internal actions,
-        and
-        a stuck agent executes only the others.
+        and a stuck agent executes only the others.
         """
         agent = self._agents.get(name)
         if agent is not None and is_internal and agent.stuck_actions is not None:

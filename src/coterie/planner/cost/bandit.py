@@ -2,8 +2,7 @@
 
 This is a discounted bandit (Garivier and Moulines 2011). Each strategy has a mean and a variance of
 ln(achieved / predicted goodput), relative to the other strategies. The prior has a mean of 0 and
-the
-measured variance of the predictions. Old trials lose their weight.
+the measured variance of the predictions. Old trials lose their weight.
 """
 
 from __future__ import annotations

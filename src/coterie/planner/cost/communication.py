@@ -6,9 +6,8 @@
 
 `meeting_s` is the measured remainder, and `hidden_s` is the part of the transfer that overlaps with
 computation. The first bucket is ready after a k-th of the backward pass, and the last one is
-reduced
-after it, so a k-th always stays visible. Fast-link groups average their gradients within each step.
-Between groups, their first members synchronise and broadcast the result.
+reduced after it, so a k-th always stays visible. Fast-link groups average their gradients within
+each step. Between groups, their first members synchronise and broadcast the result.
 """
 
 from __future__ import annotations
@@ -126,8 +125,7 @@ def cohort_of(world: World, shares: Mapping[str, int], has_dynamic_steps: bool =
     """Build the cohort of the devices that have a share of the batch.
 
     With dynamic steps, `step_s` is the mean time for one batch's worth of samples. Raises JobError
-    if one
-    of several agents has no link.
+    if one of several agents has no link.
 
     >>> devices = (Device("a", 0.25, 0.25, 64), Device("b", 9.0, 1.0, 64))
     >>> cohort_of(World(devices, (), 3, 100), {"a": 3, "b": 0}).step_s
@@ -206,8 +204,7 @@ def speed_via_server(link_speed: LinkSpeed, num_members: int) -> LinkSpeed:
     """Estimate each agent's link to a server from the links between the agents.
 
     The latency is assumed to be that of the slowest link. The agents share the server's bandwidth,
-    which
-    is assumed to be no higher than their own.
+    which is assumed to be no higher than their own.
 
     >>> speed_via_server(LinkSpeed(latency_s=0.0, bytes_per_s=4e6), num_members=4)
     LinkSpeed(latency_s=0.0025, bytes_per_s=1000000.0)

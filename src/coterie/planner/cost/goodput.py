@@ -10,8 +10,7 @@ Agent i has the batch share bᵢ, the overhead aᵢ and the time per sample cᵢ
     goodput           = samples_per_round / round_s · efficiency · survival
 
 `communication` predicts `exchange_s` and `hidden_s`, and `statistical_efficiency` estimates the
-progress
-per sample. Asynchronous strategies have no common round, and use `predict_asynchronous`.
+progress per sample. Asynchronous strategies have no common round, and use `predict_asynchronous`.
 """
 
 from __future__ import annotations
@@ -57,8 +56,7 @@ from coterie.world import Device, Link, Option, World
 
 
 def sizes_to_time(batch: int) -> tuple[int, int]:
-    """Return the two batch sizes at which agents time a step, to separate overhead from sample
-    cost.
+    """Return the two batch sizes at which agents time a step to fit its overhead.
 
     Neither is a single sample, which batch normalisation rejects.
 
@@ -75,12 +73,9 @@ def fit_device(
     """Fit a device's step time t = a + c · b to (batch, seconds) pairs, with a ≥ 0 and c > 0.
 
     The fit uses the interquartile mean of each batch size. One slow step in three then has no
-    effect, and the
-    result stays near the mean under a CPU quota. If only one size was timed, or times do not grow
-    with the
-    batch, all time is attributed to c. Given a similar device `like`, one size suffices, and a and
-    c keep
-    that device's proportion.
+    effect, and the result stays near the mean under a CPU quota. If only one size was timed, or
+    times do not grow with the batch, all time is attributed to c. Given a similar device `like`,
+    one size suffices, and a and c keep that device's proportion.
 
     >>> laptop = fit_device("laptop", [(8, 0.75), (8, 9.0), (8, 0.75), (32, 2.25)])
     >>> laptop.overhead_s, laptop.per_sample_s
@@ -158,8 +153,7 @@ def shares_for(world: World, layout: Layout, strategy: Strategy) -> dict[str, in
     """Divide a batch among devices by speed, in samples or, for dynamic steps, in steps.
 
     No share exceeds what a device can hold beside the strategy's state. Raises JobError if the
-    devices
-    cannot hold the batch.
+    devices cannot hold the batch.
 
     >>> from coterie.sync import recipes
     >>> devices = (Device("a", 0.0, 0.25, 64), Device("b", 0.0, 1.0, 64))
@@ -277,9 +271,8 @@ def predict_asynchronous(profile: StrategyProfile, cohort: Cohort) -> Option:
                   max(local steps + encoding, trip_s / fragments, transfer)  for Merge
 
     The server's link is assumed to match the best agent's. If it cannot carry all pushes, all
-    cycles grow
-    by the same factor. A round is one push from each agent, and a lost agent costs only its own
-    push.
+    cycles grow by the same factor. A round is one push from each agent, and a lost agent costs only
+    its own push.
     """
     world, speeds = cohort.world, speeds_to_server(cohort.known_links, cohort.shares)
     leases = _mean_leases(profile, cohort)
@@ -327,9 +320,7 @@ def speeds_to_server(links: Iterable[Link], members: Collection[str]) -> dict[st
 
 
 def _mean_leases(profile: StrategyProfile, cohort: Cohort) -> dict[str, tuple[int, float]]:
-    """Return each agent's samples per push and its mean fill, since an epoch's last push is
-    shorter.
-    """
+    """Return each agent's samples per push, and their mean fill. An epoch's last one is shorter."""
     num_train = cohort.world.num_train
     full = {n: min(num_train, profile.steps_per_sync * share) for n, share in cohort.shares.items()}
     num_pushes = num_train / fmean(full.values())

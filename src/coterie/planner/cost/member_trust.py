@@ -1,10 +1,8 @@
 """Finds agents whose updates deviate from the others', and computes a weight for them.
 
 Two statistics identify a faulty agent, regardless of its batch share and gradient noise. The first
-is
-the norm of its update relative to the median, corrected for its batch size. The second is its
-alignment,
-the dot product with the mean of the other updates, which is negative if it opposes them.
+is the norm of its update relative to the median, corrected for its batch size. The second is its
+alignment, the dot product with the mean of the other updates, which is negative if it opposes them.
 """
 
 from __future__ import annotations

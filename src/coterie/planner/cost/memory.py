@@ -20,10 +20,8 @@ def extra_bytes(profile: StrategyProfile, num_members: int) -> int:
     """Estimate the peak memory that a strategy needs on one agent beyond plain training.
 
     For a large model, the parameter-sized vectors are counted exactly. For a small one, a rough
-    count
-    suffices: two vectors, one more for local steps, and for compression another one plus every
-    agent's
-    payload. A single agent without local steps or compression needs nothing extra.
+    count suffices: two vectors, one more for local steps, and for compression another one plus
+    every agent's payload. A single agent without local steps or compression needs nothing extra.
 
     >>> from coterie.planner.cost.communication import profile_of
     >>> from coterie.sync import recipes

@@ -19,8 +19,7 @@ def step_time_regression(device: Device, batch: int) -> OnlineRegression:
     """Create a regression for a device's step time, for steps on about `batch` samples.
 
     The errors of overhead and time per sample are correlated, because a machine slows down as a
-    whole. How
-    a step divides between them stays uncertain until another batch size is measured.
+    whole. How a step divides between them stays uncertain until another batch size is measured.
 
     >>> step_time_regression(Device("laptop", 0.25, 0.25, 64), batch=3).predict(3)
     1.0
@@ -32,8 +31,7 @@ def observe_step(regression: OnlineRegression, batch: int, step_s: float) -> Onl
     """Update the estimate with a step on `batch` samples that took `step_s`, without waiting.
 
     A jump of |ln(measured / predicted)| > 0.5 gets more weight than noise, so two steps after a
-    threefold
-    slowdown give the speed to within 10%. A jump scales both terms alike.
+    threefold slowdown give the speed to within 10%. A jump scales both terms alike.
 
     >>> laptop = step_time_regression(Device("laptop", 0.25, 0.25, 64), batch=3)
     >>> round(observe_step(laptop, batch=3, step_s=1.45).predict(3), 6)

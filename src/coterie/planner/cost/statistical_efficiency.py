@@ -1,15 +1,13 @@
 """Estimates each strategy's progress per sample from a prior, corrected by the run's losses.
 
 The loss falls about linearly in x = ln(samples · efficiency). Two strategies therefore have the
-same
-slope if their efficiencies are estimated correctly:
+same slope if their efficiencies are estimated correctly:
 
     ln(slope a / slope b) = error of ln(efficiency a) − error of ln(efficiency b)
 
 Only slopes are compared, because during local steps agents report the loss of their local
-parameters,
-which is higher than the global one. Comparisons are weighted by their noise, so a few rounds hardly
-change an estimate.
+parameters, which is higher than the global one. Comparisons are weighted by their noise, so a few
+rounds hardly change an estimate.
 """
 
 from __future__ import annotations
@@ -49,8 +47,7 @@ def prior_efficiency(profile: StrategyProfile, cohort: Cohort) -> float:
     """Return a strategy's prior efficiency for a cohort. A worker group counts as one agent.
 
     With dynamic steps, slow agents take fewer steps. The global parameters then move only Σ pᵢ² /
-    max pᵢ as
-    far as the fastest agent's, and larger batches make up for about half of that.
+    max pᵢ as far as the fastest agent's, and larger batches make up for about half of that.
     """
     if (
         not isinstance(profile.worker_grouping, WorkerGrouping)

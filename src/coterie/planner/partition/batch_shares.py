@@ -17,9 +17,8 @@ def exact_shares(total: int, devices: Sequence[Device]) -> dict[str, int]:
     """Compute the integer shares of `total` samples that minimise the slowest device's time.
 
     This minimises max(aᵢ + cᵢ · bᵢ) over devices with bᵢ > 0, subject to Σ bᵢ = total and bᵢ ≤
-    max_batchᵢ.
-    A device whose overhead alone exceeds the others' time gets 0. Ties go to the first name. Raises
-    JobError if the devices cannot hold `total`.
+    max_batchᵢ. A device whose overhead alone exceeds the others' time gets 0. Ties go to the first
+    name. Raises JobError if the devices cannot hold `total`.
 
     >>> laptop, phone = Device("laptop", 0.01, 0.001, 512), Device("phone", 0.02, 0.004, 512)
     >>> exact_shares(100, [laptop, phone])
@@ -193,10 +192,8 @@ def batch_s(latency_s: float, longest_s: float, num_stages: int, num_micro_batch
     """Predict the seconds of a batch under the 1F1B (one forward, one backward) schedule.
 
     `latency_s` is one micro-batch's round trip, and `longest_s` is the longest stage or one-way
-    transfer.
-    The first stage is at most `num_stages` micro-batches ahead, and then waits for one to return.
-    Even
-    transfers that are shorter than a stage can therefore delay the next micro-batch.
+    transfer. The first stage is at most `num_stages` micro-batches ahead, and then waits for one to
+    return. Even transfers that are shorter than a stage can therefore delay the next micro-batch.
 
     >>> batch_s(latency_s=2.0, longest_s=1.0, num_stages=2, num_micro_batches=4)
     5.0

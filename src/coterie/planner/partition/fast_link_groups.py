@@ -1,8 +1,7 @@
 """Finds groups of agents whose links to each other are much faster than all other links.
 
 This is single-linkage clustering: links merge groups from the fastest to the slowest, and merging
-stops
-before the largest drop in speed.
+stops before the largest drop in speed.
 """
 
 from __future__ import annotations
@@ -22,8 +21,7 @@ def find_fast_link_groups(world: World) -> Groups:
     """Return the agents of each fast-link group, or () if the links show no groups.
 
     Every link within a group must be at least twice as fast as every link between groups. A single
-    agent
-    behind a slow link is a group too.
+    agent behind a slow link is a group too.
 
     >>> from coterie.world import Device
     >>> devices = tuple(Device(name, 0.0, 0.1, 8) for name in ("a1", "a2", "b1"))

@@ -10,10 +10,8 @@ With w a layer's fraction of the work, m micro-batches of b samples, and stages 
     held_bytes   = 4 · num_bytes + b · kept_bytes · min(m, P − s + 1)
 
 The search is a dynamic program over (set of devices, first device, first layer). It runs from the
-last
-stage to the first, so that the number of devices so far equals the micro-batches that a stage
-keeps.
-Importing this module loads numpy.
+last stage to the first, so that the number of devices so far equals the micro-batches that a stage
+keeps. Importing this module loads numpy.
 """
 
 from __future__ import annotations
@@ -69,11 +67,9 @@ def quickest_split(
     """Find the split with the shortest step time, to within 5%.
 
     At least `min_stages` devices get a stage, and only the ten fastest are considered.
-    `memory_bytes` limits
-    the devices that it names. As in Alpa (Zheng et al. 2022), the latency is minimised under an
-    increasing
-    bound on the bottleneck. Raises JobError if no split fits into memory, or if a needed link is
-    missing.
+    `memory_bytes` limits the devices that it names. As in Alpa (Zheng et al. 2022), the latency is
+    minimised under an increasing bound on the bottleneck. Raises JobError if no split fits into
+    memory, or if a needed link is missing.
 
     >>> from coterie.world import Device, Link
     >>> laptop, phone = Device("laptop", 0.0, 0.01, 64), Device("phone", 0.0, 0.03, 64)
@@ -117,9 +113,8 @@ class _SplitTable:
     """The table of the dynamic program.
 
     Entry [mask, d, p] is the shortest latency of the layers from p on, on the devices in a bit
-    mask, with d
-    first. A device's matrices are indexed by the first layer of its stage and the first layer after
-    it.
+    mask, with d first. A device's matrices are indexed by the first layer of its stage and the
+    first layer after it.
     """
 
     def __init__(

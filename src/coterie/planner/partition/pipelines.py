@@ -1,10 +1,8 @@
 """Offers pipeline strategies to the planner, and predicts their step time and memory.
 
 A single pipeline takes each step on the whole batch, as one machine would. Its agents synchronise
-only so
-that each has the whole model again, so local steps cost no progress. Stages exchange activations
-and their
-gradients instead of the gradients of all parameters.
+only so that each has the whole model again, so local steps cost no progress. Stages exchange
+activations and their gradients instead of the gradients of all parameters.
 """
 
 from __future__ import annotations

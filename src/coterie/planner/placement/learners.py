@@ -1,14 +1,13 @@
 """Assigns the learners of separate tasks to agents.
 
 A learner's utility is √(steps per second), because progress has diminishing returns. Learners on
-one agent
-share its time, so the k-th one adds √k − √(k−1) times the utility of a single one, weighted by the
-agent's
-chance of survival. `assign_devices` maximises the total utility over these numbered slots.
+one agent share its time, so the k-th one adds √k − √(k−1) times the utility of a single one,
+weighted by the agent's chance of survival. `assign_devices` maximises the total utility over these
+numbered slots.
 
 Learners that share knowledge then move or swap onto the same agent, where their updates need no
-network.
-That is worth at most `COLOCATION_VALUE` of a learner's utility, which bounds the utility given up.
+network. That is worth at most `COLOCATION_VALUE` of a learner's utility, which bounds the utility
+given up.
 """
 
 from __future__ import annotations
@@ -148,12 +147,10 @@ def _solo_utility(learner: LearnerRequest, agent: AgentProfile, agent_names: set
 def affinities_of(
     groups: Sequence[Sequence[str]], tasks: Mapping[str, str], help_table: HelpTable
 ) -> Affinities:
-    """Return how strongly each pair in a group should share an agent, by how much they help each
-    other.
+    """Return how strongly each pair in a group should share an agent, based on their mutual help.
 
     Unmeasured pairs count equally. Learners of the same task have no affinity, because their
-    purpose is to
-    survive the loss of one agent.
+    purpose is to survive the loss of one agent.
 
     >>> tasks = {"a": "a", "b": "b", "b-2": "b"}
     >>> affinities_of([("a", "b", "b-2")], tasks, {})["b"]
@@ -222,8 +219,7 @@ def colocate_related(
 
 
 def agent_utility(values: UtilityTable, agent: str, names: frozenset[str]) -> float:
-    """Return the total utility of the learners on one agent, or -inf if it cannot train one of
-    them.
+    """Return the total utility of an agent's learners, or -inf if it cannot train one of them.
 
     >>> round(agent_utility({"a": {"pc": 1.0}, "b": {"pc": 1.0}}, "pc", frozenset("ab")), 3)
     1.414
@@ -306,9 +302,7 @@ def _improve_by_moves(
 def _possible_moves(
     placement: AgentOfLearner, learners_by_agent: LearnersByAgent, affinities: Affinities
 ) -> Iterator[dict[str, str]]:
-    """Yield each move of a learner to a related learner's agent, and each swap with a learner
-    there.
-    """
+    """Yield each move to a related learner's agent, and each swap with a learner there."""
     for name, current in placement.items():
         for agent in sorted(
             {placement[related] for related in affinities.get(name, ()) if related in placement}

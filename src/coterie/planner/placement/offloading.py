@@ -1,19 +1,16 @@
 """Distributes requests among device, edge and cloud to minimise the mean response time.
 
 Let λ be the total request rate. A site gets the fraction p of it, and has the service rate μ and
-the
-transfer time c:
+the transfer time c:
 
     no_load_s  = Σ pᵢ · (1 / μᵢ + cᵢ)
     expected_s = Σ pᵢ · (1 / (μᵢ − λpᵢ) + cᵢ)
 
 Without load, the time is linear in p, so a single site is best. With load, each site is an M/M/1
-queue. At
-the optimum, all sites in use have the same marginal cost ν = μ / (μ − λp)² + c.
+queue. At the optimum, all sites in use have the same marginal cost ν = μ / (μ − λp)² + c.
 
 With h = μ · (ν − c) − 1, a site serves λp = μ · h / (√(1 + h) · (1 + √(1 + h))), and its spare
-capacity is
-μ / √(1 + h). This form is numerically stable at any load.
+capacity is μ / √(1 + h). This form is numerically stable at any load.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
 """Assigns devices to several tasks with a small mixed-integer program.
 
 The program maximises the total utility Σ priority · utility(task, devices). Each task gets at most
-one set
-of devices, and each device gets at most one task. This follows Sia (Jayaram Subramanya et al.
-2023). The
-solver is HiGHS, which is loaded on the first call.
+one set of devices, and each device gets at most one task. This follows Sia (Jayaram Subramanya et
+al. 2023). The solver is HiGHS, which is loaded on the first call.
 """
 
 from __future__ import annotations
@@ -57,10 +55,8 @@ def assign_devices(
     """Assign devices to tasks to maximise the sum of priority × utility.
 
     `utility(task, devices)` may use any unit that all tasks share, and 0 or less means that the
-    task cannot run
-    there. `sets` lists the candidate sets, and defaults to `device_sets(world)`. Raises JobError
-    for a negative
-    priority, a duplicate task or a utility that is not finite.
+    task cannot run there. `sets` lists the candidate sets, and defaults to `device_sets(world)`.
+    Raises JobError for a negative priority, a duplicate task or a utility that is not finite.
 
     >>> from coterie.world import Device
     >>> devices = tuple(Device(name, 0.0, 0.01, 64) for name in "abc")
@@ -99,10 +95,8 @@ def device_sets(
     """List the sets of devices to consider, each sorted by name.
 
     With up to six devices, these are all subsets. With more, they are ranges of devices with
-    similar speed within
-    a fast-link group, and ranges of whole groups. More than twelve devices or groups are first
-    divided into twelve
-    pieces.
+    similar speed within a fast-link group, and ranges of whole groups. More than twelve devices or
+    groups are first divided into twelve pieces.
 
     >>> from coterie.world import Device
     >>> seven = tuple(Device(name, 0.0, 0.01, 64) for name in "abcdefg")

@@ -155,8 +155,7 @@ class ControlClient:
         """Return the next message, or None if still disconnected after `timeout_s`.
 
         While connected, this keeps waiting, because the coordinator may only be slow. A long
-        silence
-        produces an urgent `Stop`.
+        silence produces an urgent `Stop`.
         """
         while (message := self.inbox.get(timeout_s)) is None and self._is_connected:
             continue

@@ -2,7 +2,7 @@
 
 An order carries the group version in which it was given, so that outdated orders are recognised.
 
-There are no groups or rounds. Agents are assigned learners, and report their progress.
+Runs of separate tasks have no groups or rounds. Their agents are assigned learners instead.
 """
 
 from __future__ import annotations
@@ -493,7 +493,7 @@ CoordinatorMessage = Annotated[
 ]  # fmt: skip
 
 
-# -- agent to coordinator ------------------------------------------------------------------------
+# -- separate tasks --------------------------------------------------------------------------------
 
 
 class TaskCapabilities(WireMessage):
@@ -581,9 +581,6 @@ class LearnerFailed(WireMessage):
     pupil: str
     reason: str
     traceback: str = ""  # set if the user's code raised
-
-
-# -- coordinator to agent ------------------------------------------------------------------------
 
 
 class AssignLearners(WireMessage):

@@ -195,9 +195,7 @@ class CallAnswerer:
         self._answers: dict[bytes, asyncio.Task[None]] = {}  # by the number of the call
 
     async def run(self, answer: Answer) -> None:
-        """Respond until the server ends. Raise JoinError if it refuses the key or stays
-        unreachable.
-        """
+        """Respond until the server ends. Raise JoinError if it refuses the key or is lost."""
         loops = [asyncio.create_task(work) for work in (self._introduce(), self._receive(answer))]
         try:
             done, _ = await asyncio.wait(loops, return_when=asyncio.FIRST_COMPLETED)

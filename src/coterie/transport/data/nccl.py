@@ -71,9 +71,7 @@ class NcclGroup:
             return NcclWork(self._stream.record_event(), tensors)
 
     def abort(self) -> None:
-        """Abort running operations from a thread, since the GPU would wait for a lost agent
-        forever.
-        """
+        """Abort running operations from a thread, because the GPU would otherwise wait forever."""
         if self._group is not None:
             threading.Thread(target=self._group.abort, daemon=True).start()
 

@@ -5,9 +5,8 @@ call has a time limit. Calls wait on the agent's inbox instead, so the coordinat
 them when an agent dies, even if the operating system has not noticed. The shape suffix N stands for
 the values of a vector.
 
-Messages between agents have no time limit, because a large model may take hours over a slow link
-and an agent may compute for a long time before it takes part. A disconnected machine is detected by
-its silence instead, which only the kernel can see.
+A time limit would be wrong, because a large model may take hours over a slow link, and an agent may
+compute for a long time before it takes part. The kernel closes connections to silent machines.
 """
 
 from __future__ import annotations
@@ -157,9 +156,7 @@ class PeerToPeerTransport:
         call_or_abort(work.wait)
 
     def leave(self) -> None:
-        """Release the groups. The coordinator interrupts agents that are still waiting for this
-        one.
-        """
+        """Release the groups. The coordinator interrupts agents that still wait for this one."""
         for nccl_group in filter(None, self._nccl_groups.values()):
             nccl_group.abort()
         self._nccl_groups = {}

@@ -1,4 +1,4 @@
-"""Sends and receives messages in chunks, reliably and in order; the network is elsewhere.
+"""Sends and receives messages in chunks, reliably and in order, without opening a connection.
 
 Order is kept for each channel between two peers. At most `WINDOW` chunks to a peer are
 unacknowledged, which bounds all queues on the way. Chunks are kept until they are acknowledged, and
@@ -194,8 +194,7 @@ class Mailbox:
         return message
 
     def await_message(self, channel: str, timeout_s: float) -> bool:
-        """Wait for a message as long as data flows, since a transfer over a slow link may take
-        long.
+        """Wait for a message as long as data flows, because a slow link may need a long time.
 
         Returns:
             False if an urgent order arrives, or if nothing was sent or received for `timeout_s`.
