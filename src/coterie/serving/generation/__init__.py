@@ -1,0 +1,1 @@
+"""Generates text with causal language models, for many requests at once."""
