@@ -20,6 +20,7 @@ from typer.core import TyperCommand
 
 from coterie.cli.containers import RestartOptions
 from coterie.cli.dashboard import WithDashboard, showing_run
+from coterie.cli.data_job import DataOptions, write_data_job
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import (
     DEFAULT_RUNS_FOLDER,
@@ -167,7 +168,7 @@ def demo(
 
 
 @dataclass(frozen=True)
-class TrainOptions(RestartOptions, LearnOptions):
+class TrainOptions(RestartOptions, LearnOptions, DataOptions):
     changed_keys: EngineOverrides = None
     resume: ResumeOption = False
     resume_from: ResumeFromOption = None
@@ -175,17 +176,23 @@ class TrainOptions(RestartOptions, LearnOptions):
 
 @expand_options(TrainOptions)
 def train(
-    path: JobFile,
+    path: Annotated[
+        Path,
+        typer.Argument(
+            metavar="JOB.yaml|DATA", help="A job file, or the data to write a job file for."
+        ),
+    ],
     options: TrainOptions,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
     as_lines: AsLines = False,
 ) -> None:
-    """Train the model that a job file describes.
+    """Train a model from a job file or from data.
 
-    Ctrl-C saves a checkpoint and prints the command that resumes the run. A second Ctrl-C exits
-    without saving.
+    For a CSV or Parquet table, the command first writes a job file that you can edit. Ctrl-C saves
+    a checkpoint and prints the command that resumes the run. A second Ctrl-C exits without saving.
 
+        coterie train people.csv --label income
         coterie train job.yaml --epochs 20
         coterie train job.yaml --agents 3 --strategy 'local-sgd(8)'
         coterie train job.yaml --resume --epochs 30
@@ -193,8 +200,15 @@ def train(
     with command_output(as_json) as write_output:
         from coterie.config.job import load_job
 
-        overrides = parse_overrides(options.changed_keys or ())
-        job = options.with_keys(load_job(path, [*options.overrides(), *overrides]))
+        overrides = [*options.overrides(), *parse_overrides(options.changed_keys or ())]
+        if options.is_data(path):
+            if options.resume or options.resume_from or options.continues:
+                raise JobError(
+                    f"A run is resumed from its job file, not from {path}. Name the job file that "
+                    "the first command wrote, as in: coterie train NAME.yaml --resume"
+                )
+            path, overrides = write_data_job(path, options, overrides, write_output), []
+        job = options.with_keys(load_job(path, overrides))
         resume_path = find_resume_path(job.name, runs, options.resume, options.resume_from)
         resume_path = options.resume_or_exit(job, runs, resume_path, write_output)
         screen = showing_run(write_output, options.dashboard, as_json, as_lines)

@@ -1,0 +1,100 @@
+"""Writes the job file for `coterie train DATA`, where DATA is a table or a folder of images."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from coterie.cli.output import WriteOutput
+from coterie.errors import JobError
+
+
+class Objective(StrEnum):
+    CLASSIFICATION = "classification"
+    REGRESSION = "regression"
+
+
+@dataclass(frozen=True)
+class DataOptions:
+    """The options that apply only when a command is given data instead of a job file."""
+
+    label: Annotated[
+        str, typer.Option(metavar="COLUMN", help="The column of a table to predict.")
+    ] = ""
+    ignore: Annotated[
+        list[str] | None,
+        typer.Option(metavar="COLUMN", help="A column of a table to leave out. Can be repeated."),
+    ] = None
+    objective: Annotated[
+        Objective | None,
+        typer.Option(
+            help="Whether the label of a table is a class or a number. By default, text and a few "
+            "distinct whole numbers are classes."
+        ),
+    ] = None
+
+    def is_data(self, path: Path) -> bool:
+        """Check whether a path names data. Raise JobError for an option that does not apply."""
+        is_yaml = path.suffix.lower() in (".yaml", ".yml")
+        # A job file may have any name, so a .txt file is a table only if a label is named.
+        has_table_name = path.suffix.lower() in (".csv", ".tsv", ".parquet")
+        is_table = not path.is_dir() and (has_table_name or (bool(self.label) and not is_yaml))
+        for name in () if is_table else ("label", "ignore", "objective"):
+            if getattr(self, name):
+                raise JobError(
+                    f"--{name} applies only to tables, and {path} is not one. Remove it."
+                )
+        return is_table or path.is_dir()
+
+    def job_values(self, data: Path, root: Path) -> tuple[dict[str, Any], list[str]]:
+        """Return the keys of a job in the folder `root` for this data, and lines to show."""
+        if data.is_dir():
+            raise JobError(f"{data} is a folder. Name a job file or a table.")
+        raise JobError(f"{data} is a table. Name a job file.")
+
+
+def write_data_job(
+    data: Path, options: DataOptions, overrides: Sequence[str], write_output: WriteOutput
+) -> Path:
+    """Write a job file for the data into the working directory, and return its path."""
+    values, lines = options.job_values(data, Path())
+    path = write_numbered_job({"name": job_name(data), **values}, overrides)
+    advice = f"To change it, edit the file and run: coterie train {path}"
+    write_output(None, [*lines, f"The job is in {path}. {advice}"])
+    return path
+
+
+def write_numbered_job(values: dict[str, Any], overrides: Sequence[str]) -> Path:
+    """Write NAME.yaml, or NAME-2.yaml and so on if a file with other content has that name."""
+    from coterie.config.job import parse_job
+    from coterie.config.overrides import with_overrides
+    from coterie.config.template import job_text, write_values
+
+    changed = with_overrides(values, overrides)
+    name = parse_job(changed, " with --set ".join(("The job", *overrides))).name
+    for number in itertools.count(1):
+        path = Path(f"{name}.yaml" if number == 1 else f"{name}-{number}.yaml")
+        if not os.path.lexists(path):
+            write_values(path, changed, (), "")
+            break
+        if path.is_file() and path.read_bytes() == job_text(path.name, changed).encode():
+            break
+    return path
+
+
+def job_name(data: Path) -> str:
+    """Return a valid run name that resembles the name of a file or folder.
+
+    >>> job_name(Path("data/My people (2).csv")), job_name(Path("表.csv"))
+    ('My-people-2', 'model')
+    """
+    stem = data.resolve().name if data.is_dir() else data.stem
+    return re.sub(r"[^A-Za-z0-9_]+", "-", stem).strip("-_")[:56] or "model"
