@@ -1,0 +1,73 @@
+"""The `task` section of a job that fine-tunes a causal language model. No torch is imported."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field, model_validator
+
+from coterie.config.fields import Flag, JobSection, Positive, with_short_form
+
+Name = Annotated[str, Field(min_length=1)]
+
+
+class LoraSpec(JobSection):
+    """The low-rank adapter that is trained in place of the model's weights.
+
+    >>> LoraSpec.model_validate(16).rank
+    16
+    """
+
+    rank: Annotated[int, Field(strict=True, ge=1)] = 8
+    """The rank of each layer's update."""
+    alpha: Positive | None = None
+    """The update is multiplied by `alpha / rank`. The default is twice the rank."""
+    dropout: Annotated[float, Field(strict=True, ge=0, lt=1)] = 0.0
+    """The dropout probability of the adapter's inputs."""
+    modules: Annotated[list[Name], Field(min_length=1)] | None = None
+    """The names of the layers to adapt, such as `[q_proj, v_proj]`. The default is every linear
+    layer except the output layer."""
+
+    __get_pydantic_json_schema__ = classmethod(with_short_form({"type": "integer", "minimum": 1}))
+
+    @model_validator(mode="before")
+    @classmethod
+    def _from_rank(cls, found: object) -> object:
+        return {"rank": found} if isinstance(found, int) else found
+
+
+class LanguageModelSpec(JobSection):
+    """Fine-tuning of a Hugging Face causal language model on conversations or text.
+
+    >>> LanguageModelSpec(model="openai-community/gpt2", train="chats.jsonl").lora.rank
+    8
+    """
+
+    kind: Literal["language_model"] = "language_model"
+    """Selects the fine-tuning of a language model."""
+    model: Name
+    """The Hub ID or folder of the base model."""
+    revision: Name | None = None
+    """The branch, tag or commit of a model on the Hub. A run replaces it with the commit, or with
+    the SHA-256 of a folder's weights, so that it always loads the same base model."""
+    train: Name
+    """The file of conversations or texts."""
+    validation: Annotated[float, Field(strict=True, gt=0, lt=1)] | Name | None = None
+    """The fraction of `train` that is held out, or a file of validation examples. By default 5% of
+    the records are held out, but at most 200."""
+    max_length: Annotated[int, Field(strict=True, ge=2)] = 1024
+    """The number of tokens after which an example is truncated. The model's context also limits
+    it."""
+    lora: LoraSpec | None = LoraSpec()
+    """The rank or the settings of the LoRA adapter. With `null`, all weights are trained."""
+    precision: Literal["auto", "float32", "bfloat16"] = "auto"
+    """The precision of the computation. With `auto`, each agent measures which is faster on its
+    device. Trained weights are always kept in float32."""
+    max_grad_norm: Positive | None = 1.0
+    """The norm to which the gradient is clipped. With `null`, it is not clipped."""
+    trust_remote_code: Flag = False
+    """Whether Python code that comes with the model may run."""
+
+    @property
+    def scores(self) -> tuple[str, ...]:
+        return ()
