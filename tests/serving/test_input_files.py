@@ -184,3 +184,8 @@ def test_a_folder_is_read_without_system_files_and_a_broken_image_is_named(train
     done = run("predict", folder, "images")
     assert done.exit_code == 2
     assert "images/z.png" in done.stderr
+    (images / "z.png").unlink()
+    (images / "more").mkdir()
+    Image.new("L", (2, 2)).save(images / "more" / "w.png")
+    rows = csv.DictReader(io.StringIO(run("predict", folder, "images").stdout))
+    assert [row["file"] for row in rows] == ["images/more/w.png", "images/x.png"]

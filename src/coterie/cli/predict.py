@@ -14,8 +14,8 @@ from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_
 from coterie.cli.protect_inputs import check_outputs, recording_reads
 
 if TYPE_CHECKING:
+    from coterie.serving.class_predictions import Prediction
     from coterie.serving.open import OpenedModel
-    from coterie.serving.predictions import Prediction
 
 
 InputFiles = Annotated[
@@ -86,9 +86,7 @@ def _predict(
     from coterie.serving.source import Source as ModelSource
 
     outputs = [out] if out is not None else []
-    samples = [
-        f for p in files for f in (list_images(p, recursive=False)[0] if p.is_dir() else [p])
-    ]
+    samples = [f for p in files for f in (list_images(p)[0] if p.is_dir() else [p])]
     check_outputs(outputs, [*samples, ModelSource.find(source, runs).path])
     with recording_reads() as read:
         model = options.open_model(source, runs)

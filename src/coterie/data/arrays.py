@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Literal
 
 import numpy as np
@@ -128,7 +129,7 @@ def _fit_objects(values: Any, spec: TensorSpec, num_samples: int | None) -> NDAr
         images = [values] if values.ndim == 2 or has_channels else values
         return as_objects(each[..., 0] if each.shape[2:] == (1,) else each for each in images)
     found = np.atleast_1d(np.asarray(values, object))
-    if not all(isinstance(item, str | bytes) for item in found.flat):
+    if not all(isinstance(item, str | bytes | Path) for item in found.flat):
         wanted = "pixels from 0 to 255 (uint8)" if spec.content == "image" else "texts"
         raise JobError(f"The model needs {wanted} for {spec.name}. Convert the file's values.")
     if len(spec.shape) > 1:

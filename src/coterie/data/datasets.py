@@ -187,7 +187,7 @@ class ImageFiles:
 
 def find_images(folder: Path) -> list[Path]:
     """Return the images below a folder, and warn about other files."""
-    images, notes = list_images(folder, recursive=True)
+    images, notes = list_images(folder)
     warn(folder, notes)
     return images
 

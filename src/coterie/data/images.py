@@ -17,7 +17,7 @@ from coterie.config.installed import require_package
 from coterie.errors import JobError, quoted
 from coterie.runs.event_text import join_some
 
-RawImage = str | bytes | NDArray[Any]
+RawImage = Path | str | bytes | NDArray[Any]
 
 DEEP_MODES = ("I", "I;16", "I;16L", "I;16B", "I;16N", "F")  # grey, with more than 8 bits a pixel
 COMMON_MODES = ("RGB", "L", "RGBA")
@@ -27,12 +27,17 @@ _SYSTEM_NAMES = {"__macosx", "thumbs.db", "desktop.ini", "@eadir", "$recycle.bin
 
 
 def decode_image(raw: RawImage) -> Any:
-    """Return an upright PIL image from a file's bytes, their base64 text, or pixels."""
+    """Return an upright PIL image from a file, its bytes, their base64 text, or pixels."""
     require_package("PIL", "an image")
     from PIL import Image, ImageOps, UnidentifiedImageError
 
     if isinstance(raw, np.ndarray):
         return Image.fromarray(raw)
+    if isinstance(raw, Path):
+        try:
+            raw = raw.read_bytes()
+        except OSError as error:
+            raise JobError(f"The file cannot be read: {error.strerror}. Check it.") from None
     try:
         data = base64.b64decode(raw, validate=True) if isinstance(raw, str) else bytes(raw)
         image = Image.open(io.BytesIO(data))
@@ -134,16 +139,16 @@ def _has_shape(sample: Any, wanted: Sequence[int]) -> bool:
     return -1 not in wanted and math.prod(shape) == math.prod(wanted)  # The model flattens it.
 
 
-def list_images(folder: Path, recursive: bool) -> tuple[list[Path], list[str]]:
-    """Return a folder's images sorted by path, and a warning about other files.
+def list_images(folder: Path) -> tuple[list[Path], list[str]]:
+    """Return the images below a folder, sorted by path, and a warning about other files.
 
     Hidden files and those that operating systems and archivers add are skipped silently.
     """
     try:
-        entries = sorted(_entries(folder, recursive, frozenset()))
+        entries = sorted(_entries(folder, frozenset()))
     except OSError as error:
         raise JobError(f"Cannot read the folder {folder}: {quoted(error)}. Check it.") from None
-    is_image = {path: path.suffix.lower() in IMAGES and not path.is_dir() for path in entries}
+    is_image = {path: path.suffix.lower() in IMAGES for path in entries}
     images = [path for path in entries if is_image[path]]
     others = [str(path.relative_to(folder)) for path in entries if not is_image[path]]
     if not images:
@@ -156,13 +161,13 @@ def list_images(folder: Path, recursive: bool) -> tuple[list[Path], list[str]]:
     return images, [note] if others else []
 
 
-def _entries(folder: Path, recursive: bool, parents: frozenset[Path]) -> Iterator[Path]:
+def _entries(folder: Path, parents: frozenset[Path]) -> Iterator[Path]:
     if (real := folder.resolve()) in parents:  # a link that leads back up
         return
     for path in folder.iterdir():
         if path.name.startswith(".") or path.name.lower() in _SYSTEM_NAMES:
             continue
-        if recursive and path.is_dir():
-            yield from _entries(path, recursive, parents | {real})
+        if path.is_dir():
+            yield from _entries(path, parents | {real})
         else:
             yield path

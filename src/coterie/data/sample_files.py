@@ -158,7 +158,7 @@ class FileReader:
             )
         if path.suffix.lower() in (".gif", ".tif", ".tiff") and _has_frames(path):
             warn(path, ["The file holds several images, and only the first is read."])
-        return self._fit([[path.read_bytes()]])
+        return self._fit([[path]])  # A folder of photos may not fit in memory.
 
     def _refuse_for_images(self, found: str) -> None:
         if self._content == "image":
@@ -210,9 +210,9 @@ def _has_frames(path: Path) -> bool:
 
 
 def expand_folder(path: Path) -> list[Path]:
-    """Return the images in a folder, or the path itself if it is a file."""
+    """Return the images below a folder, or the path itself if it is a file."""
     if not path.is_dir():
         return [path]
-    images, notes = list_images(path, recursive=False)
+    images, notes = list_images(path)
     warn(path, notes)
     return images

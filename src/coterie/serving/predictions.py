@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from numpy.typing import NDArray
 from torch import Tensor
 
 from coterie.config.fields import CallableRef
@@ -22,6 +21,7 @@ from coterie.config.named_code import THIS_PROCESS
 from coterie.errors import JobError, quoted
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
+from coterie.serving.class_predictions import PREDICTION, PROBABILITY, Prediction, describe_outputs
 from coterie.serving.model import Arrays, ServedModel
 from coterie.serving.open import OpenedModel
 from coterie.serving.preprocessing import read_tensors
@@ -35,10 +35,7 @@ from coterie.tasks.kinds import from_spec
 from coterie.tasks.samples import MapStyle, gather
 
 BATCH_SIZE = 256
-PREDICTION, PROBABILITY = "prediction", "probability"
-
-Prediction = dict[str, Any]
-
+IMAGE_BATCH_SIZE = 32  # the activations of one image can take tens of megabytes
 NUM_SHOWN = 10
 
 
@@ -47,7 +44,9 @@ def predict_all(
 ) -> Iterator[Prediction]:
     """Yield a prediction for each sample, with its file name if `files` are given."""
     logits: frozenset[str] = getattr(model, "logits", frozenset())
-    for start, outputs in predict_in_batches(model, inputs, BATCH_SIZE):
+    reads_images = any(spec.content == "image" for spec in getattr(model, "inputs", ()))
+    batch_size = IMAGE_BATCH_SIZE if reads_images else BATCH_SIZE
+    for start, outputs in predict_in_batches(model, inputs, batch_size):
         predictions = describe_outputs(outputs, model.class_names, logits)
         for sample, prediction in enumerate(predictions, start=start):
             yield {"file": files[sample], **prediction} if files else prediction
@@ -85,40 +84,6 @@ def predict_files(
             file=sys.stderr,
         )
     return predictions
-
-
-def describe_outputs(
-    outputs: Mapping[str, NDArray[Any]], class_names: tuple[str, ...], logits: frozenset[str]
-) -> Iterator[Prediction]:
-    """Yield each sample's outputs, preceded by the class and probability for logits.
-
-    >>> scores = np.log([[0.1, 0.9]])
-    >>> [row] = describe_outputs({"output": scores}, ("cat", "dog"), frozenset({"output"}))
-    >>> row["prediction"], round(row["probability"], 6)
-    ('dog', 0.9)
-    """
-    chosen: dict[str, list[Any]] = {}
-    for name in (name for name in outputs if name in logits):
-        probabilities_BC = _softmax(outputs[name])
-        classes_B = probabilities_BC.argmax(axis=1)
-        prefix = "" if len(outputs) == 1 else f"{name}_"
-        are_named = len(class_names) == probabilities_BC.shape[1]
-        labels = [class_names[c] if are_named else int(c) for c in classes_B]
-        chosen[prefix + PREDICTION] = labels
-        chosen[prefix + PROBABILITY] = probabilities_BC.max(axis=1).tolist()
-        for row in np.flatnonzero(np.isnan(probabilities_BC).any(axis=1)):
-            chosen[prefix + PREDICTION][row] = chosen[prefix + PROBABILITY][row] = None
-    values = {name: output.tolist() for name, output in outputs.items()}
-    for sample in range(len(next(iter(outputs.values())))):
-        yield {name: column[sample] for name, column in (chosen | values).items()}
-
-
-def _softmax(logits_BC: NDArray[Any]) -> NDArray[np.float64]:
-    with np.errstate(invalid="ignore"):
-        shifted_BC = logits_BC.astype(np.float64) - logits_BC.max(axis=1, keepdims=True)
-    exponentials_BC = np.exp(shifted_BC)
-    probabilities_BC: NDArray[np.float64] = exponentials_BC / exponentials_BC.sum(1, keepdims=True)
-    return probabilities_BC
 
 
 def as_csv(predictions: Iterable[Prediction]) -> Iterator[str]:

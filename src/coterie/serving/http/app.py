@@ -16,7 +16,7 @@ from functools import cached_property, partial
 from coterie.errors import CoterieError, quoted
 from coterie.serving.batching import Batcher, Unavailable
 from coterie.serving.figures import ServingFigures
-from coterie.serving.http import tf_serving
+from coterie.serving.http import tf_serving, uploads
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
 from coterie.serving.http.metrics import render_metrics
@@ -165,6 +165,8 @@ class ServingApp:
         self, model: ServedModel, headers: RequestHeaders, receive: Receive
     ) -> Response:
         """Handle a `:predict` request of TensorFlow Serving's API."""
+        if uploads.is_upload(headers.get(b"content-type", b"")):
+            return await self._predict_upload(model, headers, receive)
         body = await self._bodies.read(headers, receive)
         start_s = time.perf_counter()
         try:
@@ -175,6 +177,21 @@ class ServingApp:
         response = tf_serving.write_predictions(
             outputs, model, request.is_by_row, request.num_rows, request.signature
         )
+        self.figures.add_response(time.perf_counter() - start_s)
+        return Response(response)
+
+    async def _predict_upload(
+        self, model: ServedModel, headers: RequestHeaders, receive: Receive
+    ) -> Response:
+        """Handle a `:predict` request with image files."""
+        body = await self._bodies.read(headers, receive)
+        start_s = time.perf_counter()
+        try:
+            upload = uploads.read_upload(headers[b"content-type"], bytes(body), model)
+            outputs = await self._predict(model, upload.inputs)
+        finally:
+            self._bodies.release(body)
+        response = uploads.write_upload_predictions(upload, outputs, model)
         self.figures.add_response(time.perf_counter() - start_s)
         return Response(response)
 

@@ -47,6 +47,8 @@ _ROWS = {
         "inputs": {"description": "A batch, or an object with a batch for each input."},
     },
 }
+_FILE = {"type": "string", "format": "binary"}
+_FILES = {"type": "object", "properties": {"image": {"type": "array", "items": _FILE}}}
 _REASONS = {
     "400": "The request does not fit the model. The error names the invalid field.",
     "413": "The body exceeds the server's size limit.",
@@ -71,6 +73,7 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
     infer = _request(
         "Predict with the Open Inference Protocol v2", {"$ref": f"{SCHEMAS}InferRequest"}
     )
+    reads_images = [spec.content for spec in model.inputs] == ["image"]
     return {
         "openapi": "3.1.0",
         "info": {
@@ -81,7 +84,7 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
         "paths": {
             f"{v2}/infer": {"post": infer | _responses(_INFER_RESPONSE, "400", "413", "503")},
             f"{v1}:predict": {
-                "post": _request("Predict with the TensorFlow Serving API", _ROWS)
+                "post": _request("Predict with the TensorFlow Serving API", _ROWS, reads_images)
                 | _responses({"type": "object"}, "400", "413", "503")
             },
             v2: _read("Get the model's inputs and outputs"),
@@ -102,8 +105,9 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
 _TOKEN = {"type": "http", "scheme": "bearer", "description": "Required if the server has a token."}
 
 
-def _request(summary: str, schema: dict[str, Any]) -> dict[str, Any]:
-    body = {"required": True, "content": {"application/json": {"schema": schema}}}
+def _request(summary: str, schema: dict[str, Any], takes_files: bool = False) -> dict[str, Any]:
+    form = {"multipart/form-data": {"schema": _FILES}} if takes_files else {}
+    body = {"required": True, "content": {"application/json": {"schema": schema}, **form}}
     return {"summary": summary, "requestBody": body}
 
 
