@@ -1,0 +1,187 @@
+"""Conversations become tokens of which only the responses are labelled, with any template."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from coterie.data.chat_examples import IGNORED, load_examples, tokenize_file
+from coterie.data.chat_template import PLAIN_TEMPLATE, end_token_ids, render_prompt
+from coterie.data.pretrained import load_config, load_tokenizer, pretrained_errors
+from coterie.errors import JobError
+
+transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
+tokenizers = pytest.importorskip("tokenizers")
+
+TURN = "<start>{{ m.role }}\n{{ m.content }}<end>{{ '\\n' }}"
+HEADER = "{% if add_generation_prompt %}<start>assistant\n{% endif %}"
+CHATML = "{% for m in messages %}" + TURN + "{% endfor %}" + HEADER
+# Like Qwen3's, this template gives only the last response a block for reasoning.
+REASONING = CHATML.replace(
+    "{{ m.c", "{{ '[]' if loop.last and m.role == 'assistant' else '' }}{{ m.c"
+)
+# Like DeepSeek-R1's, this template opens a block for reasoning only in prompts.
+OPENING = CHATML.replace("assistant\n{%", "assistant\n[{%")
+# Like Mistral's, this template shows the system prompt only in the last message.
+MOVING = (
+    "{% for m in messages %}{% if m.role == 'user' %}[{{ 'S:' if loop.last else '' }}"
+    "{{ m.content }}]{% else %} {{ m.content }}<eos>{% endif %}{% endfor %}"
+)
+WITH_TOOLS = "{{ tools | tojson if tools else '' }}" + CHATML.replace(
+    "<end>", "{% for c in m.tool_calls %}{{ c.function.arguments.city }}{% endfor %}<end>"
+)
+TOOLS = [{"type": "function", "function": {"name": "weather"}}]
+CALL = {"function": {"name": "weather", "arguments": '{"city": "Oslo"}'}}
+
+
+def byte_tokenizer(template: str | None = CHATML):
+    """One token for each byte, and one for " A", which spans the start of a response."""
+    pieces = [*sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet()), "ĠA"]
+    model = tokenizers.models.BPE({piece: n for n, piece in enumerate(pieces)}, [("Ġ", "A")])
+    backend = tokenizers.Tokenizer(model)
+    backend.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    backend.post_processor = tokenizers.processors.ByteLevel(trim_offsets=True)
+    backend.decoder = tokenizers.decoders.ByteLevel()
+    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=backend, eos_token="<eos>")
+    tokenizer.add_tokens(["<start>", "<end>"], special_tokens=True)
+    tokenizer.chat_template = template
+    return tokenizer
+
+
+def chat(*contents: str) -> list[dict]:
+    return [{"role": ("user", "assistant")[n % 2], "content": c} for n, c in enumerate(contents)]
+
+
+def write(folder, *records, name="chats.jsonl"):
+    path = folder / name
+    path.write_text("".join(json.dumps(record) + "\n" for record in records))
+    return path
+
+
+def trained(tokenizer, example) -> str:
+    return tokenizer.decode(example["labels"][example["labels"] != IGNORED])
+
+
+@pytest.mark.parametrize(
+    ("template", "expected"),
+    [
+        (CHATML, ["Aé<end>😀 b<end>"]),
+        (None, [" Aé<eos> 😀 b<eos>"]),
+        (REASONING, ["[]Aé<end>", "[]😀 b<end>"]),
+        (MOVING, [" Aé<eos>", " 😀 b<eos>"]),
+        (CHATML.replace("<end>", ""), ["Aé<eos>", "😀 b<eos>"]),
+    ],
+)
+def test_responses_are_labelled_and_follow_the_prompts_of_generation(tmp_path, template, expected):
+    tokenizer, messages = byte_tokenizer(template), chat("Aé", "Aé", "and?", "😀 b", "thanks")
+    examples, notes = tokenize_file(write(tmp_path, {"messages": messages}), tokenizer, 200)
+    assert ([trained(tokenizer, each) for each in examples], notes) == (expected, [])
+    for example, position in ((examples[0], 1), (examples[-1], 3)):
+        prompt = render_prompt(tokenizer, messages[:position])
+        assert example["input_ids"][: len(prompt)].tolist() == prompt
+        assert example["labels"][len(prompt) - 1] == IGNORED != example["labels"][len(prompt)]
+        assert example["labels"][-1] in end_token_ids(tokenizer)
+    assert tokenizer.chat_template == (template or PLAIN_TEMPLATE)
+
+
+def test_an_opening_that_only_prompts_have_is_not_trained_on(tmp_path):
+    tokenizer = byte_tokenizer(OPENING)
+    [example], _ = tokenize_file(write(tmp_path, chat("q", "end", "r", "b")), tokenizer, 200)
+    assert trained(tokenizer, example) == "end<end>b<end>"
+
+
+def test_a_tokenizer_without_offsets_labels_the_same_text(tmp_path):
+    tokenizer = transformers.ByT5Tokenizer()
+    [example], _ = tokenize_file(write(tmp_path, chat("q", "é", "r", "b")), tokenizer, 200)
+    assert trained(tokenizer, example) == " é</s> b</s>"
+
+
+def test_responses_in_a_prompt_or_with_a_weight_of_zero_are_not_trained_on(tmp_path):
+    tokenizer, weighted = byte_tokenizer(), chat("q", "a", "r", "b")
+    weighted[1]["weight"] = 0
+    path = write(tmp_path, weighted, {"prompt": chat("q", "a", "r"), "completion": "b"})
+    assert [trained(tokenizer, e) for e in tokenize_file(path, tokenizer, 200)[0]] == ["b<end>"] * 2
+
+
+def test_truncated_and_skipped_examples_are_reported(tmp_path):
+    path = write(tmp_path, chat("q", "a"), chat("q", "a" * 50), chat("q" * 50, "a"))
+    examples, notes = tokenize_file(path, byte_tokenizer(), 30)
+    assert [len(each["input_ids"]) for each in examples] == [22, 30]
+    assert notes == [
+        f"{path}: Truncated 1 of 2 examples to 30 tokens: line 2.",
+        f"{path}: Skipped because no response starts within 30 tokens: line 3.",
+    ]
+    with pytest.raises(JobError, match="No response starts within the first 5 tokens"):
+        tokenize_file(path, byte_tokenizer(), 5)
+
+
+def test_every_token_of_a_long_text_is_predicted_once(tmp_path):
+    tokenizer, path = byte_tokenizer(None), tmp_path / "book.txt"
+    path.write_bytes(b"first line\r\nsecond line\r\n")
+    examples, _ = tokenize_file(path, tokenizer, 8)
+    assert max(len(each["input_ids"]) for each in examples) == 8
+    predicted = [token for each in examples for token in each["labels"][1:]]
+    assert tokenizer.decode(predicted) == "irst line\nsecond line<eos>"
+    assert tokenizer.chat_template is None
+
+
+def test_the_validation_split_keeps_the_turns_of_a_conversation_together(tmp_path):
+    tokenizer = byte_tokenizer(REASONING)
+    path = write(tmp_path, *(chat("q", f"{n}", "r", f"{n}") for n in range(40)))
+    for validation, size in ((None, 2), (0.25, 10), (0.001, 1), (0.999, 39)):
+        data = load_examples(path, tokenizer, 200, validation)
+        train, held = ({trained(tokenizer, e) for e in s} for s in (data.train, data.validation))
+        assert (len(train), len(held), train & held) == (40 - size, size, set())
+    data = load_examples(path, tokenizer, 200, write(tmp_path, chat("x", "y"), name="v.jsonl"))
+    assert (len(data.train), len(data.validation), data.notes) == (80, 1, ())
+    data = load_examples(path, tokenizer, 200, 0.0)
+    assert len(data.train) == 80
+    assert "measured on training data" in data.notes[0]
+
+
+def test_tool_calls_are_trained_on_or_refused(tmp_path):
+    messages = [*chat("q"), {"role": "assistant", "content": None, "tool_calls": [CALL]}]
+    path, tokenizer = write(tmp_path, {"messages": messages}), byte_tokenizer(WITH_TOOLS)
+    assert trained(tokenizer, tokenize_file(path, tokenizer, 200)[0][0]) == "Oslo<end>"
+    assert "weather" in tokenizer.decode(render_prompt(tokenizer, chat("q"), TOOLS))
+    with pytest.raises(JobError, match=r"Line 1: .* does not support tools"):
+        tokenize_file(path, byte_tokenizer(), 200)
+    with pytest.raises(JobError, match="does not support tools"):
+        render_prompt(byte_tokenizer(), chat("q"), TOOLS)
+
+
+def test_the_refusal_of_a_template_names_the_line(tmp_path):
+    template = "{{ raise_exception('Too long') if messages | length > 2 else '' }}" + CHATML
+    path = write(tmp_path, chat("q", "a"), chat("q", "a", "r", "b"))
+    with pytest.raises(JobError, match=r"Line 2: .* refuses the conversation .*Too long"):
+        tokenize_file(path, byte_tokenizer(template), 200)
+
+
+def test_special_tokens_in_messages_are_reported(tmp_path):
+    _, [note] = tokenize_file(write(tmp_path, chat("q<eos>", "a")), byte_tokenizer(), 200)
+    assert "special tokens" in note
+
+
+def test_a_models_own_code_runs_only_if_it_is_trusted(tmp_path):
+    config = {"model_type": "own", "auto_map": {"AutoConfig": "own.Config"}}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    (tmp_path / "own.py").write_text("raise SystemExit('The code has run.')")
+    with pytest.raises(JobError, match="--trust-remote-code"):
+        load_config(tmp_path)
+
+
+def test_a_missing_folder_or_tokenizer_is_named(tmp_path):
+    with pytest.raises(JobError, match="neither a folder nor"):
+        load_config(tmp_path / "missing")
+    transformers.GPT2Config().save_pretrained(tmp_path)
+    with pytest.raises(JobError, match="has no tokenizer files"):
+        load_tokenizer(tmp_path)
+
+
+def test_a_gated_model_asks_for_a_token():
+    from huggingface_hub.errors import GatedRepoError
+
+    gated = GatedRepoError.__new__(GatedRepoError)  # Its constructor needs an HTTP response.
+    with pytest.raises(JobError, match=r"a/b is gated.*HF_TOKEN"), pretrained_errors("a/b"):
+        raise OSError("You are trying to access a gated repo.") from gated
