@@ -69,6 +69,7 @@ def trained(tokenizer, example) -> str:
         (CHATML, ["Aé<end>😀 b<end>"]),
         (None, [" Aé<eos> 😀 b<eos>"]),
         (REASONING, ["[]Aé<end>", "[]😀 b<end>"]),
+        (OPENING, ["Aé<end>", "😀 b<end>"]),
         (MOVING, [" Aé<eos>", " 😀 b<eos>"]),
         (CHATML.replace("<end>", ""), ["Aé<eos>", "😀 b<eos>"]),
     ],
@@ -85,10 +86,16 @@ def test_responses_are_labelled_and_follow_the_prompts_of_generation(tmp_path, t
     assert tokenizer.chat_template == (template or PLAIN_TEMPLATE)
 
 
-def test_an_opening_that_only_prompts_have_is_not_trained_on(tmp_path):
+def test_a_response_is_not_mistaken_for_a_part_of_the_end_token(tmp_path):
     tokenizer = byte_tokenizer(OPENING)
-    [example], _ = tokenize_file(write(tmp_path, chat("q", "end", "r", "b")), tokenizer, 200)
-    assert trained(tokenizer, example) == "end<end>b<end>"
+    [example], _ = tokenize_file(write(tmp_path, chat("q", "end")), tokenizer, 200)
+    assert tokenizer.decode(example["input_ids"]).endswith("assistant\n[end<end>")
+
+
+def test_a_template_that_drops_the_text_is_refused(tmp_path):
+    tokenizer = byte_tokenizer(CHATML.replace("m.content", "m.content[0].text"))
+    with pytest.raises(JobError, match="leaves out the text"):
+        tokenize_file(write(tmp_path, chat("Why?", "Because.")), tokenizer, 200)
 
 
 def test_a_tokenizer_without_offsets_labels_the_same_text(tmp_path):

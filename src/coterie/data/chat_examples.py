@@ -212,11 +212,10 @@ def _render_turn(
         whole = whole.rstrip()
     if whole.startswith(prompt):
         return prompt, whole[len(prompt) :] + ending
-    prompt, response = _align(prompt, whole, messages[-1]["content"].strip())
-    return prompt, response + ending
+    return prompt, _find_response(prompt, whole, messages[-1]["content"].strip()) + ending
 
 
-def _align(prompt: str, whole: str, content: str) -> tuple[str, str]:
+def _find_response(prompt: str, whole: str, content: str) -> str:
     """Find the response if the template renders the prompt differently once a response follows."""
     start = whole.rfind(content) if content else -1
     if start < 0:
@@ -224,10 +223,10 @@ def _align(prompt: str, whole: str, content: str) -> tuple[str, str]:
             "The model's chat template changes the response, so its tokens cannot be found. Write "
             "the formatted conversations into a `text` field instead."
         )
-    if prompt.startswith(whole[:start].rstrip()):
-        return whole[:start], whole[start:]  # The prompt only adds an opening, such as <think>.
+    if prompt.startswith(whole[:start]):  # The prompt adds an opening, such as <think>.
+        return whole[start:].removeprefix(prompt[start:].strip())
     has_space = whole[start - 1] == " " and not prompt[-1].isspace()
-    return prompt, whole[start - has_space :]
+    return whole[start - has_space :]
 
 
 def _num_shared(first: Sequence[object], second: Sequence[object]) -> int:

@@ -22,6 +22,7 @@ PLAIN_TEMPLATE = (
     "{% endfor %}"
     "{% if add_generation_prompt %}Assistant:{% endif %}"
 )
+_PROBE = ({"role": "user", "content": "Question"}, {"role": "assistant", "content": "Answer"})
 _SURROGATE = re.compile("[\ud800-\udfff]")
 
 
@@ -54,6 +55,13 @@ def render_text(tokenizer: Any, messages: Sequence[Message], tools: Tools, is_pr
             f"The model's chat template refuses the conversation ({quoted(error):.200}). Change "
             "the messages, or use another model."
         ) from None
+    if messages[-1]["content"].strip() not in text:
+        if messages is _PROBE:
+            raise JobError(
+                "The model's chat template leaves out the text of messages, as some templates for "
+                "images do. Use a model for text."
+            )
+        render_text(tokenizer, _PROBE, None, is_prompt=False)  # It may only have been reformatted.
     return check_text(text, "The conversation")
 
 
@@ -74,9 +82,8 @@ def check_tool_support(
 
 def end_of_turn(tokenizer: Any) -> str | None:
     """Return the token with which the chat template ends a response, if there is one."""
-    probe = [{"role": "user", "content": "Question"}, {"role": "assistant", "content": "Answer"}]
     try:
-        ending = render_text(tokenizer, probe, None, is_prompt=False).rpartition("Answer")[2]
+        ending = render_text(tokenizer, _PROBE, None, is_prompt=False).rpartition("Answer")[2]
     except JobError:
         return None
     tokens = {*tokenizer.all_special_tokens, *tokenizer.get_added_vocab()}
