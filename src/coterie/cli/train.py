@@ -7,7 +7,7 @@ import shlex
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, fields, replace
 from datetime import datetime
@@ -228,8 +228,12 @@ def run_job(
     resume_path: Path | None,
     screen: AbstractContextManager[EventCallback],
     write_output: WriteOutput,
+    finish: Callable[[Path], Mapping[str, Any]] | None = None,
 ) -> None:
-    """Run a job, show its events, and exit with its exit code."""
+    """Run a job, show its events, and exit with its exit code.
+
+    After a successful run, `finish` receives its folder and returns more fields for the summary.
+    """
     from coterie.launch.choose_trainer import launch
     from coterie.machine.child_process import EXIT_INTERRUPTED
 
@@ -244,7 +248,8 @@ def run_job(
     may_resume = result.exit_code == EXIT_INTERRUPTED or has_raised
     if may_resume and (command := result.resume_command):
         write_output(None, [f"to resume: {command}"])
-    exit_with_summary(result.summary, result.exit_code, write_output)
+    more = finish(result.folder) if finish and result.exit_code == 0 else {}
+    exit_with_summary({**result.summary, **more}, result.exit_code, write_output)
 
 
 def _who_can_join(event: Event, role: str, everyone: str) -> str:
