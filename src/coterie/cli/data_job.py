@@ -40,6 +40,14 @@ class DataOptions:
             "distinct whole numbers are classes."
         ),
     ] = None
+    model: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="The model to train on a folder of images: the Hub ID or folder of a transformers "
+            "or timm model, or your own `module:function`. The default is a small network.",
+        ),
+    ] = ""
 
     def is_data(self, path: Path) -> bool:
         """Check whether a path names data. Raise JobError for an option that does not apply."""
@@ -52,12 +60,19 @@ class DataOptions:
                 raise JobError(
                     f"--{name} applies only to tables, and {path} is not one. Remove it."
                 )
+        if self.model and not path.is_dir():
+            raise JobError(
+                f"--model applies only to a folder of images, and {path} is not one. Check the "
+                "path, or remove the option."
+            )
         return is_table or path.is_dir()
 
     def job_values(self, data: Path, root: Path) -> tuple[dict[str, Any], list[str]]:
         """Return the keys of a job in the folder `root` for this data, and lines to show."""
         if data.is_dir():
-            raise JobError(f"{data} is a folder. Name a job file or a table.")
+            from coterie.launch.image_job import image_job
+
+            return image_job(data, self.model, root)
         raise JobError(f"{data} is a table. Name a job file.")
 
 

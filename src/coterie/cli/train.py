@@ -189,10 +189,12 @@ def train(
 ) -> None:
     """Train a model from a job file or from data.
 
-    For a CSV or Parquet table, the command first writes a job file that you can edit. Ctrl-C saves
-    a checkpoint and prints the command that resumes the run. A second Ctrl-C exits without saving.
+    For a CSV or Parquet table, or a folder with a subfolder of images for each class, the command
+    first writes a job file that you can edit. Ctrl-C saves a checkpoint and prints the command that
+    resumes the run. A second Ctrl-C exits without saving.
 
         coterie train people.csv --label income
+        coterie train photos/ --model microsoft/resnet-50
         coterie train job.yaml --epochs 20
         coterie train job.yaml --agents 3 --strategy 'local-sgd(8)'
         coterie train job.yaml --resume --epochs 30

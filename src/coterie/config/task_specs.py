@@ -21,6 +21,7 @@ from pydantic.json_schema import JsonSchemaValue
 from pydantic_core import CoreSchema
 
 from coterie.config.fields import NAME_RULE, SLUG, CallableRef, JobSection, Positive
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.use_spec import UseSpec
@@ -56,7 +57,7 @@ class TaskSpec(_SampledTaskSection):
 
     kind: Literal["supervised"] = "supervised"
     """The kind of task: `supervised`, `autoencoder`, `contrastive`, `clusters`, `lightning`,
-    `prototypes`, `multi`, `separate`, `reinforcement` or `language_model`."""
+    `prototypes`, `multi`, `separate`, `reinforcement`, `images` or `language_model`."""
     loss: CallableRef = CallableRef(call="torch.nn.functional:cross_entropy")
     """A function of `(predictions, targets)` that returns the mean loss of a batch."""
     metrics: dict[str, CallableRef] = Field(default_factory=dict)
@@ -362,7 +363,13 @@ def _scores(scores_by_task: Mapping[str, Sequence[str]]) -> tuple[str, ...]:
 
 SampledSpec = TaskSpec | AutoencoderSpec | ContrastiveSpec | ClustersSpec | PrototypesSpec
 AnySpec = (
-    SampledSpec | LightningSpec | MultiSpec | SeparateSpec | ReinforcementSpec | LanguageModelSpec
+    SampledSpec
+    | LightningSpec
+    | MultiSpec
+    | SeparateSpec
+    | ReinforcementSpec
+    | ImagesSpec
+    | LanguageModelSpec
 )
 KINDS: tuple[str, ...] = tuple(spec.model_fields["kind"].default for spec in get_args(AnySpec))
 

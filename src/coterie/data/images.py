@@ -21,13 +21,17 @@ RawImage = Path | str | bytes | NDArray[Any]
 
 DEEP_MODES = ("I", "I;16", "I;16L", "I;16B", "I;16N", "F")  # grey, with more than 8 bits a pixel
 COMMON_MODES = ("RGB", "L", "RGBA")
+PREVIEW_PIXELS = (128, 128)  # the least width and height
 
 IMAGES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".tif", ".tiff", ".webp")
 _SYSTEM_NAMES = {"__macosx", "thumbs.db", "desktop.ini", "@eadir", "$recycle.bin", "icon\r"}
 
 
-def decode_image(raw: RawImage) -> Any:
-    """Return an upright PIL image from a file, its bytes, their base64 text, or pixels."""
+def decode_image(raw: RawImage, is_preview: bool = False) -> Any:
+    """Return an upright PIL image from a file, its bytes, their base64 text, or pixels.
+
+    The preview of a JPEG file is smaller, and much faster to decode.
+    """
     require_package("PIL", "an image")
     from PIL import Image, ImageOps, UnidentifiedImageError
 
@@ -41,6 +45,8 @@ def decode_image(raw: RawImage) -> Any:
     try:
         data = base64.b64decode(raw, validate=True) if isinstance(raw, str) else bytes(raw)
         image = Image.open(io.BytesIO(data))
+        if is_preview:
+            image.draft(None, PREVIEW_PIXELS)
         image.load()
         ImageOps.exif_transpose(image, in_place=True)
     except Image.DecompressionBombError as error:
@@ -58,6 +64,23 @@ def _in_plain_mode(image: Any) -> Any:
     if image.mode in COMMON_MODES:
         return image
     return convert_image(image, "L" if image.mode in ("1", "LA") else "RGB")
+
+
+def on_white(image: Any) -> Any:
+    """Return a greyscale or RGB image, with white where the given one is transparent.
+
+    >>> from PIL import Image
+    >>> on_white(Image.new("RGBA", (1, 1), (0, 0, 0, 0))).getpixel((0, 0))
+    (255, 255, 255)
+    """
+    from PIL import Image
+
+    if image.mode in DEEP_MODES:
+        return convert_image(image, "L")
+    if not image.has_transparency_data:
+        return image if image.mode == "L" else convert_image(image, "RGB")
+    white = Image.new("RGBA", image.size, "white")
+    return Image.alpha_composite(white, image.convert("RGBA")).convert("RGB")
 
 
 def convert_image(image: Any, mode: str) -> Any:
@@ -161,11 +184,23 @@ def list_images(folder: Path) -> tuple[list[Path], list[str]]:
     return images, [note] if others else []
 
 
+def list_subfolders(folder: Path) -> list[Path]:
+    """Return the folders directly inside a folder, without hidden and system folders."""
+    try:
+        return sorted(path for path in folder.iterdir() if not _is_hidden(path) and path.is_dir())
+    except OSError as error:
+        raise JobError(f"Cannot read the folder {folder}: {quoted(error)}. Check it.") from None
+
+
+def _is_hidden(path: Path) -> bool:
+    return path.name.startswith(".") or path.name.lower() in _SYSTEM_NAMES
+
+
 def _entries(folder: Path, parents: frozenset[Path]) -> Iterator[Path]:
     if (real := folder.resolve()) in parents:  # a link that leads back up
         return
     for path in folder.iterdir():
-        if path.name.startswith(".") or path.name.lower() in _SYSTEM_NAMES:
+        if _is_hidden(path):
             continue
         if path.is_dir():
             yield from _entries(path, parents | {real})

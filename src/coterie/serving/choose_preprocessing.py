@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -9,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.use_spec import UseSpec
 from coterie.data.arrays import TensorSpec
 from coterie.data.images import ImageTransform, convert_image, decode_image
@@ -35,6 +37,7 @@ from coterie.serving.preprocessing import (
 from coterie.serving.sentence_embeddings import SentenceEncoder, TextSettings
 from coterie.serving.source import Source
 from coterie.tasks.data_signature import INPUT, find_image_modes, find_transform
+from coterie.tasks.images import prepare_image
 from coterie.tasks.kinds import from_spec
 from coterie.tasks.references import resolve_function
 
@@ -56,6 +59,10 @@ def choose_preprocessing(
         assert use.raw_content is not None  # guaranteed by the validator of UseSpec
         transform, content = resolve_function(use.transform, source.root), use.raw_content
         shape = (-1,) * len(input_shape) if use.columns is None else (len(use.columns),)
+    elif isinstance(source.spec, ImagesSpec) and use.content in (None, "image"):
+        transform, content, shape = functools.partial(prepare_image, spec=source.spec), "image", ()
+        if use.image_mode is None:  # It reads every mode itself.
+            return transform_samples(transform, "image")
     elif signature.content and use.tokenizer is None:
         transform, modes = _transform_of_data(source)
         content, shape = signature.content, signature.raw_shape

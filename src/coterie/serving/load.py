@@ -14,6 +14,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import (
@@ -37,6 +38,7 @@ from coterie.serving.huggingface import load_folder
 from coterie.serving.policy import add_actions, remove_actions, serve_actions
 from coterie.serving.source import Source
 from coterie.tasks.data_signature import describe_data
+from coterie.tasks.image_models import build_image_model
 from coterie.tasks.kinds import model_source, reinforcement_task
 from coterie.tasks.lightning.task import set_up_module
 from coterie.tasks.network import MultiTaskNet
@@ -76,6 +78,8 @@ def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signat
             case MultiSpec():
                 network = {n: v for n, v in weights.items() if not n.startswith("balance.")}
                 return load_weights(_build_network(spec, root, weights), network)
+            case ImagesSpec():
+                return load_weights(build_image_model(spec, root, is_pretrained=False), weights)
             case ClustersSpec():
                 samples = _stand_in_samples(weights, signature)
                 return load_weights(instantiate(spec.model, root, samples), weights)

@@ -11,6 +11,7 @@ from typing import Any
 
 from torch import nn
 
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateTask, TaskSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
@@ -164,6 +165,8 @@ def _logits(trained: TrainedModel, outputs: tuple[TensorSpec, ...]) -> frozenset
                 if isinstance(task, TaskSpec) and task.loss.call in CLASS_LOSSES
             }
             return frozenset(classes & with_class_loss)
+        case ImagesSpec():
+            return frozenset(classes)
         case TaskSpec() | SeparateTask() as spec if spec.loss.call in CLASS_LOSSES:
             return frozenset(classes)
     return frozenset(classes if huggingface.is_classifier(trained.module) else ())

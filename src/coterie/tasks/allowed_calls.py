@@ -19,7 +19,7 @@ TORCH_MODULES = ("torch.nn", "torch.optim")
 # The modules that the manual names for job files. `coterie` re-exports their classes.
 COTERIE_MODULES = (
     *("coterie.tasks.clusters", "coterie.tasks.digits", "coterie.tasks.lightning"),
-    *("coterie.tasks.outputs", "coterie.tasks.reinforcement"),
+    *("coterie.tasks.optimizers", "coterie.tasks.outputs", "coterie.tasks.reinforcement"),
     *("coterie.tasks.environments.native", "coterie.tasks.multi_agent"),
     *("coterie.tasks.views", "coterie.tasks.weighing"),
 )

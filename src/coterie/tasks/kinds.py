@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import (
     BUDGETS,
@@ -34,6 +35,7 @@ from coterie.tasks.clusters import Clusters
 from coterie.tasks.collecting import collector_of
 from coterie.tasks.columns import temporary_ray_client
 from coterie.tasks.contrastive import Contrastive
+from coterie.tasks.images import images_task
 from coterie.tasks.lightning import Lightning
 from coterie.tasks.multitask import MultiTask, UnfitTask
 from coterie.tasks.prototypes import Prototypes
@@ -97,6 +99,8 @@ def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
             return _build_multitask(name, spec, root)
         case ReinforcementSpec():
             return reinforcement_task(name, spec, root)
+        case ImagesSpec():
+            return images_task(name, spec, root)
         case SeparateSpec():
             raise JobError(
                 f"{name}: This needs a single task, but the job has separate tasks with their own "

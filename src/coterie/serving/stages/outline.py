@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.agents.profiling.layer_costs import layer_names
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
@@ -23,6 +24,7 @@ from coterie.serving.preprocessing import arrange_inputs
 from coterie.serving.source import Source
 from coterie.serving.torch_model import TorchModel, name_outputs
 from coterie.tasks.data_signature import INPUT
+from coterie.tasks.image_models import build_image_model
 from coterie.tasks.kinds import model_source
 from coterie.tasks.samples import built
 from coterie.training.pipeline_stages import split_model
@@ -106,6 +108,8 @@ def build_untrained(source: Source, model: str, device: str) -> nn.Module:
     with fork_random_state(), torch.device(device):
         if model:
             return built_by_user(model, source).eval()
+        if isinstance(source.spec, ImagesSpec):
+            return build_image_model(source.spec, source.root, is_pretrained=False).eval()
         if isinstance(source.spec, TaskSpec | SeparateTask):
             return built("model", model_source(source.spec.model, source.root)).eval()
     raise JobError(

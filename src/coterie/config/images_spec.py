@@ -1,0 +1,84 @@
+"""The `task` section of a job that classifies a folder of images. No torch is imported."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from pydantic import Field, model_validator
+
+from coterie.config.fields import CallableRef, Flag, JobSection, Positive
+from coterie.config.use_spec import UseSpec
+from coterie.errors import JobError
+
+MAX_SIDE_PIXELS = 4096
+
+Name = Annotated[str, Field(min_length=1)]
+Side = Annotated[int, Field(strict=True, ge=1, le=MAX_SIDE_PIXELS)]
+Finite = Annotated[float, Field(strict=True, allow_inf_nan=False)]
+
+
+class ImagesSpec(JobSection):
+    """Classification of images that lie in one subfolder for each class.
+
+    >>> ImagesSpec(train="photos", classes=["cat", "dog"]).shape
+    (3, 64, 64)
+    """
+
+    kind: Literal["images"] = "images"
+    """Selects the classification of a folder of images."""
+    train: Name
+    """The folder of training images, relative to `root`. It has a subfolder for each class."""
+    test: Name | None = None
+    """A folder of the same form on which the model is evaluated. By default, a part of `train` is
+    held out."""
+    holdout: Annotated[float, Field(strict=True, gt=0, lt=1)] = 0.2
+    """The fraction of each class that is held out if there is no `test`."""
+    classes: Annotated[list[Name], Field(min_length=2)]
+    """The names of the subfolders, in the order of the model's outputs."""
+    pretrained: Name | None = None
+    """The Hub ID or folder of a transformers or timm model to fine-tune."""
+    model: CallableRef | None = None
+    """A function that returns your own `torch.nn.Module`, with one output for each class. Without
+    `model` and `pretrained`, a small convolutional network is trained."""
+    size: Annotated[list[Side], Field(min_length=2, max_length=2)] = Field([64, 64])
+    """The height and width to which each image is resized."""
+    channels: Literal[1, 3] = 3
+    """The number of channels of the model's input: 1 for greyscale, or 3 for RGB."""
+    mean: list[Finite] = Field([0.5])
+    """What is subtracted from the pixel values, which range from 0 to 1. Give one number, or one
+    for each channel."""
+    std: list[Positive] = Field([0.5])
+    """What the pixel values are then divided by. Give one number, or one for each channel."""
+    jitter: Annotated[float, Field(strict=True, ge=0, le=0.5)] = 0.1
+    """The largest random shift and zoom of a training image, as a fraction of its size."""
+    flip: Flag = False
+    """Whether training images are mirrored left to right at random. This helps with most photos,
+    but not with text or symbols."""
+    use: UseSpec | None = None
+    """Changes to how the trained model reads raw input. By default it reads images as in
+    training."""
+
+    @model_validator(mode="after")
+    def _check_consistency(self) -> ImagesSpec:
+        if self.model is not None and self.pretrained is not None:
+            raise JobError("`model` and `pretrained` cannot both be set. Remove one of them.")
+        if self.test is not None and self.holdout != ImagesSpec.model_fields["holdout"].default:
+            raise JobError("Nothing is held out if `test` is set. Remove `holdout` or `test`.")
+        if len(set(self.classes)) < len(self.classes):
+            raise JobError("`classes` lists a name twice. List each subfolder once.")
+        for key, values in (("mean", self.mean), ("std", self.std)):
+            if len(values) not in (1, self.channels):
+                raise JobError(
+                    f"`{key}` has {len(values)} numbers, but `channels` is {self.channels}. Give "
+                    "one number, or one for each channel."
+                )
+        return self
+
+    @property
+    def shape(self) -> tuple[int, int, int]:
+        """The channels, height and width of the model's input."""
+        return self.channels, self.size[0], self.size[1]
+
+    @property
+    def scores(self) -> tuple[str, ...]:
+        return ("accuracy",)

@@ -1,0 +1,172 @@
+"""Builds the model of an image task: a small network, a pretrained model or the user's own."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.installed import require_package
+from coterie.data.pretrained import pretrained_errors
+from coterie.errors import JobError
+from coterie.tasks.optimizers import IS_HEAD
+from coterie.tasks.references import instantiate, resolve
+from coterie.tasks.samples import built
+
+WIDTHS = (16, 32, 64, 128)  # channels of the small network's blocks; later blocks repeat the last
+MAX_MAP_SIDE = 4  # Blocks are added until the feature map is this small.
+NUM_GROUPS = 8
+DEFAULT_SIDE_PIXELS = 224
+
+
+def build_image_model(spec: ImagesSpec, root: str, is_pretrained: bool = True) -> nn.Module:
+    """Build the model of a job. Without `is_pretrained`, no weights are downloaded or read."""
+    if spec.model is not None:
+        given, create = resolve(spec.model, root), partial(instantiate, spec.model, root)
+        return built("model", given if isinstance(given, nn.Module) else create)
+    if spec.pretrained is None:
+        return small_network(spec.shape, len(spec.classes))
+    return pretrained_classifier(locate_model(spec.pretrained, root), spec.classes, is_pretrained)
+
+
+def small_network(shape: Sequence[int], num_classes: int) -> nn.Sequential:
+    """Build a convolutional network for images of this shape.
+
+    Unlike batch normalisation, group normalisation does not depend on how agents divide a batch.
+
+    >>> small_network((3, 20, 64), 5)(torch.zeros(2, 3, 20, 64)).shape
+    torch.Size([2, 5])
+    """
+    (channels, height, width), blocks = shape, list[nn.Module]()
+    while not blocks or max(height, width) > MAX_MAP_SIDE:
+        wider = WIDTHS[min(len(blocks), len(WIDTHS) - 1)]
+        layers = (*_convolution(channels, wider), *_convolution(wider, wider))
+        blocks.append(nn.Sequential(*layers, nn.MaxPool2d(2, ceil_mode=True)))
+        channels, height, width = wider, (height + 1) // 2, (width + 1) // 2
+    head = nn.Linear(channels * height * width, num_classes)
+    _start_at_zero(head)
+    return nn.Sequential(*blocks, nn.Flatten(), nn.Dropout(0.2), head)
+
+
+def _convolution(num_in: int, num_out: int) -> tuple[nn.Module, ...]:
+    return nn.Conv2d(num_in, num_out, 3, padding=1), nn.GroupNorm(NUM_GROUPS, num_out), nn.ReLU()
+
+
+def _start_at_zero(head: nn.Module) -> None:
+    """Zero a head, so that its first gradients do not push the features in random directions."""
+    for parameter in head.parameters():
+        nn.init.zeros_(parameter)
+
+
+def locate_model(name: str, root: str | Path) -> str:
+    """Return the folder or Hub ID of a model. A name such as `resnet18` is looked up in timm."""
+    if (folder := Path(root, name)).is_dir():
+        return str(folder)
+    if name.startswith("timm/"):
+        require_package("timm", f"the model {name}")
+    if not re.fullmatch(r"\w[\w.-]*", name):
+        return name
+    require_package("timm", f"a model name without a slash, such as {name},")
+    import timm
+
+    try:
+        found = timm.models.get_pretrained_cfg(name)
+    except RuntimeError:  # The architecture has no weights with this tag.
+        found = None
+    if found is None or not found.hf_hub_id:
+        raise JobError(
+            f"{name} is neither a folder nor a pretrained model of timm. Check its spelling, or "
+            "give a Hub ID such as microsoft/resnet-50."
+        )
+    return str(found.hf_hub_id)
+
+
+def pretrained_classifier(source: str, classes: Sequence[str], is_pretrained: bool) -> nn.Module:
+    """Load a transformers or timm model with a head for these classes."""
+    with _loading(source) as transformers:
+        config = transformers.AutoConfig.from_pretrained(
+            source,
+            num_labels=len(classes),
+            id2label=dict(enumerate(classes)),
+            label2id={name: number for number, name in enumerate(classes)},
+            trust_remote_code=False,
+        )
+        if type(config) not in transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING:
+            raise JobError(
+                f"{source} is a {config.model_type} model, which cannot classify images. Choose "
+                "one such as microsoft/resnet-50 or facebook/dinov2-small."
+            )
+        loader = transformers.AutoModelForImageClassification
+        # Half precision would round small updates away, and is very slow on most CPUs.
+        options = {"dtype": torch.float32, "trust_remote_code": False}
+        model: nn.Module
+        if not is_pretrained:
+            model = loader.from_config(config, **options)
+            return model
+        model = loader.from_pretrained(
+            source, config=config, ignore_mismatched_sizes=True, use_safetensors=True, **options
+        )
+    *_, head = (part for part in model.modules() if isinstance(part, nn.Linear | nn.Conv2d))
+    if len(head.weight) == len(classes):
+        _start_at_zero(head)
+        for parameter in head.parameters():
+            vars(parameter)[IS_HEAD] = True
+    return model
+
+
+def pretrained_input(source: str) -> dict[str, Any]:
+    """Return the `size`, `channels`, `mean` and `std` with which a model was pretrained."""
+    with _loading(source) as transformers:
+        config = transformers.AutoConfig.from_pretrained(source, trust_remote_code=False)
+        if timm_config := getattr(config, "pretrained_cfg", None):
+            channels, *size = timm_config["input_size"]
+            mean, std = timm_config["mean"], timm_config["std"]
+        else:
+            processor = transformers.AutoImageProcessor.from_pretrained(
+                source, trust_remote_code=False
+            ).to_dict()
+            channels, size = getattr(config, "num_channels", 3), _processed_size(processor)
+            normalizes = processor.get("do_normalize") and processor.get("image_mean") is not None
+            mean, std = (processor["image_mean"], processor["image_std"]) if normalizes else (0, 1)
+    return {"size": size, "channels": channels, "mean": _floats(mean), "std": _floats(std)}
+
+
+def _processed_size(processor: Mapping[str, Any]) -> list[int]:
+    """Return the height and width of what an image processor returns for a square image.
+
+    >>> _processed_size({"size": {"shortest_edge": 256}, "crop_size": 224, "do_center_crop": True})
+    [224, 224]
+    """
+    size = (processor.get("do_center_crop") and processor.get("crop_size")) or processor.get("size")
+    if not isinstance(size, Mapping):
+        return [size or DEFAULT_SIDE_PIXELS] * 2
+    side = size.get("shortest_edge") or DEFAULT_SIDE_PIXELS
+    return [size.get("height") or side, size.get("width") or side]
+
+
+def _floats(values: float | Sequence[float]) -> list[float]:
+    return [float(each) for each in (values if isinstance(values, Sequence) else [values])]
+
+
+@contextmanager
+def _loading(source: str) -> Iterator[Any]:
+    """Yield transformers, without its progress bars and its report that the head is new."""
+    require_package("transformers", f"the model {source}")
+    import transformers
+
+    logging = transformers.utils.logging
+    verbosity = logging.get_verbosity()
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+    try:
+        with pretrained_errors(source):
+            yield transformers
+    finally:
+        logging.set_verbosity(verbosity)

@@ -1,0 +1,149 @@
+"""The task that classifies a folder of images, and the preprocessing that serving shares with it.
+
+Legend of shape suffixes: B images of a batch, C channels, H height, W width, K classes.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+
+from coterie.config.images_spec import ImagesSpec
+from coterie.data.image_folder import LabelledImage, class_numbers, hold_out, list_labelled
+from coterie.data.images import convert_image, decode_image, on_white
+from coterie.errors import JobError
+from coterie.runs.event_text import join_some
+from coterie.tasks.image_models import build_image_model
+from coterie.tasks.supervised import Supervised
+
+MAX_CACHED_BYTES = 512 << 20  # of resized images, for each dataset
+
+
+def prepare_image(image: Any, spec: ImagesSpec) -> Tensor:
+    """Convert a PIL image to the model's input.
+
+    >>> from PIL import Image
+    >>> spec = ImagesSpec(train="photos", classes=["cat", "dog"], size=[1, 2], channels=1)
+    >>> prepare_image(Image.new("RGB", (9, 9), "white"), spec)
+    tensor([[[1., 1.]]])
+    """
+    return _normalize(_resize(image, spec), spec)
+
+
+def _resize(image: Any, spec: ImagesSpec) -> Tensor:
+    """Return the bytes of the whole image at the model's size. A crop could lose the subject."""
+    from PIL import Image
+
+    channels, height, width = spec.shape
+    image = convert_image(on_white(image), "L" if channels == 1 else "RGB")
+    image = image.resize((width, height), Image.Resampling.BICUBIC, reducing_gap=3.0)
+    return torch.from_numpy(np.atleast_3d(np.array(image))).permute(2, 0, 1).contiguous()
+
+
+def _normalize(pixels_CHW: Tensor, spec: ImagesSpec) -> Tensor:
+    mean_C11, std_C11 = (torch.tensor(each).view(-1, 1, 1) for each in (spec.mean, spec.std))
+    return (pixels_CHW / 255 - mean_C11) / std_C11
+
+
+def _augment(images_BCHW: Tensor, jitter: float, flip: bool) -> Tensor:
+    """Shift, zoom and mirror each image at random."""
+    num = len(images_BCHW)
+    zoom_B, *shifts = jitter * (2 * torch.rand(3, num) - 1)
+    mirror_B = torch.where(torch.rand(num) < (0.5 if flip else 0.0), -1.0, 1.0)
+    maps_B23 = torch.zeros(num, 2, 3)
+    maps_B23[:, 0, 0], maps_B23[:, 1, 1] = mirror_B * (1 + zoom_B), 1 + zoom_B
+    maps_B23[:, :, 2] = 2 * torch.stack(shifts, dim=1)  # An image spans from -1 to 1.
+    grid = F.affine_grid(maps_B23, list(images_BCHW.shape), align_corners=False)
+    return F.grid_sample(images_BCHW, grid, padding_mode="border", align_corners=False)
+
+
+class ImageSet:
+    """A dataset of labelled image files, which keeps the resized images for later epochs."""
+
+    def __init__(
+        self, images: Sequence[LabelledImage], folder: Path, spec: ImagesSpec, augments: bool
+    ) -> None:
+        self.classes = spec.classes
+        self.labels = class_numbers(images, spec.classes, folder)
+        names = "\n".join(image.name for image in images)
+        self.digest = hashlib.sha256(names.encode(errors="replace")).hexdigest()
+        self._paths, self._spec = [image.path for image in images], spec
+        self._augments = augments and bool(spec.jitter or spec.flip)
+        self._cache: dict[int, Tensor] = {}
+
+    def __len__(self) -> int:
+        return len(self._paths)
+
+    def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        return self.__getitems__([index])[0]
+
+    def __getitems__(self, indices: Sequence[int]) -> list[tuple[Tensor, int]]:
+        images_BCHW = _normalize(torch.stack([*map(self._pixels, indices)]), self._spec)
+        if self._augments:
+            images_BCHW = _augment(images_BCHW, self._spec.jitter, self._spec.flip)
+        return [(image, self.labels[n]) for image, n in zip(images_BCHW, indices, strict=True)]
+
+    def _pixels(self, index: int) -> Tensor:
+        if (pixels_CHW := self._cache.get(index)) is None:
+            try:
+                pixels_CHW = _resize(decode_image(self._paths[index]), self._spec)
+            except JobError as error:
+                raise JobError(f"{self._paths[index]}: {error}") from None
+            if len(self._cache) * pixels_CHW.nbytes < MAX_CACHED_BYTES:
+                self._cache[index] = pixels_CHW
+        return pixels_CHW
+
+
+class ImagesTask(Supervised):
+    """Supervised learning on two `ImageSet`s."""
+
+    @property
+    def examples_digest(self) -> str:
+        """A digest of the training files' names, by which agents detect that they differ."""
+        assert isinstance(self.train, ImageSet)
+        return self.train.digest
+
+
+def images_task(name: str, spec: ImagesSpec, root: str) -> ImagesTask:
+    """Build the task that a job describes, or raise JobError if its folders do not fit it."""
+    train_folder, test_folder = Path(root, spec.train), Path(root, spec.test or spec.train)
+    train = list_labelled(train_folder)[0]
+    train, test = (
+        (train, list_labelled(test_folder)[0]) if spec.test else hold_out(train, spec.holdout)
+    )
+    train_set = ImageSet(train, train_folder, spec, augments=True)
+    found = set(train_set.labels)
+    if missing := [each for number, each in enumerate(spec.classes) if number not in found]:
+        raise JobError(
+            f"{train_folder} has no images of {join_some(missing, ', ')}. Add them, or correct "
+            "task.classes."
+        )
+    return ImagesTask(
+        name,
+        functools.partial(build_image_model, spec, root),
+        train_set,
+        ImageSet(test, test_folder, spec, augments=False),
+        functools.partial(_cross_entropy, num_classes=len(spec.classes)),
+        metrics={"accuracy": _accuracy},
+    )
+
+
+def _cross_entropy(logits_BK: Tensor, labels_B: Tensor, num_classes: int) -> Tensor:
+    if logits_BK.shape[1:] != (num_classes,):  # Further outputs would have no class names.
+        raise JobError(
+            f"The model returns the shape {list(logits_BK.shape[1:])} for an image, but there are "
+            f"{num_classes} classes. Give it one output for each class."
+        )
+    return F.cross_entropy(logits_BK, labels_B)
+
+
+def _accuracy(logits_BK: Tensor, labels_B: Tensor) -> float:
+    return (logits_BK.argmax(dim=1) == labels_B).double().mean().item()

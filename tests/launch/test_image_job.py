@@ -1,0 +1,206 @@
+"""From a folder of images to a job, a run and its predictions."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import shutil
+import unicodedata
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from PIL import Image
+from typer.testing import CliRunner
+
+import coterie
+from coterie.cli import app
+from coterie.config.images_spec import ImagesSpec
+from coterie.config.job import parse_job
+from coterie.errors import JobError
+from coterie.launch.image_job import image_job
+from coterie.tasks.images import images_task, prepare_image
+from coterie.tasks.kinds import from_spec
+
+COLOURS = {"no": (200, 0, 0), "007": (0, 0, 200)}  # YAML would read neither name as a text
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write_images(folder, classes=COLOURS, num=5, size=(8, 6), mode="RGB"):
+    rng = np.random.default_rng([*folder.encode()])
+    for name in classes:
+        Path(folder, name).mkdir(parents=True, exist_ok=True)
+        for number in range(num):
+            pixels = rng.integers(50, size=(*size[::-1], 3)) + COLOURS.get(name, 0)
+            image = Image.fromarray(pixels.astype(np.uint8)).convert(mode)
+            image.save(Path(folder, name, f"{number}.png"))
+
+
+def task_keys(folder="photos", model=""):
+    return image_job(Path(folder), model, Path())[0]["task"]
+
+
+def run(*words, exit_code=0):
+    done = CliRunner().invoke(app, words)
+    assert done.exit_code == exit_code, done.output
+    return done
+
+
+def test_a_run_predicts_what_it_was_evaluated_on_without_its_data():
+    write_images("photos")
+    write_images("new", num=2, size=(30, 30))
+    run("train", "photos", "--epochs", "3")
+    task = from_spec("photos", coterie.load_job("photos.yaml").task, ".")
+    with torch.no_grad():
+        expected = coterie.load("photos")(torch.stack([task.test[0][0]]))[0]
+    shutil.move("photos", "moved")
+
+    rows = [*csv.DictReader(io.StringIO(run("predict", "photos", "new").stdout))]
+    assert [row["prediction"] for row in rows] == ["007", "007", "no", "no"]
+    outputs = json.loads(run("predict", "photos", "moved", "--json").stdout)["answers"]
+    assert sum(np.allclose(each["output"], expected, atol=1e-6) for each in outputs) == 1
+
+
+def test_size_and_channels_follow_the_images():
+    write_images("photos", num=2, size=(400, 300), mode="L")
+    assert (task_keys()["size"], task_keys()["channels"]) == ([48, 64], 1)
+    write_images("photos", ["colour"], num=1)
+    assert task_keys()["channels"] == 3
+
+
+def test_each_class_is_split_and_only_training_images_are_augmented():
+    write_images("photos", num=10)
+    write_images("photos", ["rare"], num=1)
+    task = images_task("photos", ImagesSpec(**task_keys()), ".")
+    assert (task.train.labels, task.test.labels) == ([0] * 8 + [1] * 8 + [2], [0, 0, 1, 1])
+    assert torch.equal(task.test[0][0], task.test[0][0])
+    assert not torch.equal(task.train[0][0], task.train[0][0])
+
+
+def test_images_are_mirrored_only_on_request():
+    write_images("photos")
+    keys = task_keys() | {"jitter": 0.0}
+    plain = images_task("photos", ImagesSpec(**keys), ".").train[0][0]
+    flipping = images_task("photos", ImagesSpec(**keys | {"flip": True}), ".").train
+    torch.manual_seed(0)
+    found = {
+        (image.allclose(plain, atol=1e-5), image.allclose(plain.flip(-1), atol=1e-5))
+        for image, _ in flipping.__getitems__([0] * 16)
+    }
+    assert found == {(True, False), (False, True)}
+
+
+def test_the_digest_depends_on_the_files_but_not_on_how_accents_are_stored():
+    digests = []
+    for form, num in (("NFC", 5), ("NFD", 5), ("NFC", 6)):
+        write_images(form, ["a", unicodedata.normalize(form, "é")], num)
+        digests.append(images_task("x", ImagesSpec(**task_keys(form)), ".").examples_digest)
+    assert digests[0] == digests[1] != digests[2]
+
+
+def test_splits_are_not_taken_for_classes(capsys):
+    for split in ("Train", "valid", "test"):
+        write_images(f"photos/{split}")
+    keys = task_keys()
+    assert (keys["train"], keys["test"]) == ("photos/Train", "photos/valid")
+    assert keys["classes"] == ["007", "no"]
+    assert "Not used in training: photos/test." in capsys.readouterr().err
+
+
+def test_a_class_may_be_called_train():
+    write_images("photos", ["bus", "train"])
+    assert task_keys()["classes"] == ["bus", "train"]
+
+
+def test_whatever_is_skipped_or_doubtful_is_reported(capsys):
+    write_images("photos/seg_a")
+    write_images("photos/seg_b")
+    shutil.copy("photos/seg_a/no/0.png", "photos/seg_b/no/copy.png")
+    task_keys()
+    warnings = capsys.readouterr().err
+    assert "all have the subfolders 007, no" in warnings
+    assert "is a copy of" in warnings
+
+    for name in ("empty", "__MACOSX", ".cache"):
+        Path("photos", name).mkdir()
+    shutil.copy("photos/seg_a/no/1.png", "photos/loose.png")
+    Path("photos/seg_a/phone.heic").touch()
+    assert task_keys()["classes"] == ["seg_a", "seg_b"]
+    warnings = capsys.readouterr().err
+    for text in ("no subfolder: loose.png.", "no images: empty.", "seg_a/phone.heic"):
+        assert text in warnings
+
+
+@pytest.mark.parametrize(
+    ("folders", "num", "message"),
+    [
+        ({"photos": ["."]}, 2, "have no classes"),
+        ({"photos": ["cat"]}, 2, "only one class, cat. Put"),
+        ({"photos/unzipped": ["a", "b"]}, 2, "name photos/unzipped"),
+        ({"photos": ["train", "test"]}, 2, "photos/train has no subfolders"),
+        ({"photos": ["a", "b"]}, 1, "none can be held out"),
+        ({"photos/train": ["a", "b"], "photos/val": ["c"]}, 2, "'c' in the subfolders of"),
+    ],
+)
+def test_a_folder_of_another_form_is_refused(folders, num, message):
+    for folder, classes in folders.items():
+        write_images(folder, classes, num)
+    with pytest.raises(JobError, match=message):
+        task_keys()
+
+
+def test_damaged_images_are_listed_before_a_job_is_written():
+    write_images("photos")
+    Image.effect_noise((300, 300), 50).save("whole.jpg")
+    Path("photos/no/cut.jpg").write_bytes(Path("whole.jpg").read_bytes()[:5000])
+    Path("photos/no/empty.png").touch()
+    error = run("train", "photos", exit_code=2).stderr
+    assert "photos/no/cut.jpg" in error
+    assert "photos/no/empty.png" in error
+    assert not Path("photos.yaml").exists()
+
+
+def test_every_form_of_an_image_gives_the_same_input():
+    spec = ImagesSpec(train=".", classes=["a", "b"], size=[2, 2])
+    grey = Image.fromarray(np.array([[0, 255], [255, 255]], np.uint8))
+    ink = Image.new("RGBA", (2, 2))
+    ink.putpixel((0, 0), (0, 0, 0, 255))
+    deep = Image.fromarray(np.array(grey).astype(np.uint16) * 257)
+    for image in (ink, deep, *map(grey.convert, ("1", "P", "LA", "RGB", "CMYK"))):
+        assert torch.equal(prepare_image(image, spec), prepare_image(grey, spec)), image.mode
+
+
+def test_an_own_model_needs_one_output_for_each_class():
+    write_images("photos")
+    spec = ImagesSpec(**task_keys(model="torch.nn:Flatten"))
+    with pytest.raises(JobError, match=r"shape \[144\] for an image, but there are 2 classes"):
+        from_spec("photos", spec, ".")
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ({"classes": ["no", "007", "dog"]}, "has no images of dog"),
+        ({"classes": ["no", "dog"]}, "'007' in the subfolders"),
+        ({"classes": ["no", "no"]}, "lists a name twice"),
+        ({"mean": [0.5, 0.5]}, "`mean` has 2 numbers"),
+        ({"test": "photos", "holdout": 0.5}, "Remove `holdout` or `test`"),
+        ({"model": "nets:Net", "pretrained": "a/b"}, "cannot both be set"),
+    ],
+)
+def test_an_edited_job_has_to_fit_its_folder(changes, message):
+    write_images("photos")
+    values = image_job(Path("photos"), "", Path())[0]
+    values["task"] |= changes
+    with pytest.raises(JobError, match=message):
+        images_task("x", parse_job({"name": "x", **values}).task, ".")
+
+
+def test_the_model_option_is_refused_for_a_job_file():
+    assert "applies only to a folder" in run("train", "a.yaml", "--model", "x", exit_code=2).stderr
