@@ -31,16 +31,16 @@ NO_LIMIT = 10**9  # A tokenizer without a limit states a length above this.
 MAX_NEW_TOKENS = 64  # for models whose generation config sets no limit
 
 
-def load_folder(folder: Path) -> nn.Module:
+def load_folder(folder: Path, **options: Any) -> nn.Module:
     """Load a folder's model in evaluation mode, without unpickling any weights."""
     require_package("transformers", str(folder))
     import transformers
 
     transformers.utils.logging.disable_progress_bar()  # Local folders load quickly.
-    config = _load(transformers.AutoConfig.from_pretrained, folder)
+    config = _load(transformers.AutoConfig.from_pretrained, folder, trust_remote_code=False)
     architecture = next(iter(config.architectures or ()), "")
     model_class = getattr(transformers, architecture, transformers.AutoModel)
-    module: nn.Module = _load(model_class.from_pretrained, folder, use_safetensors=True)
+    module: nn.Module = _load(model_class.from_pretrained, folder, use_safetensors=True, **options)
     return module.eval()
 
 

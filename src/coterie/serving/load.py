@@ -34,6 +34,7 @@ from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.signature import Signature
 from coterie.runs.stored_weights import BEST, StoredWeights
+from coterie.serving.adapter_folder import load_adapter_folder
 from coterie.serving.huggingface import load_folder
 from coterie.serving.policy import add_actions, remove_actions, serve_actions
 from coterie.serving.source import Source
@@ -176,7 +177,8 @@ def load(
 
     Args:
         run: The name or folder of a run. For a run with several separate tasks, use `RUN/TASK`. A
-            safetensors file or a Hugging Face folder is also accepted.
+            safetensors file, the folder of a Hugging Face model or adapter, or a name on the Hub is
+            also accepted.
         step: `"best"`, `"latest"`, or a step that has a checkpoint. If the run has no best weights,
             the latest are loaded with a warning.
         device: The device to load the model on. The default is a GPU if there is one.
@@ -212,7 +214,8 @@ def load_trained(
 ) -> TrainedModel:
     """Build the model of a source, load its weights, and move it to a device."""
     if source.is_huggingface and model is None:
-        module = _move(load_folder(source.path), device)
+        loader = load_adapter_folder if source.is_adapter else load_folder
+        module = _move(loader(source.path), device)
         return TrainedModel(module, source.newest_version(), source, Signature())
     stored, weights = read_stored(source, step)
     signature = source.signature() or Signature()

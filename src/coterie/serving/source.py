@@ -1,4 +1,4 @@
-"""Finds a model's source: a run, one of its tasks, a weights file, or a Hugging Face folder."""
+"""Finds a model's source: a run, one of its tasks, a weights file, or a Hugging Face model."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ from coterie.runs.find_run import DEFAULT_RUNS_FOLDER, find_run, is_run
 from coterie.runs.signature import Signature, read_signature
 from coterie.runs.stored_weights import BEST, StoredWeights, find_weights
 from coterie.runs.stored_weights import newest_version as newest_run_version
+from coterie.serving.hub import download, is_hub_name
 from coterie.serving.serving_log import is_serving_log
 
 WEIGHTS_SUFFIX = ".safetensors"
 HUGGINGFACE_FILE = "config.json"
+ADAPTER_FILE = "adapter_config.json"
 
 
 @dataclass(frozen=True)
 class Source:
     """Weights on disk, and what is known about their model."""
 
-    path: Path  # a run folder, a weights file or a Hugging Face folder
+    path: Path  # a run folder, a weights file, or the folder of a Hugging Face model or adapter
     name: str
     job: Job | None = None
     learner: str = ""  # set for one of several separate tasks
@@ -32,7 +34,7 @@ class Source:
 
     @classmethod
     def find(cls, source: str | Path, runs: str | Path = DEFAULT_RUNS_FOLDER) -> Source:
-        """Find a source by path or run name. `RUN/TASK` names one of several separate tasks.
+        """Find a source by path, run name or Hub name. `RUN/TASK` names one of several tasks.
 
         Raises:
             JobError: If there is no such source.
@@ -40,12 +42,25 @@ class Source:
         path = Path(source)
         if path.is_file() and path.suffix == WEIGHTS_SUFFIX:
             return cls(path, path.stem)
-        if (path / HUGGINGFACE_FILE).is_file():
-            return cls(path, path.resolve().name)
+        if (folder := cls(path, path.resolve().name)).is_huggingface:
+            return folder
         run, _, task = str(source).rpartition("/")
         if run and is_run(run, Path(runs)) and not is_run(str(source), Path(runs)):
             return cls._of_run(find_run(run, Path(runs)), task)
+        is_local = run in (Path(runs).name, DEFAULT_RUNS_FOLDER.name) or Path(runs, run).exists()
+        if is_hub_name(str(source)) and not is_local:
+            return cls._of_hub(str(source))
         return cls._of_run(find_run(str(source), Path(runs), lambda f: not is_serving_log(f)), "")
+
+    @classmethod
+    def _of_hub(cls, name: str) -> Source:
+        try:
+            found = cls(download(name), name.rpartition("/")[2])
+        except JobError as error:
+            raise JobError(f"There is no run called {name}. {error}") from error
+        if not found.is_huggingface:
+            raise JobError(f"{name} has no {HUGGINGFACE_FILE}. Name a model for transformers.")
+        return found
 
     @classmethod
     def _of_run(cls, folder: Path, learner: str) -> Source:
@@ -79,7 +94,12 @@ class Source:
     @property
     def is_huggingface(self) -> bool:
         """Whether it is a folder that `save_pretrained` wrote."""
-        return (self.path / HUGGINGFACE_FILE).is_file()
+        return any((self.path / name).is_file() for name in (HUGGINGFACE_FILE, ADAPTER_FILE))
+
+    @property
+    def is_adapter(self) -> bool:
+        """Whether it is a folder with a PEFT adapter but without its base model."""
+        return self.is_huggingface and not (self.path / HUGGINGFACE_FILE).is_file()
 
     @property
     def spec(self) -> AnySpec | None:
