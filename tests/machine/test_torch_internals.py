@@ -183,3 +183,10 @@ def test_a_gloo_group_takes_its_options():
     device, store = kind.create_device(hostname="127.0.0.1"), torch.distributed.HashStore()
     group = internals.gloo_group(kind, store, 0, 1, device, timedelta(seconds=5), hour)
     assert (group.options._timeout, group.options._threads) == (hour, 1)
+
+
+def test_a_float16_matrix_is_applied_in_float32():
+    product = internals.float16_product(torch.tensor([[1.0, 2.0], [0.5, 0.0]]))
+    if "fbgemm" in torch.backends.quantized.supported_engines:
+        inputs = torch.tensor([[[1 + 2.0**-20, 2.0**20]]])
+        assert product(inputs).tolist() == [[[2.0**21 + 1, 0.5 + 2.0**-21]]]

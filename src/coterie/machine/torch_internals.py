@@ -145,3 +145,16 @@ def _until_loaded(plain: Method, wrapped: Method) -> Method:
         return (wrapped if COMPILER in sys.modules else plain)(*args, **kwargs)
 
     return method
+
+
+def float16_product(weight_OI: Tensor) -> Callable[[Tensor], Tensor] | None:
+    """Pack a float32 matrix as float16, and return a function that applies it in float32.
+
+    Returns None if this build of torch has no such kernel for the CPU.
+    """
+    try:
+        packed = torch.ops.quantized.linear_prepack_fp16(weight_OI, None)
+        kernel = torch.ops.quantized.linear_dynamic_fp16.default._op  # skips slow Python checks
+    except (AttributeError, RuntimeError):
+        return None
+    return lambda inputs: kernel(inputs, packed)

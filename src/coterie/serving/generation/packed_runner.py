@@ -1,0 +1,157 @@
+"""The fast path, which computes the chunks of all sequences as one row without padding.
+
+Attention is the only part of a transformer that looks beyond a single token. The model's own code
+therefore runs unchanged, and only its attention function is replaced by one that attends within
+each sequence's cache.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from coterie.serving.generation.scheduler import Allocate, Batch, Chunk
+
+ATTENTION = "coterie_packed"
+
+# The tests compare each of these with transformers. An architecture belongs here only if nothing
+# but attention mixes tokens, and if it tells the attention function about its sliding window.
+ARCHITECTURES = frozenset({
+    "cohere", "gemma", "gemma3_text", "gpt2", "gpt_neox", "granite", "llama", "mistral", "mixtral",
+    "olmo2", "phi", "phi3", "qwen2", "qwen3", "qwen3_moe", "smollm3", "starcoder2",
+})  # fmt: skip
+
+
+def is_known_architecture(model: Any) -> bool:
+    """Check whether the fast path is known to compute this model exactly."""
+    return (
+        type(model).__module__.startswith("transformers.models.")
+        and model.config.model_type in ARCHITECTURES
+        and getattr(model.config, "is_causal", True)
+        and not getattr(model.config, "use_bidirectional_attention", False)
+    )
+
+
+def cache_shape(config: Any, capacity: int) -> tuple[int, ...]:
+    """Return the shape of a KV cache: layers, keys and values, heads, tokens and head size."""
+    num_heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
+    size = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    return config.num_hidden_layers, 2, num_heads, capacity, size
+
+
+class PackedRunner:
+    """Runs batches on a Hugging Face model, which still accepts ordinary calls as well."""
+
+    splits_prompts = True
+
+    def __init__(self, model: Any) -> None:
+        import transformers
+
+        transformers.AttentionInterface.register(ATTENTION, _attention)
+        masks = transformers.AttentionMaskInterface
+        masks.register(ATTENTION, masks()["sdpa"])
+        model.set_attn_implementation(ATTENTION)
+        self._model = model
+        self._dtype, self._device = model.dtype, model.device
+        self._caches: dict[int, Tensor] = {}
+        # Given a mask with four dimensions, the model does not spend time on building its own.
+        self._unused_mask = torch.ones(1, 1, 1, 1, dtype=torch.bool, device=self._device)
+
+    def run(self, batch: Batch) -> Tensor:
+        """Compute a batch, and return one row of logits for each chunk that needs them."""
+        for change in batch.changes:
+            if isinstance(change, Allocate):
+                self._allocate(change)
+            else:
+                self._caches.pop(change.id, None)
+        chunks = batch.chunks
+        tokens = [token for chunk in chunks for token in chunk.tokens]
+        positions = [chunk.start + i for chunk in chunks for i in range(len(chunk.tokens))]
+        ends = itertools.accumulate(len(chunk.tokens) for chunk in chunks)
+        last = [end - 1 for chunk, end in zip(chunks, ends, strict=True) if chunk.needs_logits]
+        logits_1BV: Tensor = self._model(
+            input_ids=torch.tensor([tokens], device=self._device),
+            position_ids=torch.tensor([positions], device=self._device),
+            attention_mask=self._unused_mask,
+            use_cache=False,
+            return_dict=True,
+            logits_to_keep=torch.tensor(last or [0], device=self._device),
+            packed_chunks=[_CachedChunk(chunk, self._caches[chunk.id]) for chunk in chunks],
+        ).logits
+        return logits_1BV[0, : len(last)]
+
+    def clear(self) -> None:
+        """Free all caches."""
+        self._caches.clear()
+
+    def _allocate(self, change: Allocate) -> None:
+        shape = cache_shape(self._model.config, change.capacity)
+        cache = torch.empty(shape, dtype=self._dtype, device=self._device)
+        if num_copied := change.num_copied:
+            cache[..., :num_copied, :] = self._caches[change.source][..., :num_copied, :]
+        self._caches[change.id] = cache
+
+
+class _CachedChunk:
+    """A chunk with its sequence's cache, which is sliced once for all layers to save calls."""
+
+    def __init__(self, chunk: Chunk, cache: Tensor) -> None:
+        self.size = len(chunk.tokens)
+        self._start, self._end = chunk.start, chunk.start + self.size
+        self._new = cache[..., self._start : self._end, :].unbind()
+        self._keys = cache[:, :1, :, : self._end].unbind()
+        self._values = cache[:, 1:, :, : self._end].unbind()
+        self._masks: dict[int, Tensor] = {}
+
+    def attend(
+        self, layer: int, query: Tensor, new: Tensor, scale: float | None, window: int | None
+    ) -> Tensor:
+        """Store the chunk's keys and values, and return (1, tokens, heads, head size)."""
+        self._new[layer].copy_(new)
+        keys, values = self._keys[layer], self._values[layer]
+        window = window or self._end
+        if (first := self._start + 1 - window) > 0:
+            keys, values = keys[:, :, first:], values[:, :, first:]
+        if self.size == 1:
+            # Heads that share their keys act as several queries, so the keys are read only once.
+            _, num_heads, _, head_size = query.shape
+            grouped = query.view(1, keys.shape[1], -1, head_size)
+            output = functional.scaled_dot_product_attention(grouped, keys, values, scale=scale)
+            return output.reshape(1, 1, num_heads, head_size)
+        output = functional.scaled_dot_product_attention(
+            query, keys, values, self._mask(window, query), scale=scale, enable_gqa=True
+        )
+        return output.transpose(1, 2)
+
+    def _mask(self, window: int, like: Tensor) -> Tensor:
+        """Return the additive mask that hides later tokens and those before the window."""
+        if window not in self._masks:
+            keys = torch.arange(max(0, self._start + 1 - window), self._end, device=like.device)
+            distance = keys[-self.size :, None] - keys
+            is_hidden = (distance < 0) | (distance >= window)
+            self._masks[window] = like.new_zeros(distance.shape).masked_fill_(is_hidden, -torch.inf)
+        return self._masks[window]
+
+
+def _attention(
+    module: Any, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **options: Any
+) -> Any:
+    """Attend within each chunk's sequence. Calls without chunks go to the library's function."""
+    chunks: list[_CachedChunk] | None = options.get("packed_chunks")
+    if chunks is None:
+        import transformers
+
+        return transformers.AttentionInterface()["sdpa"](module, query, key, value, mask, **options)
+    layer, scale, window = module.layer_idx, options.get("scaling"), options.get("sliding_window")
+    new = torch.cat((key, value))
+    if len(chunks) == 1:
+        return chunks[0].attend(layer, query, new, scale, window), None
+    sizes = [chunk.size for chunk in chunks]
+    parts = zip(
+        chunks, query.split_with_sizes(sizes, 2), new.split_with_sizes(sizes, 2), strict=True
+    )
+    return torch.cat([chunk.attend(layer, q, kv, scale, window) for chunk, q, kv in parts], 1), None

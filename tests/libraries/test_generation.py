@@ -1,0 +1,280 @@
+"""The generation engine against transformers, on tiny random models."""
+
+import json
+from dataclasses import replace
+
+import pytest
+import torch
+
+from coterie.errors import JobError
+from coterie.serving import hub
+from coterie.serving.generation import choose_runner, linear, packed_runner
+from coterie.serving.generation.choose_runner import CACHED, FAST, UNCACHED, UnsupportedModel
+from coterie.serving.generation.engine import Engine, EngineOptions, GenerationError
+from coterie.serving.generation.load import load_engine
+from coterie.serving.generation.request import ContextExceeded, Request, Sampling
+from coterie.serving.generation.text import TextStream, token_bytes
+
+transformers = pytest.importorskip("transformers", reason="make test-libraries installs it")
+tokenizers = pytest.importorskip("tokenizers")
+peft = pytest.importorskip("peft")
+
+GREEDY = Sampling(temperature=0)
+SIZES = {
+    **{"vocab_size": 32, "hidden_size": 32, "intermediate_size": 24, "num_hidden_layers": 2},
+    **{"num_attention_heads": 4, "max_position_embeddings": 200, "initializer_range": 0.3},
+    **{"bos_token_id": 0, "eos_token_id": 0, "pad_token_id": 0},
+}
+GROUPED = {"num_key_value_heads": 2, "head_dim": 8}
+WINDOW = {**GROUPED, "sliding_window": 12}  # longer than the check that the engine makes itself
+MIXED = {**WINDOW, "layer_types": ["sliding_attention", "full_attention"]}
+EXPERTS = {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 8}
+CONFIGS = {
+    "gemma3_text": MIXED,
+    "gpt2": {"scale_attn_by_inverse_layer_idx": True},
+    "gpt_neox": {},
+    "granite": {**GROUPED, "logits_scaling": 2.0, "attention_multiplier": 0.3},
+    **dict.fromkeys(["mistral", "mixtral", "phi3", "starcoder2"], WINDOW),
+    **{name: {**MIXED, "use_sliding_window": True} for name in ["qwen2", "qwen3", "smollm3"]},
+    "qwen3_moe": {**WINDOW, **EXPERTS, "use_sliding_window": True},
+    "gemma2": MIXED,
+    "mamba": {"state_size": 4},
+    "bloom": {},
+}
+
+
+def tiny(kind="llama", **changes):
+    """Return a float32 model whose weights came from a bfloat16 checkpoint."""
+    torch.manual_seed(0)
+    config = transformers.AutoConfig.for_model(kind, **SIZES | CONFIGS.get(kind, GROUPED) | changes)
+    model = transformers.AutoModelForCausalLM.from_config(config).eval()
+    for parameter in model.parameters():
+        parameter.data = (parameter.data + 0.05 * torch.randn_like(parameter)).bfloat16().float()
+    return model
+
+
+def with_lora(model, **options):
+    config = peft.LoraConfig(r=2, target_modules="all-linear", init_lora_weights=False, **options)
+    return peft.get_peft_model(model, config).eval()
+
+
+def wrapped(core, **special):
+    return transformers.PreTrainedTokenizerFast(tokenizer_object=core, **special)
+
+
+def words():
+    names = ["<end>", *(f"w{number}" for number in range(1, 32))]
+    model = tokenizers.models.WordLevel({name: n for n, name in enumerate(names)}, "w1")
+    return wrapped(tokenizers.Tokenizer(model), eos_token="<end>")
+
+
+def run_together(engine, requests):
+    outputs = {engine.add(request): [] for request in requests}
+    while engine.num_requests:
+        for number, output in engine.step():
+            outputs[number].append(output)
+    return list(outputs.values())
+
+
+def check_against(reference, engine):
+    """Compare log-probabilities under chunking, batching and prefix reuse with one plain call."""
+    shared = torch.randint(1, 32, (18,), generator=torch.Generator().manual_seed(1)).tolist()
+    prompts = [(*shared, 1, 2), (3, 4), (*shared, 5)]
+    requests = [Request(p, Sampling(seed=0), 4, logprobs=0, ignore_eos=True) for p in prompts]
+    responses = run_together(engine, requests)
+    for prompt, outputs in zip(prompts, responses, strict=True):
+        tokens = [output.token for output in outputs]
+        ids = torch.tensor([[*prompt, *tokens]])
+        with torch.no_grad():
+            logits = reference(input_ids=ids, attention_mask=torch.ones_like(ids)).logits
+        expected = logits[0, -5:-1].log_softmax(-1)[range(4), tokens].tolist()
+        assert [output.logprob for output in outputs] == pytest.approx(expected, abs=2e-4)
+    assert responses[2][0].num_cached_tokens == (16 if engine.path == FAST else 0)
+
+
+def small_engine(model):
+    return Engine(model, words(), EngineOptions(max_batch_tokens=9))
+
+
+@pytest.mark.parametrize("kind", sorted(packed_runner.ARCHITECTURES))
+def test_the_fast_path_equals_the_plain_model(kind):
+    engine = small_engine(tiny(kind))
+    assert engine.path == FAST
+    check_against(tiny(kind), engine)
+
+
+@pytest.mark.parametrize("kind", ["bloom", "gemma2", "mamba"])
+def test_other_architectures_take_the_plain_path(kind):
+    engine = small_engine(tiny(kind))
+    assert engine.path == CACHED
+    check_against(tiny(kind), engine)
+
+
+def test_a_fast_path_that_disagrees_with_the_model_is_not_used(monkeypatch):
+    monkeypatch.setattr(packed_runner._CachedChunk, "_mask", lambda *arguments: None)
+    engine = small_engine(tiny())
+    assert engine.path == CACHED
+    check_against(tiny(), engine)
+
+
+def test_a_model_that_generates_in_its_own_way_is_refused():
+    config = transformers.XLNetConfig(vocab_size=32, d_model=8, n_layer=1, n_head=2, d_inner=8)
+    with pytest.raises(UnsupportedModel, match="XLNetLMHeadModel"):
+        Engine(transformers.XLNetLMHeadModel(config), words())
+
+
+@pytest.mark.parametrize("options", [{}, {"use_rslora": True}, {"use_dora": True}])
+def test_lora_adapters_take_the_fast_path(options):
+    engine = small_engine(with_lora(tiny(), **options))
+    assert engine.path == FAST
+    check_against(with_lora(tiny(), **options), engine)
+
+
+def test_prompt_tuning_is_not_ignored():
+    config = peft.PromptTuningConfig(task_type="CAUSAL_LM", num_virtual_tokens=3)
+    engine = small_engine(peft.get_peft_model(tiny(), config))
+    assert engine.path == UNCACHED
+    check_against(peft.get_peft_model(tiny(), config), engine)
+
+
+def test_only_weights_that_fit_into_16_bits_are_packed():
+    if not linear.packable_weights(model := tiny()):
+        pytest.skip("this build of torch has no float16 kernel")
+    model.lm_head.weight.data += 1e-5
+    Engine(model, words())
+    assert isinstance(model.model.layers[0].mlp.up_proj, linear.PackedLinear)
+    assert not isinstance(model.lm_head, linear.PackedLinear)
+
+
+def test_the_engine_works_without_the_float16_kernel(monkeypatch):
+    monkeypatch.setattr(linear, "float16_product", lambda weight: None)
+    check_against(tiny(), small_engine(tiny()))
+
+
+def test_bfloat16_is_kept_only_if_memory_is_short(monkeypatch):
+    assert Engine(tiny().bfloat16(), words()).module.dtype == torch.float32
+    monkeypatch.setattr(choose_runner, "free_bytes", lambda device: 0)
+    engine = Engine(tiny().bfloat16(), words())
+    assert (engine.module.dtype, engine.path) == (torch.bfloat16, FAST)
+
+
+def test_the_module_still_computes_padded_batches():
+    ids, mask = torch.tensor([[0, 0, 3, 4], [5, 6, 7, 8]]), torch.tensor([[0, 0, 1, 1], [1] * 4])
+    with torch.inference_mode():
+        found, expected = (m(ids, mask).logits for m in (Engine(tiny(), words()).module, tiny()))
+    assert torch.allclose(found[:, 2:], expected[:, 2:], atol=1e-4)
+
+
+def test_a_response_is_the_same_alone_under_memory_pressure_and_after_an_interruption():
+    engine = Engine(tiny(), words(), EngineOptions(cache_bytes=256 * 256))
+    requests = [
+        Request((seed,) * 122, Sampling(seed=seed, frequency_penalty=1), 12, ignore_eos=True)
+        for seed in (1, 2)
+    ]
+    together = [[(o.token, o.text) for o in each] for each in run_together(engine, requests)]
+    assert [(o.token, o.text) for o in engine.stream(requests[1])] == together[1]
+    continued = replace(requests[0], generated=tuple(token for token, _ in together[0][:5]))
+    assert [(o.token, o.text) for o in engine.stream(continued)] == together[0][5:]
+
+
+def test_responses_end_at_the_end_token_a_stop_string_or_the_context():
+    engine = Engine(tiny(max_position_embeddings=12), words())
+
+    def response(token, **fields):
+        sampling = replace(GREEDY, logit_bias=((token, 100),))
+        outputs = list(engine.stream(Request((1,) * 9, sampling, **fields)))
+        return "".join(output.text for output in outputs), [o.finish_reason for o in outputs]
+
+    assert response(0) == ("", ["stop"])
+    assert response(7, stop=("7 w",)) == (" w", [None, "stop"])
+    assert response(7, stop=("w7!",), max_tokens=1) == (" w7", ["length"])
+    assert response(7, max_tokens=50) == (" w7 w7 w7", [None, None, "length"])
+    with pytest.raises(ContextExceeded):
+        engine.generate([Request((1,)), Request((1,) * 12)])
+    assert engine.num_requests == 0
+
+
+def test_the_context_ends_where_longrope_would_switch_frequencies():
+    rope = {"rope_type": "longrope", "short_factor": [1.0] * 4, "long_factor": [4.0] * 4}
+    model = tiny("phi3", rope_parameters=rope, original_max_position_embeddings=50)
+    assert Engine(model, words()).limits.context_tokens == 50
+
+
+def test_a_failure_ends_only_the_requests_that_it_concerns():
+    engine = Engine(model := tiny(), words(), EngineOptions(max_running=2))
+    requests = [Request((token,), GREEDY, 1) for token in (1, 2, 3)]
+    hook = model.model.layers[1].register_forward_pre_hook(lambda *arguments: 1 / 0)
+    numbers = [engine.add(request) for request in requests]
+    assert [type(output) for _, output in engine.step()] == [GenerationError] * 2
+    hook.remove()
+    model.get_input_embeddings().weight.data[1] = torch.nan
+    broken = engine.add(requests[0])
+    outputs = dict(engine.step())
+    assert outputs[numbers[2]].finish_reason is not None
+    assert "not finite" in str(outputs[broken])
+
+
+def byte_level():
+    alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
+    core = tokenizers.Tokenizer(tokenizers.models.BPE({c: n for n, c in enumerate(alphabet)}, []))
+    core.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
+    core.decoder = tokenizers.decoders.ByteLevel()
+    return wrapped(core)
+
+
+def sentence_piece():
+    pieces = ["<unk>", "<s>", "</s>", *(f"<0x{byte:02X}>" for byte in range(256)), "▁", "a", "▁a"]
+    return transformers.LlamaTokenizer({p: n for n, p in enumerate(pieces)}, [("▁", "a")])
+
+
+@pytest.mark.parametrize("make", [byte_level, sentence_piece])
+def test_streamed_text_has_whole_characters_and_continues_from_any_token(make):
+    tokenizer, text = make(), " a  é🙂 a <e <en . <end> a"
+    prompt = tuple(tokenizer.encode("a 日", add_special_tokens=False))
+    tokens = tokenizer.encode(f"a 日{text}", add_special_tokens=False)[len(prompt) :]
+    assert b"".join(token_bytes(tokenizer, token) for token in tokens) == text.encode()
+
+    def pieces(num_known):
+        request = Request(prompt, stop=("<end>",), generated=tuple(tokens[:num_known]))
+        stream = TextStream(tokenizer, request)
+        return [*(stream.add(token) for token in tokens[num_known:]), stream.finish()]
+
+    assert "".join(pieces(0)) == " a  é🙂 a <e <en . "
+    assert all(pieces(known) == pieces(0)[known:] for known in range(len(tokens)))
+
+
+@pytest.fixture
+def adapter(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    tiny().bfloat16().save_pretrained("base")
+    words().save_pretrained("base")
+    model = with_lora(transformers.AutoModelForCausalLM.from_pretrained("base", dtype="float32"))
+    model.save_pretrained("tuned")
+    return model
+
+
+def test_an_adapter_folder_opens_from_anywhere_with_the_tokenizer_of_its_base(adapter, monkeypatch):
+    monkeypatch.chdir("tuned")
+    check_against(adapter, load_engine(".", options=EngineOptions(max_batch_tokens=9)))
+
+
+def test_an_adapter_that_does_not_fit_its_base_is_refused(adapter):
+    tiny(num_hidden_layers=1).save_pretrained("base")
+    with pytest.raises(JobError, match="does not fit its base model"):
+        load_engine("tuned")
+
+
+def test_hub_names_are_downloaded_at_the_adapter_s_revision(adapter, tmp_path, monkeypatch):
+    folders = {("org/tuned", None): "tuned", ("org/base", "abc"): "base"}
+    monkeypatch.setattr(
+        "huggingface_hub.snapshot_download",
+        lambda name, revision, **patterns: tmp_path / folders.pop((name, revision)),
+    )
+    file = tmp_path / "tuned/adapter_config.json"
+    named = {"base_model_name_or_path": "org/base", "revision": "abc"}
+    file.write_text(json.dumps(json.loads(file.read_text()) | named))
+    assert load_engine("org/tuned").path == FAST
+    assert not folders
+    hub.download.cache_clear()
+    with pytest.raises(JobError, match="neither a run folder"):
+        load_engine("runs/none")
