@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from coterie.config.job import parse_job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.support import RESTRICTIONS, ignored_settings
 from coterie.deploy.cluster_job import cluster_job
 from coterie.errors import JobError
@@ -38,6 +39,7 @@ FEATURES = {
     "scheduler.every": {"scheduler": {"call": "m:schedule", "every": "step"}},
     "plateau": {"scheduler": "torch.optim.lr_scheduler:ReduceLROnPlateau"},
     "script": KINDS["script"],
+    "precision": {"task": LanguageModelSpec(model="base", train="chats.jsonl")},
     "baselines": {"baselines": ["solo"]},
     "score_every": {"score_every": 2},
     "strategy": {"strategy": "all-reduce"},

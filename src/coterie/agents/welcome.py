@@ -8,6 +8,7 @@ import torch
 
 import coterie
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import MultiSpec, SeparateSpec
 from coterie.errors import JoinError
@@ -84,6 +85,8 @@ def describe_work(job: Job) -> str:
         work = f"trains {', '.join(job.task.tasks)}"
     elif isinstance(job.task, ReinforcementSpec):
         work = f"trains a policy in {job.task.environment_name}"
+    elif isinstance(job.task, LanguageModelSpec):
+        work = f"fine-tunes {job.task.model} on {job.task.train}"
     else:
         assert job.task is not None
         work = f"trains {job.task.model.call} on {job.task.train.call}"

@@ -12,6 +12,7 @@ from coterie.cli.model_options import ModelOptions, Source
 from coterie.cli.option_groups import expand_options
 from coterie.cli.output import DEFAULT_RUNS_FOLDER, AsJson, RunsFolder, command_output
 from coterie.cli.protect_inputs import check_outputs, recording_reads
+from coterie.errors import JobError
 
 if TYPE_CHECKING:
     from coterie.serving.class_predictions import Prediction
@@ -109,6 +110,15 @@ OutPath = Annotated[
 ]
 
 
+Merge = Annotated[
+    bool,
+    typer.Option(
+        "--merge",
+        help="Merge a LoRA adapter into its base model, and write a whole Hugging Face model.",
+    ),
+]
+
+
 class ExportFormat(StrEnum):
     SAFETENSORS = "safetensors"
     TORCH_EXPORT = "torch-export"
@@ -124,6 +134,7 @@ def export(
     out: OutPath = None,
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
+    merge: Merge = False,
 ) -> None:
     """Export a model to safetensors, torch.export, ONNX or Hugging Face.
 
@@ -134,8 +145,10 @@ def export(
     """
     with command_output(as_json) as write_output:
         if to is ExportFormat.HUGGINGFACE:
-            write_output(*_export_folder(source, options, out, runs))
+            write_output(*_export_folder(source, options, out, runs, merge))
             return
+        if merge:
+            raise JobError("--merge writes a Hugging Face folder. Use it with --to huggingface.")
         from coterie.serving.export import SUFFIXES, export_model
         from coterie.serving.source import Source as ModelSource
 
@@ -161,7 +174,7 @@ def export(
 
 
 def _export_folder(
-    source: str, options: ModelOptions, out: Path | None, runs: Path
+    source: str, options: ModelOptions, out: Path | None, runs: Path, merge: bool
 ) -> tuple[dict[str, Any], list[str]]:
     """Write a folder for `from_pretrained`, and return the report as JSON data and as lines."""
     from coterie.serving.export_folder import export_folder
@@ -171,8 +184,8 @@ def _export_folder(
     found = ModelSource.find(source, runs)
     with recording_reads() as read:
         trained = load_trained(found, options.step, device="cpu", model=options.model or None)
-    folder = out or Path(f"{found.name}-huggingface")
+    folder = out or Path(f"{found.name}-{'merged' if merge else 'huggingface'}")
     replaced = [folder, *folder.glob("*config.json"), *folder.glob("*.safetensors")]
     check_outputs(replaced, [found.path, *read])
-    opener = export_folder(trained, folder, options.use_keys.get("tokenizer"))
+    opener = export_folder(trained, folder, options.use_keys.get("tokenizer"), merge=merge)
     return {"path": str(folder), "opens_with": opener}, [f"Wrote {folder}. Load it with {opener}"]

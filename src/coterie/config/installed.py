@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.trackers import TRACKERS, tracker_names
 from coterie.config.user_code import called_names, changes_imports, read_sources
 from coterie.errors import JobError
@@ -80,6 +81,9 @@ def _needed_packages(job: Job) -> Iterator[tuple[str, str]]:
     """Yield each package that a job needs, together with what needs it."""
     if any(call.startswith("coterie.tasks.digits:") for call in called_names(job)):
         yield "sklearn", "coterie.tasks.digits"
+    if isinstance(job.task, LanguageModelSpec):
+        for package in ("transformers", "peft") if job.task.lora else ("transformers",):
+            yield package, "fine-tuning a language model"
     if job.knowledge is not None and job.knowledge.store and job.agents.num_requested != 1:
         yield "confluent_kafka", "knowledge.store"
     if changes_imports(job):

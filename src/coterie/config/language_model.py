@@ -35,6 +35,11 @@ class LoraSpec(JobSection):
     def _from_rank(cls, found: object) -> object:
         return {"rank": found} if isinstance(found, int) else found
 
+    @property
+    def effective_alpha(self) -> float:
+        """The value of `alpha`, or its default."""
+        return self.alpha or 2 * self.rank
+
 
 class LanguageModelSpec(JobSection):
     """Fine-tuning of a Hugging Face causal language model on conversations or text.

@@ -467,6 +467,13 @@ _DETERMINISTIC = _group(
         "Name a strategy, such as `local-sgd(8)`.",
         applies=lambda job: job.strategy == "auto" and not job.federation,
     ),
+    Restriction(
+        "precision",
+        "`task.precision: auto`",
+        "Its choice depends on measurements.",
+        "Set it to `float32` or `bfloat16`.",
+        applies=lambda job: getattr(job.task, "precision", "") == "auto",
+    ),
     _setting("baselines", "Their length depends on measurements."),
     Restriction(
         "plateau",

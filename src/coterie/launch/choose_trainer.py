@@ -11,11 +11,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 from coterie.config.installed import check_installed
 from coterie.config.job import Job, Script, parse_job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import check_named_code
 from coterie.config.overrides import with_overrides
 from coterie.config.reinforcement_specs import SPACE_VERSION, ReinforcementSpec
 from coterie.config.support import unsupported
 from coterie.config.task_specs import SeparateSpec
+from coterie.data.base_model import pinned
 from coterie.engines.processes.local_processes import local_agent_names
 from coterie.engines.ray.cluster_probe import resolve_ray_job
 from coterie.errors import EXIT_FAILED, CoterieError, JobError
@@ -55,7 +57,8 @@ def launch(
     check_named_code(job)
     check_installed(job)
     resume_point = find_resume_point(job, resume)
-    job = pin_space_versions(job, resume_point.checkpoint_folder if resume_point else None)
+    checkpoint_folder = resume_point.checkpoint_folder if resume_point else None
+    job = _pin_base_model(pin_space_versions(job, checkpoint_folder), checkpoint_folder)
     setups = setups and with_space_versions(setups, job)
     with (
         open_run_folder(job, runs, resume) as run_folder,
@@ -170,6 +173,15 @@ def _run_separate_tasks(
     from coterie.launch.separate_tasks import train_separate_tasks
 
     return train_separate_tasks(job, run, local_agent_names(job), setups, resume_point)
+
+
+def _pin_base_model(job: Job, checkpoint_folder: Path | None) -> Job:
+    """Give a language model's job an exact revision: the checkpoint's, or else the current one."""
+    if not isinstance(job.task, LanguageModelSpec):
+        return job
+    meta: Mapping[str, Any] = read_meta(checkpoint_folder)[1] if checkpoint_folder else {}
+    resumed = meta.get("job", {}).get("task")
+    return job.model_copy(update={"task": pinned(job.task, job.root, resumed)})
 
 
 def pin_space_versions(job: Job, checkpoint_folder: Path | None) -> Job:

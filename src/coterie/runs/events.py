@@ -108,6 +108,8 @@ class ModelSignature(Record, kind="signature"):
     """What a sample is before its transform: "numbers", "text", "image" or ""."""
     raw_shape: Sequence[int]
     """The shape of a numeric sample before its transform."""
+    is_chat: bool = OPTIONAL
+    """Whether a language model is trained with a chat template."""
 
 
 class ModelLayout(Record, kind="layout"):

@@ -10,6 +10,7 @@ from typing import Any
 from coterie.config.fields import CallableRef
 from coterie.config.hidden_secrets import hide_secrets, is_secret_key
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateSpec
@@ -46,6 +47,8 @@ def load_code(job: Job, weights: Path) -> list[str]:
     task, spec = _task_of(job, weights)
     if isinstance(spec, ReinforcementSpec):
         return _policy_code(spec, weights, task)
+    if isinstance(spec, LanguageModelSpec):
+        return ["import coterie", f"model = coterie.load({_load_arguments(weights, task)})"]
     module, call = _model_call(job, spec)
     return [
         f"import {', '.join([*module, 'safetensors.torch'])}",
@@ -66,9 +69,7 @@ def _task_of(job: Job, weights: Path) -> tuple[str, AnySpec | None]:
 
 def _policy_code(spec: ReinforcementSpec, weights: Path, task: str) -> list[str]:
     """Return lines that use `coterie.load`, as weights do not describe an action space."""
-    is_best = weights.name == best_file(task)
-    run = weights.parents[0 if is_best else 3 if task else 2] / task
-    arguments = [f'"{run.as_posix()}"', *([] if is_best else ['"latest"'])]
+    arguments = _load_arguments(weights, task)
     references = (spec.environment, spec.algorithm, spec.model)
     if any(
         isinstance(r, CallableRef) and r.call.startswith(f"{THIS_PROCESS}:") for r in references
@@ -76,9 +77,16 @@ def _policy_code(spec: ReinforcementSpec, weights: Path, task: str) -> list[str]
         return [
             "import coterie",
             "task = ...  # the task that you trained",
-            f"model = coterie.load({', '.join(arguments)}, model=task)",
+            f"model = coterie.load({arguments}, model=task)",
         ]
-    return ["import coterie", f"model = coterie.load({', '.join(arguments)})"]
+    return ["import coterie", f"model = coterie.load({arguments})"]
+
+
+def _load_arguments(weights: Path, task: str) -> str:
+    """Return the arguments with which `coterie.load` finds a weights file."""
+    is_best = weights.name == best_file(task)
+    run = weights.parents[0 if is_best else 3 if task else 2] / task
+    return f'"{run.as_posix()}"' + ("" if is_best else ', "latest"')
 
 
 def _model_call(job: Job, spec: AnySpec | None) -> tuple[Sequence[str], str]:
@@ -87,7 +95,7 @@ def _model_call(job: Job, spec: AnySpec | None) -> tuple[Sequence[str], str]:
         return (), f"...  # as {job.script.path} makes it"
     if (
         spec is None
-        or isinstance(spec, MultiSpec | SeparateSpec | ReinforcementSpec)
+        or isinstance(spec, MultiSpec | SeparateSpec | ReinforcementSpec | LanguageModelSpec)
         or spec.kind not in PLAIN_KINDS
     ):
         return (), "...  # as the job makes it"

@@ -45,6 +45,7 @@ class Signature(_Part):
     # The kind of input that the test data's `transform` takes, or "" without a transform.
     content: Literal["", "numbers", "text", "image"] = ""
     raw_shape: Shape = ()  # only for numbers
+    is_chat: bool = False  # whether a language model was trained with a chat template
 
 
 def read_signature(run: Path, task: str = "") -> Signature | None:

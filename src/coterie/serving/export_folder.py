@@ -10,21 +10,32 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 import torch
+from torch import Tensor
 
+from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import fork_random_state
 from coterie.machine.torch_internals import uncompiled
 from coterie.serving import huggingface
+from coterie.serving.language_run import load_run_tokenizer
 from coterie.serving.load import TrainedModel
 from coterie.serving.predictions import writing
 from coterie.serving.sentence_embeddings import sentence_files
+from coterie.serving.source import HUGGINGFACE_FILE
 from coterie.tasks.huggingface import base_model
+from coterie.tasks.samples import device_of
+
+ADAPTER_FILE = "adapter_config.json"
+MERGE_TOLERANCE = 1e-3  # of the largest output
 
 
-def export_folder(trained: TrainedModel, folder: Path, tokenizer: str | None = None) -> str:
+def export_folder(
+    trained: TrainedModel, folder: Path, tokenizer: str | None = None, *, merge: bool = False
+) -> str:
     """Write a model and its tokenizer, and return the Python call that opens them.
 
     The folder is loaded again before it is kept. A failed export leaves existing files unchanged.
+    With `merge`, the adapter is added to the weights of `trained.module`, which is changed.
 
     Raises:
         JobError: If the folder does not reproduce the trained weights.
@@ -35,6 +46,9 @@ def export_folder(trained: TrainedModel, folder: Path, tokenizer: str | None = N
             f"{type(module).__name__} is not a transformers or peft model. Export it with --to "
             "safetensors."
         )
+    _check_same_kind(folder, is_adapter=_is_adapted(module) and not merge)
+    if merge:
+        module = _merged(module)
     with writing(folder):
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as partial:
@@ -49,12 +63,59 @@ def export_folder(trained: TrainedModel, folder: Path, tokenizer: str | None = N
     call = f"{type(base_model(module)).__name__}.from_pretrained"
     if not _is_adapted(module):
         return f"{call}({str(folder)!r})"
-    base = f"{call}({huggingface.tokenizer_name(module)!r})"
+    revision = f", revision={_base_revision(module)!r}" if _base_revision(module) else ""
+    base = f"{call}({huggingface.tokenizer_name(module)!r}{revision})"
     return f"PeftModel.from_pretrained({base}, {str(folder)!r})"
 
 
 def _is_adapted(module: Any) -> bool:
     return base_model(module) is not module
+
+
+def _base_revision(module: Any) -> str | None:
+    revision: str | None = module.active_peft_config.revision
+    return revision
+
+
+def _check_same_kind(folder: Path, is_adapter: bool) -> None:
+    """Refuse to mix a model and an adapter, because `from_pretrained` might load the old one."""
+    if (folder / (HUGGINGFACE_FILE if is_adapter else ADAPTER_FILE)).exists():
+        found = "a whole model" if is_adapter else "an adapter"
+        raise JobError(f"{folder} already holds {found}. Choose another folder with --out.")
+
+
+def _merged(module: Any) -> Any:
+    """Merge an adapter into its base model in float32, because 16 bits would round it away."""
+    if not _is_adapted(module):
+        raise JobError("This model has no adapter to merge. Remove --merge.")
+    module = module.float()
+    expected = _probe_outputs(module)
+    try:
+        merged = module.merge_and_unload(safe_merge=True)
+    except (AttributeError, ValueError, NotImplementedError) as error:
+        raise JobError(
+            f"This adapter cannot be merged ({quoted(error):.300}). Export it without --merge."
+        ) from error
+    difference = (_probe_outputs(merged) - expected).abs().max()
+    if not difference <= MERGE_TOLERANCE * expected.abs().max():
+        raise JobError(
+            f"Merging changes the model's outputs by {difference:.3g}, as happens when an adapted "
+            "layer shares its weights with another. Export it without --merge."
+        )
+    return merged
+
+
+def _probe_outputs(module: Any) -> Tensor:
+    """Return the model's first output for a few tokens, or zero if it does not read tokens."""
+    base: Any = base_model(module)
+    if base.main_input_name != huggingface.TOKENS:
+        return torch.zeros(1)
+    num_tokens = len(base.get_input_embeddings().weight)
+    tokens = (torch.linspace(0.3, 0.7, 8) * num_tokens).long().to(device_of(module))[None]
+    decoder = {"decoder_input_ids": tokens} if base.config.is_encoder_decoder else {}
+    with torch.no_grad():
+        outputs: Tensor = module(input_ids=tokens, **decoder)[0]
+    return outputs
 
 
 def _reopen(module: Any, folder: str) -> Any:
@@ -68,7 +129,9 @@ def _reopen(module: Any, folder: str) -> Any:
             "The adapter's base model was not loaded with from_pretrained, so it has no name. "
             "Export both with --to safetensors."
         )
-    fresh = type(base).from_pretrained(name, config=copy.deepcopy(base.config), dtype=base.dtype)
+    fresh = type(base).from_pretrained(
+        name, revision=_base_revision(module), config=copy.deepcopy(base.config), dtype=base.dtype
+    )
     return type(module).from_pretrained(fresh, folder)
 
 
@@ -106,7 +169,12 @@ def _save_tokenizer(trained: TrainedModel, given: str | None, folder: str) -> No
     if named := given or (use and use.tokenizer):
         huggingface.load_tokenizer(named, source.root).save_pretrained(folder)
         return
+    if isinstance(source.spec, LanguageModelSpec):
+        load_run_tokenizer(source).save_pretrained(folder)
+        return
     reads_tokens = getattr(module, "main_input_name", None) == huggingface.TOKENS
-    if reads_tokens and (name := huggingface.tokenizer_name(module)):
+    has_own = (source.path / "tokenizer_config.json").is_file()  # as an adapter's folder may
+    name = str(source.path.resolve()) if has_own else huggingface.tokenizer_name(module)
+    if reads_tokens and name:
         with suppress(JobError):
             huggingface.load_tokenizer(name, source.root).save_pretrained(folder)

@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
 from coterie.config.images_spec import ImagesSpec
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import (
@@ -36,6 +37,7 @@ from coterie.runs.signature import Signature
 from coterie.runs.stored_weights import BEST, StoredWeights
 from coterie.serving.adapter_folder import load_adapter_folder
 from coterie.serving.huggingface import load_folder
+from coterie.serving.language_run import build_language_model
 from coterie.serving.policy import add_actions, remove_actions, serve_actions
 from coterie.serving.source import Source
 from coterie.tasks.data_signature import describe_data
@@ -91,7 +93,7 @@ def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signat
                     if name.startswith("encoder.")
                 }
                 return load_weights(built("model", model_source(spec.model, root)), encoder)
-        assert spec.model is not None  # only policies lack one, and `load_trained` builds those
+        assert isinstance(spec.model, CallableRef)  # `load_trained` builds the other models
         module = built("model", model_source(spec.model, root))
         if isinstance(spec, LightningSpec) and find_difference(module.state_dict(), weights):
             set_up_module(module)  # Some modules create their layers only in `setup`.
@@ -226,6 +228,8 @@ def load_trained(
     elif model is not None:
         module = load_weights(built_by_user(model, source), weights)
         remove_actions(module)  # an earlier `load` may have filled the same module
+    elif isinstance(source.spec, LanguageModelSpec):
+        module = build_language_model(source, weights)
     elif source.spec is None or _is_anonymous(source.spec):
         raise JobError(
             f"It is not known which model the weights in {source.path} belong to. Name the "
@@ -308,7 +312,7 @@ def _move(module: nn.Module, device: str | None) -> nn.Module:
 def _is_anonymous(spec: AnySpec) -> bool:
     """Check whether only the process that trained the model could build it."""
     model = getattr(spec, "model", None) or getattr(spec, "trunk", None)
-    return model is not None and model.call.startswith(f"{THIS_PROCESS}:")
+    return isinstance(model, CallableRef) and model.call.startswith(f"{THIS_PROCESS}:")
 
 
 def built_by_user(model: ModelSource, source: Source) -> nn.Module:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import abc
 import dataclasses
-from collections.abc import Callable, Mapping, Sequence, Sized
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from typing import Any, ClassVar, Protocol, runtime_checkable
 
 import torch
@@ -70,6 +70,14 @@ class WeightedTask(IndexedTask, Protocol):
 def as_weighted(task: IndexedTask) -> WeightedTask | None:
     """Return the task if it implements `WeightedTask`, and None otherwise."""
     return task if isinstance(task, WeightedTask) else None
+
+
+@runtime_checkable
+class AccumulatingTask(IndexedTask, Protocol):
+    """A task that splits batches into micro-batches, so that memory does not grow with a batch."""
+
+    def partial_losses(self, model: nn.Module, batch: Batch) -> Iterator[Tensor]:
+        """Yield the terms of the batch's mean loss. Each is backpropagated before the next."""
 
 
 @runtime_checkable

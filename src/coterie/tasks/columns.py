@@ -132,7 +132,7 @@ class _ColumnWriter:
 
 
 def row_order_checksum(task: Any) -> int:
-    """Return a checksum of the order of a task's training rows, or 0 without columnar data.
+    """Return a checksum of the order of a task's training rows, or 0 if they have no digest.
 
     Agents compare it, because they refer to samples by index.
 
@@ -142,7 +142,7 @@ def row_order_checksum(task: Any) -> int:
     tasks = getattr(task, "tasks", None)
     datasets = map(_training_data, tasks.values() if isinstance(tasks, Mapping) else [task])
     digests = [dataset.digest for dataset in datasets if isinstance(dataset, ColumnDataset)]
-    return zlib.crc32("".join(digests).encode())
+    return zlib.crc32("".join([*digests, getattr(task, "examples_digest", "")]).encode())
 
 
 def _training_data(task: Any) -> object:

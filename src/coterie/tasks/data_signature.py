@@ -16,6 +16,7 @@ from coterie.runs.signature import MAX_NAME_CHARS, MAX_NAMES, InputTensor, Signa
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.contrastive import Contrastive
 from coterie.tasks.huggingface import LABELS
+from coterie.tasks.language_model.task import LanguageModel
 from coterie.tasks.multitask import MultiTask
 from coterie.tasks.outputs import ANSWER_SPAN
 from coterie.tasks.reinforcement.base import ReinforcementTask
@@ -45,6 +46,8 @@ def describe_data(task: IndexedTask) -> Signature:
     >>> describe_data(Supervised("eye", torch.nn.Linear(2, 2), pairs, pairs)).inputs
     (InputTensor(name='input', datatype='FP32', shape=(2,)),)
     """
+    if isinstance(task, LanguageModel):
+        return task.signature
     datasets = [*datasets_of(task, "train"), *datasets_of(task, "test")]
     inputs: tuple[InputTensor, ...] = ()
     raw: Any = None

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from coterie.config.fields import CallableRef
 from coterie.config.images_spec import ImagesSpec
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
 from coterie.config.task_specs import (
     BUDGETS,
@@ -36,6 +37,7 @@ from coterie.tasks.collecting import collector_of
 from coterie.tasks.columns import temporary_ray_client
 from coterie.tasks.contrastive import Contrastive
 from coterie.tasks.images import images_task
+from coterie.tasks.language_model.task import LanguageModel
 from coterie.tasks.lightning import Lightning
 from coterie.tasks.multitask import MultiTask, UnfitTask
 from coterie.tasks.prototypes import Prototypes
@@ -80,6 +82,8 @@ def from_spec(
     >>> from_spec("digits", spec, ".").num_train
     1437
     """
+    if isinstance(spec, LanguageModelSpec):  # it validates the model when it loads it
+        return adapt(LanguageModel(name, spec, root))
     use = getattr(spec, "use", None)
     if use is not None and use.transform:
         resolve(use.transform, root)  # fail now instead of after training

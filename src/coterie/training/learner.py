@@ -18,14 +18,22 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.errors import NonFiniteError
+from coterie.machine.precision import slow_dtype_warning
 from coterie.machine.torch_device import fork_random_state
 from coterie.sync.fragments import is_large
-from coterie.tasks.base import IndexedTask, MultiSourceTask, RemarkingTask, as_weighted
+from coterie.tasks.base import (
+    AccumulatingTask,
+    IndexedTask,
+    MultiSourceTask,
+    RemarkingTask,
+    as_weighted,
+)
 from coterie.tasks.collecting import collector_of, score_model
 from coterie.tasks.columns import row_order_checksum
 from coterie.tasks.data_signature import describe_data
 from coterie.tasks.hooks import NoLoss, Progress, hooks_of
 from coterie.tasks.keras import KerasParts, mean_weight
+from coterie.tasks.language_model.task import LanguageModel
 from coterie.tasks.samples import to_device
 from coterie.training.gradient_buckets import ignore_aborts, stream_backward
 from coterie.training.optimizer_state import (
@@ -87,6 +95,7 @@ class ModelLearner:
         self._original_N: Tensor | None = None  # a copy of the sent gradient, to detect edits
         self.edits_gradients = False  # whether that loop changes gradients after the backward pass
         self._weighted_task = as_weighted(setup.task)
+        self.accumulating_task = setup.task if isinstance(setup.task, AccumulatingTask) else None
         self.batch_weight: float | None = None  # the last loss's divisor, if it is not samples
         self.stated_weight: float | None = None  # the sum of these since it was last reset
         self._stages: dict[tuple[str, ...], tuple[Stage, ...]] = {}
@@ -296,11 +305,18 @@ class ModelLearner:
             self.batch_weight = self._weighted_task.weight(self.model, batch)
             if not self.batch_weight:  # the batch has no targets
                 return 0.0
+        if self.accumulating_task is not None:
+            return sum(
+                map(self._backward, self.accumulating_task.partial_losses(self.model, batch))
+            )
         loss = self.task.loss(self.model, batch)
         self.batch_weight = mean_weight(loss, self.batch_weight)
         loss = self.keras_parts.total_loss(loss)
         if self.hooks.may_unfreeze:
             self.follow_script()
+        return self._backward(loss)
+
+    def _backward(self, loss: Tensor) -> float:
         value = finite_value(loss, self.num_steps + 1)
         loss.backward()  # type: ignore[no-untyped-call]
         return value
@@ -429,17 +445,20 @@ def finite_value(loss: Tensor, step: int) -> float:
 
 
 class Remarks:
-    """Collects the warnings of a learner's task about its data, so that each is reported once."""
+    """Collects the warnings about a learner's data and precision, so that each is reported once."""
 
     def __init__(self, learner: ModelLearner) -> None:
         self._learner = learner
         self._reported: set[str] = set()
+        chooses_precision = isinstance(learner.task, LanguageModel)
+        self._precision_warning = "" if chooses_precision else slow_dtype_warning(learner.model)
 
     def new_remarks(self) -> list[str]:
         """Return the warnings that have appeared since the last call."""
         task, collector = self._learner.task, self._learner.collector
         texts = list(task.remarks(self._learner.model)) if isinstance(task, RemarkingTask) else []
         texts += collector.remarks() if collector is not None else []
-        new_texts = [text for text in texts if text not in self._reported]
+        texts.append(self._precision_warning)
+        new_texts = [text for text in texts if text and text not in self._reported]
         self._reported.update(new_texts)
         return new_texts

@@ -64,7 +64,9 @@ def probe_steps(
     small_bytes, warm_up_s = yield from _timed(measure, small)
     saved, held_bytes = {small: small_bytes}, _held_bytes(scratch)
     estimate, warning, max_sample_bytes = None, "", small_bytes / small  # parameters count in it
-    if held_bytes + max_sample_bytes * large > UNCHECKED_FRACTION * free_bytes:
+    if learner.accumulating_task is not None:
+        estimate = (held_bytes, 0.0)  # the task fits its micro-batches into the remaining memory
+    elif held_bytes + max_sample_bytes * large > UNCHECKED_FRACTION * free_bytes:
         filling_size = int(free_bytes / max(1, max_sample_bytes))
         estimate, warning = yield effects.Compute(
             lambda: _estimate_by_shapes(learner, filling_size), ()

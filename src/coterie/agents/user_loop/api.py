@@ -6,6 +6,7 @@ Under `coterie run`, a script is one of several agents. Started with plain Pytho
 from __future__ import annotations
 
 import os
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
@@ -30,7 +31,9 @@ from coterie.config.installed import installed_trackers
 from coterie.errors import CheckpointError, JobError
 from coterie.former_names import with_former_attributes
 from coterie.machine.atomic_file import atomic_write
+from coterie.machine.precision import slow_dtype_warning
 from coterie.machine.torch_device import best_device
+from coterie.runs.event_log import WARNING_PREFIX
 from coterie.tasks.passes import Streamed
 from coterie.training.serialization import copy_to_cpu, pack_state, unpack_state
 
@@ -358,6 +361,8 @@ class SingleAgent(ScriptAgent):
         if isinstance(loader.dataset, Streamed):
             prepared.validated()  # shuffled, it would be read from its start for every sample
         open_run.close()
+        if warning := slow_dtype_warning(prepared.model):
+            print(f"{WARNING_PREFIX}{warning}", file=sys.stderr, flush=True)
         if self._trackers:
             self._scores = TrackedScript(prepared, accumulate, self._trackers)
         needs_wrapping = DeviceLoader.is_needed(loader, self.device)

@@ -1,0 +1,52 @@
+"""Loads the model and the tokenizer of a run that has fine-tuned a language model."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor, nn
+
+from coterie.config.language_model import LanguageModelSpec
+from coterie.data.base_model import locate
+from coterie.data.chat_template import PLAIN_TEMPLATE
+from coterie.errors import CheckpointError
+from coterie.machine.torch_device import fork_random_state
+from coterie.serving.source import Source
+from coterie.tasks.language_model.model import (
+    adapter_weights,
+    load_base,
+    load_base_tokenizer,
+    with_adapter,
+)
+from coterie.training.serialization import find_difference
+
+
+def build_language_model(source: Source, weights: Mapping[str, Tensor]) -> nn.Module:
+    """Load a run's base model in float32, and give it the trained adapter or weights."""
+    spec, root = _spec_and_root(source)
+    model: nn.Module = load_base(spec, root)
+    if spec.lora is not None:
+        with fork_random_state():
+            model = with_adapter(model, spec.lora, locate(spec, root)[1])
+    expected = model.state_dict() if spec.lora is None else adapter_weights(model)
+    if difference := find_difference(expected, weights):
+        raise CheckpointError(
+            f"{difference}. Restore `task.model` and `task.lora` in {source.path / 'job.yaml'} to "
+            "the values with which the run was trained."
+        )
+    model.load_state_dict(weights, strict=False)
+    return model.eval()
+
+
+def load_run_tokenizer(source: Source) -> Any:
+    """Load a run's tokenizer, with the chat template that the run was trained with."""
+    tokenizer, signature = load_base_tokenizer(*_spec_and_root(source)), source.signature()
+    if signature is not None and signature.is_chat and not tokenizer.chat_template:
+        tokenizer.chat_template = PLAIN_TEMPLATE
+    return tokenizer
+
+
+def _spec_and_root(source: Source) -> tuple[LanguageModelSpec, str]:
+    assert isinstance(source.spec, LanguageModelSpec)
+    return source.spec, source.find_root((), [source.spec.model])
