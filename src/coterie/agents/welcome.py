@@ -10,6 +10,7 @@ import coterie
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import MultiSpec, SeparateSpec
 from coterie.errors import JoinError
 from coterie.machine.resources import granted_cores, machine_id
@@ -87,6 +88,8 @@ def describe_work(job: Job) -> str:
         work = f"trains a policy in {job.task.environment_name}"
     elif isinstance(job.task, LanguageModelSpec):
         work = f"fine-tunes {job.task.model} on {job.task.train}"
+    elif isinstance(job.task, TableSpec):
+        work = f"trains {job.task.model.call} on {job.task.train}"
     else:
         assert job.task is not None
         work = f"trains {job.task.model.call} on {job.task.train.call}"

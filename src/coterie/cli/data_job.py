@@ -16,6 +16,8 @@ import typer
 from coterie.cli.output import WriteOutput
 from coterie.errors import JobError
 
+TABLE_SUFFIXES = (".csv", ".tsv", ".parquet")
+
 
 class Objective(StrEnum):
     CLASSIFICATION = "classification"
@@ -53,7 +55,7 @@ class DataOptions:
         """Check whether a path names data. Raise JobError for an option that does not apply."""
         is_yaml = path.suffix.lower() in (".yaml", ".yml")
         # A job file may have any name, so a .txt file is a table only if a label is named.
-        has_table_name = path.suffix.lower() in (".csv", ".tsv", ".parquet")
+        has_table_name = path.suffix.lower() in TABLE_SUFFIXES
         is_table = not path.is_dir() and (has_table_name or (bool(self.label) and not is_yaml))
         for name in () if is_table else ("label", "ignore", "objective"):
             if getattr(self, name):
@@ -73,7 +75,10 @@ class DataOptions:
             from coterie.launch.image_job import image_job
 
             return image_job(data, self.model, root)
-        raise JobError(f"{data} is a table. Name a job file.")
+        from coterie.launch.table_job import table_job
+
+        is_classification = self.objective and self.objective is Objective.CLASSIFICATION
+        return table_job(data, root, self.label, self.ignore or (), is_classification)
 
 
 def write_data_job(

@@ -51,6 +51,8 @@ def check_installed(job: Job) -> None:
     installed_trackers(job.track)
     if job.agents.local == 0 or job.engine.kind == "ray":
         return
+    if job.task is not None and job.task.kind == "table":
+        require_package("sklearn", "a table task", "tables")
     for package, user in _needed_packages(job):
         require_package(package, user)
 
@@ -63,11 +65,15 @@ def installed_trackers(given: object) -> list[str]:
     return names
 
 
-def require_package(package: str, user: str) -> None:
-    """Raise JobError if a package is not installed. `user` names what needs it."""
+def require_package(package: str, user: str, extra: str = "") -> None:
+    """Raise JobError if a package is not installed. `user` names what needs it.
+
+    `extra` is the extra to recommend if several of them install the package.
+    """
     if package in sys.modules or importlib.util.find_spec(package) is not None:
         return
-    name, extra = EXTRAS.get(package, (package, ""))
+    name, usual_extra = EXTRAS.get(package, (package, ""))
+    extra = extra or usual_extra
     wanted = f"'coterie[{extra}]'" if extra else name
     remedy = f"Install it with: pip install {wanted}"
     if not extra:  # never suggest installing a misspelled name

@@ -260,9 +260,9 @@ _FEDERATIONS = _group(
     Restriction(
         "task.kind",
         "this kind of task",
-        "Guests train supervised tasks and autoencoders only.",
+        "Guests train supervised tasks, tables and autoencoders only.",
         "Change `task.kind`, or remove `federation`.",
-        applies=lambda job: _task_kind(job) not in ("supervised", "autoencoder"),
+        applies=lambda job: _task_kind(job) not in ("supervised", "table", "autoencoder"),
     ),
     Restriction(
         "closure",

@@ -24,6 +24,7 @@ from coterie.config.fields import NAME_RULE, SLUG, CallableRef, JobSection, Posi
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import quoted_value
 from coterie.errors import JobError
@@ -57,7 +58,7 @@ class TaskSpec(_SampledTaskSection):
 
     kind: Literal["supervised"] = "supervised"
     """The kind of task: `supervised`, `autoencoder`, `contrastive`, `clusters`, `lightning`,
-    `prototypes`, `multi`, `separate`, `reinforcement`, `images` or `language_model`."""
+    `prototypes`, `multi`, `separate`, `reinforcement`, `table`, `images` or `language_model`."""
     loss: CallableRef = CallableRef(call="torch.nn.functional:cross_entropy")
     """A function of `(predictions, targets)` that returns the mean loss of a batch."""
     metrics: dict[str, CallableRef] = Field(default_factory=dict)
@@ -369,6 +370,7 @@ AnySpec = (
     | SeparateSpec
     | ReinforcementSpec
     | ImagesSpec
+    | TableSpec
     | LanguageModelSpec
 )
 KINDS: tuple[str, ...] = tuple(spec.model_fields["kind"].default for spec in get_args(AnySpec))

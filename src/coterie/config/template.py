@@ -159,10 +159,17 @@ def job_text(name: str, values: Mapping[str, Any], editor_schema: str = "") -> s
     for key, value in values.items():
         comment = f"  # {COMMENTS[key]}" if key in COMMENTS else ""
         if key in ("task", "agents") and isinstance(value, Mapping) and value:
-            lines += [f"{key}:{comment}", *(f"  {k}: {write_inline(v)}" for k, v in value.items())]
+            lines += [f"{key}:{comment}", *(_section_entry(k, v) for k, v in value.items())]
         else:
             lines.append(f"{key}: {write_inline(value)}{comment}")
     return "\n".join(lines) + "\n"
+
+
+def _section_entry(key: str, value: Any) -> str:
+    if key != "columns":
+        return f"  {key}: {write_inline(value)}"
+    head = "  columns:  # Delete a line to leave its column out."
+    return "\n".join([head, *(f"    - {write_inline(column)}" for column in value)])
 
 
 def _write_new(path: Path, text: str) -> None:
@@ -196,6 +203,11 @@ def parse_task_option(text: str, default: str = "model") -> tuple[str, str]:
     [('nets', 'model'), ('nets', 'model'), ('nets', 'Small')]
     """
     module, _, model = text.partition(":")
+    if Path(module).is_file() and not module.endswith(".py"):
+        raise JobError(
+            f"{module} is neither a Python file nor a table. Name a module, such as my_task, or a "
+            "CSV or Parquet file."
+        )
     module = module.removesuffix(".py").replace("/", ".")
     if re.fullmatch(r"\w+(\.\w+)*", module) and re.fullmatch(r"\w*", model):
         return module, model or default

@@ -27,8 +27,9 @@ class UseSpec(JobSection):
     tokenizer: str | None = None
     """The Hub ID or folder of a Hugging Face tokenizer. The default is the model's own
     tokenizer."""
-    content: Literal["numbers", "text", "image"] | None = None
-    """What the transform receives: numbers, a string or a PIL image."""
+    content: Literal["numbers", "text", "image", "record"] | None = None
+    """What the transform receives: a tensor of numbers, a string, a PIL image, or a record, which
+    is a dictionary of the `columns` with numbers, strings and `None` for empty cells."""
     image_mode: ImageMode | None = None
     """The PIL mode to which images are converted, such as `RGB`. The default is the mode of the
     data."""
@@ -56,11 +57,13 @@ class UseSpec(JobSection):
         if self.transform is not None and self.raw_content is None:
             raise JobError(
                 "`transform` needs `content`, which says what it receives. Set it to numbers, "
-                "text or image."
+                "text, image or record."
             )
+        if self.content == "record" and (self.transform is None or not self.columns):
+            raise JobError("`content: record` needs `transform` and `columns`. Set both.")
         return self
 
     @property
-    def raw_content(self) -> Literal["numbers", "text", "image"] | None:
+    def raw_content(self) -> Literal["numbers", "text", "image", "record"] | None:
         """The `content`, or "numbers" if only `columns` are given, or else None."""
         return "numbers" if self.content is None and self.columns is not None else self.content

@@ -47,7 +47,8 @@ class TensorSpec:
     name: str
     datatype: str
     shape: tuple[int, ...]
-    content: Literal["", "text", "image"] = ""  # what BYTES hold; an image is an encoded file
+    # What BYTES hold. An image is an encoded file, and a record is the cells of a table's row.
+    content: Literal["", "text", "image", "record"] = ""
     batch_axis: int | None = 0  # None if an output has no batch axis
     kind: OutputKind = "tensor"
 

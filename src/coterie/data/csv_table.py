@@ -43,6 +43,7 @@ Cells = tuple[str, ...]
 TEXT_COLUMN = "text"
 MAX_TITLE_ROWS = 20
 MAX_LISTED_COLUMNS = 30
+SKIPPED_AS_TOTAL = " is skipped as a total of the rows above."
 SKIPPED_AS_EMPTY = "Skipped because there are no values"
 
 NumberedRow = tuple[int, tuple[str, ...]]  # a line number and the row's cells
@@ -250,12 +251,28 @@ class CsvTable:
     notes: tuple[str, ...] = field(default=(), compare=False)  # warnings for the user
     separator: str = ","
     row_word: str = "line"  # what `line_numbers` count
+    decimal: str = ""  # the decimal mark if it is known, and otherwise it is inferred
+    is_by_record: bool = False  # whether no cell may change how another row is read
 
     def select(self, wanted: Sequence[str]) -> CsvTable:
         """Return the named columns in that order, or raise if one is missing or repeated."""
         places = find_columns(self.names, wanted)
         rows = tuple(tuple([row[place] for place in places]) for row in self.rows)
         return replace(self, names=tuple(wanted), rows=rows)
+
+    def column(self, name: str) -> list[str]:
+        """Return the cells of a column whose exact name is known."""
+        place = self.names.index(name)
+        return [row[place] for row in self.rows]
+
+    def by_record(self, decimal: str = "") -> CsvTable:
+        """Return a table that is refused where the reading of a row would depend on other rows."""
+        if total := next((note for note in self.notes if note.endswith(SKIPPED_AS_TOTAL)), ""):
+            raise JobError(
+                f"{total.removesuffix(SKIPPED_AS_TOTAL)} looks like a total of the rows above. "
+                "Remove it, because each record must be read independently of the others."
+            )
+        return replace(self, decimal=self.decimal or decimal, is_by_record=True)
 
     def numbers(self) -> NDArray[np.float64]:
         """Return all cells as numbers, or raise `JobError` for an invalid or ambiguous one."""
@@ -273,7 +290,7 @@ class CsvTable:
     def number_notes(self) -> list[str]:
         """Return a warning if a decimal point, as in 1.250, could be a thousands separator."""
         values = self._readings.values()
-        if self.separator == "," or any(None in each for each in values):
+        if self.decimal or self.separator == "," or any(None in each for each in values):
             return []
         doubtful = (cell.strip() for cell, each in self._readings.items() if each[0] != each[1])
         if (cell := next(doubtful, None)) is None:
@@ -286,7 +303,10 @@ class CsvTable:
     @functools.cached_property
     def _readings(self) -> dict[str, tuple[float | None, float | None]]:
         distinct = dict.fromkeys(cell for row in self.rows for cell in row)
-        return {cell: readings(cell) for cell in distinct}
+        if not self.decimal:
+            return {cell: readings(cell) for cell in distinct}
+        values = {cell: readings(cell)[self.decimal == ","] for cell in distinct}
+        return {cell: (value, value) for cell, value in values.items()}
 
     def _decimal_mark(self, values: Sequence[tuple[float | None, float | None]]) -> int:
         """Return 0 for a decimal point and 1 for a decimal comma."""
@@ -298,17 +318,25 @@ class CsvTable:
                 f"The table mixes decimal points ({both[0]}) and decimal commas ({both[1]}). "
                 "Write all numbers with the same decimal mark."
             )
-        if needs_point is not None or needs_comma is not None:
+        # Read by record, an ambiguous number gets a decimal point or is refused.
+        if needs_point is not None or (needs_comma is not None and not self.is_by_record):
             return int(needs_comma is not None)
-        for number in (n for n, each in enumerate(values) if each[0] != each[1]):
+        for number in (
+            n for n, each in enumerate(values) if None not in each and each[0] != each[1]
+        ):
             cell, place = self._locate(number)
-            if "," in cell or self.separator == ";":
+            if "," in cell or self.separator == ";" or needs_comma is not None:
                 low, high = sorted(each or 0.0 for each in values[number])
-                raise JobError(
-                    f"{cell} in {place} is ambiguous: it may mean {low:g} or {high:g}. Save the "
-                    "numbers without thousands separators, or with a fourth decimal place."
+                remedy = (
+                    'Set `decimal: "."` or `decimal: ","` in your data file.'
+                    if self.is_by_record
+                    else "Save the numbers without thousands separators, or with a fourth decimal "
+                    "place."
                 )
-        return 0
+                raise JobError(
+                    f"{cell} in {place} is ambiguous: it may mean {low:g} or {high:g}. {remedy}"
+                )
+        return int(needs_comma is not None)
 
     def _locate(self, number: int) -> tuple[str, str]:
         """Return a cell and its position, counting cells row by row."""
@@ -501,10 +529,10 @@ def _uneven_rows(samples: Sequence[tuple[int, Cells]], names: Cells) -> list[str
     return note_lines(f"Check for shifted values, as the number of cells is not {needed}", lines)
 
 
-def note_lines(text: str, lines: Sequence[int]) -> list[str]:
+def note_lines(text: str, lines: Sequence[int], word: str = "line") -> list[str]:
     """Return a warning that lists some of the lines, or none if there are no lines."""
     listed = join_some([str(line) for line in lines], ", ")
-    return [f"{text}: line{'s' if len(lines) > 1 else ''} {listed}."] if lines else []
+    return [f"{text}: {word}{'s' if len(lines) > 1 else ''} {listed}."] if lines else []
 
 
 def _lines(records: Iterable[Record]) -> list[int]:
@@ -581,7 +609,7 @@ def without_totals(
         ):
             is_bare = not any(cell.strip() for cell in row[place + 1 :]) and len(samples[0][1]) > 1
             if is_bare or any(_adds_up(row, samples[at:], read) for at in (group_start, 0)):
-                notes.append(f"Line {number} ({label!r}) is skipped as a total of the rows above.")
+                notes.append(f"Line {number} ({label!r}){SKIPPED_AS_TOTAL}")
                 group_start = len(samples)
                 continue
             notes.append(f"Line {number} ({label!r}) is read as a sample, as it is not a total.")

@@ -5,11 +5,9 @@ Shape suffixes: S is the number of samples, and C the number of columns.
 
 from __future__ import annotations
 
-import unicodedata
 import zlib
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -19,12 +17,13 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
-from coterie.config.installed import require_package
 from coterie.config.text_encoding import parse_legacy_text
 from coterie.data.arrays import convert_numbers
-from coterie.data.csv_table import CsvTable, find_columns, parse_csv
+from coterie.data.csv_table import CsvTable, parse_csv
 from coterie.data.images import convert_image, decode_image, list_images
+from coterie.data.records import PARQUET, parquet_cells, read_parquet
 from coterie.data.sample_files import reading, warn
+from coterie.data.table_encoding import spelling
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_internals import view_base
 from coterie.runs.event_text import join_some
@@ -57,7 +56,19 @@ def read_table(
         JobError: If the file cannot be read, a column is missing, or a cell is invalid. The message
             names the line and column of the first invalid cell.
     """
-    path, wanted = Path(path), [*columns, *filter(None, [label])]
+    return read_adjusted_table(Path(path), columns, label, classes, dtype, lambda table: table)
+
+
+def read_adjusted_table(
+    path: Path,
+    columns: Sequence[str],
+    label: str | None,
+    classes: Sequence[str],
+    dtype: torch.dtype,
+    adjust: Callable[[CsvTable], CsvTable],
+) -> TensorDataset:
+    """Read a table as `read_table` does, but pass its text cells through `adjust` first."""
+    wanted = [*columns, *filter(None, [label])]
     # Numbers are parsed in one call, since only together do they show the decimal mark.
     numeric = columns if classes else wanted
 
@@ -70,7 +81,7 @@ def read_table(
         return tensors
 
     def parse(text: str) -> list[Tensor]:
-        table = parse_csv(text, wanted, classes=classes).select(wanted)
+        table = adjust(parse_csv(text, wanted, classes=classes).select(wanted))
         warn(path, table.notes)
         numbers = table.select(numeric)
         numbers_SC = numbers.numbers()
@@ -78,8 +89,9 @@ def read_table(
         return as_tensors(numbers_SC, table)
 
     with reading(path):
-        if path.suffix.lower() == ".parquet":
-            tensors = as_tensors(*_read_parquet(path, numeric, wanted[len(numeric) :]))
+        if path.suffix.lower() == PARQUET:
+            numbers_SC, texts = _read_parquet(path, numeric, wanted[len(numeric) :])
+            tensors = as_tensors(numbers_SC, adjust(texts))
         else:
             tensors = parse_legacy_text(path.read_bytes(), parse)
     dataset = TensorDataset(*tensors)
@@ -103,33 +115,17 @@ def _read_parquet(
     path: Path, numeric: Sequence[str], texts: Sequence[str]
 ) -> tuple[NDArray[Any], CsvTable]:
     """Return the numeric columns as an array, and the others as a table."""
-    require_package("pyarrow", "a Parquet file")
-    from pyarrow import ArrowException, parquet
+    table = read_parquet(path, [*numeric, *texts])
 
-    try:
-        names = parquet.read_schema(path).names
-        own_names = [names[place] for place in find_columns(names, [*numeric, *texts])]
-        table = parquet.read_table(path, columns=list(dict.fromkeys(own_names)))
-    except ArrowException as error:
-        raise JobError(f"The file is not valid Parquet ({quoted(error)}). Save it again.") from None
-    if not table.num_rows:
-        raise JobError("The table has no rows. Add the samples.")
-    row_numbers = tuple(range(1, table.num_rows + 1))
-
-    def cells(names: Sequence[str]) -> CsvTable:
-        columns = (["" if v is None else str(v) for v in table[n].to_pylist()] for n in names)
-        return CsvTable(
-            tuple(names), tuple(zip(*columns, strict=True)), row_numbers, row_word="row"
-        )
-
-    def numbers(name: str) -> Any:
-        values_S = table[name].to_numpy()
+    def numbers(place: int) -> Any:
+        values_S = table[place].to_numpy()
         if values_S.dtype.kind in "biuf" and np.isfinite(values_S).all():
             return values_S
-        return cells([name]).numbers()[:, 0]  # decimals and texts, or the error for a gap
+        # This reads decimals and texts, or raises the error for a gap.
+        return parquet_cells(table.select([place]), [table.column_names[place]]).numbers()[:, 0]
 
-    numbers_SC = np.stack([numbers(name) for name in own_names[: len(numeric)]], axis=1)
-    return numbers_SC, replace(cells(own_names[len(numeric) :]), names=tuple(texts))
+    numbers_SC = np.stack([numbers(place) for place in range(len(numeric))], axis=1)
+    return numbers_SC, parquet_cells(table.select(range(len(numeric), table.num_columns)), texts)
 
 
 def _classes_in(labels: CsvTable, classes: Sequence[str]) -> Tensor:
@@ -151,19 +147,13 @@ def class_number(name: str, classes: Sequence[str], place: str) -> int:
     """
     if name in classes:
         return classes.index(name)
-    known = [_spelling(each) for each in classes]
-    if known.count(_spelling(name)) != 1:
+    known = [spelling(each) for each in classes]
+    if known.count(spelling(name)) != 1:
         raise JobError(
             f"The label {name!r:.60} in {place} is not one of the classes "
             f"{join_some(classes, ', ')}. Rename it, or leave it out."
         )
-    return known.index(_spelling(name))
-
-
-def _spelling(name: str) -> str:
-    with suppress(ValueError):
-        return repr(float(name.replace(",", ".")))
-    return unicodedata.normalize("NFC", " ".join(name.split()).casefold())
+    return known.index(spelling(name))
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from coterie.data.csv_table import TEXT_COLUMN, find_columns, readings
 from coterie.errors import JobError
 
 _SURROGATE = re.compile("[\ud800-\udfff]")
+_NAME_FIELDS = "Add it, or name the fields to read with --use 'columns=[NAME, ...]'."
 _LINE_END = re.compile(r"\r\n|\r|\n")
 
 
@@ -49,6 +50,32 @@ class JsonSamples:
             )
         values = _check_column(content, specs[0], places)
         return [values], len(values) if self.lines else None
+
+    def rows(self, names: Sequence[str]) -> list[Sequence[Any]]:
+        """Return the named fields of each record, which is an object or a list in that order."""
+        content = self.content
+        if isinstance(content, dict):
+            content = content.get("instances", content)
+        if isinstance(content, dict):
+            fields = _columns_of(content, names)
+            if all(isinstance(values, list) for values in fields):
+                _check_lengths(names, fields)
+                content = [list(row) for row in zip(*fields, strict=True)]
+            else:
+                content = [content]
+        if not isinstance(content, list) or not content:
+            raise JobError(
+                f"The file holds {json.dumps(content):.60} instead of a list of records. Put the "
+                "records in a list."
+            )
+        places = [f"line {n}" for n in self.lines] or _record_names(len(content))
+        remedy = "Add it, with null for a missing value."
+        return [
+            record
+            if isinstance(record, list) and len(record) == len(names)
+            else _fields(record, names, place, remedy)
+            for record, place in zip(content, places, strict=True)
+        ]
 
 
 def parse_json(text: str, is_lines: bool = False) -> JsonSamples:
@@ -128,7 +155,7 @@ def _field_names(
     return [TEXT_COLUMN] if is_text and (TEXT_COLUMN in record or names[0] not in record) else names
 
 
-def _fields(record: Any, names: Sequence[str], place: str) -> list[Any]:
+def _fields(record: Any, names: Sequence[str], place: str, remedy: str = _NAME_FIELDS) -> list[Any]:
     if not isinstance(record, dict):
         raise JobError(
             f"The file has {json.dumps(record):.60} in {place}, where an object is needed. Write "
@@ -143,8 +170,7 @@ def _fields(record: Any, names: Sequence[str], place: str) -> list[Any]:
         missing = ", ".join(name for name in names if name not in record)
         raise JobError(
             f"There is no field {missing:.200} in {place}, which has "
-            f"{', '.join(record) or 'no fields':.200}. Add it, or name the fields to read with "
-            "--use 'columns=[NAME, ...]'."
+            f"{', '.join(record) or 'no fields':.200}. {remedy}"
         ) from None
 
 
@@ -164,9 +190,7 @@ def _by_field(
 ) -> tuple[list[Any], int | None]:
     """Read an object that is a single record, or that has a list of all samples in each field."""
     names = _field_names(content, specs, columns)
-    fields = _fields(content, names, "the top-level object")
-    if all(isinstance(values, dict) and values.keys() == fields[0].keys() for values in fields):
-        fields = [[values[row] for row in fields[0]] for values in fields]  # as pandas writes them
+    fields = _columns_of(content, names)
     if not all(isinstance(values, list) for values in fields):
         return _by_record([content], _record_names(1), specs, columns), 1
     if names is not columns and len(specs) > 1:  # each may be a single sample without a batch axis
@@ -174,14 +198,25 @@ def _by_field(
             _check_column(values, spec, _record_names(len(values)), f", field {name}")
             for name, values, spec in zip(names, fields, specs, strict=True)
         ], None
+    _check_lengths(names, fields)
+    count = len(fields[0])
+    return _arrange(names, fields, _record_names(count), specs), count if names is columns else None
+
+
+def _columns_of(content: Mapping[str, Any], names: Sequence[str]) -> list[Any]:
+    fields = _fields(content, names, "the top-level object")
+    if all(isinstance(values, dict) and values.keys() == fields[0].keys() for values in fields):
+        return [[values[row] for row in fields[0]] for values in fields]  # as pandas writes them
+    return fields
+
+
+def _check_lengths(names: Sequence[str], fields: Sequence[Sequence[Any]]) -> None:
     for name, values in zip(names, fields, strict=True):
         if len(values) != len(fields[0]):
             raise JobError(
                 f"The field {name} has {len(values)} values, but {names[0]} has {len(fields[0])}. "
                 "Give each field one value per sample."
             )
-    count = len(fields[0])
-    return _arrange(names, fields, _record_names(count), specs), count if names is columns else None
 
 
 def _arrange(

@@ -15,16 +15,20 @@ import numpy as np
 from numpy.typing import NDArray
 
 from coterie.config.installed import require_package
+from coterie.config.table_spec import ColumnSpec
 from coterie.config.text_encoding import parse_legacy_text, parse_text
 from coterie.data.arrays import TensorSpec, fit_array
 from coterie.data.csv_table import SKIPPED_AS_EMPTY, TEXT_COLUMN, CsvTable, note_lines, parse_csv
 from coterie.data.images import IMAGES, list_images
-from coterie.data.json_samples import parse_json
+from coterie.data.json_samples import JsonSamples, parse_json
+from coterie.data.records import JSON_SUFFIXES, PARQUET, json_cells, read_records
+from coterie.data.table_encoding import known_values, read_columns, record_cells, unknown_categories
 from coterie.errors import JobError, quoted
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.event_text import join_some, printable
 
 Samples = dict[str, NDArray[Any]]
+RECORD_FILES = (".csv", ".tsv", ".txt", ".data", PARQUET, *JSON_SUFFIXES)
 
 
 @dataclass(frozen=True)
@@ -33,6 +37,8 @@ class FileReader:
 
     specs: Sequence[TensorSpec]
     columns: Sequence[str] = ()  # the table columns that the model reads, in its order
+    encoding: Sequence[ColumnSpec] = ()  # set for a table task, which has an input for each column
+    needs_text: bool = False  # whether records are accepted only if they have a column of text
 
     def read(self, path: Path) -> Samples:
         """Return a file's samples by input name, or raise `JobError` if they do not fit."""
@@ -48,12 +54,62 @@ class FileReader:
         }
         with reading(path):
             path.stat()
+            if self._reads_records:
+                return self._read_records(path)
             if (read := readers.get(path.suffix.lower())) is None:
                 raise JobError(
                     f"This type of file is not supported. Save it as {', '.join([*readers][:7])} "
                     "or an image."
                 )
             return read(path)
+
+    def read_request(self, content: Any) -> Samples:
+        """Return the samples in parsed JSON, as `read` does for a file."""
+        if self._reads_records:
+            return self._from_records(json_cells(JsonSamples(content), self.columns))[0]
+        return self._fit(*JsonSamples(content).inputs(self.specs, self.columns))
+
+    def cells(self, path: Path, column: str) -> list[str]:
+        """Return the text of another column, for the same rows that `read` returns."""
+        is_csv = path.suffix.lower() not in (PARQUET, *JSON_SUFFIXES)
+        with reading(path):
+            if not is_csv or self._reads_records:
+                names = dict.fromkeys([*self.columns, column] if is_csv else [column])
+                return read_records(path, [*names], known_values(self.encoding)).column(column)
+            texts = self._text_columns if self._content == "text" else ()
+
+            def parse(text: str) -> list[str]:
+                table = parse_csv(text, [*(texts or self.columns), column], texts)
+                return table.select([column]).column(column)
+
+            return parse_text(path.read_bytes(), "a table", parse)
+
+    @property
+    def _reads_records(self) -> bool:
+        return bool(self.encoding) or self._content == "record"
+
+    def _read_records(self, path: Path) -> Samples:
+        if path.suffix.lower() not in RECORD_FILES:
+            raise JobError(
+                "The model reads records by column name. Save them as CSV, Parquet or JSON."
+            )
+        table = read_records(path, self.columns, known_values(self.encoding), by_position=True)
+        samples, notes = self._from_records(table)
+        unknown = unknown_categories(table, self.encoding)
+        notes += [f"{text} The model reads other values as none of these." for text in unknown]
+        warn(path, [*table.notes, *notes])
+        return samples
+
+    def _from_records(self, table: CsvTable) -> tuple[Samples, list[str]]:
+        if self.encoding:
+            return read_columns(table, self.encoding)
+        cells, notes = record_cells(table, self.needs_text)
+        return {self.specs[0].name: cells}, notes
+
+    @property
+    def _text_columns(self) -> Sequence[str]:
+        names = [spec.name for spec in self.specs]
+        return self.columns or (names if len(names) > 1 else [TEXT_COLUMN])
 
     @property
     def _content(self) -> str:
@@ -117,8 +173,7 @@ class FileReader:
         ]
 
     def _read_text_table(self, path: Path) -> Samples:
-        names = [spec.name for spec in self.specs]
-        wanted = self.columns or (names if len(names) > 1 else [TEXT_COLUMN])
+        wanted = self._text_columns
 
         def parse(text: str) -> CsvTable:
             return parse_csv(text, wanted, texts=wanted).select(wanted)
@@ -127,7 +182,7 @@ class FileReader:
         rows = zip(table.line_numbers, table.rows, strict=True)
         empty = [line for line, row in rows if not all(map(str.strip, row))]
         warn(path, [*table.notes, *note_lines("The model is given an empty text", empty)])
-        if len(wanted) == len(names):
+        if len(wanted) == len(self.specs):
             return self._fit([*zip(*table.rows, strict=True)], len(table.rows))
         return self._fit([table.rows], len(table.rows))
 

@@ -218,12 +218,13 @@ def model_batching(
     if running is None and device_of(model.module).type == "meta":
         return Batching("it has no weights to test it with")
     running, trial = running or (lambda model: model), trial_for(model.module)
-    batching = establish_batching(running(model), trial)
-    if not batching.was_tried and model.has_steady_cost:
-        # A transform of numbers sees one sample at a time, so it is enough to try the module.
-        bare = replace(model, preprocessing=read_tensors(model.signature))
-        return establish_batching(running(bare), trial)
-    return batching
+    if not model.preprocessing.encoding and model.inputs[0].content != "record":
+        batching = establish_batching(running(model), trial)
+        if batching.was_tried or not model.has_steady_cost:
+            return batching
+    # Numbers and records are prepared one sample at a time, so it is enough to try the module.
+    bare = replace(model, preprocessing=read_tensors(model.signature))
+    return establish_batching(running(bare), trial)
 
 
 def generator_batching(generator: TextGenerator) -> Batching:

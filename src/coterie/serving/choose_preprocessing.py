@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from coterie.config.images_spec import ImagesSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.use_spec import UseSpec
 from coterie.data.arrays import TensorSpec
 from coterie.data.images import ImageTransform, convert_image, decode_image
@@ -31,7 +32,9 @@ from coterie.serving.preprocessing import (
     Preprocessing,
     SampleTransform,
     as_text,
+    encode_columns,
     read_tensors,
+    transform_records,
     transform_samples,
 )
 from coterie.serving.sentence_embeddings import SentenceEncoder, TextSettings
@@ -52,12 +55,16 @@ def choose_preprocessing(
     source: Source, module: nn.Module, signature: Signature, use: UseSpec
 ) -> Preprocessing:
     """Return the preprocessing that `use` specifies, or else that of the training data."""
+    if isinstance(source.spec, TableSpec):
+        return encode_columns(source.spec.columns)
     named = {each.name for each in signature.inputs}
     input_shape = signature.inputs[0].shape if signature.inputs else (-1,)
     modes: tuple[str, ...] = ()
     if use.transform is not None:
         assert use.raw_content is not None  # guaranteed by the validator of UseSpec
         transform, content = resolve_function(use.transform, source.root), use.raw_content
+        if content == "record" or (use.content is None and use.columns):
+            return transform_records(transform, use.columns or (), use.content is None)
         shape = (-1,) * len(input_shape) if use.columns is None else (len(use.columns),)
     elif isinstance(source.spec, ImagesSpec) and use.content in (None, "image"):
         transform, content, shape = functools.partial(prepare_image, spec=source.spec), "image", ()

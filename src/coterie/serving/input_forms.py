@@ -28,6 +28,15 @@ def input_forms(model: ServedModel) -> tuple[Form, ...]:
     return (model.inputs, *getattr(preprocessing, "other_inputs", ()))
 
 
+def reader_for(model: ServedModel, form: Form) -> FileReader:
+    """Return the reader for one form of a model's inputs."""
+    encoding = getattr(getattr(model, "preprocessing", None), "encoding", ())
+    # A typo in a table of numbers must be reported, and must not turn its rows into records.
+    return FileReader(
+        form, getattr(model, "columns", ()), encoding, needs_text=form != model.inputs
+    )
+
+
 def forms_named(forms: Sequence[Form], names: Collection[str]) -> Sequence[Form]:
     """Return the forms that have one of these inputs, or all forms if none has."""
     return [form for form in forms if any(spec.name in names for spec in form)] or forms
@@ -71,10 +80,9 @@ def _mentions(file: Path, name: str) -> bool:
 
 def read_files(paths: Sequence[Path], model: ServedModel) -> tuple[Samples, list[str]]:
     """Return the samples of all files in order, and the file of each unless one file was named."""
-    columns = getattr(model, "columns", ())
     files = [file for path in paths for file in expand_folder(path)]
     parts = read_in_any_form(
-        model, files, lambda form: [FileReader(form, columns).read(file) for file in files]
+        model, files, lambda form: [reader_for(model, form).read(file) for file in files]
     )
     for file, part in zip(files, parts, strict=True):
         for name, values in part.items():

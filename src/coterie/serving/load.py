@@ -18,6 +18,7 @@ from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import (
     AnySpec,
     ClustersSpec,
@@ -48,6 +49,7 @@ from coterie.tasks.network import MultiTaskNet
 from coterie.tasks.references import instantiate
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.samples import built
+from coterie.tasks.table_task import build_model
 from coterie.training.serialization import find_difference
 
 Weights = Mapping[str, Tensor]
@@ -83,6 +85,8 @@ def build_from_job(spec: AnySpec, root: str, weights: Weights, signature: Signat
                 return load_weights(_build_network(spec, root, weights), network)
             case ImagesSpec():
                 return load_weights(build_image_model(spec, root, is_pretrained=False), weights)
+            case TableSpec():
+                return load_weights(build_model(spec, root), weights)
             case ClustersSpec():
                 samples = _stand_in_samples(weights, signature)
                 return load_weights(instantiate(spec.model, root, samples), weights)

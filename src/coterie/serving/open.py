@@ -12,6 +12,7 @@ from typing import Any
 from torch import nn
 
 from coterie.config.images_spec import ImagesSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateTask, TaskSpec
 from coterie.config.use_spec import UseSpec
 from coterie.config.validation import validate
@@ -84,7 +85,7 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
         preprocessing,
         outputs,
         class_names=_class_names(trained, signature, use_spec),
-        columns=tuple(use_spec.columns or signature.columns),
+        columns=tuple(use_spec.columns or getattr(found.spec, "column_names", signature.columns)),
         logits=_logits(trained, outputs),
         metrics=trained.metrics,
     )
@@ -125,6 +126,11 @@ def _use_spec(spec: AnySpec | None, changes: Mapping[str, Any]) -> UseSpec:
     kept = getattr(spec, "use", None) or UseSpec()
     if not changes:
         return kept
+    if isinstance(spec, TableSpec) and (others := changes.keys() - {"classes"}):
+        raise JobError(
+            f"This model reads the columns that its job declares, so `{min(others)}` cannot be "
+            "changed. Remove it from --use."
+        )
     data = {**kept.model_dump(by_alias=True), **changes}
     return validate(UseSpec, data, "use", "use", "correct it")
 
@@ -165,7 +171,7 @@ def _logits(trained: TrainedModel, outputs: tuple[TensorSpec, ...]) -> frozenset
                 if isinstance(task, TaskSpec) and task.loss.call in CLASS_LOSSES
             }
             return frozenset(classes & with_class_loss)
-        case ImagesSpec():
+        case ImagesSpec() | TableSpec():
             return frozenset(classes)
         case TaskSpec() | SeparateTask() as spec if spec.loss.call in CLASS_LOSSES:
             return frozenset(classes)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -12,8 +12,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.utils.data import default_collate
 
-from coterie.data.arrays import TensorSpec
+from coterie.config.table_spec import ColumnSpec
+from coterie.data.arrays import TensorSpec, as_objects
 from coterie.data.images import decode_image
+from coterie.data.table_encoding import RECORD_INPUT, as_record, encode, input_specs
 from coterie.errors import JobError, quoted
 from coterie.runs.signature import Signature
 from coterie.serving.model import Arrays
@@ -31,6 +33,7 @@ class Preprocessing:
     prepare: Callable[[Arrays], Any]
     other_inputs: tuple[tuple[TensorSpec, ...], ...] = ()  # other forms that `prepare` accepts
     max_tokens: int | None = None  # the length to which texts are truncated
+    encoding: tuple[ColumnSpec, ...] = ()  # the columns of a table task
 
 
 def read_tensors(signature: Signature) -> Preprocessing:
@@ -78,17 +81,55 @@ def transform_samples(
         spec = TensorSpec(INPUT, "FP32", (-1, *shape))
 
     def prepare(inputs: Arrays) -> Any:
-        try:  # Decoded images are large, so only one is held at a time.
-            return collate([transform(decoders[content](raw)) for raw in inputs[INPUT]])
-        except JobError:
-            raise
-        except Exception as error:
-            raise JobError(
-                f"The transform failed on this input: {quoted(error)}. Correct the input, or name "
-                "another transform in task.use of the run's job.yaml."
-            ) from error
+        # Decoded images are large, so only one is held at a time.
+        return _transform_all(transform, map(decoders[content], inputs[INPUT]), collate)
 
     return Preprocessing((spec,), prepare)
+
+
+def _transform_all(
+    transform: SampleTransform, samples: Iterable[Any], collate: Callable[[list[Any]], Any]
+) -> Any:
+    try:
+        return collate([transform(sample) for sample in samples])
+    except JobError:
+        raise
+    except Exception as error:
+        raise JobError(
+            f"The transform failed on this input: {quoted(error)}. Correct the input, or name "
+            "another transform in task.use of the run's job.yaml."
+        ) from error
+
+
+def transform_records(
+    transform: SampleTransform, columns: Sequence[str], takes_numbers: bool
+) -> Preprocessing:
+    """Return preprocessing that passes each row of a table to a transform as a dictionary.
+
+    With `takes_numbers`, a table without text reaches the transform as tensors instead.
+    """
+    numbers = transform_samples(transform, "numbers", (len(columns),))
+    cells = (TensorSpec(RECORD_INPUT, "BYTES", (-1, len(columns)), "record"),)
+
+    def prepare(inputs: Arrays) -> Any:
+        if RECORD_INPUT not in inputs:
+            return numbers.prepare(inputs)
+        records = (as_record(map(as_text, row), columns) for row in inputs[RECORD_INPUT])
+        return _transform_all(transform, records, default_collate)
+
+    if takes_numbers:
+        return Preprocessing(numbers.inputs, prepare, (cells,))
+    return Preprocessing(cells, prepare)
+
+
+def encode_columns(columns: Sequence[ColumnSpec]) -> Preprocessing:
+    """Return the preprocessing of a table task, which has one input for each column."""
+
+    def prepare(inputs: Arrays) -> Tensor:
+        texts = {c.name: as_objects(map(as_text, inputs[c.name])) for c in columns if c.categories}
+        return torch.from_numpy(encode({**inputs, **texts}, columns))
+
+    return Preprocessing(input_specs(columns), prepare, encoding=tuple(columns))
 
 
 def as_tensor(array: NDArray[Any] | np.generic) -> Tensor:

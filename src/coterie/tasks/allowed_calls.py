@@ -21,7 +21,7 @@ COTERIE_MODULES = (
     *("coterie.tasks.clusters", "coterie.tasks.digits", "coterie.tasks.lightning"),
     *("coterie.tasks.optimizers", "coterie.tasks.outputs", "coterie.tasks.reinforcement"),
     *("coterie.tasks.environments.native", "coterie.tasks.multi_agent"),
-    *("coterie.tasks.views", "coterie.tasks.weighing"),
+    *("coterie.tasks.tabular", "coterie.tasks.views", "coterie.tasks.weighing"),
 )
 EVERY_MODULE = "*"
 

@@ -15,6 +15,7 @@ from coterie.config.fields import CallableRef
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.reinforcement_specs import ReinforcementSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import (
     BUDGETS,
     AnySpec,
@@ -44,6 +45,7 @@ from coterie.tasks.prototypes import Prototypes
 from coterie.tasks.references import instantiate, remedy_for, resolve, resolve_function
 from coterie.tasks.reinforcement.base import ReinforcementTask
 from coterie.tasks.supervised import Supervised
+from coterie.tasks.table_task import read_datasets, table_task
 from coterie.tasks.weighing import Balance, GradientConflictRule, LossWeighting
 
 T = TypeVar("T", bound=NamedTask)
@@ -92,7 +94,9 @@ def from_spec(
 
 
 def from_spec_on(name: str, spec: AnySpec, root: str, train: Any, test: Any) -> NamedTask:
-    """Build a supervised or autoencoder task on the given datasets instead of the job's."""
+    """Build a task that guests can train, on the given datasets instead of the job's."""
+    if isinstance(spec, TableSpec):
+        return table_task(name, spec, root, train, test)
     assert isinstance(spec, TaskSpec | AutoencoderSpec)
     return _build_on_datasets(name, spec, root, lambda ref: train if ref is spec.train else test)
 
@@ -101,6 +105,8 @@ def _build_task(name: str, spec: AnySpec, root: str) -> NamedTask:
     match spec:
         case MultiSpec():
             return _build_multitask(name, spec, root)
+        case TableSpec():
+            return table_task(name, spec, root, *read_datasets(spec, root))
         case ReinforcementSpec():
             return reinforcement_task(name, spec, root)
         case ImagesSpec():

@@ -7,6 +7,7 @@ tensor. The response has `predictions` or `outputs` in the same form.
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -16,10 +17,12 @@ import orjson
 
 from coterie.config.validation import quoted_value
 from coterie.data.arrays import TensorSpec
+from coterie.data.sample_files import FileReader
+from coterie.errors import JobError
 from coterie.serving.http.open_inference import check_shape
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import Array, array_from_json, json_from_array, parse_json
-from coterie.serving.input_forms import forms_named, input_forms, read_first
+from coterie.serving.input_forms import Form, forms_named, input_forms, read_first, reader_for
 from coterie.serving.model import Arrays, ServedModel
 from coterie.serving.rows import rows_first
 
@@ -68,8 +71,30 @@ def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
     read = _read_rows if is_by_row else _read_columns
     first = values[0] if is_by_row and isinstance(values, list) and values else values
     forms = forms_named(input_forms(model), first if isinstance(first, dict) else ())
-    inputs = read_first(forms, lambda form: read(values, form), Refusal)
-    return PredictRequest(inputs, is_by_row, signature)
+
+    def read_form(form: Form) -> dict[str, Array]:
+        reader = reader_for(model, form)
+        return _read_records(values, reader) if _are_records(first, reader) else read(values, form)
+
+    return PredictRequest(read_first(forms, read_form, Refusal), is_by_row, signature)
+
+
+def _are_records(first: Any, reader: FileReader) -> bool:
+    """Check whether a request holds a table's records, judging by its first instance."""
+    if reader.encoding:
+        return True
+    if isinstance(first, dict):
+        return bool(reader.columns) and first.keys().isdisjoint(
+            ["b64", *(s.name for s in reader.specs)]
+        )
+    return reader.specs[0].content == "record"
+
+
+def _read_records(values: Any, reader: FileReader) -> dict[str, Array]:
+    try:
+        return reader.read_request(values)
+    except JobError as error:
+        raise Refusal(400, re.sub("^The (file|table)", "The request", str(error))) from None
 
 
 def signature_outputs(model: ServedModel, signature: str) -> Sequence[TensorSpec]:

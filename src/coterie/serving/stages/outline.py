@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from coterie.agents.profiling.layer_costs import layer_names
 from coterie.config.images_spec import ImagesSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import SeparateTask, TaskSpec
 from coterie.errors import JobError
 from coterie.machine.torch_device import fork_random_state
@@ -27,6 +28,7 @@ from coterie.tasks.data_signature import INPUT
 from coterie.tasks.image_models import build_image_model
 from coterie.tasks.kinds import model_source
 from coterie.tasks.samples import built
+from coterie.tasks.table_task import build_model
 from coterie.training.pipeline_stages import split_model
 from coterie.world import Layer
 
@@ -110,6 +112,8 @@ def build_untrained(source: Source, model: str, device: str) -> nn.Module:
             return built_by_user(model, source).eval()
         if isinstance(source.spec, ImagesSpec):
             return build_image_model(source.spec, source.root, is_pretrained=False).eval()
+        if isinstance(source.spec, TableSpec):
+            return build_model(source.spec, source.root).eval()
         if isinstance(source.spec, TaskSpec | SeparateTask):
             return built("model", model_source(source.spec.model, source.root)).eval()
     raise JobError(

@@ -1,0 +1,72 @@
+"""Chooses the job for `coterie train FILE --label COLUMN`."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from coterie.config.installed import require_package
+from coterie.data.csv_table import find_columns
+from coterie.data.records import read_all_columns
+from coterie.data.sample_files import reading
+from coterie.data.table_fitting import HOLDOUT, FittedTable, fit_table
+from coterie.errors import JobError
+from coterie.runs.event_text import join_some
+
+MIN_STEPS, MIN_EPOCHS, MAX_EPOCHS = 2000, 10, 100
+
+
+def table_job(
+    path: Path, root: Path, label: str, ignored: Sequence[str], is_classification: bool | None
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the keys of a job in the folder `root`, and lines that describe the choices."""
+    require_package("sklearn", "training on a table", "tables")
+
+    def choose(names: Sequence[str]) -> list[str]:
+        if not label:
+            found = f"Its columns are {join_some(names, ', ')}." if names else "It has no header."
+            raise JobError(f"Name the column to predict with --label. {found}")
+        label_place, *others = find_columns(names, [label, *ignored])
+        if label_place in others:
+            raise JobError(f"The label {label} cannot be ignored. Remove it from --ignore.")
+        inputs = [n for place, n in enumerate(names) if n and place not in (label_place, *others)]
+        return [*inputs, names[label_place]]
+
+    with reading(path):
+        table = read_all_columns(path, [label] if label else [], choose)
+        fitted = fit_table(table, table.names[-1], is_classification)
+    file = path if path.is_absolute() else Path(os.path.relpath(path.absolute(), root.resolve()))
+    model = {"call": "coterie.tasks.tabular:network", "with": {"width": 128, "depth": 2}}
+    task = {"kind": "table", "train": file.as_posix(), "holdout": HOLDOUT, "model": model}
+    values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}
+    return values, [*_describe(fitted), *fitted.notes]
+
+
+def _training_keys(num_train: int) -> dict[str, Any]:
+    batch = min(256, max(16, 2 ** int(math.log2(max(1, num_train // 32)))))
+    epochs = math.ceil(MIN_STEPS * batch / num_train)
+    return {
+        "optimizer": {"call": "torch.optim:AdamW", "with": {"lr": 0.002, "weight_decay": 0.1}},
+        "batch": batch,
+        "until": {"epochs": min(MAX_EPOCHS, max(MIN_EPOCHS, epochs))},
+        "best": "test_loss",  # Accuracy on a small test set is too coarse to choose weights.
+    }
+
+
+def _describe(fitted: FittedTable) -> list[str]:
+    keys = fitted.keys
+    classes = keys.get("classes", ())
+    target = (
+        f"one of {len(classes)} classes ({join_some(classes, ', ')})" if classes else "a number"
+    )
+    lines = [
+        f"Predicting {keys['label']} as {target}, with {fitted.num_train:,} rows for training and "
+        f"{fitted.num_test:,} held out."
+    ]
+    for key, title in (("bins", "Numeric"), ("categories", "Categorical")):
+        if names := [column["name"] for column in keys["columns"] if key in column]:
+            lines.append(f"{title} columns ({len(names)}): {join_some(names, ', ')}.")
+    return lines
