@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from coterie.cli.data_job import TABLE_SUFFIXES, DataOptions, job_name
+from coterie.cli.option_groups import expand_options
 from coterie.cli.output import AsJson, Overrides, command_output
 from coterie.errors import JobError
 
@@ -38,17 +40,22 @@ TaskOption = Annotated[
         metavar="MODULE[:MODEL]",
         help="The module or file that defines `model`, `train_set` and `test_set`. Write "
         "`nets:Small` if the model has another name. The module is created if it does "
-        "not exist.",
+        "not exist. A CSV or Parquet table with `--label` needs no module.",
         show_default="my_task",
     ),
 ]
 
 
+@expand_options(DataOptions)
 def init(
-    path: Annotated[Path, typer.Argument(metavar="JOB.yaml", help="The job file to write.")] = Path(
-        "job.yaml"
-    ),
+    path: Annotated[
+        Path,
+        typer.Argument(
+            metavar="JOB.yaml|DATA", help="The job file to write, or the data to write it for."
+        ),
+    ] = Path("job.yaml"),
     task: TaskOption = "",
+    data_options: DataOptions = DataOptions(),
     kind: Annotated[
         InitKind,
         typer.Option(
@@ -73,17 +80,46 @@ def init(
     never overwritten.
 
         coterie init
+        coterie init people.csv --label income
         coterie init digits.yaml --task digits_task --set batch=128
         coterie init pole.yaml --kind reinforcement
     """
     with command_output(as_json) as write_output:
-        write = _write_agent if kind is InitKind.REINFORCEMENT else _write_supervised
-        job, text = write(path, task, overrides or (), schema)
+        data = _find_data(path, task, kind, data_options)
+        if data is None:
+            write = _write_agent if kind is InitKind.REINFORCEMENT else _write_supervised
+            job, text = write(path, task, overrides or (), schema)
+        else:
+            path = path if task else Path(f"{job_name(data)}.yaml")
+            job, text = _write_for_data(path, data, data_options, overrides or (), schema)
         job_data = job.model_dump(by_alias=True, mode="json")
         write_output(
             {"path": str(path), "job": job_data},
             [f"{text} Start training with: coterie train {path}"],
         )
+
+
+def _find_data(path: Path, task: str, kind: InitKind, options: DataOptions) -> Path | None:
+    """Return the data that the argument or `--task` names, or None for a task in Python."""
+    data = Path(task) if task else path
+    is_package = bool(task) and data.is_dir() and any(data.glob("*.py"))
+    if task and path.suffix.lower() in TABLE_SUFFIXES:
+        raise JobError(f"{path} is a table, so it needs no --task. Remove --task.")
+    if not options.is_data(data) or is_package:
+        return None
+    if kind is InitKind.REINFORCEMENT:
+        raise JobError(f"Reinforcement learning needs an environment, not {data}. Remove --kind.")
+    return data
+
+
+def _write_for_data(
+    path: Path, data: Path, options: DataOptions, overrides: Sequence[str], schema: str
+) -> tuple[Job, str]:
+    from coterie.config.template import write_values
+
+    values, lines = options.job_values(data, path.parent)
+    job = write_values(path, {"name": job_name(path), **values}, overrides, schema)
+    return job, "\n".join([*lines, f"Wrote {path}."])
 
 
 def _write_supervised(

@@ -105,7 +105,8 @@ class Federation(JobSection):
     """The precision in which guests receive the model in each round. The server keeps float32
     weights, and sends the final model exactly. To compress uploads, set the job's `strategy`."""
     label: str = "label"
-    """The column of the guests' tables that holds the target."""
+    """The column of the guests' tables that holds the target. A task of the kind `table` uses its
+    own `label` instead."""
     simulation: SimulatedGuests = SimulatedGuests()
     """The data, speeds and attacks of the guests that `coterie federate --simulate` creates."""
 
@@ -197,6 +198,15 @@ class Federation(JobSection):
                 "together. Set both or neither."
             )
         return self
+
+
+def check_label(federation: Federation, label: str) -> None:
+    """Raise JobError if a federation names another label than its table task does."""
+    if federation.label not in (Federation.model_fields["label"].default, label):
+        raise JobError(
+            f"`federation.label` is {federation.label}, but guests read the column {label}, which "
+            "`task.label` names. Remove `federation.label`."
+        )
 
 
 def with_owner_data(job: Mapping[str, Any]) -> Mapping[str, Any]:

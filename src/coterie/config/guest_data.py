@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Literal
 
 from pydantic import Field
 
 from coterie.config.fields import CallableRef, JobSection
+from coterie.config.table_spec import Name
 from coterie.config.validation import validate
 from coterie.config.yaml_io import read_mapping
 from coterie.errors import JobError
@@ -30,6 +31,13 @@ class GuestDataFile(JobSection):
     """The fraction of `train` that is held out if there is no `test`."""
     columns: dict[str, str] = Field(default_factory=dict)
     """A mapping from the federation's column names to yours, for the columns whose names differ."""
+    values: dict[str, dict[str, Name | None]] = Field(default_factory=dict)
+    """For each of the federation's columns, a mapping from your values to the federation's, such as
+    `{diagnosis: {M: malignant}}`. `null` marks a value as missing. Unless the task is of the kind
+    `table`, only the classes of the label can be mapped."""
+    decimal: Literal[".", ","] | None = None
+    """The decimal mark of your CSV files. It is needed if they have ambiguous numbers such as
+    `1,250`."""
     transform: CallableRef | None = None
     """A function that converts one row or image into the model's input. The default is the job's
     `task.use.transform`."""

@@ -17,6 +17,7 @@ from coterie.config.engine import Engine
 from coterie.config.federation import (
     FEDERATED_BUDGETS,
     Federation,
+    check_label,
     with_owner_data,
 )
 from coterie.config.fields import (
@@ -33,6 +34,7 @@ from coterie.config.overrides import with_overrides
 from coterie.config.privacy import Privacy, check_privacy
 from coterie.config.reinforcement_specs import with_learning_defaults
 from coterie.config.support import check_job
+from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import (
     BUDGETS,
     AnySpec,
@@ -360,6 +362,8 @@ class Job(JobSection):
             check_zero_priority(self.task, self.until)
         if self.privacy is not None and self.federation is not None:
             check_privacy(self.privacy, self.federation, self.until)
+        if isinstance(self.task, TableSpec) and self.federation is not None:
+            check_label(self.federation, self.task.label)
         budgets = FEDERATED_BUDGETS if self.federation else BUDGETS
         possible = (*budgets, *(self.task.scores if self.task else ()))
         unknown = [name for name in self.until if name not in possible]

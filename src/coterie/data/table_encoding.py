@@ -78,6 +78,24 @@ def category_indices(
     return np.array([indices[cell] for cell in cells], np.int64)
 
 
+def map_cells(cells: Sequence[str], mapping: Mapping[str, str | None]) -> list[str]:
+    """Replace the cells that `mapping` lists. None stands for an empty cell.
+
+    >>> map_cells(["m", "-999.0", "x"], {"M": "male", "-999": None})
+    ['male', '', 'x']
+    """
+    values, indices_S = [*mapping.values()], category_indices(cells, [*mapping])
+    return [c if n < 0 else values[n] or "" for c, n in zip(cells, indices_S, strict=True)]
+
+
+def map_values(table: CsvTable, mappings: Mapping[str, Mapping[str, str | None]]) -> CsvTable:
+    """Apply a mapping of values to each of these columns."""
+    if not mappings:
+        return table
+    columns = (map_cells(table.column(name), mappings.get(name, {})) for name in table.names)
+    return replace(table, rows=tuple(zip(*columns, strict=True)))
+
+
 def numbers_with_gaps(table: CsvTable, names: Sequence[str]) -> tuple[Columns, list[str]]:
     """Return the named columns as numbers with NaN for missing values, and warnings."""
     if not names:

@@ -9,6 +9,7 @@ from typing import Any
 from coterie.config.fields import CallableRef
 from coterie.config.job import dump_job
 from coterie.config.named_code import THIS_PROCESS
+from coterie.config.table_spec import TableSpec
 from coterie.errors import CheckpointError, JobError
 from coterie.federation.connection import FederationConnection
 from coterie.federation.frozen_weights import differing
@@ -119,7 +120,8 @@ class GuestRun:
         source = file.source(file.test or file.train)
         if not isinstance(source, CallableRef):
             source = CallableRef(call=f"{THIS_PROCESS}:Dataset")
-        task = job.task.model_copy(update={"train": source, "test": source})
+        own = {} if isinstance(job.task, TableSpec) else {"train": source, "test": source}
+        task = job.task.model_copy(update=own)
         write_job_file(self._folder, dump_job(job.model_copy(update={"task": task})))
         self._run.start(events.Run(batch=job.batch))
         self._run.log(events.ModelSignature(**self._data.terms.signature.model_dump()))

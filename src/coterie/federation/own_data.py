@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import torch
@@ -15,8 +15,12 @@ from torch.utils.data import TensorDataset
 from coterie.config.fields import CallableRef
 from coterie.config.guest_data import GuestDataFile
 from coterie.config.job import Job
-from coterie.data.datasets import ImageFiles, class_number, find_images, pixels, read_table
+from coterie.config.table_spec import TableSpec
+from coterie.data.csv_table import CsvTable
+from coterie.data.datasets import ImageFiles, class_number, find_images, pixels, read_adjusted_table
 from coterie.data.images import DEEP_MODES, ImageTransform
+from coterie.data.records import read_records
+from coterie.data.table_encoding import known_values, map_cells, map_values
 from coterie.errors import JobError, quoted
 from coterie.federation.owner import on_data
 from coterie.federation.splits import GuestData, hold_out
@@ -27,6 +31,9 @@ from coterie.tasks.base import NamedTask
 from coterie.tasks.data_signature import DATATYPES, describe_data
 from coterie.tasks.references import instantiate, resolve_function
 from coterie.tasks.samples import MapStyle, eval_mode, resolve_dataset
+from coterie.tasks.table_task import read_dataset
+
+MAPPING_REMEDY = "Map your values to these under `values` in your data file."
 
 
 @dataclass(frozen=True)
@@ -54,6 +61,9 @@ class OwnData:
 
     def _read(self, given: str | CallableRef) -> MapStyle:
         source = self.file.source(given)
+        self._check_mappings(source)
+        if isinstance(self.job.task, TableSpec):
+            return self._read_records(source, self.job.task)
         if isinstance(source, CallableRef):
             dataset = resolve_dataset(source.call, instantiate(source, self.file.root))
             samples: MapStyle = transformed(dataset, self._named_transform())
@@ -62,24 +72,78 @@ class OwnData:
             raise _needs_python(source, "a model with a single input")
         return self._read_images(source) if source.is_dir() else self._read_table(source)
 
-    def _read_table(self, path: Path) -> MapStyle:
+    @property
+    def _label(self) -> str:
         assert self.job.federation is not None
-        signature, own_names = self.terms.signature, self.file.columns
-        label = self.job.federation.label
-        if not signature.columns:
-            raise _needs_python(path, "column names in the job's `task.use`")
-        if unknown := own_names.keys() - {*signature.columns, label}:
+        task = self.job.task
+        return task.label if isinstance(task, TableSpec) else self.job.federation.label
+
+    def _check_mappings(self, source: Path | CallableRef) -> None:
+        """Refuse `values` that would have no effect."""
+        if isinstance(task := self.job.task, TableSpec):
+            names = [task.label, *task.column_names]
+        else:
+            names = (
+                [self._label] if isinstance(source, Path) and self.terms.signature.classes else []
+            )
+        if unknown := self.file.values.keys() - set(names):
+            possible = join_some(names, ", ") or "no column of this data"
+            raise JobError(
+                f"`values` has the key {min(unknown)}, but values can be mapped for {possible}. "
+                "Remove the key, or use the federation's name for the column."
+            )
+
+    def _own_names(self, columns: Sequence[str]) -> list[str]:
+        """Return the guest's names for the federation's columns, followed by that of the label."""
+        names = [*columns, self._label]
+        if unknown := self.file.columns.keys() - set(names):
             raise JobError(
                 f"`columns` has the key {min(unknown)}, which is not a column of the federation. "
-                f"Map the federation's names, such as {label}, to yours: THEIR NAME: YOUR NAME."
+                f"Map the federation's names, such as {names[-1]}, to yours: THEIR NAME: YOUR NAME."
             )
-        columns = [own_names.get(name, name) for name in signature.columns]
-        own_label = own_names.get(label, label) if self.terms.target else None
+        return [self.file.columns.get(name, name) for name in names]
+
+    def _read_records(self, source: Path | CallableRef, spec: TableSpec) -> MapStyle:
+        if not isinstance(source, Path) or source.is_dir() or self.file.transform:
+            raise JobError(
+                "This federation encodes the columns of a table itself. Name a CSV or Parquet "
+                "file, without a `transform`."
+            )
+        own_names, values = self._own_names(spec.column_names), self.file.values
+        known = [
+            *known_values(spec.columns, spec.classes),
+            *(v for m in values.values() for v in m),
+        ]
+
+        def read() -> CsvTable:
+            table = read_records(source, own_names, known).by_record(self.file.decimal or "")
+            return map_values(replace(table, names=(*spec.column_names, spec.label)), values)
+
+        return read_dataset(source, spec, read=read, remedy=MAPPING_REMEDY)
+
+    def _adjust(self, table: CsvTable) -> CsvTable:
+        """Apply the guest's settings to the table of a task with its own model inputs."""
+        table = replace(table, decimal=self.file.decimal or "")
+        if self.job.privacy is not None and self.job.privacy.protects_records:
+            table = table.by_record()
+        values = self.file.values.items()
+        return map_values(table, {self.file.columns.get(name, name): each for name, each in values})
+
+    def _read_table(self, path: Path) -> MapStyle:
+        signature, use = self.terms.signature, getattr(self.job.task, "use", None)
+        if not signature.columns:
+            raise _needs_python(path, "column names in the job's `task.use`")
+        if use is not None and use.content == "record":
+            raise _needs_python(path, "a task of the kind `table`, or one that reads only numbers")
+        *columns, label = self._own_names(signature.columns)
+        own_label = label if self.terms.target else None
         (spec,) = signature.inputs
         dtype = {name: dtype for dtype, name in DATATYPES.items()}.get(spec.datatype)
         transform = self._transform()
         raw_dtype = dtype if dtype is not None and transform is None else torch.float32
-        table = read_table(path, columns, own_label, signature.classes, dtype=raw_dtype)
+        table = read_adjusted_table(
+            path, columns, own_label, signature.classes, raw_dtype, self._adjust
+        )
         inputs, *labels = table.tensors
         if transform is not None:
             inputs = transform_rows(inputs, transform)
@@ -96,7 +160,8 @@ class OwnData:
         if self.terms.target is not None:
             if not signature.classes:
                 raise _needs_python(folder, "class names in the job's `task.use`")
-            names = [p.relative_to(folder).parts[0] for p in paths]
+            own_names = [path.relative_to(folder).parts[0] for path in paths]
+            names = map_cells(own_names, self.file.values.get(self._label, {}))
             place = f"the folders of {folder}"
             numbers = {n: class_number(n, signature.classes, place) for n in dict.fromkeys(names)}
             targets = self._as_targets(torch.tensor([numbers[name] for name in names]), folder)

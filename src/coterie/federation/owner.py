@@ -64,7 +64,7 @@ class OwnerAgent:
     def has_train_data(self) -> bool:
         """Whether the job names training data. If not, the test data stand in for them."""
         train, test = (getattr(self.job.task, role) for role in ("train", "test"))
-        return bool(train != test or train.call.startswith(THIS_PROCESS))
+        return bool(train != test or getattr(train, "call", "").startswith(THIS_PROCESS))
 
     def terms(self) -> Terms:
         """Return the terms that are offered to guests."""

@@ -83,6 +83,8 @@ class Terms(WireMessage):
             model = data["task"]["model"]
             data["task"] = {**data["task"], "train": model, "test": model}
             data["task"].pop("anomalies", None)
+            if data["task"].get("kind") == "table":
+                data["task"] |= {"train": "", "test": None}
             settings = {key: self.job["federation"][key] for key in _FEDERATION_KEYS}
             settings["download"] = self.job["federation"].get("download", "fp32")
         except (KeyError, TypeError) as error:

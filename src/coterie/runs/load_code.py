@@ -13,6 +13,7 @@ from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
 from coterie.config.reinforcement_specs import ReinforcementSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateSpec
 from coterie.runs.best_weights import all_scores, best_file, event_fields
 
@@ -47,7 +48,7 @@ def load_code(job: Job, weights: Path) -> list[str]:
     task, spec = _task_of(job, weights)
     if isinstance(spec, ReinforcementSpec):
         return _policy_code(spec, weights, task)
-    if isinstance(spec, LanguageModelSpec):
+    if isinstance(spec, LanguageModelSpec | TableSpec):
         return ["import coterie", f"model = coterie.load({_load_arguments(weights, task)})"]
     module, call = _model_call(job, spec)
     return [

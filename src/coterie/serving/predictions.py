@@ -180,6 +180,8 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
     test = getattr(source.spec, "test", None)
     if isinstance(test, CallableRef) and test.call.startswith(f"{THIS_PROCESS}:"):
         raise no_samples
+    if getattr(source.spec, "train", None) == "":  # A federated guest does not store its table.
+        raise no_samples
     task: Any
     if source.job is not None and source.job.federation is not None:
         task = federated_task(source.job.model_copy(update={"root": source.root}))
