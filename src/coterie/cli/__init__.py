@@ -22,6 +22,7 @@ from coterie.cli import (
     dashboard,
     deploy,
     evaluate,
+    finetune,
     init,
     inspect_run,
     join,
@@ -36,7 +37,7 @@ from coterie.machine.torch_import import request_huge_pages
 
 # The commands of each section of `coterie --help`, in the order in which they are listed.
 COMMANDS_BY_SECTION = {
-    "Train": ("demo", "init", "train", "run", "examples"),
+    "Train": ("demo", "init", "train", "finetune", "run", "examples"),
     "Use a trained model": ("predict", "serve", "export", "evaluate"),
     "Inspect runs": (
         "runs",
@@ -125,6 +126,7 @@ for command in (
     *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
     *(inspect_run.graph, inspect_run.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
+    finetune.finetune,
 ):
     app.command(rich_help_panel=SECTIONS[command.__name__])(command)
 app.command(rich_help_panel=SECTIONS["run"], context_settings=train.RUN_SETTINGS)(train.run)

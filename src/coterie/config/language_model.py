@@ -57,9 +57,10 @@ class LanguageModelSpec(JobSection):
     the SHA-256 of a folder's weights, so that it always loads the same base model."""
     train: Name
     """The file of conversations or texts."""
-    validation: Annotated[float, Field(strict=True, gt=0, lt=1)] | Name | None = None
+    validation: Annotated[float, Field(strict=True, ge=0, lt=1)] | Name | None = None
     """The fraction of `train` that is held out, or a file of validation examples. By default 5% of
-    the records are held out, but at most 200."""
+    the records are held out, but at most 200. With 0, the test loss is measured on training
+    examples."""
     max_length: Annotated[int, Field(strict=True, ge=2)] = 1024
     """The number of tokens after which an example is truncated. The model's context also limits
     it."""

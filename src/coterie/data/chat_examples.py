@@ -45,6 +45,11 @@ class ChatExamples:
     num_truncated: int
     sample: Chat  # the first held-out record, for comparing responses before and after training
 
+    @property
+    def num_tokens(self) -> int:
+        """The number of tokens in the training examples, including those of prompts."""
+        return sum(len(example["input_ids"]) for example in self.train)
+
 
 def load_examples(
     path: Path, tokenizer: Any, max_length: int, validation: float | Path | None = None

@@ -22,7 +22,7 @@ from coterie.errors import JobError, quoted
 from coterie.runs.event_text import join_some
 
 CONVERSATIONS = ("messages", "conversations", "conversation")
-PROMPTS = ("instruction", "prompt", "question", "user", "input")
+PROMPTS = ("instruction", "prompt", "question", "input", "user")
 CONTEXTS = ("input", "context")  # appended to the prompt
 RESPONSES = ("output", "completion", "answer", "response", "assistant")
 SYSTEM_PROMPTS = ("system", "system_prompt")

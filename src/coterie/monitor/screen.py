@@ -110,10 +110,15 @@ def speed(state: ScreenState) -> list[str]:
 
     >>> speed(ScreenState().after({"kind": "progress", "per_s": 900, "eta_s": 12}))
     ['900 samples/s', '12.0 s left']
+    >>> state = ScreenState().after({"kind": "signature", "tokens_per_sample": 60.5})
+    >>> speed(state.after({"kind": "progress", "per_s": 2}))
+    ['121 tokens/s']
     """
     progress = state.latest_event("progress")
     per_s, eta_s = number_of(progress, "per_s"), number_of(progress, "eta_s")
-    texts = [f"{format_number(per_s)} samples/s"] if per_s else []
+    num_tokens = number_of(state.latest_event("signature"), "tokens_per_sample")
+    unit = "tokens" if num_tokens else "samples"
+    texts = [f"{format_number(per_s * (num_tokens or 1))} {unit}/s"] if per_s else []
     if baseline := BASELINE_TEXTS.get(text_of(progress, "arm")):
         texts.append(baseline)
     if eta_s and "stopped" not in state.latest_events:

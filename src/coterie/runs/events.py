@@ -110,6 +110,8 @@ class ModelSignature(Record, kind="signature"):
     """The shape of a numeric sample before its transform."""
     is_chat: bool = OPTIONAL
     """Whether a language model is trained with a chat template."""
+    tokens_per_sample: float = OPTIONAL
+    """The mean number of tokens in a language model's training examples, or else 0."""
 
 
 class ModelLayout(Record, kind="layout"):

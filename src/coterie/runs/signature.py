@@ -46,6 +46,8 @@ class Signature(_Part):
     content: Literal["", "numbers", "text", "image"] = ""
     raw_shape: Shape = ()  # only for numbers
     is_chat: bool = False  # whether a language model was trained with a chat template
+    # The mean length of a language model's training examples, and 0 for other models.
+    tokens_per_sample: Annotated[float, Field(ge=0, allow_inf_nan=False)] = 0.0
 
 
 def read_signature(run: Path, task: str = "") -> Signature | None:

@@ -55,7 +55,11 @@ class LanguageModel:
             max_length(spec, root),
             Path(root, validation) if isinstance(validation, str) else validation,
         )
-        self.signature = Signature(inputs=TOKEN_INPUTS, is_chat=bool(tokenizer.chat_template))
+        self.signature = Signature(
+            inputs=TOKEN_INPUTS,
+            is_chat=bool(tokenizer.chat_template),
+            tokens_per_sample=self.examples.num_tokens / self.num_train,
+        )
 
     @property
     def args(self) -> Mapping[str, Any]:

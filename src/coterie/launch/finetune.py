@@ -1,0 +1,210 @@
+"""Chooses the defaults of `coterie finetune`, and generates its sample responses."""
+
+from __future__ import annotations
+
+import gc
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from coterie.config.job import Job, parse_job
+from coterie.config.language_model import LanguageModelSpec
+from coterie.config.overrides import with_overrides
+from coterie.data.base_model import locate
+from coterie.data.chat_examples import IGNORED, ChatExamples, load_examples
+from coterie.data.chat_template import PLAIN_TEMPLATE, render_prompt
+from coterie.data.chats import Chat
+from coterie.data.pretrained import load_config, load_tokenizer
+from coterie.errors import CoterieError, JobError
+from coterie.runs.find_run import EVENTS_FILE
+
+DEFAULT_BATCH = 8
+MIN_EPOCHS, MAX_EPOCHS, MIN_STEPS = 3, 10, 60
+# The schedule ends above zero, so that a run that is resumed with more epochs still learns.
+FINAL_LR_FACTOR = 0.1
+SAMPLE_TOKENS = 48
+TEXT_PROMPT_TOKENS = 24
+
+
+@dataclass(frozen=True)
+class Sample:
+    """A held-out prompt, and the response that the data gives to it."""
+
+    prompt: str
+    expected: str
+    prompt_ids: tuple[int, ...]
+
+    @classmethod
+    def of(cls, chat: Chat, tokenizer: Any) -> Sample:
+        """Take the first response of a conversation, or the continuation of a text."""
+        if chat.messages:
+            *before, response = chat.messages[: chat.responses[0] + 1]
+            ids = render_prompt(tokenizer, before, chat.tools)
+            return cls(before[-1]["content"], response["content"], tuple(ids))
+        ids = tokenizer(chat.text, verbose=False)["input_ids"]
+        length = min(TEXT_PROMPT_TOKENS, math.ceil(len(ids) / 2))
+        parts = (ids[:length], ids[length:])
+        prompt, expected = (tokenizer.decode(part, skip_special_tokens=True) for part in parts)
+        return cls(prompt, expected, tuple(ids[:length]))
+
+
+@dataclass(frozen=True)
+class FinetuningJob:
+    """The keys of a job file, and what was learned about the data while choosing them."""
+
+    values: dict[str, Any]
+    description: list[str]
+    notes: tuple[str, ...]
+    sample: Sample
+    tokenizer: Any
+
+
+def finetuning_job(name: str, task: Mapping[str, Any], overrides: Sequence[str]) -> FinetuningJob:
+    """Read the data, and complete a job with defaults that suit it, the model and the overrides."""
+    draft = with_overrides(_job_values(name, task, 1.0, {}, 1), overrides)
+    job = parse_job({**draft, "until": draft.get("until") or {"epochs": 1}}, "The job")
+    if not isinstance(spec := job.task, LanguageModelSpec):
+        raise JobError("coterie finetune trains only language models. Do not set `task.kind`.")
+    root = Path(job.root)
+    config, tokenizer = _open_model(spec, root)
+    max_length = _max_length(spec, config)
+    validation = root / spec.validation if isinstance(spec.validation, str) else spec.validation
+    data = load_examples(root / spec.train, tokenizer, max_length, validation)
+    steps_per_epoch = math.ceil(len(data.train) / job.batch)
+    until = job.until if draft.get("until") else {}
+    default = {} if until.keys() & {"epochs", "steps", "minutes"} else _epochs(steps_per_epoch)
+    limits = {**default, **until}
+    num_steps = min(limits.get("epochs", math.inf) * steps_per_epoch, limits.get("steps", math.inf))
+    lr = default_learning_rate(getattr(config, "hidden_size", None), spec.lora is not None)
+    values = _job_values(name, {**task, "max_length": max_length}, lr, default, num_steps)
+    description = _describe(data, max_length, tokenizer.chat_template == PLAIN_TEMPLATE)
+    return FinetuningJob(
+        values, description, data.notes, Sample.of(data.sample, tokenizer), tokenizer
+    )
+
+
+def _job_values(
+    name: str, task: Mapping[str, Any], lr: float, until: Mapping[str, int], num_steps: float
+) -> dict[str, Any]:
+    values = {
+        "name": name,
+        "task": {"kind": "language_model", **task},
+        "optimizer": {"call": "torch.optim:AdamW", "with": {"lr": lr, "weight_decay": 0.0}},
+    }
+    if math.isfinite(num_steps):
+        decay = {"start_factor": 1.0, "end_factor": FINAL_LR_FACTOR}
+        values["scheduler"] = {
+            "call": "torch.optim.lr_scheduler:LinearLR",
+            "with": {**decay, "total_iters": math.ceil(num_steps)},
+            "every": "step",
+        }
+    return {**values, "batch": DEFAULT_BATCH, "until": dict(until)}
+
+
+def _epochs(steps_per_epoch: int) -> dict[str, int]:
+    """Return the default limit. A small file needs more epochs to get enough steps.
+
+    >>> _epochs(1000), _epochs(12), _epochs(1)
+    ({'epochs': 3}, {'epochs': 5}, {'epochs': 10})
+    """
+    return {"epochs": min(max(MIN_EPOCHS, math.ceil(MIN_STEPS / steps_per_epoch)), MAX_EPOCHS)}
+
+
+def default_learning_rate(width: int | None, has_lora: bool) -> float:
+    """Return the customary rate for a model of width 4096, scaled up for narrower models.
+
+    >>> [default_learning_rate(width, has_lora=True) for width in (576, 2048, 4096, None)]
+    [0.001, 0.0004, 0.0002, 0.0002]
+    >>> default_learning_rate(4096, has_lora=False)
+    2e-05
+    """
+    rate = min(2e-4 * 4096 / (width or 4096), 1e-3)
+    return float(f"{rate if has_lora else rate / 10:.1g}")
+
+
+def _open_model(spec: LanguageModelSpec, root: Path) -> tuple[Any, Any]:
+    """Return the model's configuration and tokenizer, without loading its weights."""
+    path = root / spec.model
+    if path.is_file():
+        raise JobError(
+            f"{spec.model} is a file, but the model must be a folder or a name on the Hugging Face "
+            "Hub. The model comes first: coterie finetune MODEL DATA"
+        )
+    if (path / EVENTS_FILE).is_file():
+        raise JobError(
+            f"{spec.model} is a run, but fine-tuning starts from a model. Create one with: "
+            f"coterie export {spec.model} --to huggingface --merge"
+        )
+    source, revision = locate(spec, root)
+    config = load_config(source, revision, spec.trust_remote_code)
+    return config.get_text_config(), load_tokenizer(source, revision, spec.trust_remote_code)
+
+
+def _max_length(spec: LanguageModelSpec, config: Any) -> int:
+    context: int = getattr(config, "max_position_embeddings", None) or 0
+    if context <= 0:
+        return spec.max_length
+    if spec.max_length > context and "max_length" in spec.model_fields_set:
+        raise JobError(
+            f"The maximum length {spec.max_length} exceeds the model's context of {context} "
+            "tokens. Lower --max-length."
+        )
+    return min(spec.max_length, context)
+
+
+def _describe(data: ChatExamples, max_length: int, has_plain_template: bool) -> list[str]:
+    num_labels = sum(int((each["labels"][1:] != IGNORED).sum()) for each in data.train)
+    lines = [
+        f"Examples: {len(data.train):,} for training and {len(data.validation):,} for validation, "
+        f"{data.num_truncated:,} truncated to {max_length:,} tokens.",
+        f"An epoch has {data.num_tokens:,} tokens, of which {num_labels:,} count towards the loss.",
+    ]
+    if has_plain_template:
+        lines.append('The model has no chat template, so turns start with "User:" or "Assistant:".')
+    return lines
+
+
+def response_before(job: Job, prepared: FinetuningJob) -> str:
+    """Return the base model's response, and free its memory for training."""
+    from coterie.machine.torch_device import best_device
+    from coterie.tasks.language_model.model import load_base
+
+    assert isinstance(job.task, LanguageModelSpec)
+    model = load_base(job.task, job.root).to(best_device())
+    text = _respond(model, prepared)
+    del model
+    _free_memory()
+    return text
+
+
+def response_after(run_folder: Path, prepared: FinetuningJob) -> str:
+    """Return the response of the run's best weights, which `coterie chat` uses too."""
+    from coterie.machine.torch_device import best_device
+    from coterie.serving.load import load_trained
+    from coterie.serving.source import Source
+
+    _free_memory()
+    return _respond(load_trained(Source.find(run_folder), device=best_device()).module, prepared)
+
+
+def _respond(model: Any, prepared: FinetuningJob) -> str:
+    """Generate the start of a response with greedy decoding."""
+    from coterie.serving.generation.engine import Engine
+    from coterie.serving.generation.request import Request, Sampling
+
+    request = Request(prepared.sample.prompt_ids, Sampling(temperature=0), max_tokens=SAMPLE_TOKENS)
+    try:
+        outputs = list(Engine(model, prepared.tokenizer).stream(request))
+    except CoterieError as error:  # Training does not depend on the sample.
+        return f"(No response was generated. {error})"
+    ellipsis = " ..." if outputs[-1].finish_reason == "length" else ""
+    return "".join(output.text for output in outputs).strip() + ellipsis
+
+
+def _free_memory() -> None:
+    import torch
+
+    gc.collect()
+    torch.cuda.empty_cache()  # Agents in other processes cannot use what this one has cached.

@@ -1,0 +1,105 @@
+"""`coterie finetune` writes a job that follows its options, trains it, and shows a response."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from typer.testing import CliRunner
+
+from coterie.cli import app
+from coterie.config.job import load_job
+from tests.libraries.test_chat_examples import byte_tokenizer, transformers, write
+
+CONTEXT = 64
+
+
+@pytest.fixture(autouse=True)
+def base_model(tmp_path, monkeypatch):
+    """A base model without a chat template, and 41 records, of which the last is too long."""
+    monkeypatch.chdir(tmp_path)
+    tokenizer = byte_tokenizer(None)
+    tokenizer.save_pretrained("base")
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(
+        **sizes,
+        vocab_size=len(tokenizer),
+        num_hidden_layers=1,
+        max_position_embeddings=CONTEXT,
+        bos_token_id=None,
+        eos_token_id=tokenizer.eos_token_id,
+    )
+    transformers.LlamaForCausalLM(config).save_pretrained("base")
+    records = [{"question": f"{n}?", "answer": "Yup"} for n in range(40)]
+    write(tmp_path, *records, {"question": "long", "answer": "z" * CONTEXT})
+
+
+def finetune(*options: str, arguments: str = "base chats.jsonl"):
+    result = CliRunner().invoke(app, ["finetune", *arguments.split(), "--json", *options])
+    assert isinstance(result.exception, SystemExit | None), result.exception
+    return json.loads(result.stdout), result.stderr
+
+
+def test_a_base_model_learns_to_respond_and_to_stop():
+    summary, screen = finetune("--full", "--lr", "0.02", "--name", "yup", "--agents", "1")
+    sample = summary["sample"]
+    assert sample["after"] == sample["expected"] == "Yup" != sample["before"]
+    assert "39 for training and 2 for validation, 1 truncated to 64 tokens" in screen
+    assert screen.count("line 41") == 1
+    assert " tokens/s" in screen
+    assert f"coterie chat {Path('runs/yup')}" in screen
+
+
+def test_a_finished_lora_run_continues_with_more_steps():
+    first, _ = finetune("--steps", "2", "--agents", "1")
+    second, _ = finetune("--steps", "4", "--agents", "1", "--resume")
+    assert (first["steps"], second["steps"], second["folder"]) == (2, 4, first["folder"])
+    assert second["metrics"]["test_loss"] < first["metrics"]["test_loss"]
+
+
+@pytest.mark.parametrize(
+    ("options", "until", "num_decay_steps"),
+    [
+        ("", {"epochs": 10}, 50),
+        ("--batch 1", {"epochs": 3}, 117),
+        ("--set batch=1 --epochs 2", {"epochs": 2}, 78),
+        ("--steps 500", {"steps": 500}, 500),
+        ("--steps 500 --epochs 1", {"steps": 500, "epochs": 1}, 5),
+        ("--set until.minutes=5", {"minutes": 5}, None),
+    ],
+)
+def test_the_learning_rate_decays_until_the_first_limit(options, until, num_decay_steps):
+    job = load_job(finetune("--dry-run", *options.split())[0]["job"])
+    assert job.until == until
+    assert (job.scheduler and job.scheduler.kwargs["total_iters"]) == num_decay_steps
+    assert not Path("runs").exists()
+
+
+def test_options_reach_the_job_and_an_edited_job_is_kept():
+    Path("chats.yaml").write_text("mine")
+    options = "--lora 4 --lr 1e-5 --max-length 32 --validation 0.5 --trust-remote-code"
+    result, screen = finetune("--dry-run", *options.split())
+    job = load_job(result["job"])
+    assert (job.task.lora.rank, job.task.max_length, job.task.trust_remote_code) == (4, 32, True)
+    assert (job.optimizer.kwargs["lr"], job.task.validation) == (1e-5, 0.5)
+    assert "21 for training and 20 for validation" in screen
+    assert Path("chats.yaml").read_text() == "mine"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "problem"),
+    [
+        ("base chats.jsonl --full --lora 4", "cannot be combined"),
+        ("base chats.jsonl --max-length 65", "exceeds the model's context"),
+        ("base chats.jsonl --lr 0", "positive number"),
+        ("base chats.jsonl --validation 10", "fraction below 1"),
+        ("base missing.jsonl", "Cannot read missing.jsonl"),
+        ("chats.jsonl base", "The model comes first"),
+    ],
+)
+def test_bad_input_is_refused_before_anything_is_written(arguments, problem):
+    assert problem in finetune(arguments=arguments)[0]["error"]
+    assert sorted(path.name for path in Path().iterdir()) == ["base", "chats.jsonl"]
