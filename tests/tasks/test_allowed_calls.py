@@ -117,3 +117,25 @@ def test_all_names_in_the_manual_and_in_examples_are_allowed(tmp_path, module):
     assert len(names) > 10
     for name in names:
         check(tmp_path, module, name)
+
+
+@pytest.mark.parametrize(
+    ("keys", "remedy"),
+    [
+        ({"trust_remote_code": True}, "transformers_modules"),
+        ({"train": "data/../../notes.txt"}, "*"),
+        ({"validation": "/elsewhere/notes.txt"}, "*"),
+    ],
+)
+def test_a_language_model_gets_neither_its_own_code_nor_other_files(
+    tmp_path: Path, keys: dict[str, object], remedy: str
+) -> None:
+    def job(**keys: object) -> Job:
+        task = {"kind": "language_model", "model": "org/name", "train": "data/chats.jsonl", **keys}
+        common = {"optimizer": "torch.optim:SGD", "batch": 8, "until": {"epochs": 1.0}}
+        return Job(name="x", task=task, root=str(tmp_path), **common)
+
+    check_calls(job(), (), ())
+    with pytest.raises(JobError, match=f"--allow '?{re.escape(remedy)}"):
+        check_calls(job(**keys), (), ())
+    check_calls(job(**keys), (), (remedy,))

@@ -6,11 +6,14 @@ Without this check, whoever runs the coordinator could make an agent call any in
 from __future__ import annotations
 
 import functools
+import os
 from collections.abc import Collection
+from pathlib import Path
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from coterie.config.job import Job
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.user_code import called_names
 from coterie.errors import JobError
 from coterie.tasks.references import import_module
@@ -24,6 +27,7 @@ COTERIE_MODULES = (
     *("coterie.tasks.tabular", "coterie.tasks.views", "coterie.tasks.weighing"),
 )
 EVERY_MODULE = "*"
+REMOTE_CODE_MODULE = "transformers_modules"  # under which transformers imports a model's own code
 
 
 def check_calls(job: Job, shared_files: Collection[str], allowed: Collection[str]) -> None:
@@ -47,6 +51,8 @@ def check_calls(job: Job, shared_files: Collection[str], allowed: Collection[str
             f"The job runs the script {job.script.path!r:.80}, which is not among the files that "
             "both sides share. Do not join this run."
         )
+    if isinstance(job.task, LanguageModelSpec):
+        _check_language_model(job.task, job.root, allowed)
     known = _KnownModules(shared_files, (*TORCH_MODULES, *COTERIE_MODULES, *allowed))
     refused = {call: home for call in called_names(job) if (home := known.refused_in(call, job))}
     if refused:
@@ -55,6 +61,22 @@ def check_calls(job: Job, shared_files: Collection[str], allowed: Collection[str
             f"The job calls {', '.join(refused)}, which is not in the files that both sides share. "
             f"If you trust it, join with {options}"
         )
+
+
+def _check_language_model(spec: LanguageModelSpec, root: str, allowed: Collection[str]) -> None:
+    """Refuse a model's own code, and data files that the machine's owner has not offered."""
+    if spec.trust_remote_code and REMOTE_CODE_MODULE not in allowed:
+        raise JobError(
+            f"The job runs Python code that comes with the model {spec.model!r:.80}. If you trust "
+            f"it, join with --allow {REMOTE_CODE_MODULE}"
+        )
+    for file in (name for name in (spec.train, spec.validation) if isinstance(name, str)):
+        if not Path(os.path.normpath(Path(root, file))).is_relative_to(root):
+            raise JobError(
+                f"The job reads {file!r:.80}, which is outside {root}. Keep the data in the job's "
+                "folder, or join with a --root that contains it. If you trust the run, you can "
+                "also join with --allow '*'"
+            )
 
 
 class _KnownModules:
