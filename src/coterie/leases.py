@@ -9,17 +9,34 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from coterie.errors import CheckpointError, JobError
+
+if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
 
 MIN_MEMBER_SAMPLES = 2  # of a round, if another agent can give one or take one
 ABSORB_RATIO = 10  # a share this large takes one more sample in about the same time
 Span = tuple[int, int]  # positions start..stop, stop excluded
 PoolKey = tuple[int, str]  # the index of a part of an epoch, and an owner in it
 K = TypeVar("K", str, int, PoolKey)
+
+
+@lru_cache(maxsize=4)  # a returned lease keeps two epochs open at once
+def epoch_order(
+    num_train: int, seed: int, data_epoch: int, part_stops: tuple[int, ...] = ()
+) -> NDArray[np.int64]:
+    """Return the sample at each position of an epoch. Each part keeps its own samples."""
+    import numpy as np  # Most coordinators never need it.
+
+    order = np.random.default_rng([seed, data_epoch]).permutation(num_train)
+    if not part_stops:
+        return order
+    return order[np.argsort(np.searchsorted(part_stops, order, side="right"), kind="stable")]
 
 
 def count_positions(spans: Sequence[Span]) -> int:

@@ -226,6 +226,12 @@ def test_an_encoder_is_refused(root: Path, kind: str, message: str) -> None:
         LanguageModel("t", spec(), ".").build()
 
 
+def test_an_encoder_decoder_is_refused(root: Path) -> None:
+    tiny_models.t5().save_pretrained("base")
+    with pytest.raises(JobError, match="has an encoder and a decoder"):
+        LanguageModel("t", spec(), ".")
+
+
 def test_an_unknown_layer_is_refused(root: Path) -> None:
     with pytest.raises(JobError, match="names k_prj"):
         LanguageModel("t", spec(lora={"modules": ["q_proj", "k_prj"]}), ".").build()

@@ -139,6 +139,7 @@ class ModelLearner:
             sources=self.task.source_sizes if isinstance(self.task, MultiSourceTask) else (),
             signature=describe_data(self.task),
             data=self.setup.data_fingerprint,
+            sample_costs=self.task.sample_costs if isinstance(self.task, LanguageModel) else (),
         )
 
     @property

@@ -5,12 +5,11 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 
 import numpy as np
 from numpy.typing import NDArray
 
-from coterie.leases import Lease, Span
+from coterie.leases import Lease, Span, epoch_order
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.passes import Streamed, Transformed
 
@@ -33,7 +32,7 @@ class SampleOrder:
 
     def order(self, data_epoch: int, part_stops: tuple[int, ...] = ()) -> NDArray[np.int64]:
         """Return one epoch's shuffled indices. With `part_stops`, each part stays in place."""
-        return _order(self.num_train, self.seed, data_epoch, part_stops)
+        return epoch_order(self.num_train, self.seed, data_epoch, part_stops)
 
     def indices(
         self, data_epoch: int, spans: Sequence[Span], part_stops: tuple[int, ...] = ()
@@ -104,20 +103,10 @@ def sample_order_of(task: IndexedTask, seed: int) -> SampleOrder:
     return SampleOrder(task.num_train, seed)
 
 
-@lru_cache(maxsize=4)  # a returned lease keeps two epochs open at once
-def _order(
-    num_train: int, seed: int, data_epoch: int, part_stops: tuple[int, ...]
-) -> NDArray[np.int64]:
-    order = np.random.default_rng([seed, data_epoch]).permutation(num_train)
-    if not part_stops:
-        return order
-    return order[np.argsort(np.searchsorted(part_stops, order, side="right"), kind="stable")]
-
-
 def shuffle_fingerprint(seed: int) -> int:
     """Return a checksum that reveals if two machines shuffle differently, as numpy versions may.
 
     >>> shuffle_fingerprint(0) == shuffle_fingerprint(0) != shuffle_fingerprint(1)
     True
     """
-    return zlib.crc32(_order(NUM_FINGERPRINTED, seed, 0, ()).astype("<i8").tobytes())
+    return zlib.crc32(epoch_order(NUM_FINGERPRINTED, seed, 0, ()).astype("<i8").tobytes())

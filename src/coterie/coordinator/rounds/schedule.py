@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 
 from coterie.coordinator.decisions.measurements import NUM_AGREEING
 from coterie.coordinator.owners import parts_for_shares
+from coterie.coordinator.rounds.balance import balance_block
 from coterie.coordinator.state.agents import STUCK_ROUNDS
 from coterie.coordinator.state.run_report import log_ledger
 from coterie.coordinator.state.run_state import Run
@@ -119,9 +120,10 @@ def _lease(
     if ledger.has_unlogged_release:  # the log must show samples as free before they are leased
         log_ledger(run)
     batch, parts = common_batch(run), parts_for_shares(run, shares)
-    return ledger.lease_rounds(
+    block = ledger.lease_rounds(
         shares, num_steps, num_rounds, max_epochs(run), batch, parts, min_samples
     )
+    return block and balance_block(run, block)
 
 
 def is_next_block_due(run: Run, awaited_round: int) -> bool:

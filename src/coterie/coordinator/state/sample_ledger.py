@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
@@ -169,6 +169,16 @@ class SampleLedger:
             self.issued[first + offset] = RoundLeases(data_epoch, leases)
         self.next_round = first + len(rounds)
         return LeasedBlock(first, self.next_round - 1, data_epoch, spans, parts)
+
+    def reassign(self, block: LeasedBlock, rounds: Sequence[Mapping[str, Lease]]) -> LeasedBlock:
+        """Replace the leases of an unsent block by ones with the same samples and sizes.
+
+        The returned block lists its positions in the order from which `cut_block` gives these.
+        """
+        for number, leases in enumerate(rounds, start=block.first_round):
+            self.issued[number] = RoundLeases(block.data_epoch, leases)
+        spans = (span for leases in rounds for lease in leases.values() for span in lease.spans)
+        return replace(block, spans=tuple(spans))
 
     @property
     def next_epoch(self) -> int:

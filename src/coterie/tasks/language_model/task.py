@@ -33,6 +33,7 @@ from coterie.tasks.language_model.model import (
 from coterie.tasks.language_model.packing import count_labels
 from coterie.types import Batch
 
+MAX_COSTS = 1_000_000  # more would not fit into one message
 TOKEN_INPUTS = tuple(
     InputTensor(name=name, datatype="INT64", shape=(-1,))
     for name in ("input_ids", "attention_mask")
@@ -78,6 +79,12 @@ class LanguageModel:
         for example in self.examples.train:
             total.update(example["input_ids"].tobytes() + example["labels"].tobytes())
         return total.hexdigest()
+
+    @property
+    def sample_costs(self) -> tuple[int, ...]:
+        """The tokens of each example, by which steps are divided among agents."""
+        examples = self.examples.train if self.num_train <= MAX_COSTS else ()
+        return tuple(len(example["input_ids"]) for example in examples)
 
     @cached_property
     def dtype(self) -> torch.dtype:
@@ -153,8 +160,16 @@ class LanguageModel:
 
 
 def max_length(spec: LanguageModelSpec, root: str | Path) -> int:
-    """Return the job's `max_length`, or the model's context if that is shorter."""
+    """Return the job's `max_length`, or the model's context if that is shorter.
+
+    Raises JobError for an encoder-decoder model, of which transformers would load only one half.
+    """
     config = load_config(*locate(spec, root), trust_remote_code=spec.trust_remote_code)
+    if config.is_encoder_decoder:
+        raise JobError(
+            f"{spec.model} has an encoder and a decoder, but this task fine-tunes only causal "
+            "language models. Train it as a supervised task with the loss `coterie.own_loss`."
+        )
     context = getattr(config.get_text_config(), "max_position_embeddings", None) or 0
     return min(spec.max_length, context) if context > 0 else spec.max_length
 

@@ -118,6 +118,7 @@ class TaskReady(WireMessage):
     schedule_follows: Literal["nothing", "loss", "scores"] = "nothing"  # per epoch
     signature: Signature = Signature()  # stored for prediction, export and serving
     data: DataFingerprint | None = None  # set for a script's training data
+    sample_costs: tuple[Count, ...] = ()  # the relative work for each sample, if it varies
 
 
 class JobRefused(WireMessage):
