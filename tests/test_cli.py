@@ -132,7 +132,10 @@ def test_commands_and_their_options_are_frozen() -> None:
     }
     assert shown == {
         "init": ["path", "--task", "--kind", "--set", "--schema", "--json"],
-        "evaluate": ["run", "--episodes", "--render", "--seed", "--task", "--runs", "--json"],
+        "evaluate": [
+            *("run", "file", *MODEL, "--label", "--episodes", "--render", "--seed", "--task"),
+            *("--runs", "--json"),
+        ],
         "schema": ["file", "--json"],
         "demo": ["what", "--dashboard", "--runs", "--json", "--plain"],
         "plot": ["names", "--out", "--metric", "--runs", "--json"],
@@ -152,7 +155,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             "--json",
             "--plain",
         ],
-        "predict": ["source", "files", *MODEL, "--out", "--runs", "--json"],
+        "predict": ["source", "files", *MODEL, "--out", "--id", "--runs", "--json"],
         "export": ["source", "--to", *MODEL, "--out", "--runs", "--json"],
         "serve": [
             *("source", *MODEL, "--port", "--host", "--name", "--token-file", "--tls-cert"),

@@ -16,6 +16,7 @@ from PIL import Image
 from typer.testing import CliRunner
 
 import coterie
+from coterie.agents.welcome import describe_work
 from coterie.cli import app
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import parse_job
@@ -55,7 +56,7 @@ def run(*words, exit_code=0):
 def test_a_run_predicts_what_it_was_evaluated_on_without_its_data():
     write_images("photos")
     write_images("new", num=2, size=(30, 30))
-    run("train", "photos", "--epochs", "3")
+    assert 'coterie.load("runs/photos")' in run("train", "photos", "--epochs", "3").output
     task = from_spec("photos", coterie.load_job("photos.yaml").task, ".")
     with torch.no_grad():
         expected = coterie.load("photos")(torch.stack([task.test[0][0]]))[0]
@@ -63,6 +64,10 @@ def test_a_run_predicts_what_it_was_evaluated_on_without_its_data():
 
     rows = [*csv.DictReader(io.StringIO(run("predict", "photos", "new").stdout))]
     assert [row["prediction"] for row in rows] == ["007", "007", "no", "no"]
+    shutil.move("new/no/0.png", "new/007/wrong.png")
+    scores = json.loads(run("evaluate", "photos", "new", "--json").stdout)
+    assert (scores["accuracy"], scores["samples"]) == (0.75, 4)
+    assert scores["classes"]["no"] == {"precision": 0.5, "recall": 1.0, "samples": 1}
     outputs = json.loads(run("predict", "photos", "moved", "--json").stdout)["answers"]
     assert sum(np.allclose(each["output"], expected, atol=1e-6) for each in outputs) == 1
 
@@ -200,6 +205,12 @@ def test_an_edited_job_has_to_fit_its_folder(changes, message):
     values["task"] |= changes
     with pytest.raises(JobError, match=message):
         images_task("x", parse_job({"name": "x", **values}).task, ".")
+
+
+def test_a_joining_machine_is_told_which_folder_it_reads():
+    write_images("photos")
+    job = parse_job({"name": "x", **image_job(Path("photos"), "", Path())[0]})
+    assert "a small network on the images in photos" in describe_work(job)
 
 
 def test_the_model_option_is_refused_for_a_job_file():

@@ -20,6 +20,8 @@ from coterie.config.language_model import LanguageModelSpec
 from coterie.data import base_model
 from coterie.errors import CoterieError, JobError
 from coterie.launch.choose_trainer import launch
+from coterie.serving.load import load_trained
+from coterie.serving.source import Source
 from coterie.tasks.language_model import loss, task
 from coterie.tasks.language_model.attention import enable_packing, is_packed
 from coterie.tasks.language_model.packing import count_labels
@@ -170,6 +172,13 @@ def test_a_run_stores_only_its_adapter_and_resumes_exactly(root: Path) -> None:
     train(root, steps=5, resume=run)
     resumed, expected = (coterie.load(each, "latest")(TOKENS).logits for each in (run, whole))
     assert torch.equal(resumed, expected)
+
+
+def test_evaluate_gives_the_loss_of_the_runs_own_evaluation(root: Path) -> None:
+    folder = train(root, validation="chats.jsonl", max_length=6)
+    done = CliRunner().invoke(app, ["evaluate", str(folder), "chats.jsonl", "--json"])
+    own = load_trained(Source.find(folder)).metrics
+    assert json.loads(done.stdout)["test_loss"] == pytest.approx(own["test_loss"], rel=1e-5)
 
 
 def test_a_changed_base_model_is_refused(root: Path) -> None:

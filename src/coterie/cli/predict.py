@@ -29,6 +29,16 @@ InputFiles = Annotated[
 ]
 
 
+IdColumn = Annotated[
+    str,
+    typer.Option(
+        "--id",
+        metavar="COLUMN",
+        help="A column of the input to copy into the predictions, so that they can be joined.",
+    ),
+]
+
+
 @expand_options(ModelOptions)
 def predict(
     source: Source,
@@ -41,6 +51,7 @@ def predict(
             help="Write the predictions to a .csv, .json or .jsonl file instead of printing them.",
         ),
     ] = None,
+    id_column: IdColumn = "",
     runs: RunsFolder = DEFAULT_RUNS_FOLDER,
     as_json: AsJson = False,
 ) -> None:
@@ -49,6 +60,7 @@ def predict(
     The predictions are printed as CSV. With `--json`, they include all output values.
 
         coterie predict digits new.csv --out predictions.csv
+        coterie predict people new.csv --id customer
     """
     with command_output(as_json) as write_output:
         from coterie.serving.predictions import (
@@ -60,8 +72,10 @@ def predict(
 
         if out is not None:
             check_suffix(out)
+        if id_column and not files:
+            raise JobError("--id names a column of an input file, but none is given. Add the file.")
         is_table = not as_json if out is None else out.suffix.lower() == ".csv"
-        model, answers = _predict(source, files or [], options, out, runs, is_table)
+        model, answers = _predict(source, files or [], options, out, runs, is_table, id_column)
         if out is not None:
             num_answers = write_predictions(answers, out)
             write_output({"path": str(out), "samples": num_answers}, [f"Wrote {out}."])
@@ -79,11 +93,12 @@ def _predict(
     out: Path | None,
     runs: Path,
     is_table: bool,
+    id_column: str,
 ) -> tuple[OpenedModel, list[Prediction]]:
     """Return the model and its predictions. Raise JobError if `out` is one of the inputs."""
     from coterie.data.images import list_images
     from coterie.serving.input_forms import read_files
-    from coterie.serving.predictions import predict_files, predict_test_samples
+    from coterie.serving.predictions import predict_files, predict_test_samples, predict_with_ids
     from coterie.serving.source import Source as ModelSource
 
     outputs = [out] if out is not None else []
@@ -93,7 +108,9 @@ def _predict(
         model = options.open_model(source, runs)
         if is_table:  # A table has no fixed columns for the embeddings of tokens.
             model = getattr(model, "pooled", None) or model
-        if files:
+        if id_column:
+            answers = predict_with_ids(model, files, id_column)
+        elif files:
             answers = predict_files(model, *read_files(files, model), files[0])
         else:
             answers = list(predict_test_samples(model, source, runs))

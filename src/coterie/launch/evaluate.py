@@ -17,7 +17,6 @@ from coterie.errors import JobError
 from coterie.machine.torch_device import best_device
 from coterie.runs import checkpoint
 from coterie.runs.best_weights import best_file
-from coterie.runs.find_run import EVENTS_FILE
 from coterie.tasks.interference import Interference, interference
 from coterie.tasks.kinds import from_spec
 from coterie.tasks.multitask import MultiTask
@@ -45,8 +44,8 @@ class TrainedAgent:
         if not isinstance(spec, ReinforcementSpec):
             raise JobError(
                 "Only reinforcement learning runs can be evaluated on episodes, and this run is "
-                f"of kind {getattr(spec, 'kind', 'script')}. Its metrics are in "
-                f"{folder / EVENTS_FILE}."
+                f"of kind {getattr(spec, 'kind', 'script')}. Name labelled data to evaluate it on, "
+                "as in: coterie evaluate RUN FILE"
             )
         task = from_spec(name or job.name, spec.as_stored(), job.root)
         assert isinstance(task, ReinforcementTask)

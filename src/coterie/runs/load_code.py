@@ -9,6 +9,7 @@ from typing import Any
 
 from coterie.config.fields import CallableRef
 from coterie.config.hidden_secrets import hide_secrets, is_secret_key
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
 from coterie.config.named_code import THIS_PROCESS
@@ -48,7 +49,7 @@ def load_code(job: Job, weights: Path) -> list[str]:
     task, spec = _task_of(job, weights)
     if isinstance(spec, ReinforcementSpec):
         return _policy_code(spec, weights, task)
-    if isinstance(spec, LanguageModelSpec | TableSpec):
+    if isinstance(spec, ImagesSpec | LanguageModelSpec | TableSpec):
         return ["import coterie", f"model = coterie.load({_load_arguments(weights, task)})"]
     module, call = _model_call(job, spec)
     return [

@@ -22,6 +22,7 @@ from coterie.errors import JobError, quoted
 from coterie.runs.event_log import WARNING_PREFIX
 from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.class_predictions import PREDICTION, PROBABILITY, Prediction, describe_outputs
+from coterie.serving.extra_column import read_with_column
 from coterie.serving.model import Arrays, ServedModel
 from coterie.serving.open import OpenedModel
 from coterie.serving.preprocessing import read_tensors
@@ -84,6 +85,15 @@ def predict_files(
             file=sys.stderr,
         )
     return predictions
+
+
+def predict_with_ids(model: ServedModel, paths: Sequence[Path], column: str) -> list[Prediction]:
+    """Predict the rows of tables, and begin each prediction with the row's text in a column."""
+    inputs, files, ids = read_with_column(paths, model, column)
+    predictions = predict_files(model, inputs, files, paths[0])
+    if column in predictions[0] or column in dict(_cells(predictions[0])):
+        raise JobError(f"The predictions have their own column {column}. Rename the ID column.")
+    return [{column: id_, **each} for id_, each in zip(ids, predictions, strict=True)]
 
 
 def as_csv(predictions: Iterable[Prediction]) -> Iterator[str]:

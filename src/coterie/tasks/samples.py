@@ -120,7 +120,7 @@ class ScoreBatches:
             start = indices.stop
 
     def adapt(self, outputs: Any, num_samples: int) -> None:
-        """Choose the size of the next batch from the outputs for this one."""
+        """Choose the size of the next batch from the tensors of this one."""
         num_bytes = sum(part.nbytes for part in tree_leaves(outputs) if isinstance(part, Tensor))
         affordable = MAX_OUTPUT_BYTES * num_samples // max(1, num_bytes)
         self._size = max(1, min(SCORE_BATCH_SIZE, affordable))

@@ -274,7 +274,7 @@ class Supervised(DatasetTask):
         with eval_mode(model):
             for num, data in test:
                 loss, *outputs = self._evaluate_batch(model, data)
-                test.adapt(outputs, num)
+                test.adapt([data, outputs], num)  # Large inputs have large activations.
                 if weight := self.weight(model, Batch(data, num)):  # skip batches without labels
                     losses.append(keras_parts.total_loss(loss).item() * weight)
                     weights.append(weight)

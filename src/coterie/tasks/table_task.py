@@ -109,9 +109,3 @@ def _named(spec: TableSpec, inputs: Tensor, targets: Tensor) -> TensorDataset:
     dataset = TensorDataset(inputs, targets)
     vars(dataset).update(columns=spec.column_names, classes=spec.classes)  # for the signature
     return dataset
-
-
-def evaluate_file(spec: TableSpec, module: nn.Module, path: Path) -> tuple[dict[str, float], int]:
-    """Return a trained model's metrics on a labelled file, and the number of rows evaluated."""
-    rows = read_dataset(path, spec, is_training=False, remedy="Correct it, or remove its row.")
-    return table_task("table", spec, ".", rows, rows).score(module), len(rows)

@@ -1,0 +1,110 @@
+"""Computes the metrics that `coterie evaluate` reports for classes and for numbers.
+
+Legend of shape suffixes: S samples, K classes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+from scipy.special import log_softmax
+
+from coterie.config.task_specs import TEST_LOSS
+
+MAX_SHOWN_CLASSES = 30
+
+
+@dataclass(frozen=True)
+class ClassScores:
+    """How well one class is predicted. A ratio without any cases is None."""
+
+    precision: float | None
+    recall: float | None
+    samples: int
+
+
+@dataclass(frozen=True)
+class Scores:
+    """A model's metrics on a labelled file."""
+
+    metrics: Mapping[str, float]
+    counts: Mapping[str, int]  # of samples, and for a language model also of tokens
+    classes: Mapping[str, ClassScores] = field(default_factory=dict)
+
+    def describe(self) -> list[str]:
+        """Return the lines of a report. Of many classes, it lists those with the lowest recall."""
+        values = {name: f"{value:.5g}" for name, value in self.metrics.items()}
+        values |= {name: f"{count:,}" for name, count in self.counts.items()}
+        lines = [f"{name:<{max(map(len, values))}}  {text}" for name, text in values.items()]
+        shown = [*self.classes.items()]
+        if len(shown) > MAX_SHOWN_CLASSES:
+            shown.sort(key=lambda pair: 2 if pair[1].recall is None else pair[1].recall)
+        rows = [("class", "precision", "recall", "samples")] + [
+            (name, _ratio(each.precision), _ratio(each.recall), f"{each.samples:,}")
+            for name, each in shown[:MAX_SHOWN_CLASSES]
+        ]
+        width = max(len(row[0]) for row in rows)
+        if shown:
+            lines += ["", *(f"{a:<{width}}  {b:>9}  {c:>6}  {d:>7}" for a, b, c, d in rows)]
+        if len(shown) > MAX_SHOWN_CLASSES:
+            lines.append(f"These have the lowest recall. --json lists all {len(shown):,} classes.")
+        return lines
+
+
+def _ratio(value: float | None) -> str:
+    return "-" if value is None else f"{value:.3f}"
+
+
+def classification_scores(
+    outputs_SK: NDArray[Any], labels_S: NDArray[Any], classes: Sequence[str], are_logits: bool
+) -> Scores:
+    """Score the class with the largest output. Only logits have a loss.
+
+    >>> found = classification_scores(np.eye(2)[[0, 0, 1]], np.array([0, 1, 1]), "ab", False)
+    >>> found.metrics["balanced_accuracy"], found.classes["a"]
+    (0.75, ClassScores(precision=0.5, recall=1.0, samples=1))
+    """
+    from sklearn.metrics import accuracy_score, precision_recall_fscore_support
+
+    predicted_S = outputs_SK.argmax(axis=1)
+    occurring = np.union1d(labels_S, predicted_S)
+    precisions, recalls, _, counts = precision_recall_fscore_support(
+        labels_S, predicted_S, labels=occurring, zero_division=np.nan
+    )
+    metrics = {
+        "accuracy": float(accuracy_score(labels_S, predicted_S)),
+        "balanced_accuracy": float(np.nanmean(recalls)),
+    }
+    if are_logits:
+        log_probabilities_SK = log_softmax(outputs_SK.astype(np.float64), axis=1)
+        metrics[TEST_LOSS] = -float(log_probabilities_SK[range(len(labels_S)), labels_S].mean())
+    by_class = {
+        classes[number]: ClassScores(_or_none(precision), _or_none(recall), int(count))
+        for number, precision, recall, count in zip(
+            occurring, precisions, recalls, counts, strict=True
+        )
+    }
+    return Scores(metrics, {"samples": len(labels_S)}, by_class)
+
+
+def _or_none(value: float) -> float | None:
+    return None if np.isnan(value) else float(value)
+
+
+def regression_scores(outputs_S: NDArray[Any], labels_S: NDArray[Any]) -> Scores:
+    """Score predicted numbers. R² is left out if all labels are equal, because it is undefined.
+
+    >>> regression_scores(np.array([0.0, 3.0]), np.array([1.0, 2.0])).metrics
+    {'r2': -3.0, 'rmse': 1.0, 'mae': 1.0}
+    """
+    from sklearn.metrics import mean_absolute_error, r2_score, root_mean_squared_error
+
+    pair = labels_S.astype(np.float64), outputs_S.astype(np.float64)
+    metrics = {"r2": float(r2_score(*pair))} if np.ptp(labels_S) else {}
+    metrics["rmse"] = float(root_mean_squared_error(*pair))
+    metrics["mae"] = float(mean_absolute_error(*pair))
+    return Scores(metrics, {"samples": len(labels_S)})
