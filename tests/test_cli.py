@@ -118,6 +118,7 @@ def write_run(folder: Path, *events: dict[str, Any]) -> None:
 
 
 MODEL = ("--step", "--model", "--device", "--use")
+DATA = ("--label", "--ignore", "--objective", "--model")
 LEARN = ("--epochs", "--agents", "--speeds", "--strategy", "--name", "--seed", "--dashboard")
 
 
@@ -131,7 +132,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         if not command.hidden
     }
     assert shown == {
-        "init": ["path", "--task", "--kind", "--set", "--schema", "--json"],
+        "init": ["path", "--task", *DATA, "--kind", "--set", "--schema", "--json"],
         "evaluate": [
             *("run", "file", *MODEL, "--label", "--episodes", "--render", "--seed", "--task"),
             *("--runs", "--json"),
@@ -144,6 +145,7 @@ def test_commands_and_their_options_are_frozen() -> None:
         "runs": ["--runs", "--json"],
         "train": [
             "path",
+            *DATA,
             *LEARN,
             "--keys",
             "--continue",
@@ -156,7 +158,7 @@ def test_commands_and_their_options_are_frozen() -> None:
             "--plain",
         ],
         "predict": ["source", "files", *MODEL, "--out", "--id", "--runs", "--json"],
-        "export": ["source", "--to", *MODEL, "--out", "--runs", "--json"],
+        "export": ["source", "--to", *MODEL, "--out", "--runs", "--json", "--merge"],
         "serve": [
             *("source", *MODEL, "--port", "--host", "--name", "--token-file", "--tls-cert"),
             *("--tls-key", "--max-batch", "--max-body-mb", "--max-wait-s", "--replicas"),
