@@ -16,7 +16,7 @@ from coterie.data.table_fitting import HOLDOUT, FittedTable, fit_table
 from coterie.errors import JobError
 from coterie.runs.event_text import join_some
 
-MIN_STEPS, MIN_EPOCHS, MAX_EPOCHS = 2000, 10, 100
+MIN_STEPS, MIN_EPOCHS, MAX_EPOCHS = 1000, 10, 100
 
 
 def table_job(
