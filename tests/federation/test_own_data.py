@@ -4,6 +4,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from coterie.config.guest_data import GuestDataFile
+from coterie.config.privacy import Privacy
 from coterie.errors import JobError
 from coterie.federation.own_data import OwnData
 from coterie.federation.owner import OwnerAgent
@@ -81,3 +82,21 @@ def swapped():
 def test_a_data_set_with_classes_in_another_order_is_refused():
     with pytest.raises(JobError, match="classes dog, cat, but the federation has cat, dog"):
         load(pictures(classes=["cat", "dog"]), f"{__name__}:swapped")
+
+
+def test_a_guest_maps_its_labels_to_the_classes(table):
+    owners = pictures(columns=["mine", "b"], classes=["cat", "dog"])
+    assert load(owners, table, values={"label": {"1": "cat"}}) == [[[[[1, 2]]], 0]]
+    with pytest.raises(JobError, match="can be mapped for label"):
+        load(owners, table, values={"b": {"2": "3"}})
+
+
+def test_with_record_privacy_no_row_decides_how_another_is_read(tmp_path):
+    (path := tmp_path / "t.csv").write_text('a,b,label\n1.250,1,0\n"2,5",1,1\n')
+    owners = pictures(columns=["a", "b"])
+    assert load(owners, path)[0] == [[[[1250, 1]]], 0]
+    task = Supervised("t", nn.Sequential(nn.Flatten(), nn.Linear(2, 2)), owners, owners)
+    owner = OwnerAgent(small_job({"guests": 1}), task)
+    private = owner.job.model_copy(update={"privacy": Privacy(epsilon=8, unit="record")})
+    with pytest.raises(JobError, match=r"1\.250 in line 2, column a is ambiguous"):
+        OwnData(GuestDataFile(train=str(path)), owner.terms(), private).load()

@@ -90,8 +90,8 @@ def read_adjusted_table(
 
     with reading(path):
         if path.suffix.lower() == PARQUET:
-            numbers_SC, texts = _read_parquet(path, numeric, wanted[len(numeric) :])
-            tensors = as_tensors(numbers_SC, adjust(texts))
+            numbers_SC, texts = _read_parquet(path, numeric, wanted[len(numeric) :], adjust)
+            tensors = as_tensors(numbers_SC, texts)
         else:
             tensors = parse_legacy_text(path.read_bytes(), parse)
     dataset = TensorDataset(*tensors)
@@ -112,7 +112,7 @@ def _convert(
 
 
 def _read_parquet(
-    path: Path, numeric: Sequence[str], texts: Sequence[str]
+    path: Path, numeric: Sequence[str], texts: Sequence[str], adjust: Callable[[CsvTable], CsvTable]
 ) -> tuple[NDArray[Any], CsvTable]:
     """Return the numeric columns as an array, and the others as a table."""
     table = read_parquet(path, [*numeric, *texts])
@@ -122,10 +122,12 @@ def _read_parquet(
         if values_S.dtype.kind in "biuf" and np.isfinite(values_S).all():
             return values_S
         # This reads decimals and texts, or raises the error for a gap.
-        return parquet_cells(table.select([place]), [table.column_names[place]]).numbers()[:, 0]
+        cells = parquet_cells(table.select([place]), [table.column_names[place]])
+        return (adjust(cells) if "string" in str(table[place].type) else cells).numbers()[:, 0]
 
     numbers_SC = np.stack([numbers(place) for place in range(len(numeric))], axis=1)
-    return numbers_SC, parquet_cells(table.select(range(len(numeric), table.num_columns)), texts)
+    labels = parquet_cells(table.select(range(len(numeric), table.num_columns)), texts)
+    return numbers_SC, adjust(labels)
 
 
 def _classes_in(labels: CsvTable, classes: Sequence[str]) -> Tensor:

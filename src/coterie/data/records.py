@@ -27,7 +27,7 @@ def read_records(
     With `by_position`, a CSV file that has exactly these columns needs no header.
     """
     if path.suffix.lower() == PARQUET:
-        return parquet_cells(read_parquet(path, names), names)
+        return replace(parquet_cells(read_parquet(path, names), names), decimal=".")
     if path.suffix.lower() in JSON_SUFFIXES:
         is_lines = path.suffix.lower() == ".jsonl"
         return parse_text(
@@ -51,7 +51,8 @@ def read_all_columns(
     if path.suffix.lower() == PARQUET:
         table = read_parquet(path, None)
         names = choose(table.column_names)
-        return parquet_cells(table.select(find_columns(table.column_names, names)), names)
+        chosen = table.select(find_columns(table.column_names, names))
+        return replace(parquet_cells(chosen, names), decimal=".")
     if path.suffix.lower() in (*JSON_SUFFIXES, ".xlsx", ".xls", ".ods", ".gz", ".zip"):
         raise JobError("This type of file is not supported. Save the table as CSV or Parquet.")
 

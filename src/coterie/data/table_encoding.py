@@ -40,12 +40,12 @@ def spelling(name: str) -> str:
     with suppress(ValueError):
         if abs(number := float(name.replace(",", "."))) < 2**53:  # Longer codes would collide.
             return repr(number)
-    return unicodedata.normalize("NFC", " ".join(name.split()).casefold())
+    return unicodedata.normalize("NFKC", " ".join(name.split()).casefold())
 
 
 def is_blank(cell: str) -> bool:
     """Check whether a cell is empty or holds a marker for a missing value."""
-    return not cell.strip() or is_missing(cell)
+    return not cell.strip() or (is_missing(cell) and "inf" not in cell.lower())
 
 
 def lacks_label(cell: str) -> bool:
@@ -170,7 +170,7 @@ def encode(raw: Columns, columns: Iterable[ColumnSpec]) -> NDArray[np.float32]:
     for column in columns:
         if column.bins:
             edges, values_S = np.array(column.bins), np.asarray(raw[column.name], np.float64)
-            is_missing_S = ~np.isfinite(values_S)
+            is_missing_S = np.isnan(values_S)
             fill = (edges[0] + edges[-1]) / 2 if column.fill is None else column.fill
             values_S = np.where(is_missing_S, fill, values_S).clip(edges[0], edges[-1])
             features_SK = ((values_S[:, None] - edges[:-1]) / np.diff(edges)).clip(0, 1)

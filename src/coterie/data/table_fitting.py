@@ -34,7 +34,7 @@ MAX_FEATURES = 4000  # Wide tables get fewer bins and categories, to keep the jo
 MAX_COLUMNS = 4000
 MAX_CLASSES, MAX_NUMERIC_CLASSES = 1000, 20
 MAX_CATEGORY_CHARS = 100
-MIN_NUMERIC_SHARE = 0.9  # In such a column, the remaining words are taken for mistakes.
+MAX_WRONG_SHARE = 0.1  # Up to this share of words among numbers are taken for mistakes.
 CONSTANT = "they are constant or empty"
 _ID_NAME = re.compile(r"(?i:(.*[\W_])?(id|index)|__index_level_\d+__|unnamed: 0)|.*[a-z](Id|ID)")
 
@@ -58,7 +58,7 @@ def fit_table(table: CsvTable, label: str, is_classification: bool | None = None
         )
     notes: list[str] = []
     may_be_numeric = [name for name in table.names if name != label or not is_classification]
-    numeric = [name for name in may_be_numeric if _is_numeric(table, name, name == label)]
+    numeric = [name for name in may_be_numeric if _is_numeric(table, name, name == label, notes)]
     if is_classification is False and label not in numeric:
         numbers_with_gaps(table, [label])  # This raises the error for the first word.
         raise JobError(f"The column {label} has no values, so it cannot be learned. Check --label.")
@@ -80,22 +80,25 @@ def fit_table(table: CsvTable, label: str, is_classification: bool | None = None
     return FittedTable(keys, len(train_S), len(rows_S) - len(train_S), notes)
 
 
-def _is_numeric(table: CsvTable, name: str, is_label: bool) -> bool:
+def _is_numeric(table: CsvTable, name: str, is_label: bool, notes: list[str]) -> bool:
     """Check whether a column holds numbers, or raise JobError if it has a few words among many."""
     counts = Counter(table.column(name))
     is_absent = lacks_label if is_label and len(counts) <= MAX_NUMERIC_CLASSES else is_blank
     values = [cell for cell in counts if not is_absent(cell)]
     words = [cell for cell in values if not is_number(cell)]
     num_cells, num_words = (sum(counts[cell] for cell in each) for each in (values, words))
+    if not words or 2 * num_words >= num_cells:
+        return bool(values) and not words
+    line = table.line_numbers[table.column(name).index(words[0])]
+    found = f"{words[0].strip()!r:.60} in {table.row_word} {line}"
     has_many_numbers = len(values) - len(words) > MAX_NUMERIC_CLASSES
-    if words and has_many_numbers and num_words <= (1 - MIN_NUMERIC_SHARE) * num_cells:
-        line = table.line_numbers[table.column(name).index(words[0])]
+    if num_words == 1 or (has_many_numbers and num_words <= MAX_WRONG_SHARE * num_cells):
         raise JobError(
-            f"The column {name} holds numbers, but has {words[0].strip()!r:.60} in "
-            f"{table.row_word} {line}. Correct the value or leave the cell empty"
-            + ("." if is_label else ", or leave the column out with --ignore.")
+            f"The column {name} holds numbers, but has {found}. Correct the value or leave the "
+            "cell empty" + ("." if is_label else ", or leave the column out with --ignore.")
         )
-    return bool(values) and not words
+    notes.append(f"The column {name} is read as text, because it has values such as {found}.")
+    return False
 
 
 def _are_classes(values_S: NDArray[Any]) -> bool:
@@ -122,7 +125,9 @@ def _main_spellings(cells: Iterable[str], name: str, notes: list[str]) -> dict[s
 
 def _fit_classes(cells: Sequence[str], label: str, notes: list[str]) -> list[str]:
     labels = [cell for cell in cells if not lacks_label(cell)]
-    classes = sorted(set(_main_spellings(labels, label, notes).values()))
+    main = _main_spellings(labels, label, notes)
+    counts = Counter(main[cell] for cell in labels)
+    classes = sorted(counts)
     if len(classes) < 2:
         found = f"only the value {classes[0]!r:.60}" if classes else "no values"
         raise JobError(f"The column {label} has {found}, so it cannot be learned. Check --label.")
@@ -131,6 +136,10 @@ def _fit_classes(cells: Sequence[str], label: str, notes: list[str]) -> list[str
             f"The column {label} has {len(classes):,} different values in {len(labels):,} rows, "
             f"such as {classes[0]!r:.40}, which is too many for classes. Check --label. To predict "
             "a number, save it without a unit."
+        )
+    if rare := [f"{name!r:.40}" for name in classes if counts[name] == 1]:
+        notes.append(
+            f"Check the spelling of classes that occur only once: {join_some(rare, ', ')}."
         )
     return sorted(classes, key=float) if all(map(str.isdecimal, classes)) else classes
 

@@ -127,6 +127,7 @@ def describe_model(model: TorchModel, kind: str, file: str) -> dict[str, Any]:
         {"name": each.name, "datatype": each.datatype, "shape": list(each.shape)}
         for each in model.outputs
     ]
+    encoding = [column.model_dump(exclude_defaults=True) for column in model.preprocessing.encoding]
     return {
         "name": model.name,
         "version": model.version,
@@ -138,6 +139,7 @@ def describe_model(model: TorchModel, kind: str, file: str) -> dict[str, Any]:
         "columns": list(model.columns),
         "logits": sorted(model.logits),
         "metrics": dict(model.metrics),
+        **({"encoding": encoding} if encoding else {}),
     }
 
 

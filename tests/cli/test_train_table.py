@@ -1,0 +1,148 @@
+"""From a table to predictions, with the commands that a user types."""
+
+import contextlib
+import csv
+import json
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from typer.testing import CliRunner
+
+from coterie.cli import app
+from coterie.config.job import load_job
+from coterie.errors import JobError
+from coterie.serving.http.response import Refusal
+from coterie.serving.http.tf_serving import read_predict
+from coterie.serving.input_forms import read_files
+from coterie.serving.open import open_model
+from tests.support.served_run import make_run
+
+NEW = [{"job": "Nurse", "age": None, "id": 7}, {"job": "clerk", "age": "50", "id": 8}]
+
+
+def coterie(command, exit_code=0):
+    result = CliRunner().invoke(app, command.split(), catch_exceptions=False)
+    assert result.exit_code == exit_code, result.output
+    return result
+
+
+def respond(model, **body):
+    return model.predict(read_predict(json.dumps(body).encode(), model).inputs)["output"]
+
+
+@pytest.fixture(scope="module")
+def trained(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("tables")
+    rows = [(20 + n % 41, ("clerk", "nurse", "?")[n % 3]) for n in range(120)]
+    lines = [f"{a},{j},{'high' if j == 'nurse' else 'low'},{5e5 + 1000 * a}" for a, j in rows]
+    (folder / "people.csv").write_text("\n".join(["age,job,income,wealth", *lines]))
+    with contextlib.chdir(folder):
+        coterie("train people.csv --label Income --ignore wealth --epochs 8")
+    return folder
+
+
+@pytest.fixture
+def folder(trained, monkeypatch):
+    monkeypatch.chdir(trained)
+    return trained
+
+
+def test_files_and_requests_give_the_same_predictions(folder):
+    Path("new.csv").write_text("id;Job;age\n7;Nurse;\n8;clerk;50\n9;pilot;3\n")
+    result = coterie("predict people new.csv")
+    predictions = [row["prediction"] for row in csv.DictReader(result.stdout.splitlines())]
+    assert predictions[:2] == ["high", "low"]
+    assert "'pilot', first in line 4" in result.stderr
+    model = open_model("people")
+    assert not model.batching.obstacle
+    Path("new.json").write_text(json.dumps(NEW))
+    expected = model.predict(read_files([Path("new.csv")], model)[0])["output"][:2]
+    for found in (
+        model.predict(read_files([Path("new.json")], model)[0])["output"],
+        respond(model, instances=NEW),
+        respond(model, instances=[[None, "nurse"], [50, "clerk"]]),
+        respond(model, inputs={"age": [None, 50], "job": ["nurse", "clerk"]}),
+    ):
+        np.testing.assert_allclose(found, expected, atol=1e-5)
+
+
+def test_wrong_records_are_refused(folder):
+    model = open_model("people")
+    for record, error in (
+        ({"age": 3}, "no field job in record 2"),
+        ({"age": "old", "job": ""}, "'old' in record 2, column age"),
+        ({"age": [3], "job": ""}, "age in record 2 holds"),
+    ):
+        with pytest.raises(Refusal, match=error):
+            respond(model, instances=[NEW[0], record])
+
+
+def test_regression_predicts_in_the_unit_of_the_label(folder):
+    pyarrow = pytest.importorskip("pyarrow")
+    from pyarrow import csv, parquet
+
+    parquet.write_table(csv.read_csv("people.csv"), "wealth.parquet")
+    coterie("train wealth.parquet --label wealth --epochs 20")
+    parquet.write_table(pyarrow.table({"age": [25, 55], "job": [None] * 2}), "new.parquet")
+    assert "no column income" in coterie("predict wealth new.parquet", 2).stderr
+    records = [{"age": age, "job": "clerk", "income": "low"} for age in (25, 55)]
+    found = respond(open_model("wealth"), instances=records)
+    np.testing.assert_allclose(found, [[525_000], [555_000]], atol=5000)
+
+
+def test_an_edited_job_file_is_kept(folder):
+    words = [
+        *["train", "people.csv", "--label", "income", "--name", "mine"],
+        "--set",
+        "until={steps: 1}",
+    ]
+    for _ in range(2):
+        assert CliRunner().invoke(app, words).exit_code == 0
+    assert not Path("mine-2.yaml").exists()
+    Path("mine.yaml").write_text("# edited")
+    assert "mine-2.yaml" in CliRunner().invoke(app, words).stdout
+    assert Path("mine.yaml").read_text() == "# edited"
+
+
+def test_init_writes_a_job_that_finds_its_table(folder):
+    Path("jobs").mkdir()
+    coterie("init jobs/a.yaml --task people.csv --label income")
+    job = load_job("jobs/a.yaml")
+    assert Path(job.root, job.task.train).samefile("people.csv")
+    assert not Path("people").exists()
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        ("train people.csv", "Its columns are age, job, income, wealth"),
+        ("train people.csv --label incom", "no column incom"),
+        ("train people.csv --label income --resume", "from its job file"),
+        ("train people.csv --label job --objective regression", "'clerk' in line 2"),
+        ("train people.yaml --label income", "only to tables"),
+        ("init people.csv --label income", "already exists"),
+        ("init --task people.csv", "--label"),
+        ("predict people people.csv --use columns=[a]", "cannot be changed"),
+    ],
+)
+def test_mistakes_are_explained(folder, command, error):
+    assert error in coterie(command, 2).stderr
+
+
+def test_text_cells_reach_a_transform_and_numbers_stay_tensors(tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    run = make_run(tmp_path / "runs")
+    (tmp_path / "cell_transforms.py").write_text(
+        "import torch\ndef encode(row):\n    if torch.is_tensor(row): return -row\n"
+        "    return torch.tensor([row['age'] or 0.0, float(row['job'] == 'clerk')])"
+    )
+    model = open_model(run, use={"columns": ["age", "job"], "transform": "cell_transforms:encode"})
+    assert respond(model, instances=NEW).tolist() == [[0, 0], [100, 2]]
+    assert respond(model, instances=[{"job": 1, "age": 2}]).tolist() == [[-4, -2]]
+    (path := tmp_path / "new.csv").write_text("job,age\nclerk,3\n")
+    assert model.predict(read_files([path], model)[0])["output"].tolist() == [[6, 2]]
+    path.write_text("job,age\n1,3\n1,x\n")
+    with pytest.raises(JobError, match="'x' in line 3, column age"):
+        read_files([path], model)
