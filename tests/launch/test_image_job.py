@@ -136,9 +136,11 @@ def test_whatever_is_skipped_or_doubtful_is_reported(capsys):
         Path("photos", name).mkdir()
     shutil.copy("photos/seg_a/no/1.png", "photos/loose.png")
     Path("photos/seg_a/phone.heic").touch()
+    pages = [Image.new("L", (2, 2), level) for level in (0, 9)]
+    pages[0].save("photos/seg_a/stack.tif", save_all=True, append_images=pages[1:])
     assert task_keys()["classes"] == ["seg_a", "seg_b"]
     warnings = capsys.readouterr().err
-    for text in ("no subfolder: loose.png.", "no images: empty.", "seg_a/phone.heic"):
+    for text in ("no subfolder: loose.png.", "no images: empty.", "phone.heic", "stack.tif"):
         assert text in warnings
 
 

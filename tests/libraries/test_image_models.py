@@ -55,6 +55,14 @@ def test_a_run_has_the_models_preprocessing_and_predicts_without_its_weights(bas
     assert "photos/no/0.png,no," in run("predict", "photos", "photos").stdout
     run("export", "photos", "--to", "huggingface", "--out", "exported")
     assert transformers.AutoConfig.from_pretrained("exported").id2label == {0: "007", 1: "no"}
+    from_run, from_export = (
+        [
+            each["output"]
+            for each in json.loads(run("predict", name, "photos", "--json").stdout)["answers"]
+        ]
+        for name in ("photos", "exported")
+    )
+    torch.testing.assert_close(from_export, from_run, atol=1e-6, rtol=1e-4)
 
 
 def test_a_language_model_is_refused(base):

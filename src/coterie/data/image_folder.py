@@ -45,6 +45,7 @@ class ImageFacts:
     height: int
     width: int
     is_grey: bool
+    has_frames: bool
     digest: bytes
 
 
@@ -151,11 +152,20 @@ def _examine(path: Path) -> ImageFacts | str:
         return str(error)
     with Image.open(io.BytesIO(content)) as stored:  # The preview is smaller, but upright.
         scale = max(stored.size) / max(image.size)
+        # The further frames of a camera's JPEG file are only previews.
+        has_frames = getattr(stored, "is_animated", False) and stored.format != "MPO"
     height, width = round(scale * image.height), round(scale * image.width)
-    return ImageFacts(height, width, image.mode in GREY_MODES, _digest(content))
+    return ImageFacts(height, width, image.mode in GREY_MODES, has_frames, _digest(content))
 
 
-def note_copies(images: Sequence[LabelledImage], facts: Sequence[ImageFacts]) -> list[str]:
+def note_doubtful(images: Sequence[LabelledImage], facts: Sequence[ImageFacts]) -> list[str]:
+    """Return warnings about files with several images, and about copies."""
+    stacks = [image.name for image, each in zip(images, facts, strict=True) if each.has_frames]
+    note = f"Only the first of several images is read from {join_some(stacks, ', ')}."
+    return [*([note] if stacks else []), *_note_copies(images, facts)]
+
+
+def _note_copies(images: Sequence[LabelledImage], facts: Sequence[ImageFacts]) -> list[str]:
     """Warn about identical files, which make the held-out accuracy look better than it is."""
     first: dict[bytes, Path] = {}
     pairs = [

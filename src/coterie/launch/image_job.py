@@ -21,7 +21,7 @@ from coterie.data.image_folder import (
     find_splits,
     hold_out,
     list_labelled,
-    note_copies,
+    note_doubtful,
 )
 from coterie.data.sample_files import warn
 from coterie.errors import JobError
@@ -56,13 +56,12 @@ def image_job(folder: Path, model: str, root: Path) -> tuple[dict[str, Any], lis
     # The model comes first, because a wrong name should not wait for all images to be read.
     model_keys, optimizer = _choose_model(model, classes, root)
     facts = check_images([*train, *test])
-    warn(folder, note_copies([*train, *test], facts))
+    warn(folder, note_doubtful([*train, *test], facts))
     task |= {"classes": classes, **_fit(facts), **model_keys, "jitter": 0.1, "flip": False}
     [(label, num_largest)] = Counter(image.label for image in test).most_common(1)
-    height, width = task["size"]
     lines = [
         f"Found {len(classes):,} classes, with {len(train):,} images for training and "
-        f"{len(test):,} for evaluation. They are resized to {width} × {height} pixels.",
+        f"{len(test):,} for evaluation.",
         f"Always predicting {label} would have an accuracy of {num_largest / len(test):.3f}.",
     ]
     schedule = _schedule(len(train), "pretrained" in task)
@@ -106,20 +105,25 @@ def _choose_model(
     # Batch normalisation tolerates steps that would destroy the features of a transformer.
     lr = 5e-4 if any(isinstance(layer, BatchNorm) for layer in layers) else 2e-5
     name = _relative(Path(model), root) if Path(model).is_dir() else source
-    adamw = {"call": FINE_TUNING_ADAMW, "with": {"lr": lr, "head_lr": 3e-3}}
+    adamw = {"call": FINE_TUNING_ADAMW, "with": {"lr": lr, "head_lr": 1e-3}}
     return {"pretrained": name, **pretrained_input(source)}, adamw
 
 
 def _fit(facts: Sequence[ImageFacts]) -> dict[str, Any]:
-    """Return the usual size of the images, reduced if it is large, and their channels.
+    """Return the usual size of the images, reduced if it is large, and their normalisation.
 
-    >>> _fit([ImageFacts(3000, 4000, False, b"")])
-    {'size': [48, 64], 'channels': 3}
+    >>> _fit([ImageFacts(3000, 4000, False, False, b"")])
+    {'size': [48, 64], 'channels': 3, 'mean': [0.5], 'std': [0.5]}
     """
     size = [statistics.median_low(getattr(f, side) for f in facts) for side in ("height", "width")]
     scale = min(1.0, MAX_SIDE_PIXELS / max(size))
     channels = 1 if all(each.is_grey for each in facts) else 3
-    return {"size": [max(1, round(scale * side)) for side in size], "channels": channels}
+    return {
+        "size": [max(1, round(scale * side)) for side in size],
+        "channels": channels,
+        "mean": [0.5],
+        "std": [0.5],
+    }
 
 
 def _schedule(num_train: int, is_pretrained: bool) -> dict[str, Any]:

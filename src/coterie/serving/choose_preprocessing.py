@@ -66,7 +66,9 @@ def choose_preprocessing(
         if content == "record" or (use.content is None and use.columns):
             return transform_records(transform, use.columns or (), use.content is None)
         shape = (-1,) * len(input_shape) if use.columns is None else (len(use.columns),)
-    elif isinstance(source.spec, ImagesSpec) and use.content in (None, "image"):
+    elif (
+        isinstance(source.spec, ImagesSpec) and use.content in (None, "image") and not use.tokenizer
+    ):
         transform, content, shape = functools.partial(prepare_image, spec=source.spec), "image", ()
         if use.image_mode is None:  # It reads every mode itself.
             return transform_samples(transform, "image")

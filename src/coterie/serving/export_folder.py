@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import shutil
 from contextlib import suppress
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import fork_random_state
@@ -23,6 +25,7 @@ from coterie.serving.predictions import writing
 from coterie.serving.sentence_embeddings import sentence_files
 from coterie.serving.source import HUGGINGFACE_FILE
 from coterie.tasks.huggingface import base_model
+from coterie.tasks.images import processor_config
 from coterie.tasks.samples import device_of
 
 ADAPTER_FILE = "adapter_config.json"
@@ -154,7 +157,10 @@ def _check_reopened(module: Any, folder: str) -> None:
 
 
 def _save_processing(trained: TrainedModel, folder: Path) -> None:
-    """Copy the image processor and the pooling modules from the model's original folder."""
+    """Write a run's image processor, or copy a folder's processor and pooling modules."""
+    if isinstance(spec := trained.source.spec, ImagesSpec):
+        settings = json.dumps(processor_config(spec), indent=2)
+        (folder / "preprocessor_config.json").write_text(settings, encoding="utf-8")
     if not trained.source.is_huggingface:
         return
     source = trained.source.path

@@ -38,13 +38,29 @@ def prepare_image(image: Any, spec: ImagesSpec) -> Tensor:
     return _normalize(_resize(image, spec), spec)
 
 
+def processor_config(spec: ImagesSpec) -> dict[str, Any]:
+    """Return the settings of a transformers image processor that does what `prepare_image` does.
+
+    They differ only for transparent and 16-bit images, which that processor does not convert.
+    """
+    channels, height, width = spec.shape
+    return {
+        "image_processor_type": "ViTImageProcessor",  # It resizes without cropping.
+        "size": {"height": height, "width": width},
+        "resample": 3,  # bicubic
+        "do_convert_rgb": channels == 3,
+        "image_mean": spec.mean * (channels // len(spec.mean)),
+        "image_std": spec.std * (channels // len(spec.std)),
+    }
+
+
 def _resize(image: Any, spec: ImagesSpec) -> Tensor:
     """Return the bytes of the whole image at the model's size. A crop could lose the subject."""
     from PIL import Image
 
     channels, height, width = spec.shape
     image = convert_image(on_white(image), "L" if channels == 1 else "RGB")
-    image = image.resize((width, height), Image.Resampling.BICUBIC, reducing_gap=3.0)
+    image = image.resize((width, height), Image.Resampling.BICUBIC)
     return torch.from_numpy(np.atleast_3d(np.array(image))).permute(2, 0, 1).contiguous()
 
 
