@@ -122,7 +122,7 @@ def _check_message(message: object, name: str) -> dict[str, Any]:
     if calls := checked.pop("tool_calls", None):
         listed = calls if isinstance(calls, list) else [calls]
         checked["tool_calls"] = [_check_call(call, name) for call in listed]
-    elif "content" not in checked and role != "assistant":
+    elif "content" not in checked:
         raise JobError(f"{name} has no `content`. Add it.")
     return {**checked, "role": role, "content": _content(checked.get("content", ""), name)}
 

@@ -246,8 +246,13 @@ def _read_records(path: Path) -> tuple[Records, list[str]]:
         return _parquet_records(path), []
     if suffix not in parsers:
         raise JobError("Use a .jsonl, .json, .csv, .tsv, .parquet or .txt file as the data.")
-    parse = parsers[suffix]
-    return parse_text(path.read_bytes(), "the data", lambda t: parse(re.sub("\r\n?", "\n", t)))
+
+    def parse(text: str) -> tuple[Records, list[str]]:
+        if not text.strip():
+            raise JobError("The file is empty. Check its path.")
+        return parsers[suffix](re.sub("\r\n?", "\n", text))
+
+    return parse_text(path.read_bytes(), "the data", parse)
 
 
 def _json_records(text: str, is_lines: bool) -> Records:
