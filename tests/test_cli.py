@@ -137,6 +137,11 @@ def test_commands_and_their_options_are_frozen() -> None:
             *("run", "file", *MODEL, "--label", "--episodes", "--render", "--seed", "--task"),
             *("--runs", "--json"),
         ],
+        "finetune": [
+            *("model", "data", *LEARN, "--steps", "--lora", "--full", "--batch", "--lr"),
+            *("--max-length", "--validation", "--trust-remote-code", "--dry-run", "--set"),
+            *("--resume", "--resume-from", "--runs", "--json", "--plain"),
+        ],
         "schema": ["file", "--json"],
         "demo": ["what", "--dashboard", "--runs", "--json", "--plain"],
         "plot": ["names", "--out", "--metric", "--runs", "--json"],
