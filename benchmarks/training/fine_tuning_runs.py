@@ -99,8 +99,8 @@ def run_peer(cell: Cell, options: Sequence[str], is_enough: Callable[[Log], bool
         raise _failure(f"{options[0]} failed or took over {cell.timeout_s:g} s.", folder)
 
 
-def our_job(cell: Cell, target: float, address: str) -> dict[str, Any]:
-    """Build the example's job with the benchmark's data, and one agent beside the coordinator."""
+def our_job(cell: Cell, target: float) -> dict[str, Any]:
+    """Build the example's job with the benchmark's data."""
     example = load_job(EXAMPLE / JOB_FILES[cell.workload])
     parts = {"model": "model", "train": "train_set", "test": "test_set"}
     task: dict[str, Any] = {
@@ -114,21 +114,27 @@ def our_job(cell: Cell, target: float, address: str) -> dict[str, Any]:
     task["metrics"] = {"likelihood": "benchmarks.training.fine_tuning_task:likelihood"}
     return {
         **example.model_dump(by_alias=True, mode="json", include={"optimizer", "batch"}),
-        "name": "run",
         "task": task,
         "seed": cell.seed,
         "until": {"likelihood": math.exp(-target), "epochs": MAX_EPOCHS},
-        "agents": {"local": 1, "remote": len(CORES) - 1, "join_timeout_s": 180.0},
-        "listen": f"{address}:0",
         "root": str(ROOT),
     }
 
 
 def run_ours(cell: Cell, target: float) -> tuple[Log, Meter]:
     """Run Coterie with `auto` until the target or the timeout, and return its events and meter."""
-    with _hosts(cell, len(CORES)) as (bed, folder), Meter(bed).running() as meter:
-        job = our_job(cell, target, bed.address_of("h0"))
-        (folder / "job.yaml").write_text(yaml.safe_dump(job))
+    return run_job(cell, our_job(cell, target), len(CORES))
+
+
+def run_job(cell: Cell, job: Mapping[str, Any], num_hosts: int) -> tuple[Log, Meter]:
+    """Run a job on the fastest hosts, with one agent beside the coordinator."""
+    with _hosts(cell, num_hosts) as (bed, folder), Meter(bed).running() as meter:
+        placement = {
+            "name": "run",
+            "agents": {"local": 1, "remote": num_hosts - 1, "join_timeout_s": 180.0},
+            "listen": f"{bed.address_of('h0')}:0",
+        }
+        (folder / "job.yaml").write_text(yaml.safe_dump({**job, **placement}))
         _grant_cores(bed, "h0")
         training = ["train", str(folder / "job.yaml"), "--runs", str(folder), "--plain"]
         host, events = _start(bed, "h0", training, folder), []
@@ -138,18 +144,18 @@ def run_ours(cell: Cell, target: float) -> tuple[Log, Meter]:
             until=lambda: host.poll() is not None or time.monotonic() > limit_s,
         ):
             events.append(event)
-            _react(bed, folder, event)
+            _react(bed, folder, job["root"], event)
         if host.poll() or not any(event["kind"] == "decision" for event in events):
             raise _failure("Coterie failed to train.", folder)
         return events, meter
 
 
-def _react(bed: Bed, folder: Path, event: Mapping[str, Any]) -> None:
+def _react(bed: Bed, folder: Path, root: str, event: Mapping[str, Any]) -> None:
     """Start the other agents once the run listens, and apply each quota once its agent is ready."""
-    if event["kind"] == "run":
+    if event["kind"] == "run" and len(bed.hosts) > 1:
         joining = ["join", event["endpoint"], "--key", str(folder / "run" / "join.key")]
-        for name in list(CORES)[1:]:
-            options = ["--root", str(ROOT), "--name", name, "--threads", "1"]
+        for name in list(bed.hosts)[1:]:
+            options = ["--root", root, "--name", name, "--threads", "1"]
             _start(bed, name, [*joining, *options], folder)
     elif event["kind"] == "agent" and event["state"] == "ready" and event["member"] in CORES:
         _grant_cores(bed, event["member"])
