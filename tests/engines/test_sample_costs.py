@@ -14,10 +14,7 @@ COSTS = tuple(1 + n * n % 97 for n in range(NUM_TRAIN))
 
 
 def report_costs(monkeypatch: pytest.MonkeyPatch) -> None:
-    ready = ModelLearner.ready
-    monkeypatch.setattr(
-        ModelLearner, "ready", lambda self: ready(self).model_copy(update={"sample_costs": COSTS})
-    )
+    monkeypatch.setattr(ModelLearner, "sample_costs", COSTS)
 
 
 def waiting_time(run: Played) -> float:

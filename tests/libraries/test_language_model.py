@@ -221,8 +221,19 @@ def test_an_export_gives_the_outputs_of_the_run(root: Path, lora: int | None) ->
         return
     assert not Path("tuned-merged/adapter_config.json").exists()
     torch.testing.assert_close(load("tuned-merged")(TOKENS).logits, expected, rtol=0, atol=1e-4)
+    again = ["export", "tuned-huggingface", "--to", "huggingface", "--merge", "--out", "again"]
+    assert CliRunner().invoke(app, again).exit_code == 0
+    torch.testing.assert_close(load("again")(TOKENS).logits, expected, rtol=0, atol=1e-4)
+    assert transformers.AutoTokenizer.from_pretrained("again").chat_template
     mixed = CliRunner().invoke(app, [*export, "--merge", "--out", "tuned-huggingface"])
     assert "already holds an adapter" in mixed.output
+
+
+def test_a_merged_model_stops_where_its_responses_end(root: Path) -> None:
+    transformers.GenerationConfig(eos_token_id=9).save_pretrained("base")
+    train(root, steps=1)
+    CliRunner().invoke(app, ["export", "tuned", "--to", "huggingface", "--merge"])
+    assert transformers.GenerationConfig.from_pretrained("tuned-merged").eos_token_id == [9, 0]
 
 
 @pytest.mark.parametrize(

@@ -40,7 +40,6 @@ from coterie.errors import (
 from coterie.machine.addresses import address_towards
 from coterie.machine.cpu_quota import make_cores_reader
 from coterie.machine.parent_process import ProcessWatchdog
-from coterie.machine.precision import slow_dtype
 from coterie.machine.resources import granted_cores
 from coterie.machine.torch_device import best_device
 from coterie.runs.event_text import printable
@@ -270,9 +269,7 @@ def _build_learner(job: Job) -> ModelLearner:
         with seeded_rng(job.seed % 2**64):  # so that all agents split their data alike
             setup = setup_from_job(job, best_device())
         learner = ModelLearner(setup)
-        # The first step loads modules and kernels, which no measurement should include.
-        if slow_dtype(learner.model) is None:  # such a step would delay the warning for minutes
-            learner.scratch_copy().step(list(range(min(2, learner.task.num_train))))
+        learner.warm_up(list(range(min(2, learner.task.num_train))))
     return learner
 
 

@@ -165,7 +165,8 @@ class Agents(JobSection):
     """The minutes for which the printed key admits new agents. Agents that have joined can stay. By
     default the key does not expire."""
     join_timeout_s: Positive = 60.0
-    """The seconds to wait for all agents to join before the run fails."""
+    """The seconds to wait for all agents to join before the run fails. Jobs that fine-tune a
+    language model wait 900 seconds by default."""
 
     __get_pydantic_json_schema__ = classmethod(
         with_short_form({"anyOf": [{"type": "integer", "minimum": 1}, {"const": "auto"}]})

@@ -9,6 +9,7 @@ import copy
 import functools
 import itertools
 import random
+import sys
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 
@@ -26,7 +27,9 @@ from coterie.federation.frozen_weights import fingerprints
 from coterie.federation.messages import GroupRates
 from coterie.federation.schedule import apply_rates
 from coterie.federation.shared_values import SharedValues
+from coterie.machine.precision import slow_dtype_warning
 from coterie.machine.torch_device import best_device
+from coterie.runs.event_log import WARNING_PREFIX
 from coterie.tasks.base import IndexedTask
 from coterie.tasks.keras import KerasParts
 from coterie.tasks.references import instantiate
@@ -48,6 +51,8 @@ class LocalTrainer:
         self.job, self.settings, self._device = job, job.federation, best_device()
         with initial_seed(job.seed):
             self.model = task.build().to(self._device)
+        if warning := slow_dtype_warning(self.model):
+            print(f"{WARNING_PREFIX}{warning}", file=sys.stderr, flush=True)
         for package in job.privacy.packages if job.privacy else ():
             require_package(package, "privacy")
         if job.privacy and job.privacy.epsilon:

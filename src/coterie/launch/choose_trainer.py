@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from coterie.training.learner import LearnerSetup
 
 SCRIPT_START_TIMEOUT_S = 300.0  # a script first imports its modules and loads its data
+MODEL_LOAD_TIMEOUT_S = 900.0  # an agent may first have to download a language model
 Setups = Mapping[str, "LearnerSetup"]  # by task
 
 
@@ -117,6 +118,9 @@ def _resolve_auto_values(job: Job) -> Job:
     num_local = max(1, len(visible_gpus())) if job.agents.local == "auto" else job.agents.local
     data = job.model_dump(by_alias=True, mode="json")
     data["agents"]["local"] = num_local
+    has_timeout = "join_timeout_s" in job.agents.model_fields_set
+    if isinstance(job.task, LanguageModelSpec) and not has_timeout:
+        data["agents"]["join_timeout_s"] = MODEL_LOAD_TIMEOUT_S
     resolved = parse_job(data)
     agent_names = local_agent_names(resolved)
     if job.drill is not None and job.drill.kill not in agent_names:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import json
 import shutil
+import warnings
 from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,6 +16,7 @@ from torch import Tensor
 
 from coterie.config.images_spec import ImagesSpec
 from coterie.config.language_model import LanguageModelSpec
+from coterie.data.chat_template import end_token_ids
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import fork_random_state
 from coterie.machine.torch_internals import uncompiled
@@ -23,12 +25,11 @@ from coterie.serving.language_run import load_run_tokenizer
 from coterie.serving.load import TrainedModel
 from coterie.serving.predictions import writing
 from coterie.serving.sentence_embeddings import sentence_files
-from coterie.serving.source import HUGGINGFACE_FILE
+from coterie.serving.source import ADAPTER_FILE, HUGGINGFACE_FILE
 from coterie.tasks.huggingface import base_model
 from coterie.tasks.images import processor_config
 from coterie.tasks.samples import device_of
 
-ADAPTER_FILE = "adapter_config.json"
 MERGE_TOLERANCE = 1e-3  # of the largest output
 
 
@@ -52,6 +53,8 @@ def export_folder(
     _check_same_kind(folder, is_adapter=_is_adapted(module) and not merge)
     if merge:
         module = _merged(module)
+    if isinstance(trained.source.spec, LanguageModelSpec) and not _is_adapted(module):
+        _stop_at_end_of_turn(module.generation_config, load_run_tokenizer(trained.source))
     with writing(folder):
         folder.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(prefix=f".{folder.name}.", dir=folder.parent) as partial:
@@ -121,6 +124,13 @@ def _probe_outputs(module: Any) -> Tensor:
     return outputs
 
 
+def _stop_at_end_of_turn(config: Any, tokenizer: Any) -> None:
+    """Add the token that ends the trained responses, at which a base model does not stop."""
+    known = [config.eos_token_id] if isinstance(config.eos_token_id, int) else config.eos_token_id
+    if added := sorted(end_token_ids(tokenizer).difference(known or ())):
+        config.eos_token_id = [*(known or ()), *added]
+
+
 def _reopen(module: Any, folder: str) -> Any:
     """Load the exported folder as a user would. An adapter's base model is loaded by name."""
     base: Any = base_model(module)
@@ -140,7 +150,8 @@ def _reopen(module: Any, folder: str) -> Any:
 
 def _check_reopened(module: Any, folder: str) -> None:
     try:
-        with fork_random_state():
+        # PEFT calls functions of transformers that are deprecated, which users cannot change.
+        with fork_random_state(), warnings.catch_warnings(action="ignore", category=FutureWarning):
             found = _reopen(module, folder).state_dict()
     except (OSError, ValueError, RuntimeError) as error:
         raise JobError(

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from coterie.errors import NonFiniteError
-from coterie.machine.precision import slow_dtype_warning
+from coterie.machine.precision import slow_dtype, slow_dtype_warning
 from coterie.machine.torch_device import fork_random_state
 from coterie.sync.fragments import is_large
 from coterie.tasks.base import (
@@ -139,8 +139,13 @@ class ModelLearner:
             sources=self.task.source_sizes if isinstance(self.task, MultiSourceTask) else (),
             signature=describe_data(self.task),
             data=self.setup.data_fingerprint,
-            sample_costs=self.task.sample_costs if isinstance(self.task, LanguageModel) else (),
+            sample_costs=self.sample_costs,
         )
+
+    @property
+    def sample_costs(self) -> tuple[int, ...]:
+        """The relative work for each training sample, or () if it is not known to vary."""
+        return self.task.sample_costs if isinstance(self.task, LanguageModel) else ()
 
     @property
     def can_stream(self) -> bool:
@@ -395,6 +400,12 @@ class ModelLearner:
         """Create a fresh learner for profiling, without changing this one or the random state."""
         with fork_random_state():
             return ModelLearner(replace(self.setup, user_loop=None))
+
+    def warm_up(self, indices: Sequence[int]) -> None:
+        """Step a copy, which loads modules and kernels that no measurement should include."""
+        # A language model has run while it was checked, and a slow type would delay its warning.
+        if not isinstance(self.task, LanguageModel) and slow_dtype(self.model) is None:
+            self.scratch_copy().step(indices)
 
     def weights(self) -> dict[str, Tensor]:
         """Return a copy of the model's state dict on the CPU."""

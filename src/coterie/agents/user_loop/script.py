@@ -339,7 +339,7 @@ class GroupAgent(ScriptAgent):
         )
         if context.files:
             worker.resume(context.files)
-        learner.scratch_copy().step([0])  # loads modules, which no measurement should include
+        learner.warm_up([0])
         context.send(learner.ready())
         request = loop.handoff.start_worker(lambda: self._run_worker(worker))
         if not isinstance(request, EndRequest):
