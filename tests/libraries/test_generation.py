@@ -54,7 +54,9 @@ def tiny(kind="llama", **changes):
 
 
 def with_lora(model, **options):
-    config = peft.LoraConfig(r=2, target_modules="all-linear", init_lora_weights=False, **options)
+    config = peft.LoraConfig(
+        r=2, init_lora_weights=False, **{"target_modules": "all-linear"} | options
+    )
     return peft.get_peft_model(model, config).eval()
 
 
@@ -123,11 +125,27 @@ def test_a_model_that_generates_in_its_own_way_is_refused():
         Engine(transformers.XLNetLMHeadModel(config), words())
 
 
-@pytest.mark.parametrize("options", [{}, {"use_rslora": True}, {"use_dora": True}])
-def test_lora_adapters_take_the_fast_path(options):
-    engine = small_engine(with_lora(tiny(), **options))
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [
+        ("qwen2", {"use_rslora": True}),
+        ("gpt2", {"fan_in_fan_out": True}),
+        ("llama", {"target_modules": ["v_proj", "lm_head"]}),
+        ("llama", {"use_dora": True}),
+        ("llama", {"modules_to_save": ["input_layernorm"]}),
+    ],
+)
+def test_lora_adapters_take_the_fast_path(kind, options):
+    engine = small_engine(with_lora(tiny(kind), **options))
     assert engine.path == FAST
-    check_against(with_lora(tiny(), **options), engine)
+    check_against(with_lora(tiny(kind), **options), engine)
+
+
+@pytest.mark.parametrize("changes", [{"mlp_bias": True}, {"hidden_act": "gelu"}])
+def test_unusual_blocks_keep_their_own_code(changes):
+    engine = small_engine(tiny(**changes))
+    assert engine.path == FAST
+    check_against(tiny(**changes), engine)
 
 
 def test_prompt_tuning_is_not_ignored():
@@ -142,8 +160,8 @@ def test_only_weights_that_fit_into_16_bits_are_packed():
         pytest.skip("this build of torch has no float16 kernel")
     model.lm_head.weight.data += 1e-5
     Engine(model, words())
-    assert isinstance(model.model.layers[0].mlp.up_proj, linear.PackedLinear)
-    assert not isinstance(model.lm_head, linear.PackedLinear)
+    layers = [part for part in model.modules() if isinstance(part, linear.FastLinear)]
+    assert [layer.is_packed for layer in layers] == [True] * 8 + [False]
 
 
 def test_the_engine_works_without_the_float16_kernel(monkeypatch):

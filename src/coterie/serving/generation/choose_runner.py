@@ -11,7 +11,8 @@ from torch import Tensor
 
 from coterie.errors import JobError, quoted
 from coterie.machine.torch_device import free_bytes
-from coterie.serving.generation.linear import pack_linear_layers, packable_weights
+from coterie.serving.generation.fused_block import fuse_blocks
+from coterie.serving.generation.linear import packable_weights, replace_linear_layers
 from coterie.serving.generation.packed_runner import PackedRunner, is_known_architecture
 from coterie.serving.generation.plain_runner import PlainRunner
 from coterie.serving.generation.request import Limits
@@ -100,7 +101,8 @@ def _optimize_for_cpu(model: Any, packs: bool) -> None:
             narrow.pop(name, None)
     if 4 * sum(narrow.values()) < free_bytes("cpu") / 2:
         if packs:
-            pack_linear_layers(model)
+            fuse_blocks(model)
+            replace_linear_layers(model)
         model.float()
 
 

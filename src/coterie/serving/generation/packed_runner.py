@@ -1,13 +1,13 @@
 """The fast path, which computes the chunks of all sequences as one row without padding.
 
-Attention is the only part of a transformer that looks beyond a single token. The model's own code
-therefore runs unchanged, and only its attention function is replaced by one that attends within
-each sequence's cache.
+Attention is the only part of a transformer that looks beyond a single token. It is therefore enough
+to replace the model's attention function by one that attends within each sequence's cache.
 """
 
 from __future__ import annotations
 
 import itertools
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -37,10 +37,10 @@ def is_known_architecture(model: Any) -> bool:
 
 
 def cache_shape(config: Any, capacity: int) -> tuple[int, ...]:
-    """Return the shape of a KV cache: layers, keys and values, heads, tokens and head size."""
+    """Return the shape of a KV cache: (layers, 1, key and value heads, tokens, head size)."""
     num_heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
     size = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
-    return config.num_hidden_layers, 2, num_heads, capacity, size
+    return config.num_hidden_layers, 1, 2 * num_heads, capacity, size
 
 
 class PackedRunner:
@@ -80,7 +80,7 @@ class PackedRunner:
             use_cache=False,
             return_dict=True,
             logits_to_keep=torch.tensor(last or [0], device=self._device),
-            packed_chunks=[_CachedChunk(chunk, self._caches[chunk.id]) for chunk in chunks],
+            packed_batch=PackedBatch(chunks, self._caches),
         ).logits
         return logits_1BV[0, : len(last)]
 
@@ -96,27 +96,54 @@ class PackedRunner:
         self._caches[change.id] = cache
 
 
+class PackedBatch:
+    """The chunks of one forward pass, which the model hands to each of its layers."""
+
+    def __init__(self, chunks: Sequence[Chunk], caches: Mapping[int, Tensor]) -> None:
+        self._chunks = [_CachedChunk(chunk, caches[chunk.id]) for chunk in chunks]
+        self._sizes = [len(chunk.tokens) for chunk in chunks]
+        self.num_tokens = sum(self._sizes)
+        self.rotation: tuple[Tensor, Tensor] | None = None  # shared by the fused blocks
+
+    def attend(
+        self, layer: int, query: Tensor, new: Tensor, scale: float | None, window: int | None
+    ) -> Tensor:
+        """Cache the new keys and values, and return an output of (1, tokens, heads, head size).
+
+        Args:
+            layer: The index of the layer.
+            query: The queries, of the shape (1, heads, tokens, head size).
+            new: The heads of the keys followed by those of the values, in the same layout.
+            scale: The factor of the attention scores, or None for the usual one.
+            window: How many tokens each token sees including itself, or None for all.
+        """
+        if len(self._chunks) == 1:
+            return self._chunks[0].attend(layer, query, new, scale, window)
+        queries, news = query.split_with_sizes(self._sizes, 2), new.split_with_sizes(self._sizes, 2)
+        parts = zip(self._chunks, queries, news, strict=True)
+        return torch.cat([chunk.attend(layer, q, kv, scale, window) for chunk, q, kv in parts], 1)
+
+
 class _CachedChunk:
     """A chunk with its sequence's cache, which is sliced once for all layers to save calls."""
 
     def __init__(self, chunk: Chunk, cache: Tensor) -> None:
-        self.size = len(chunk.tokens)
-        self._start, self._end = chunk.start, chunk.start + self.size
+        self._size = len(chunk.tokens)
+        self._start, self._end = chunk.start, chunk.start + self._size
         self._new = cache[..., self._start : self._end, :].unbind()
-        self._keys = cache[:, :1, :, : self._end].unbind()
-        self._values = cache[:, 1:, :, : self._end].unbind()
+        keys, values = cache[..., : self._end, :].chunk(2, dim=2)
+        self._keys, self._values = keys.unbind(), values.unbind()
         self._masks: dict[int, Tensor] = {}
 
     def attend(
         self, layer: int, query: Tensor, new: Tensor, scale: float | None, window: int | None
     ) -> Tensor:
-        """Store the chunk's keys and values, and return (1, tokens, heads, head size)."""
         self._new[layer].copy_(new)
         keys, values = self._keys[layer], self._values[layer]
         window = window or self._end
         if (first := self._start + 1 - window) > 0:
             keys, values = keys[:, :, first:], values[:, :, first:]
-        if self.size == 1:
+        if self._size == 1:
             # Heads that share their keys act as several queries, so the keys are read only once.
             _, num_heads, _, head_size = query.shape
             grouped = query.view(1, keys.shape[1], -1, head_size)
@@ -131,7 +158,7 @@ class _CachedChunk:
         """Return the additive mask that hides later tokens and those before the window."""
         if window not in self._masks:
             keys = torch.arange(max(0, self._start + 1 - window), self._end, device=like.device)
-            distance = keys[-self.size :, None] - keys
+            distance = keys[-self._size :, None] - keys
             is_hidden = (distance < 0) | (distance >= window)
             self._masks[window] = like.new_zeros(distance.shape).masked_fill_(is_hidden, -torch.inf)
         return self._masks[window]
@@ -140,18 +167,11 @@ class _CachedChunk:
 def _attention(
     module: Any, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None, **options: Any
 ) -> Any:
-    """Attend within each chunk's sequence. Calls without chunks go to the library's function."""
-    chunks: list[_CachedChunk] | None = options.get("packed_chunks")
-    if chunks is None:
+    """Attend within each chunk's sequence. Ordinary calls go to the library's function."""
+    batch: PackedBatch | None = options.get("packed_batch")
+    if batch is None:
         import transformers
 
         return transformers.AttentionInterface()["sdpa"](module, query, key, value, mask, **options)
-    layer, scale, window = module.layer_idx, options.get("scaling"), options.get("sliding_window")
-    new = torch.cat((key, value))
-    if len(chunks) == 1:
-        return chunks[0].attend(layer, query, new, scale, window), None
-    sizes = [chunk.size for chunk in chunks]
-    parts = zip(
-        chunks, query.split_with_sizes(sizes, 2), new.split_with_sizes(sizes, 2), strict=True
-    )
-    return torch.cat([chunk.attend(layer, q, kv, scale, window) for chunk, q, kv in parts], 1), None
+    scale, window = options.get("scaling"), options.get("sliding_window")
+    return batch.attend(module.layer_idx, query, torch.cat((key, value), 1), scale, window), None

@@ -27,13 +27,15 @@ def sample(logits_V: Logits, sampling: Sampling, tokens: list[int], num_prompt: 
     scores_V = _penalized(logits_V, sampling, tokens, num_prompt)
     if sampling.temperature < MIN_TEMPERATURE:
         return int(scores_V.argmax())
-    scores_V = (scores_V - scores_V.max()) / np.float32(sampling.temperature)
-    weights_V = np.exp(scores_V)
+    scores_V -= scores_V.max()
+    scores_V /= sampling.temperature
+    weights_V = np.exp(scores_V, out=scores_V)
     weights_V *= weights_V >= _smallest_kept(weights_V, sampling)
     # With the Gumbel-max trick, rounding errors in the logits rarely change the choice. In a
     # cumulative distribution they would shift the intervals of all later tokens.
     generator = np.random.default_rng([sampling.seed % 2**64, len(tokens)])
-    return int((weights_V / generator.standard_exponential(len(weights_V))).argmax())
+    noise_V = generator.standard_exponential(len(weights_V))
+    return int(np.divide(weights_V, noise_V, out=noise_V).argmax())
 
 
 def log_probabilities(
@@ -66,8 +68,12 @@ def _smallest_kept(weights_V: Logits, sampling: Sampling) -> float:
     """Return the smallest weight that passes top-k, top-p and min-p. The largest weight is 1."""
     if not sampling.top_k and sampling.top_p == 1:
         return sampling.min_p
-    kept = np.sort(weights_V)[::-1][: sampling.top_k or None]
+    if sampling.top_k:
+        weights_V = np.partition(weights_V, -min(sampling.top_k, len(weights_V)))[-sampling.top_k :]
+    total = weights_V.sum(dtype=np.float64)
+    # Sorting is slow, and the tokens below this floor together weigh less than top-p drops.
+    floor = np.float32(0.5 * (1 - sampling.top_p) * total / len(weights_V))
+    kept = np.sort(weights_V[weights_V >= floor])[::-1]
     if sampling.top_p < 1:
-        cumulative = kept.cumsum(dtype=np.float64)
-        kept = kept[: np.searchsorted(cumulative, sampling.top_p * cumulative[-1]) + 1]
+        kept = kept[: np.searchsorted(kept.cumsum(dtype=np.float64), sampling.top_p * total) + 1]
     return max(float(kept[-1]), sampling.min_p)
