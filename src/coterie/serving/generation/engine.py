@@ -110,10 +110,14 @@ class Engine:
             return self._fail_running(error)
         self._scheduler.advance(batch)
         ready = [chunk.id for chunk in batch.chunks if chunk.needs_logits]
-        return [
-            (request_id, self._extend(self._responses[request_id], logits_V))
-            for request_id, logits_V in zip(ready, logits_BV, strict=True)
-        ]
+        outputs: list[tuple[int, Output | CoterieError]] = []
+        for request_id, logits_V in zip(ready, logits_BV, strict=True):
+            try:
+                outputs.append((request_id, self._extend(self._responses[request_id], logits_V)))
+            except Exception as error:  # One response must not end the others.
+                self.cancel(request_id)
+                outputs.append((request_id, _failure(error)))
+        return outputs
 
     def stream(self, request: Request) -> Generator[Output, None, None]:
         """Yield the outputs of a request on an idle engine. Closing the generator cancels it."""
@@ -146,12 +150,11 @@ class Engine:
             for request_id in indices:
                 self.cancel(request_id)
 
-    def _extend(self, response: _Response, logits_V: Logits) -> Output | CoterieError:
+    def _extend(self, response: _Response, logits_V: Logits) -> Output:
         """Sample the next token of a response, and end the response if that was its last."""
         request, sequence = response.request, response.sequence
         if not np.isfinite(logits_V.max()):
-            self.cancel(sequence.id)
-            return GenerationError(
+            raise GenerationError(
                 "The model computed logits that are not finite. Check whether its training "
                 "diverged, or load it in float32."
             )
@@ -180,23 +183,29 @@ class Engine:
 
     def _fail_running(self, cause: Exception) -> list[tuple[int, Output | CoterieError]]:
         """End the running requests, whose caches may be half written. The others keep waiting."""
-        error = GenerationError(
-            f"The model failed ({quoted(cause):.300}). Try again, with a shorter prompt if it ran "
-            "out of memory."
-        )
-        error.__cause__ = cause
         failed, waiting = self._scheduler.running, self._scheduler.waiting
         kept = {sequence.id: self._responses[sequence.id] for sequence in waiting}
         self.reset()
         self._responses = kept
         self._scheduler.waiting.extend(waiting)
-        return [(sequence.id, error) for sequence in failed]
+        return [(sequence.id, _failure(cause)) for sequence in failed]
 
     def reset(self) -> None:
         """Drop all requests, and free all caches."""
         self._responses = {}
         self._scheduler = replace(self._scheduler)
         self._runner.clear()
+
+
+def _failure(cause: Exception) -> GenerationError:
+    if isinstance(cause, GenerationError):
+        return cause
+    error = GenerationError(
+        f"The model failed ({quoted(cause):.300}). Try again, with a shorter prompt if it ran out "
+        "of memory."
+    )
+    error.__cause__ = cause
+    return error
 
 
 def _context_tokens(config: Any) -> int:
@@ -206,7 +215,8 @@ def _context_tokens(config: Any) -> int:
     rope = getattr(config, "rope_parameters", None) or {}
     if rope.get("rope_type") == "longrope":
         # Beyond this length the model switches frequencies, which invalidates all cached keys.
-        return min(limit, int(rope["original_max_position_embeddings"]))
+        key = "original_max_position_embeddings"
+        return min(limit, int(rope.get(key) or getattr(config, key, limit)))
     return limit
 
 

@@ -113,6 +113,8 @@ class _Columns(nn.Module):
 
 def _is_standard(block: Any) -> bool:
     attention, mlp = block.self_attn, block.mlp
+    if {type(attention).__module__, type(mlp).__module__} != {type(block).__module__}:
+        return False
     qkv = [linear_weights(each) for each in (attention.q_proj, attention.k_proj, attention.v_proj)]
     others = map(linear_weights, (attention.o_proj, mlp.gate_proj, mlp.up_proj, mlp.down_proj))
     norms = [part for name, part in block.named_modules() if name.endswith("norm")]
