@@ -163,6 +163,10 @@ def test_commands_and_their_options_are_frozen() -> None:
             "--plain",
         ],
         "predict": ["source", "files", *MODEL, "--out", "--id", "--runs", "--json"],
+        "chat": [
+            *("source", "message", *MODEL, "--system", "--temperature", "--max-tokens", "--seed"),
+            *("--runs", "--json"),
+        ],
         "export": ["source", "--to", *MODEL, "--out", "--runs", "--json", "--merge"],
         "serve": [
             *("source", *MODEL, "--port", "--host", "--name", "--token-file", "--tls-cert"),

@@ -238,7 +238,8 @@ def _code_folder(settings: JoinSettings, welcome: Welcome, client: ControlClient
     try:
         if not settings.accepts_code:
             check_same_code(settings.root, welcome.code_digests)
-            if EVERY_MODULE not in settings.allowed_modules:
+            # A served Hugging Face folder has no job, and so it names no code.
+            if welcome.job and EVERY_MODULE not in settings.allowed_modules:
                 job = parse_job({**welcome.job, "root": str(settings.root.resolve())})
                 check_calls(job, welcome.code_digests, settings.allowed_modules)
             return settings.root

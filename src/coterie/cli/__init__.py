@@ -18,6 +18,7 @@ from typer.core import TyperGroup
 
 from coterie import __version__
 from coterie.cli import (
+    chat,
     containers,
     dashboard,
     deploy,
@@ -38,7 +39,7 @@ from coterie.machine.torch_import import request_huge_pages
 # The commands of each section of `coterie --help`, in the order in which they are listed.
 COMMANDS_BY_SECTION = {
     "Train": ("demo", "init", "train", "finetune", "run", "examples"),
-    "Use a trained model": ("predict", "serve", "export", "evaluate"),
+    "Use a trained model": ("predict", "chat", "serve", "export", "evaluate"),
     "Inspect runs": (
         "runs",
         "dashboard",
@@ -126,7 +127,7 @@ for command in (
     *(inspect_run.top, inspect_run.logs, inspect_run.explain, inspect_run.audit),
     *(inspect_run.graph, inspect_run.doctor, inspect_run.plot, inspect_run.track),
     *(plan.plan, plan.simulate, plan.place, containers.keys, containers.health),
-    finetune.finetune,
+    *(finetune.finetune, chat.chat),
 ):
     app.command(rich_help_panel=SECTIONS[command.__name__])(command)
 app.command(rich_help_panel=SECTIONS["run"], context_settings=train.RUN_SETTINGS)(train.run)

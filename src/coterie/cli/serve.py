@@ -47,7 +47,8 @@ def serve(
 ) -> None:
     """Serve a trained model over HTTP.
 
-    The server switches to newer weights as the run saves them. Stop it with Ctrl-C or SIGTERM.
+    The server switches to newer weights as the run saves them. Stop it with Ctrl-C or SIGTERM. A
+    language model gets an OpenAI-compatible API and a chat page.
 
         coterie serve digits
         coterie serve digits --host 0.0.0.0 --token-file digits.token
@@ -108,13 +109,14 @@ def _serve(session: ServeSession, source: sources.Source) -> None:
 
 def _serve_alone(session: ServeSession) -> None:
     """Serve requests in this process."""
+    from coterie.serving.http.descriptions import can_chat
     from coterie.serving.http.server import Server
 
     with (
         _application(session.source, session.options, session.runs, session.access) as app,
         session.log.reporting(app.figures),
     ):
-        report = partial(session.report, app.model.name, app.model.version)
+        report = partial(session.report, app.model.name, app.model.version, can_chat(app.model))
         Server(app, session.endpoint, report).run()
 
 
@@ -143,13 +145,12 @@ def _application(
     from coterie.serving.open import newest_version
     from coterie.serving.replacing import NewerModels
 
-    model = options.open_model(source, runs)
-    app = ServingApp(model, options.limits, access)
+    app = ServingApp(options.open_model(source, runs), options.limits, access)
     newer = NewerModels(
         lambda: newest_version(source, options.step, runs=runs),
         lambda: options.open_model(source, runs),
     )
-    with newer.replacing(model, app.replace_model):
+    with newer.replacing(app.model, app.replace_model):
         yield app
 
 

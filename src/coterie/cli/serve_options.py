@@ -167,7 +167,7 @@ class ServeSession:
     log: ServingLog
     write_output: WriteOutput
 
-    def report(self, name: str, version: str) -> None:
+    def report(self, name: str, version: str, can_chat: bool = False) -> None:
         """Log and print the server's address and the token that clients need."""
         url, token = self.endpoint.url, self.access.token
         self.log.write(events.Run(name=name, model=name, version=version, url=url))
@@ -176,6 +176,8 @@ class ServeSession:
             "(open it in a browser to try it)",
             f"Send requests to {url}/v2/models/{name}/infer (press Ctrl-C to stop)",
         ]
+        if can_chat:
+            lines[1] = f"OpenAI clients use the base URL {url}/v1 (press Ctrl-C to stop)"
         if self.options.token_file:  # Keep a long-lived token out of collected logs.
             lines.append(f"Clients need the token in {self.options.token_file}")
         elif token:

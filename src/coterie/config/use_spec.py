@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from pydantic import model_validator
+from pydantic import PositiveInt, model_validator
 
 from coterie.config.fields import CallableRef, JobSection
 from coterie.errors import JobError
@@ -45,7 +45,14 @@ class UseSpec(JobSection):
     """The shape of one input of the model, with -1 for a variable size. The default is the shape of
     the data."""
     raw: bool = False
-    """Whether a policy returns the outputs of its network instead of actions."""
+    """Whether the outputs of the network are returned instead of a policy's actions or a language
+    model's text."""
+    max_tokens: PositiveInt | None = None
+    """The maximum number of tokens that a language model generates for a text. The default is 512
+    with a chat template and 64 without one."""
+    chat_template: bool | None = None
+    """Whether a language model gets a text as a user's message (`true`) or continues it (`false`).
+    By default, it gets a message if its tokenizer has a chat template."""
 
     @model_validator(mode="after")
     def _check_single_way(self) -> UseSpec:

@@ -38,6 +38,10 @@ _LOGGER = logging.getLogger("coterie.serving")
 SILENT_WAITS = 3  # A model may be silent for this many times `max_wait_s`.
 SPEED_DECAY = 0.9  # the factor by which each batch discounts earlier timings
 QUICK_S = 0.002  # the longest batch that may block the event loop
+HANGS = (
+    "The model hangs, so the health checks fail until it returns. If it is only slow, start the "
+    "server with a larger --max-wait-s."
+)
 
 
 @dataclass
@@ -218,10 +222,7 @@ class Batcher:
         if was_hung:
             _LOGGER.warning("The model has returned, and the server takes requests again.")
         else:
-            _LOGGER.error(
-                "The model hangs, so the health checks fail until it returns. If it is only slow, "
-                "start the server with a larger --max-wait-s."
-            )
+            _LOGGER.error(HANGS)
             with self._taking:
                 stalled = [*self._taken, *self._waiting]
             for request in stalled:

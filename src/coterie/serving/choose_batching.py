@@ -256,8 +256,8 @@ class _NextToken:
                 do_sample=False,
                 num_beams=1,
                 max_new_tokens=1,
-                pad_token_id=self.generator.tokenizer.pad_token_id,
                 return_dict_in_generate=True,
                 output_logits=True,
+                **self.generator.special_tokens(),
             )
         return {"output": as_array(generated.logits[0])}

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -136,7 +137,16 @@ def tokenize_texts(
 
     if len(columns or ()) == 2:
         return Preprocessing(PAIRS, prepare, (NAMED_PAIRS,), max_tokens)
-    return Preprocessing(TEXTS, prepare, () if is_encoder else (PAIRS, NAMED_PAIRS), max_tokens)
+    if is_encoder:
+        counter = _token_counter(tokenizer, settings)
+        return Preprocessing(TEXTS, prepare, (), max_tokens, count_tokens=counter)
+    return Preprocessing(TEXTS, prepare, (PAIRS, NAMED_PAIRS), max_tokens)
+
+
+def _token_counter(tokenizer: Any, settings: TextSettings) -> Callable[[str], int]:
+    # Padding changes a tokenizer's settings, which fails while another thread uses it.
+    own = deepcopy(tokenizer)
+    return lambda text: len(own(settings.apply(text), verbose=False)[TOKENS])
 
 
 def _text_columns(inputs: Arrays) -> list[Any]:

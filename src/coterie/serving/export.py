@@ -25,7 +25,7 @@ from coterie.errors import JobError, quoted
 from coterie.machine.atomic_file import atomic_write
 from coterie.runs.signature import Signature
 from coterie.serving.made_up_inputs import BATCH, Axis, Case, Cases, axis_of, sizes_to_check
-from coterie.serving.open import OpenedModel
+from coterie.serving.open import OpenedModel, without_generation
 from coterie.serving.policy import check_traceable
 from coterie.serving.predictions import writing
 from coterie.serving.preprocessing import arrange_inputs
@@ -63,6 +63,7 @@ def export_model(model: OpenedModel, kind: str, path: Path) -> Exported:
     Raises:
         JobError: If the model cannot be exported, or the export gives different outputs.
     """
+    model = without_generation(model)
     if not isinstance(model, TorchModel):
         raise JobError(
             "A model that generates text cannot be exported in this format. Use its folder, "

@@ -175,6 +175,7 @@ class TextGenerator:
     module: Any
     tokenizer: Any
     batching: Batching = field(default_factory=Batching)
+    max_tokens: int | None = None  # replaces the generation config's `max_new_tokens`
 
     inputs = (TensorSpec(INPUT, "BYTES", (-1,), "text"),)
     outputs = (TensorSpec("output", "BYTES", (-1,), "text"),)
@@ -193,10 +194,7 @@ class TextGenerator:
             return {"output": np.concatenate([each["output"] for each in alone])}
         with torch.inference_mode():
             tokens = self.module.generate(
-                **encoded,
-                do_sample=False,
-                max_new_tokens=num_new,
-                pad_token_id=self.tokenizer.pad_token_id,
+                **encoded, do_sample=False, max_new_tokens=num_new, **self.special_tokens()
             )
         if not self.module.config.is_encoder_decoder:
             tokens = tokens[:, encoded["input_ids"].shape[1] :]
@@ -217,13 +215,23 @@ class TextGenerator:
         )
         return encoded.to(device_of(self.module))
 
+    def special_tokens(self) -> dict[str, Any]:
+        """Return the arguments of `generate` that name special tokens."""
+        return {"pad_token_id": self.tokenizer.pad_token_id}
+
+    @property
+    def default_max_tokens(self) -> int:
+        """The length of the longest text that `predict` generates."""
+        configured = self.max_tokens or self.module.generation_config.max_new_tokens
+        return int(configured or MAX_NEW_TOKENS)
+
     def _num_new_tokens(self, num_given: int) -> int:
         """Return the configured number of new tokens, limited by the context."""
         config = self.module.config
-        wanted = self.module.generation_config.max_new_tokens or MAX_NEW_TOKENS
+        wanted = self.default_max_tokens
         limit = getattr(config, "max_position_embeddings", None)
         if config.is_encoder_decoder or limit is None:
-            return int(wanted)
+            return wanted
         if num_given >= limit:
             raise JobError(
                 f"A prompt has {num_given} tokens, but the model needs fewer than {limit}. "

@@ -12,6 +12,9 @@ from coterie.data.arrays import TensorSpec
 
 Arrays = Mapping[str, NDArray[Any]]
 
+EMBEDDING = "sentence_embedding"  # the output of a sentence-transformers model
+MAX_BYTES_PER_TOKEN = 64  # No real text averages more, so a longer one need not be tokenized.
+
 
 @dataclass(frozen=True)
 class Batching:
@@ -56,6 +59,11 @@ class ServedModel(Protocol):
 def batching_of(model: ServedModel) -> Batching:
     """Return how a model can be batched, as `open_model` has determined."""
     return getattr(model, "batching", _INDEPENDENT)
+
+
+def is_language_model(model: ServedModel) -> bool:
+    """Check whether a model is a `LanguageModel`, without importing torch."""
+    return hasattr(model, "start_engine")
 
 
 def has_steady_cost(model: ServedModel) -> bool:

@@ -12,6 +12,7 @@ from typing import Any
 from torch import nn
 
 from coterie.config.images_spec import ImagesSpec
+from coterie.config.language_model import LanguageModelSpec
 from coterie.config.table_spec import TableSpec
 from coterie.config.task_specs import AnySpec, MultiSpec, SeparateTask, TaskSpec
 from coterie.config.use_spec import UseSpec
@@ -25,9 +26,12 @@ from coterie.runs.stored_weights import BEST
 from coterie.serving import huggingface
 from coterie.serving.choose_batching import generator_batching, model_batching
 from coterie.serving.choose_preprocessing import choose_preprocessing
+from coterie.serving.generation.load import find_tokenizer, is_language_model
+from coterie.serving.language_model import LanguageModel
 from coterie.serving.load import ModelSource, TrainedModel, load_trained, with_served_actions
 from coterie.serving.made_up_inputs import find_outputs
-from coterie.serving.sentence_embeddings import EMBEDDING, SentenceEncoder, with_pooling
+from coterie.serving.model import EMBEDDING
+from coterie.serving.sentence_embeddings import MODULES_FILE, SentenceEncoder, with_pooling
 from coterie.serving.source import Source
 from coterie.serving.torch_model import TorchModel
 from coterie.tasks.data_signature import INPUT, describe_data
@@ -51,7 +55,7 @@ def open_model(
 
     Args:
         source: The name or folder of a run, `RUN/TASK` for one of several separate tasks, a
-            safetensors file, or a folder written by Hugging Face's `save_pretrained`.
+            safetensors file, a folder written by Hugging Face's `save_pretrained`, or a Hub name.
         step: `"best"`, `"latest"`, or a step that has a checkpoint.
         model: How to build the model if the source does not record it. See `coterie.load`.
         device: The device to run on. The default is a GPU if there is one.
@@ -59,7 +63,42 @@ def open_model(
         runs: The folder in which runs are looked up by name.
     """
     trained = load_trained(Source.find(source, runs), step, device=device, model=model)
-    return describe_model(trained, use)
+    return _language_model(trained, use or {}) or describe_model(trained, use)
+
+
+def _language_model(trained: TrainedModel, use: Mapping[str, Any]) -> LanguageModel | None:
+    """Describe a model that generates text, or return None if it is used in another way."""
+    found, module = trained.source, trained.module
+    use_spec = _use_spec(found.spec, use)
+    if not is_language_model(module) or not _generates_text(trained, use_spec):
+        return None
+    tokenizer = find_tokenizer(trained, use_spec.tokenizer)
+    is_generator = found.is_huggingface or isinstance(found.spec, LanguageModelSpec)
+    has_template = bool(tokenizer.chat_template)
+    model = LanguageModel(
+        found.name,
+        trained.version,
+        module,
+        tokenizer,
+        max_tokens=use_spec.max_tokens,
+        columns=tuple(use_spec.columns or ()),
+        applies_template=has_template if use_spec.chat_template is None else use_spec.chat_template,
+        as_torch_model=None if is_generator else lambda: _torch_model(trained, use_spec),
+    )
+    return replace(model, batching=generator_batching(model)) if model.needs_generate else model
+
+
+def _generates_text(trained: TrainedModel, use: UseSpec) -> bool:
+    """Check that a causal language model has a tokenizer, and was not given other inputs."""
+    source = trained.source
+    if use.raw or use.transform is not None:
+        return False
+    if source.is_huggingface:  # Some embedding models are built on a language model.
+        return use.pooling is False or not (source.path / MODULES_FILE).is_file()
+    if isinstance(source.spec, LanguageModelSpec) or use.tokenizer:
+        return True
+    names = {each.name for each in trained.signature.inputs}
+    return huggingface.TOKENS in names and bool(huggingface.tokenizer_name(trained.module))
 
 
 def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) -> OpenedModel:
@@ -70,10 +109,21 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
         module = _with_embedding(module, found.path, is_required=bool(use_spec.pooling))
         trained = replace(trained, module=module)
     trained = with_served_actions(trained, use_spec)
-    if found.is_huggingface and huggingface.can_generate(module):
+    if found.is_huggingface and huggingface.can_generate(module) and not use_spec.raw:
         tokenizer = huggingface.load_tokenizer(use_spec.tokenizer or str(found.path), found.root)
         generator = huggingface.TextGenerator(found.name, trained.version, module, tokenizer)
+        generator = replace(generator, max_tokens=use_spec.max_tokens)
         return replace(generator, batching=generator_batching(generator))
+    if use_spec.max_tokens is not None or use_spec.chat_template is not None:
+        raise JobError(
+            f"{found.name} does not generate text here, so `max_tokens` and `chat_template` have "
+            "no effect. Remove them from `use`."
+        )
+    return _torch_model(trained, use_spec)
+
+
+def _torch_model(trained: TrainedModel, use_spec: UseSpec) -> TorchModel:
+    found, module = trained.source, trained.module
     signature = _find_signature(trained, use_spec)
     preprocessing = choose_preprocessing(found, module, signature, use_spec)
     outputs = find_outputs(module, signature)
@@ -94,6 +144,13 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
         module = module.with_tokens()
         model = replace(model, module=module, outputs=find_outputs(module, signature), pooled=model)
         model = replace(model, batching=model_batching(model))
+    return model
+
+
+def without_generation(model: OpenedModel) -> OpenedModel:
+    """Return the form of a run's language model that computes logits, or else the model itself."""
+    if isinstance(model, LanguageModel) and model.as_torch_model is not None:
+        return model.as_torch_model()
     return model
 
 

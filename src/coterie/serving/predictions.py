@@ -24,7 +24,7 @@ from coterie.runs.spreadsheet_text import escape_formula
 from coterie.serving.class_predictions import PREDICTION, PROBABILITY, Prediction, describe_outputs
 from coterie.serving.extra_column import read_with_column
 from coterie.serving.model import Arrays, ServedModel
-from coterie.serving.open import OpenedModel
+from coterie.serving.open import OpenedModel, without_generation
 from coterie.serving.preprocessing import read_tensors
 from coterie.serving.raw_tables import federated_task
 from coterie.serving.rows import predict_in_batches
@@ -185,7 +185,7 @@ def predict_test_samples(model: OpenedModel, run: str, runs: Path) -> Iterator[P
         f"No input file was given, and {run} has no test data to use instead. Name a file with "
         "samples."
     )
-    if source.spec is None or not isinstance(model, TorchModel):
+    if source.spec is None or not isinstance(model := without_generation(model), TorchModel):
         raise no_samples
     test = getattr(source.spec, "test", None)
     if isinstance(test, CallableRef) and test.call.startswith(f"{THIS_PROCESS}:"):

@@ -34,6 +34,7 @@ class Preprocessing:
     other_inputs: tuple[tuple[TensorSpec, ...], ...] = ()  # other forms that `prepare` accepts
     max_tokens: int | None = None  # the length to which texts are truncated
     encoding: tuple[ColumnSpec, ...] = ()  # the columns of a table task
+    count_tokens: Callable[[str], int] | None = None  # before truncation; safe in any thread
 
 
 def read_tensors(signature: Signature) -> Preprocessing:

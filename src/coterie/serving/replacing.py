@@ -43,6 +43,7 @@ class NewerModels(Generic[Model]):
         Thread(
             target=self.replace, args=(model.version, use, is_ended.wait), name="newer", daemon=True
         ).start()
+        del model  # It must not stay in memory after it has been replaced.
         try:
             yield
         finally:

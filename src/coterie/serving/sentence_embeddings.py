@@ -17,12 +17,12 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from coterie.errors import JobError, quoted
+from coterie.serving.model import EMBEDDING
 from coterie.serving.torch_model import name_outputs
 
 MODULES_FILE = "modules.json"
 TRANSFORMER_FILE = "sentence_bert_config.json"
 MODEL_FILE = "config_sentence_transformers.json"
-EMBEDDING = "sentence_embedding"
 # Older folders have a flag for each pooling mode. The results are concatenated in this order.
 POOLING_FLAGS = {
     "pooling_mode_cls_token": "cls",

@@ -15,6 +15,7 @@ def test_weights_and_signature_are_found_in_the_new_folder(tmp_path):
     )
     weights.write_bytes(b"weights")
     source = SimpleNamespace(
+        is_huggingface=False,
         weights=lambda step: SimpleNamespace(path=weights, version="40"),
         signature=lambda: signature, task="greek", learner="greek",
     )  # fmt: skip
@@ -30,5 +31,7 @@ def test_weights_and_signature_are_found_in_the_new_folder(tmp_path):
 def test_files_stay_in_their_folder(tmp_path):
     folder = tmp_path / "run"
     folder.mkdir()
-    ModelFiles("1", "", {"../../outside": b"x"}).write(folder)
-    assert [path.name for path in folder.iterdir()] == ["outside"]
+    ModelFiles("1", "", {"../../outside.safetensors": b"", "job.yaml": b"", "net.py": b"x"}).write(
+        folder
+    )
+    assert [path.name for path in folder.iterdir()] == ["outside.safetensors"]

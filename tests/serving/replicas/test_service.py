@@ -39,7 +39,7 @@ def serve(monkeypatch, num, play):
         living = asyncio.create_task(front({"type": "lifespan"}, events.get, sent.put))
         async with asyncio.timeout(TIMEOUT_S):
             assert (await sent.get())["type"] == "lifespan.startup.complete"
-            assert started == [("sums", "7")]
+            assert started == [("sums", "7", False)]
             await play(front)
             await events.put({"type": "lifespan.shutdown"})
             await living

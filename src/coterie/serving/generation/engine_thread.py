@@ -47,6 +47,12 @@ class EngineThread:
         self._thread.start()
 
     @property
+    def thread_id(self) -> int:
+        """The identifier of the thread, for reading its CPU time."""
+        assert self._thread.ident is not None
+        return self._thread.ident
+
+    @property
     def num_requests(self) -> int:
         """The number of requests that are running or waiting."""
         return len(self._open)

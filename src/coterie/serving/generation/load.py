@@ -7,11 +7,13 @@ from typing import Any
 
 from torch import nn
 
+from coterie.config.language_model import LanguageModelSpec
 from coterie.errors import JobError
 from coterie.runs.find_run import DEFAULT_RUNS_FOLDER
 from coterie.runs.stored_weights import BEST
 from coterie.serving.generation.engine import Engine, EngineOptions
 from coterie.serving.huggingface import TOKENS, can_generate, load_tokenizer, tokenizer_name
+from coterie.serving.language_run import load_run_tokenizer
 from coterie.serving.load import TrainedModel, load_trained
 from coterie.serving.source import Source
 from coterie.tasks.huggingface import base_model
@@ -50,6 +52,8 @@ def find_tokenizer(trained: TrainedModel, name: str | None = None) -> Any:
     source = trained.source
     if name := name or getattr(getattr(source.spec, "use", None), "tokenizer", None):
         return load_tokenizer(name, source.root)
+    if isinstance(source.spec, LanguageModelSpec):
+        return load_run_tokenizer(source)
     has_own = any((source.path / file).is_file() for file in TOKENIZER_FILES)
     if source.is_huggingface and (has_own or not source.is_adapter):
         return load_tokenizer(str(source.path.resolve()), source.root)

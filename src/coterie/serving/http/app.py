@@ -10,25 +10,32 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from typing import Any, cast
 
+from coterie.data.arrays import as_objects
 from coterie.errors import CoterieError, quoted
+from coterie.serving.async_engine import AsyncEngine
 from coterie.serving.batching import Batcher, Unavailable
 from coterie.serving.figures import ServingFigures
+from coterie.serving.generation.request import ContextExceeded, InvalidRequest
 from coterie.serving.http import tf_serving, uploads
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
+from coterie.serving.http.events import EMIT, PROGRESS, Emit, send_with_events
 from coterie.serving.http.metrics import render_metrics
 from coterie.serving.http.open_inference import InferPlan, OpenInference
+from coterie.serving.http.openai_api.api import OpenAiApi
 from coterie.serving.http.response import (
+    EMBEDDINGS_PATH,
+    GENERATION_PATHS,
     OCTETS,
     Message,
     Receive,
     Refusal,
     Response,
     Send,
-    send_or_refuse,
 )
 from coterie.serving.http.routes import (
     OPEN_PATHS,
@@ -39,7 +46,7 @@ from coterie.serving.http.routes import (
     server_routes,
     unknown_path,
 )
-from coterie.serving.model import Arrays, ServedModel, batching_of
+from coterie.serving.model import Arrays, ServedModel, batching_of, is_language_model
 from coterie.serving.rows import Outputs
 
 _LOGGER = logging.getLogger("coterie.serving")
@@ -85,8 +92,18 @@ class ServingApp:
             if getattr(model, "pooled", None):
                 _LOGGER.warning(POOLED_SHARES)
         self._obstacle = obstacle
+        if is_language_model(model):
+            model = self._with_engine(model)
         self.model, self.figures.version = model, model.version
         self._routes = self._all_routes(model)
+
+    def _with_engine(self, model: Any) -> Any:
+        """Give a language model its thread, or warn that it serves only the other protocols."""
+        if obstacle := model.start_engine(self.limits.max_batch):
+            _LOGGER.warning("The OpenAI API is not available for %s. %s", model.name, obstacle)
+            return model
+        engine = AsyncEngine(model, self.limits.max_wait_s, self._set_hung)
+        return replace(model, async_engine=engine)
 
     def close(self) -> None:
         """Stop the model's thread once the waiting requests are done."""
@@ -97,7 +114,7 @@ class ServingApp:
         if scope["type"] != "http":
             await self._live(receive, send)
             return
-        await send_or_refuse(self._respond(scope, receive), scope, self.figures, receive, send)
+        await send_with_events(self._respond, scope, self.figures, receive, send)
 
     async def _respond(self, scope: Message, receive: Receive) -> Response:
         path, headers = scope["path"], dict(scope["headers"])
@@ -116,6 +133,8 @@ class ServingApp:
                 f"{path} does not support {scope['method']}. Use {allowed}.",
                 [(b"allow", allowed.encode())],
             )
+        if EMIT in scope:
+            return await cast(Any, handler)(headers, receive, scope[EMIT])
         return await handler(headers, receive)
 
     @cached_property
@@ -129,18 +148,36 @@ class ServingApp:
     async def _predict(self, model: ServedModel, inputs: Arrays) -> Outputs:
         """Return the model's outputs, and convert any failure to a `Refusal`."""
         try:
+            engine: AsyncEngine | None = getattr(model, "async_engine", None)
+            if engine and (requests := await asyncio.to_thread(engine.model.text_requests, inputs)):
+                texts = await engine.generate_texts(requests)
+                return {model.outputs[0].name: as_objects(texts)}
             return await self._batcher.predict(model, inputs)
         except asyncio.CancelledError:
             self._batcher.drop_abandoned()
             raise
-        except Unavailable as error:
-            retry_after = b"%d" % error.retry_after_s
-            raise Refusal(503, str(error), [(b"retry-after", retry_after)]) from None
-        except CoterieError as error:
-            raise Refusal(400, str(error)) from None
         except Exception as error:
-            _LOGGER.exception("The model failed.")
-            raise Refusal(500, f"The model failed: {quoted(error)}") from error
+            raise _as_refusal(error) from error
+
+    async def _openai(
+        self,
+        api: OpenAiApi,
+        path: str,
+        headers: RequestHeaders,
+        receive: Receive,
+        emit: Emit | None = None,
+    ) -> Response:
+        """Handle a POST request of the OpenAI API."""
+        body = await self._bodies.read(headers, receive)
+        start_s = time.perf_counter()
+        try:
+            response = await api.respond(path, body, emit, headers.get(PROGRESS))
+        except Exception as error:
+            raise _as_refusal(error) from error
+        finally:
+            self._bodies.release(body)
+        self.figures.add_response(time.perf_counter() - start_s)
+        return response
 
     async def _infer(
         self, protocol: OpenInference, model: ServedModel, headers: RequestHeaders, receive: Receive
@@ -198,9 +235,11 @@ class ServingApp:
     def _all_routes(self, model: ServedModel) -> Routes:
         infer = partial(self._infer, OpenInference(model), model)
         predict = partial(self._predict_rows, model)
-        return model_routes(
-            model, infer, predict, self.limits.max_batch, self._is_live
-        ) | server_routes(
+        api = OpenAiApi(model, getattr(model, "async_engine", None), self._predict)
+        routes = model_routes(model, infer, predict, self.limits.max_batch, self._is_live)
+        for path in (*GENERATION_PATHS, EMBEDDINGS_PATH):
+            routes[path] = {"POST": partial(self._openai, api, path)}
+        return routes | server_routes(
             model, self.limits.max_body_bytes, self._readiness, self._metrics, self._is_live
         )
 
@@ -220,6 +259,22 @@ class ServingApp:
         await receive()
         self.close()
         await send({"type": "lifespan.shutdown.complete"})
+
+
+def _as_refusal(error: Exception) -> Refusal:
+    """Return the HTTP error for a failure of the model, or for an input that it refuses."""
+    match error:
+        case Refusal():
+            return error
+        case Unavailable():
+            return Refusal(503, str(error), [(b"retry-after", b"%d" % error.retry_after_s)])
+        case InvalidRequest():
+            code = "context_length_exceeded" if isinstance(error, ContextExceeded) else None
+            return Refusal(400, str(error), parameter=error.parameter, code=code)
+        case CoterieError():
+            return Refusal(400, str(error))
+    _LOGGER.error("The model failed.", exc_info=error)
+    return Refusal(500, f"The model failed: {quoted(error)}")
 
 
 def _model_for(plan: InferPlan, model: ServedModel) -> ServedModel:

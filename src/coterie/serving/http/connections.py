@@ -211,8 +211,9 @@ class Connection(HttpToolsProtocol):
         unsent_bytes = self.transport.get_write_buffer_size()
         if unsent_bytes != self.unsent_bytes:
             self.active_s, self.unsent_bytes = self.loop.time(), unsent_bytes
-        if self.cycle and not (self.cycle.more_body or self.cycle.response_complete):
-            return  # The client is waiting for its response.
+        is_waiting = self.cycle and not (self.cycle.more_body or self.cycle.response_complete)
+        if is_waiting and not unsent_bytes:  # A client that does not read its stream is silent.
+            return
         if self.cycle or self.loop.time() - self.active_s > FIRST_REQUEST_S:
             self._turns.end_turn(self)  # A slow sender must not block the others.
         if self.loop.time() - self.active_s > max_silence_s:

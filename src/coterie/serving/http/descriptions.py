@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import Any
 
 from pydantic import TypeAdapter
@@ -10,11 +11,23 @@ from pydantic import TypeAdapter
 from coterie import __version__
 from coterie.data.arrays import TensorSpec
 from coterie.serving.http.open_inference import InferRequest
+from coterie.serving.http.openai_api.embeddings import embedding_model
+from coterie.serving.http.openai_api.parameters import (
+    ChatParameters,
+    CompletionParameters,
+    EmbeddingParameters,
+    Parameters,
+)
+from coterie.serving.http.response import CHAT_PATH, COMPLETIONS_PATH, EMBEDDINGS_PATH, MODELS_PATH
 from coterie.serving.http.tf_serving import DEFAULT_SIGNATURE, FULL_SIGNATURE, signature_outputs
 from coterie.serving.model import ServedModel, batching_of
 
 SCHEMAS = "#/components/schemas/"
 _ERROR = {"type": "object", "properties": {"error": {"type": "string"}}, "required": ["error"]}
+_OPENAI_ERROR = {
+    **_ERROR,
+    "properties": {"error": {"type": "object", "required": ["message", "type", "param", "code"]}},
+}
 _TENSOR = {
     "type": "object",
     "properties": {
@@ -69,6 +82,7 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
     """Return the OpenAPI document for a server with this model."""
     request = TypeAdapter(InferRequest).json_schema(ref_template=f"{SCHEMAS}{{model}}")
     schemas = {**request.pop("$defs"), "InferRequest": request, "Error": _ERROR}
+    schemas |= {"OpenAiError": _OPENAI_ERROR} if _openai_paths(model) else {}
     v2, v1 = f"/v2/models/{model.name}", f"/v1/models/{model.name}"
     infer = _request(
         "Predict with the Open Inference Protocol v2", {"$ref": f"{SCHEMAS}InferRequest"}
@@ -87,6 +101,7 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
                 "post": _request("Predict with the TensorFlow Serving API", _ROWS, reads_images)
                 | _responses({"type": "object"}, "400", "413", "503")
             },
+            **_openai_paths(model),
             v2: _read("Get the model's inputs and outputs"),
             f"{v2}/ready": _read("Check whether the model is ready"),
             f"{v2}/config": _read("Get the model's configuration in Triton's format"),
@@ -100,6 +115,29 @@ def describe_api(model: ServedModel, max_body_bytes: int) -> dict[str, Any]:
         "components": {"schemas": schemas, "securitySchemes": {"token": _TOKEN}},
         "security": [{}, {"token": []}],
     }
+
+
+def can_chat(model: ServedModel) -> bool:
+    """Check whether a served model has an engine for chat completions and text completions."""
+    return getattr(model, "async_engine", None) is not None
+
+
+def _openai_paths(model: ServedModel) -> dict[str, Any]:
+    """Describe the routes of the OpenAI API that this model supports."""
+    routes: dict[str, tuple[str, type[Parameters]]] = {}
+    if can_chat(model):
+        routes[CHAT_PATH] = "Respond to a conversation", ChatParameters
+        routes[COMPLETIONS_PATH] = "Continue a text", CompletionParameters
+    if embedding_model(model) is not None:
+        routes[EMBEDDINGS_PATH] = "Compute the embeddings of texts", EmbeddingParameters
+    paths: dict[str, Any] = {}
+    for path, (summary, parameters) in routes.items():
+        schema = parameters.model_json_schema()
+        if nested := schema.pop("$defs", None):
+            schema["properties"]["stream_options"] = nested["StreamOptions"]
+        responses = _responses({"type": "object"}, "400", "413", "503", error="OpenAiError")
+        paths[path] = {"post": _request(f"{summary} with the OpenAI API", schema) | responses}
+    return paths and {**paths, MODELS_PATH: _read("List the model in OpenAI's format")}
 
 
 _TOKEN = {"type": "http", "scheme": "bearer", "description": "Required if the server has a token."}
@@ -116,13 +154,16 @@ def _read(summary: str, content_type: str = "application/json") -> dict[str, Any
 
 
 def _responses(
-    schema: dict[str, Any], *refusals: str, content_type: str = "application/json"
+    schema: dict[str, Any],
+    *refusals: str,
+    content_type: str = "application/json",
+    error: str = "Error",
 ) -> dict[str, Any]:
-    error = {"application/json": {"schema": {"$ref": f"{SCHEMAS}Error"}}}
+    content = {"application/json": {"schema": {"$ref": f"{SCHEMAS}{error}"}}}
     return {
         "responses": {
             "200": {"description": "Success.", "content": {content_type: {"schema": schema}}},
-            **{code: {"description": _REASONS[code], "content": error} for code in refusals},
+            **{code: {"description": _REASONS[code], "content": content} for code in refusals},
         }
     }
 
@@ -146,6 +187,11 @@ def describe_model(model: ServedModel) -> dict[str, Any]:
             "logits": sorted(getattr(model, "logits", ())),
             "batch_axes": {spec.name: spec.batch_axis for spec in model.outputs},
             "runs_alone": batching_of(model).obstacle,
+            **(
+                {"chat_template": getattr(model, "applies_template", False)}
+                if can_chat(model)
+                else {}
+            ),
         },
     }
 
@@ -166,9 +212,16 @@ def describe_configuration(model: ServedModel, max_batch: int) -> dict[str, Any]
 def describe_status(model: ServedModel) -> dict[str, Any]:
     """Return the body for `GET /v1/models/NAME`."""
     status = {"error_code": "OK", "error_message": ""}
-    return {
-        "model_version_status": [{"version": model.version, "state": "AVAILABLE", "status": status}]
-    }
+    versions = [{"version": model.version, "state": "AVAILABLE", "status": status}]
+    # OpenAI's clients retrieve a model from the same path.
+    is_openai = can_chat(model) or embedding_model(model) is not None
+    return {"model_version_status": versions, **(describe_for_openai(model) if is_openai else {})}
+
+
+def describe_for_openai(model: ServedModel) -> dict[str, Any]:
+    """Return the model's entry for `GET /v1/models`."""
+    created = int(datetime.now(UTC).timestamp())
+    return {"id": model.name, "object": "model", "created": created, "owned_by": "coterie"}
 
 
 def describe_signature(model: ServedModel) -> dict[str, Any]:

@@ -6,7 +6,7 @@ Triton's extensions for binary tensors and classification are supported.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Annotated, Any, NotRequired
@@ -36,6 +36,14 @@ from coterie.serving.model import Arrays, ServedModel
 
 MAX_CACHED_BYTES = 4096  # Clients that send binary tensors repeat the same short JSON part.
 NUM_CACHED = 256
+GENERATION_OPTIONS = frozenset(
+    {
+        *("max_tokens", "max_new_tokens", "max_completion_tokens", "max_length", "min_new_tokens"),
+        *("temperature", "top_p", "top_k", "min_p", "do_sample", "num_beams", "seed", "n"),
+        *("repetition_penalty", "presence_penalty", "frequency_penalty", "logit_bias"),
+        *("stop", "stop_strings", "stream", "logprobs", "num_return_sequences"),
+    }
+)
 
 Size = Annotated[int, Field(ge=1)]
 
@@ -220,6 +228,7 @@ class OpenInference:
     def _plan(self, text: Body) -> InferPlan:
         """Parse and validate the JSON part of a request."""
         data = parse_json(text)
+        refuse_generation_options(data, self._outputs.values())
         try:
             request = _REQUEST.validate_python(data)
         except ValidationError as error:
@@ -301,6 +310,19 @@ class OpenInference:
                 )
             )
         return tuple(wanted) or tuple(_Output(name, is_binary) for name in self._outputs)
+
+
+def refuse_generation_options(data: Any, outputs: Iterable[TensorSpec]) -> None:
+    """Raise `Refusal` if a request to a text generator has options that it would ignore."""
+    if not isinstance(data, dict) or all(spec.content != "text" for spec in outputs):
+        return
+    nested = [each for key in ("parameters", "params") if isinstance(each := data.get(key), dict)]
+    if given := [name for each in (data, *nested) for name in each if name in GENERATION_OPTIONS]:
+        raise Refusal(
+            400,
+            f"This route generates greedily, and does not support {given[0]}. Remove it, or send "
+            "the request to /v1/completions or /v1/chat/completions.",
+        )
 
 
 def check_shape(shape: Sequence[int], spec: TensorSpec, field: str) -> tuple[int, ...]:

@@ -25,6 +25,10 @@ WATCH = "coterie.watch"  # sets whether to cancel the task if the client disconn
 CLIENT_LEFT = "the client has left"  # the message of that cancellation
 MAX_UNREAD_BYTES = 1 << 27  # the most that is discarded after an early error
 MAX_UNREAD_S = 5.0
+CHAT_PATH, COMPLETIONS_PATH = "/v1/chat/completions", "/v1/completions"
+EMBEDDINGS_PATH, MODELS_PATH = "/v1/embeddings", "/v1/models"
+GENERATION_PATHS = (CHAT_PATH, COMPLETIONS_PATH)
+OPENAI_PATHS = (*GENERATION_PATHS, EMBEDDINGS_PATH, MODELS_PATH)
 
 _LOGGER = logging.getLogger("coterie.serving")
 
@@ -36,9 +40,18 @@ class Refusal(CoterieError):
     404
     """
 
-    def __init__(self, status: int, message: str, headers: Headers = ()) -> None:
+    def __init__(
+        self,
+        status: int,
+        message: str,
+        headers: Headers = (),
+        *,
+        parameter: str | None = None,
+        code: str | None = None,
+    ) -> None:
         super().__init__(message)
         self.status, self.headers = status, tuple(headers)
+        self.parameter, self.code = parameter, code  # only for OpenAI's format
 
 
 class EarlyRefusal(Refusal):
@@ -62,10 +75,14 @@ def json_response(value: Mapping[str, Any], status: int = 200) -> Response:
     return Response(orjson.dumps(value), status=status)
 
 
-def error_response(refusal: Refusal) -> Response:
-    """Return the JSON error body that both protocols use."""
+def error_response(refusal: Refusal, path: str = "") -> Response:
+    """Return the JSON body of an error, in the format of the protocol that a path belongs to."""
     text = str(refusal).encode(errors="backslashreplace").decode()  # JSON has no lone surrogates
-    return Response(orjson.dumps({"error": text}), JSON, refusal.headers, refusal.status)
+    error: str | dict[str, str | None] = text
+    if path.rstrip("/").endswith(OPENAI_PATHS):
+        kind = "invalid_request_error" if refusal.status < 500 else "server_error"
+        error = {"message": text, "type": kind, "param": refusal.parameter, "code": refusal.code}
+    return Response(orjson.dumps({"error": error}), JSON, refusal.headers, refusal.status)
 
 
 def response_headers(content_type: bytes, num_bytes: int, more: Headers) -> Headers:
@@ -118,13 +135,13 @@ async def send_or_refuse(
             raise
         return
     except Refusal as refusal:
-        response, is_early = error_response(refusal), isinstance(refusal, EarlyRefusal)
+        response = error_response(refusal, scope["path"])
+        is_early = isinstance(refusal, EarlyRefusal)
         figures.num_by_status[refusal.status] += 1
     except Exception as error:
         _LOGGER.exception("A request failed inside the server.")
-        response = error_response(
-            Refusal(500, f"The request failed inside the server: {quoted(error)}")
-        )
+        failure = Refusal(500, f"The request failed inside the server: {quoted(error)}")
+        response = error_response(failure, scope["path"])
         figures.num_by_status[500] += 1
     finally:
         watch(False)

@@ -13,7 +13,7 @@ import orjson
 
 from coterie.serving.http import descriptions
 from coterie.serving.http.descriptions import describe_api
-from coterie.serving.http.response import Receive, Refusal, Response, json_response
+from coterie.serving.http.response import MODELS_PATH, Receive, Refusal, Response, json_response
 from coterie.serving.model import ServedModel
 
 RequestHeaders = Mapping[bytes, bytes]
@@ -86,11 +86,14 @@ def server_routes(
     listed = reading(lambda: Response(orjson.dumps(index)))
     alive = reading(lambda: health_response("live", is_live()))
     server = json_response(descriptions.describe_server())
-    page, api = page_response(), json_response(describe_api(model, max_body_bytes))
+    page = page_response("chat.html" if descriptions.can_chat(model) else "page.html")
+    api = json_response(describe_api(model, max_body_bytes))
+    models = json_response({"object": "list", "data": [descriptions.describe_for_openai(model)]})
     return {
         "/": reading(lambda: page),
         "/openapi.json": reading(lambda: api),
         "/metrics": reading(metrics),
+        MODELS_PATH: reading(lambda: models),
         "/v2": reading(lambda: server),
         "/v2/repository/index": {"POST": listed["GET"]},
         **dict.fromkeys(LIVE_PATHS, alive),
@@ -123,9 +126,9 @@ def unknown_path(path: str, model: ServedModel) -> Refusal:
     )
 
 
-def page_response() -> Response:
-    """Return the web page, with a content security policy that blocks anything external."""
-    page = files("coterie.serving.http").joinpath("page.html").read_bytes()
+def page_response(name: str = "page.html") -> Response:
+    """Return a web page, with a content security policy that blocks anything external."""
+    page = files("coterie.serving.http").joinpath(name).read_bytes()
     (script,) = re.findall(rb"<script>(.*?)</script>", page, re.DOTALL)
     digest = base64.b64encode(hashlib.sha256(script).digest()).decode()
     policy = (

@@ -21,6 +21,8 @@ from coterie.runs.liveness import mark_alive
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.endpoint import Endpoint
 from coterie.serving.http.response import (
+    CLIENT_LEFT,
+    WATCH,
     Message,
     Receive,
     Refusal,
@@ -85,6 +87,34 @@ class _Listener:
         await self._server.wait_closed()
 
 
+class _CancelWhenClientLeaves:
+    """Cancels a request whose client has disconnected, as Coterie's own connections do."""
+
+    def __init__(self, app: Application) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        task, has_body = asyncio.current_task(), asyncio.Event()
+
+        async def receive_body() -> Message:
+            message = await receive()
+            if not message.get("more_body"):
+                has_body.set()
+            return message
+
+        async def cancel_on_disconnect() -> None:
+            await has_body.wait()
+            if (await receive())["type"] == "http.disconnect" and task is not None:
+                task.cancel(CLIENT_LEFT)
+
+        watcher = asyncio.create_task(cancel_on_disconnect())
+        scope = {**scope, WATCH: lambda is_watching: is_watching or watcher.cancel()}
+        await self._app(scope, receive_body, send)
+
+
 class Server(uvicorn.Server):
     """Serves until SIGTERM, Ctrl-C or `should_exit`, and then finishes the pending requests.
 
@@ -122,6 +152,7 @@ class Server(uvicorn.Server):
             _LOGGER.warning(UNKNOWN_UVICORN, uvicorn.__version__, quoted(error))
             # Unlike httptools, h11 reads the body of a request that offers an HTTP/2 upgrade.
             self.config.http = "h11"
+            self.config.app = _CancelWhenClientLeaves(self._app)
             self.config.timeout_graceful_shutdown = MAX_SILENCE_S  # Nothing closes stalled clients.
         else:
             self._turns = connections.Turns(self.config, self.server_state, self._refuse)
@@ -156,9 +187,8 @@ class Server(uvicorn.Server):
     async def _refuse(self, scope: Message, receive: Receive, send: Send) -> None:
         """Reject a request that has waited too long for its turn."""
         self._app.figures.num_by_status[503] += 1
-        await send_response(
-            error_response(Refusal(503, TOO_MANY_CLIENTS, [(b"retry-after", b"1")])), send
-        )
+        refusal = Refusal(503, TOO_MANY_CLIENTS, [(b"retry-after", b"1")])
+        await send_response(error_response(refusal, scope["path"]), send)
 
     def _serve_client(self, turns: Turns, client: socket.socket) -> None:
         """Serve a client that was still in the backlog when the listener closed."""
@@ -228,7 +258,7 @@ async def respond_without_model(scope: Message, receive: Receive, send: Send) ->
     elif scope["path"] in READY_PATHS:
         response = health_response("ready", False)
     else:
-        response = error_response(Refusal(503, NO_MODEL, [(b"retry-after", b"1")]))
+        response = error_response(Refusal(503, NO_MODEL, [(b"retry-after", b"1")]), scope["path"])
     # A connection that stayed open would be cut when the real server takes over.
     await send_response(
         response._replace(headers=(*response.headers, (b"connection", b"close"))), send

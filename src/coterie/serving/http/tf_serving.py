@@ -19,7 +19,7 @@ from coterie.config.validation import quoted_value
 from coterie.data.arrays import TensorSpec
 from coterie.data.sample_files import FileReader
 from coterie.errors import JobError
-from coterie.serving.http.open_inference import check_shape
+from coterie.serving.http.open_inference import check_shape, refuse_generation_options
 from coterie.serving.http.response import Refusal
 from coterie.serving.http.tensors import Array, array_from_json, json_from_array, parse_json
 from coterie.serving.input_forms import Form, forms_named, input_forms, read_first, reader_for
@@ -52,6 +52,7 @@ def read_predict(body: bytes, model: ServedModel) -> PredictRequest:
         raise Refusal(
             400, f"The body must be an object with instances or inputs, not {quoted_value(data)}."
         )
+    refuse_generation_options(data, model.outputs)
     signature = data.get("signature_name") or DEFAULT_SIGNATURE
     if signature not in (DEFAULT_SIGNATURE, FULL_SIGNATURE):
         raise Refusal(

@@ -15,20 +15,21 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from coterie.serving.figures import ServingFigures
 from coterie.serving.http.access import Access
 from coterie.serving.http.body import BodyReader
+from coterie.serving.http.events import EMIT, PROGRESS, send_with_events
 from coterie.serving.http.metrics import render_page, request_metrics
 from coterie.serving.http.response import (
     Message,
     Receive,
     Response,
     Send,
-    send_or_refuse,
 )
 from coterie.serving.http.routes import LIVE_PATHS, OPEN_PATHS, READY_PATHS, health_response
+from coterie.serving.replicas.continuation import Continuation
 from coterie.serving.replicas.pool import ReplicaPool
 from coterie.serving.replicas.wire import Request, response_from_frames
 
 # The front has already handled these headers.
-DROPPED_HEADERS = frozenset({b"host", b"authorization", b"content-length", b"connection"})
+DROPPED_HEADERS = frozenset({b"host", b"authorization", b"content-length", b"connection", PROGRESS})
 
 
 class FrontApp:
@@ -56,7 +57,7 @@ class FrontApp:
         if scope["type"] != "http":
             await self._live(receive, send)
             return
-        await send_or_refuse(self._respond(scope, receive), scope, self.figures, receive, send)
+        await send_with_events(self._respond, scope, self.figures, receive, send)
 
     async def _respond(self, scope: Message, receive: Receive) -> Response:
         path, headers = scope["path"], dict(scope["headers"])
@@ -77,7 +78,10 @@ class FrontApp:
             kept.append((b"content-encoding", compression))
         try:
             request = Request(scope["method"], path, kept, body)
-            *frames, version = await self.pool.forward(request.frames(), request.was_predicted)
+            if EMIT in scope:
+                *frames, version = await Continuation(self.pool, request, scope[EMIT]).forward()
+            else:
+                *frames, version = await self.pool.forward(request.frames(), request.was_predicted)
         finally:
             self._bodies.release(body)
         response, self.figures.version = response_from_frames(frames), bytes(version).decode()

@@ -31,7 +31,7 @@ class Invitation:
     """Lets other machines join. `on_open` receives the address and the key that they need.
 
     Raises:
-        JobError: If no job file describes the model.
+        JobError: If the model has no job file, and is not a plain Hugging Face folder.
     """
 
     listen: str
@@ -43,7 +43,11 @@ class Invitation:
     has_stages: bool = False
 
     def __post_init__(self) -> None:
-        if self.source.spec is None:
+        is_folder = self.source.is_huggingface and not self.has_stages
+        # The modules of sentence-transformers are in subfolders, which are not sent.
+        if self.source.spec is None and (
+            not is_folder or (self.source.path / "modules.json").exists()
+        ):
             raise JobError(
                 f"Other machines build the model from a job file, and {self.source.path} has none "
                 "that describes it. Remove --listen."
@@ -53,12 +57,11 @@ class Invitation:
         self, keys: CoordinatorKeys, model: str, address: str, is_taken: Callable[[str], bool]
     ) -> ReplicaAdmission:
         """Start admitting machines, and tell them the job and the `address` to connect to."""
-        assert self.source.job is not None
-        job = self.source.job.model_copy(update={"root": self.source.root})
-        code = read_sources(job)
+        job = self.source.job and self.source.job.model_copy(update={"root": self.source.root})
+        code = read_sources(job) if job else {}
         offer = {
             "kind": "serving",
-            "run": job.model_dump(by_alias=True, mode="json"),
+            "run": job.model_dump(by_alias=True, mode="json") if job else {},
             "task": self.source.task,
             "model": model,
             "limits": dict(self.limits),

@@ -44,10 +44,10 @@ class JoinedReplica:
             return await respond(self._app, frames)
         model = await asyncio.to_thread(self.open_model, ModelFiles.from_frames(frames))
         if self._app is None:
-            self._app = ServingApp(model, self.limits)
+            self._app = await asyncio.to_thread(ServingApp, model, self.limits)
             self._app.on_hang = self.on_hang
         else:
-            self._app.replace_model(model)
+            await asyncio.to_thread(self._app.replace_model, model)
         return [model.version.encode()]
 
 
@@ -85,6 +85,7 @@ def open_sent(job: Mapping[str, Any], name: str, files: ModelFiles, **options: A
         # Code is imported from next to `runs`, so that must be a private folder.
         run = Path(folder, "runs", "sent")
         run.mkdir(parents=True)
-        (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
+        if job.keys() - {"root"}:  # A Hugging Face folder has no job.
+            (run / "job.yaml").write_text(yaml.safe_dump(job), encoding="utf-8")
         opened = open_model(files.write(run), **options)
     return replace(opened, name=name, version=files.version)

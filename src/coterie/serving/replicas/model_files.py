@@ -1,9 +1,10 @@
-"""The files that another machine needs to open a trained model, as a minimal run folder."""
+"""The files that another machine needs to open a trained model, as a minimal folder."""
 
 from __future__ import annotations
 
 import json
 import mmap
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,6 +16,11 @@ from coterie.serving.source import Source
 
 EVENTS_FILE = "events.jsonl"
 LOAD = b"LOAD"  # sent in place of an HTTP method to load a new model
+# The files of a model, an adapter and a tokenizer. Anything else in a folder may be private.
+HUGGINGFACE_FILES = re.compile(
+    r".*\.safetensors(\.index\.json)?|.*\.(model|tiktoken|spm)|(\w+_)?config\.json"
+    r"|(tokenizer|special_tokens_map|added_tokens|vocab|merges|chat_template)\.(json|txt|jinja)"
+)
 
 
 @dataclass(frozen=True)
@@ -27,7 +33,11 @@ class ModelFiles:
 
     @classmethod
     def read(cls, source: Source, step: str) -> ModelFiles:
-        """Read the current files of a run."""
+        """Read the current files of a run, or of a Hugging Face folder."""
+        if source.is_huggingface:
+            paths = [p for p in source.path.iterdir() if HUGGINGFACE_FILES.fullmatch(p.name)]
+            files = {path.name: _mapped(path) for path in paths if path.stat().st_size}
+            return cls(source.newest_version(), "", files)
         weights, signature = source.weights(step), source.signature()
         event = {} if signature is None else signature.model_dump(mode="json")
         events = (
@@ -55,7 +65,9 @@ class ModelFiles:
     def write(self, folder: Path) -> str:
         """Write the files into a run folder, and return the source to open."""
         for name, content in self.files.items():
-            (folder / Path(name).name).write_bytes(content)
+            # A job file or a module would bypass the check of the code that this machine runs.
+            if name == EVENTS_FILE or HUGGINGFACE_FILES.fullmatch(name):
+                (folder / Path(name).name).write_bytes(content)
         return f"{folder}/{self.learner}" if self.learner else str(folder)
 
 

@@ -81,6 +81,14 @@ class ReplicaLoad:
         self.since_s = now_s
         self.num_answered += 1
 
+    def add_token(self, now_s: float, is_first: bool) -> None:
+        """Record a generated token, which counts as a response because texts differ in length."""
+        if not is_first:  # The first token takes as long as the prompt does.
+            self.busy_s = DECAY * self.busy_s + max(now_s - self.since_s, 1e-9)
+            self.recent_responses = DECAY * self.recent_responses + 1
+            self.alone_s = 0.0  # Tokens arrive without round trips.
+        self.since_s = now_s
+
     def expected_s(self, unmeasured_s: float) -> float:
         """Estimate the latency of the next request. A new replica is preferred."""
         if (answer_s := self.answer_s) is None:
@@ -149,30 +157,31 @@ def _cheapest(loads: Mapping[str, ReplicaLoad], times_s: Mapping[str, float]) ->
 
 
 class ReplicaPool:
-    """The replicas that have joined. `call` sends a request to one of them.
+    """The replicas that have joined. `call` sends a request to one of them, like `CallServer.call`.
 
     Requests have no side effects, so it is safe to send one twice.
     """
 
-    def __init__(
-        self, call: Callable[[str, Frames], Awaitable[Frames]], max_wait_s: float = 10.0
-    ) -> None:
+    def __init__(self, call: Callable[..., Awaitable[Frames]], max_wait_s: float = 10.0) -> None:
         self.routing = Routing()
+        self.token_routing = Routing()  # for generated text, whose speed is measured in tokens
         self.num_retries = 0
         self.hung: set[str] = set()  # replicas that get no requests until their model returns
-        self._call, self.max_wait_s = call, max_wait_s
+        self.call, self.max_wait_s = call, max_wait_s
         self._has_any = asyncio.Event()
 
     def join(self, name: str) -> None:
         """Start routing requests to a replica."""
         self.hung.discard(name)
         self.routing.join(name)
+        self.token_routing.join(name)
         self._has_any.set()
 
     def leave(self, name: str) -> None:
         """Stop routing requests to a replica. Its pending calls fail by themselves."""
         self.hung.discard(name)
         self.routing.leave(name)
+        self.token_routing.leave(name)
         if not self.routing.loads:
             self._has_any.clear()
 
@@ -186,13 +195,15 @@ class ReplicaPool:
 
     def figures(self) -> dict[str, dict[str, Any]]:
         """Return each replica's load and response time."""
+        generating = dict(self.token_routing.loads)  # Another thread may call this.
         return {
             name: {
-                "answered": load.num_answered,
-                "open": load.num_open,
+                "answered": load.num_answered + generating[name].num_answered,
+                "open": load.num_open + generating[name].num_open,
                 "answer_s": load.answer_s,
             }
             for name, load in list(self.routing.loads.items())
+            if name in generating
         }
 
     async def forward(self, request: Frames, is_timed: Callable[[Frames], bool] = bool) -> Frames:
@@ -205,11 +216,11 @@ class ReplicaPool:
         """
         lost: list[str] = []
         while len(lost) < MAX_LOST:
-            name = await self._choose(lost)
+            name = await self.choose(self.routing, lost)
             load, has_response = self.routing.loads[name], False
             load.begin(time.monotonic())
             try:
-                response = await self._call(name, request)
+                response = await self.call(name, request)
                 has_response = is_timed(response)
                 return response
             except CallLost as error:
@@ -223,19 +234,23 @@ class ReplicaPool:
             f"The replicas {' and '.join(lost)} stopped while they were computing this request.",
         )
 
-    async def _choose(self, lost: Collection[str]) -> str:
-        if (name := self.routing.choose(lost)) is not None:
+    async def choose(
+        self, routing: Routing, avoid: Collection[str], wait_s: float | None = None
+    ) -> str:
+        """Choose a replica, or wait for one and raise `Refusal` if none joins in time."""
+        if (name := routing.choose(avoid)) is not None:
             return name
+        wait_s = self.max_wait_s if wait_s is None else wait_s
         if self.hung:
             raise Refusal(503, str(Stalled()), [(b"retry-after", b"1")])
         try:
-            async with asyncio.timeout(self.max_wait_s):
-                while (name := self.routing.choose(lost)) is None:
+            async with asyncio.timeout(wait_s):
+                while (name := routing.choose(avoid)) is None:
                     await self._has_any.wait()
         except TimeoutError:
             raise Refusal(
                 503,
-                f"No replica became available within {self.max_wait_s:g} s. Try again in 1 s.",
+                f"No replica became available within {round(wait_s, 2):g} s. Try again in 1 s.",
                 [(b"retry-after", b"1")],
             ) from None
         return name

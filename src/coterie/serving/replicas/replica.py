@@ -15,10 +15,12 @@ from uvicorn.loops.auto import auto_loop_factory
 from coterie.errors import CoterieError
 from coterie.machine.parent_process import die_with_parent
 from coterie.serving.http.app import ServingApp
-from coterie.serving.http.response import JSON, Message, Response
+from coterie.serving.http.descriptions import can_chat
+from coterie.serving.http.events import EMIT
+from coterie.serving.http.response import GENERATION_PATHS, JSON, Message, Response
 from coterie.serving.replicas.wire import Frames, Request, response_frames
 from coterie.transport.control.keys import JoinKey
-from coterie.transport.data.calls import CallAnswerer
+from coterie.transport.data.calls import CallAnswerer, send_part
 
 LAST_RESPONSES_S = 0.5  # the time that a hung replica gets to send its error responses
 
@@ -26,7 +28,9 @@ LAST_RESPONSES_S = 0.5  # the time that a hung replica gets to send its error re
 def run_child_replica(app: ServingApp, name: str) -> None:
     """Handle the requests that the parent process forwards, until this process exits."""
     address, key = read_parent()
-    about = orjson.dumps({"model": app.model.name, "version": app.model.version})
+    about = orjson.dumps(
+        {"model": app.model.name, "version": app.model.version, "chat": can_chat(app.model)}
+    )
 
     async def run() -> None:
         async with ending_on_hang() as app.on_hang:
@@ -65,7 +69,9 @@ def read_parent() -> tuple[str, JoinKey]:
     return address, JoinKey.parse(key)
 
 
-async def respond(app: ServingApp, frames: Frames) -> Frames:
+async def respond(
+    app: ServingApp, frames: Frames, send_part: Callable[[Frames], object] = send_part
+) -> Frames:
     """Run a forwarded request through the application, and append the model's version."""
     request = Request.from_frames(frames)
     start: Message = {}
@@ -80,7 +86,9 @@ async def respond(app: ServingApp, frames: Frames) -> Frames:
         else:
             parts.append(message.get("body", b""))
 
-    scope = {"type": "http", "method": request.method, "path": request.path}
+    scope: Message = {"type": "http", "method": request.method, "path": request.path}
+    if request.path.rstrip("/") in GENERATION_PATHS:
+        scope[EMIT] = lambda data, record: send_part([data, record])
     await app({**scope, "headers": request.headers}, receive, send)
     headers = dict(start["headers"])
     content_type = headers.pop(b"content-type", JSON)

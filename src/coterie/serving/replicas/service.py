@@ -22,13 +22,14 @@ from coterie.transport.data.calls import Buffers, CallServer
 class ReplicaService:
     """Opens a pool of `num` local replica processes and any machines that join.
 
-    `on_first` is called with the model's name and version once the first replica is ready.
+    `on_first` is called once the first replica is ready, with the model's name, its version and
+    whether it can chat.
     `on_change` is called with a replica's name, its new state and the reason.
     """
 
     command: Sequence[str]  # gets the replica's name, and calls `run_child_replica`
     num: int
-    on_first: Callable[[str, str], object]
+    on_first: Callable[[str, str, bool], object]
     on_change: Callable[[str, str, str], object] = lambda name, state, reason: None
     invitation: Invitation | None = None
 
@@ -49,8 +50,8 @@ class ReplicaService:
                 await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
                 if keeping.done():
                     keeping.result()
-                model, version = replicas.first.result()
-                self.on_first(model, version)
+                model, version, can_chat = replicas.first.result()
+                self.on_first(model, version, can_chat)
                 async with replicas.inviting(self.invitation, model):
                     yield replicas.pool
         finally:
@@ -65,7 +66,7 @@ class _Replicas:
     on_change: Callable[[str, str, str], object]
     server: CallServer = field(init=False)
     pool: ReplicaPool = field(init=False)
-    first: asyncio.Future[tuple[str, str]] = field(init=False)
+    first: asyncio.Future[tuple[str, str, bool]] = field(init=False)
     _is_closing: bool = False
     _sender: WeightsSender | None = None
     _reasons: dict[str, str] = field(default_factory=dict)  # why a process has ended
@@ -108,7 +109,8 @@ class _Replicas:
         if described["version"]:
             self._on_joined(name)
             if not self.first.done():
-                self.first.set_result((described["model"], described["version"]))
+                can_chat = described.get("chat", False)
+                self.first.set_result((described["model"], described["version"], can_chat))
         elif self._sender is not None:
             task = asyncio.create_task(self._sender.send(name))
             self._sending.add(task)

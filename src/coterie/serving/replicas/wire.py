@@ -35,7 +35,7 @@ class Request(NamedTuple):
         >>> [request.was_predicted(response_frames(Response(b"", status=s))) for s in (200, 400)]
         [True, False]
         """
-        return self.path.endswith(("/infer", ":predict")) and bytes(response[0][:3]) == b"200"
+        return self.path.endswith(("/infer", ":predict")) and status_of(response) == 200
 
     @classmethod
     def from_frames(cls, frames: Frames) -> Request:
@@ -54,6 +54,11 @@ def response_frames(response: Response) -> Frames:
     return _packed(
         [b"%d" % response.status, response.content_type], response.headers
     ), response.body
+
+
+def status_of(response: Frames) -> int:
+    """Return the status of a serialised response."""
+    return int(bytes(response[0][:3]))
 
 
 def response_from_frames(frames: Frames) -> Response:

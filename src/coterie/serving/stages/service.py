@@ -52,7 +52,7 @@ class PipelineKeeper:
         weights: MappedWeights,
         on_change: Callable[[str, str, str], object],
     ) -> None:
-        self.pool = ReplicaPool(lambda name, frames: self._running[name][1].call(frames), 0.0)
+        self.pool = ReplicaPool(lambda name, frames, *_: self._running[name][1].call(frames), 0.0)
         self.stages: dict[str, RemoteStage] = {}
         self.has_begun = asyncio.Event()  # set once it serves or waits for other machines
         self._settings, self._weights, self._on_change = settings, weights, on_change

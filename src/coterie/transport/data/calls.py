@@ -1,7 +1,7 @@
 """Concurrent request-response calls to processes that can only connect outwards.
 
 A call either gets a response or is lost. It is never repeated here, because only the caller knows
-whether that is safe.
+whether that is safe. The callee can send parts of its response early, with `send_part`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import itertools
 import logging
 import struct
 from collections.abc import Awaitable, Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -37,6 +38,7 @@ SERVER_TIMEOUT_S = 60.0  # without a connection, after which the callee gives up
 # These replace a call's number. READY: the callee has connected. GOODBYE: the server has ended.
 # From the caller, READY followed by a number cancels that call.
 READY, GOODBYE = b"", b"\0"
+PART = b"+"  # follows the number of a call that has not ended yet
 PING_MS, PING_TIMEOUT_MS = 2_000, 8_000  # of the connection; a busy process still responds
 PROBE_S, PROBE_GAP_S = 0.5, 0.01  # after a connection has closed: ZeroMQ does not say whose
 
@@ -45,6 +47,7 @@ Buffers = list[memoryview]
 Answer = Callable[[Buffers], Awaitable[Frames]]
 
 _LOGGER = logging.getLogger("coterie.calls")
+_CALL: ContextVar[tuple[zmq.asyncio.Socket, bytes]] = ContextVar("call")  # that a task responds to
 
 
 class CallLost(CoterieError):
@@ -84,6 +87,7 @@ class CallServer:
     ) -> None:
         self._on_ready, self._on_gone = on_ready, on_gone
         self._open: dict[str, dict[bytes, asyncio.Future[Buffers]]] = {}  # by name and number
+        self._on_part: dict[tuple[str, bytes], Callable[[Buffers], object]] = {}
         self._numbers = itertools.count(1)
         public_key, secret_key = zmq.curve_keypair()
         self._context = zmq.asyncio.Context()
@@ -97,14 +101,21 @@ class CallServer:
         self.address = f"{endpoint}#{public_key.decode()}"  # host:port#key
         self._tasks = [asyncio.create_task(work) for work in (self._receive(), self._watch())]
 
-    async def call(self, name: str, frames: Frames) -> Buffers:
-        """Send a request and return the response, or raise CallLost if there will be none."""
+    async def call(
+        self, name: str, frames: Frames, on_part: Callable[[Buffers], object] | None = None
+    ) -> Buffers:
+        """Send a request and return the response, or raise CallLost if there will be none.
+
+        `on_part` gets the parts that precede the response, in order. It must not raise.
+        """
         calls = self._open.get(name)
         if calls is None:
             raise CallLost(name, was_sent=False)
         number = next(self._numbers).to_bytes(8, "big")
         answer: asyncio.Future[Buffers] = asyncio.get_running_loop().create_future()
         calls[number] = answer
+        if on_part is not None:
+            self._on_part[name, number] = on_part
         try:
             if not await self._send(name, [number, *split_frames(frames)]):
                 raise CallLost(name, was_sent=False)
@@ -115,6 +126,7 @@ class CallServer:
             raise
         finally:
             calls.pop(number, None)
+            self._on_part.pop((name, number), None)
             answer.cancel()  # nobody waits any more
 
     def forget(self, name: str) -> None:
@@ -157,11 +169,19 @@ class CallServer:
                 self.forget(name)  # calls in flight were lost with the connection
                 self._open[name] = {}
                 self._on_ready(name, buffers)
+            elif bytes(number[8:]) == PART:
+                await self._receive_part(name, bytes(number[:8]), buffers)
             elif (answer := self._open.get(name, {}).get(bytes(number))) and not answer.done():
                 if buffers:
                     answer.set_result(join_frames(buffers))
                 else:  # the callee failed
                     answer.set_exception(CallLost(name, was_sent=True))
+
+    async def _receive_part(self, name: str, number: bytes, buffers: Buffers) -> None:
+        if number not in self._open.get(name, {}):  # The callee has reconnected, and works in vain.
+            await self._send(name, [READY, number])
+        elif on_part := self._on_part.get((name, number)):
+            on_part(join_frames(buffers))
 
     async def _watch(self) -> None:
         """Find out whose connection has closed, and fail its calls."""
@@ -246,12 +266,19 @@ class CallAnswerer:
         self._answers.pop(number, None)
 
     async def _answer(self, answer: Answer, number: bytes, frames: Buffers) -> None:
+        _CALL.set((self._dealer, number))
         try:
             reply = split_frames(await answer(frames))
         except Exception:
             _LOGGER.exception("A call failed.")
             reply = []
         await self._dealer.send_multipart([number, *reply], copy=False)
+
+
+def send_part(frames: Frames) -> None:
+    """Send a part of the response that the current task computes for a `CallAnswerer`."""
+    dealer, number = _CALL.get()
+    dealer.send_multipart([number + PART, *split_frames(frames)])  # It queues without a limit.
 
 
 def split_frames(frames: Frames) -> list[Any]:

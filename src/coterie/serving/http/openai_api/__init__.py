@@ -1,0 +1,1 @@
+"""The routes of the OpenAI API: chat completions, text completions and embeddings."""

@@ -1,0 +1,90 @@
+"""Forwards a request for generated text, and lets another replica continue it after a failure.
+
+With each token, a replica sends the bytes for the client and a record of its progress. The front
+keeps the records without reading them, and sends them to the next replica with the same request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import dataclass, field
+
+from coterie.serving.http.events import PROGRESS, Emit
+from coterie.serving.http.response import Refusal
+from coterie.serving.replicas.pool import MAX_LOST, ReplicaLoad, ReplicaPool
+from coterie.serving.replicas.wire import Frames, Request, status_of
+from coterie.transport.data.calls import CallLost
+
+MAX_PAUSE_S = 120.0  # A response that has begun waits this long, so that a replica can restart.
+RETRY_S = 0.5
+
+
+@dataclass
+class Continuation:
+    """A request for generated text, and the progress that replicas have made with it."""
+
+    pool: ReplicaPool
+    request: Request
+    emit: Emit
+    _records: list[bytes] = field(default_factory=list)
+    _lost: list[str] = field(default_factory=list)  # the replicas lost since the last token
+    _last_record_s: float = 0.0
+
+    async def forward(self) -> Frames:
+        """Emit the response's events, and return its end.
+
+        Raises:
+            Refusal: With 503 if no replica is available, or 502 if two fail without a new token.
+        """
+        full: set[str] = set()
+        while len(self._lost) < MAX_LOST:
+            wait_s = self._remaining_s() if self._records else None
+            name = await self.pool.choose(self.pool.token_routing, {*self._lost, *full}, wait_s)
+            try:
+                response = await self._call(name, self.pool.token_routing.loads[name])
+            except CallLost as error:
+                if error.was_sent:
+                    self._lost.append(name)
+            else:
+                if status_of(response) != 503:
+                    return response
+                full.add(name)
+                if full >= self.pool.token_routing.loads.keys() - set(self._lost):
+                    if not self._records or not self._remaining_s():
+                        return response
+                    await asyncio.sleep(RETRY_S)
+                    full.clear()
+            self.pool.num_retries += 1
+        raise Refusal(
+            502,
+            f"The replicas {' and '.join(self._lost)} stopped while they were computing this "
+            "request.",
+        )
+
+    async def _call(self, name: str, load: ReplicaLoad) -> Frames:
+        num_tokens = 0
+
+        def on_part(frames: Frames) -> None:
+            nonlocal num_tokens
+            data, record = map(bytes, frames)
+            self._last_record_s = time.monotonic()
+            if self._records:  # The first record only says that the request was accepted.
+                load.add_token(self._last_record_s, is_first=not num_tokens)
+                num_tokens += 1
+                self._lost.clear()
+            self._records.append(record)
+            self.emit(data, record)
+
+        progress = [(PROGRESS, b"[%b]" % b",".join(self._records))] if self._records else []
+        request = self.request._replace(headers=[*self.request.headers, *progress])
+        load.begin(time.monotonic())
+        try:
+            response = await self.pool.call(name, request.frames(), on_part)
+        finally:
+            load.end(time.monotonic(), has_response=False)
+        load.num_answered += status_of(response) == 200
+        return response
+
+    def _remaining_s(self) -> float:
+        return max(0.0, self._last_record_s + MAX_PAUSE_S - time.monotonic())
