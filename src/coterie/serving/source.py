@@ -57,7 +57,7 @@ class Source:
         try:
             found = cls(download(name), name.rpartition("/")[2])
         except JobError as error:
-            raise JobError(f"There is no run called {name}. {error}") from error
+            raise JobError(f"{name!r} is neither a run folder nor a run's name. {error}") from error
         if not found.is_huggingface:
             raise JobError(f"{name} has no {HUGGINGFACE_FILE}. Name a model for transformers.")
         return found

@@ -31,7 +31,7 @@ class FusedBlock:
 
     def __init__(self, block: Any) -> None:
         attention, config = block.self_attn, block.self_attn.config
-        self._block = weakref.proxy(block)  # A cycle would keep a replaced model in memory.
+        self._block = weakref.ref(block)  # A cycle would keep a replaced model in memory.
         self._original = type(block).forward
         self._layer, self._scale = attention.layer_idx, attention.scaling
         of_model = config.sliding_window if config.model_type == "mistral" else None
@@ -57,7 +57,7 @@ class FusedBlock:
     def __call__(self, hidden_1TH: Tensor, *args: Any, **options: Any) -> Any:
         batch: PackedBatch | None = options.get("packed_batch")
         if batch is None:
-            return self._original(self._block, hidden_1TH, *args, **options)
+            return self._original(self._block(), hidden_1TH, *args, **options)
         hidden_TH = hidden_1TH[0]
         attended = self._attend(self._first_norm(hidden_TH), batch, options["position_embeddings"])
         hidden_TH.add_(self._output.unscaled(attended), alpha=self._output.scale)
