@@ -139,3 +139,21 @@ def test_a_language_model_gets_neither_its_own_code_nor_other_files(
     with pytest.raises(JobError, match=f"--allow '?{re.escape(remedy)}"):
         check_calls(job(**keys), (), ())
     check_calls(job(**keys), (), (remedy,))
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        {"kind": "table", "label": "y", "columns": [{"name": "x", "bins": [0, 1]}]},
+        {"kind": "images", "classes": ["cat", "dog"]},
+    ],
+)
+def test_tables_and_images_are_read_only_below_the_root(task: dict[str, object]) -> None:
+    def job(**paths: str) -> Job:
+        common = {"optimizer": "torch.optim:SGD", "batch": 8, "until": {"epochs": 1.0}}
+        return Job(name="x", task={**task, **paths}, **common)
+
+    check_calls(job(train="data/rows"), (), ())
+    for paths in ({"train": "../rows"}, {"train": "rows", "test": "/elsewhere/rows"}):
+        with pytest.raises(JobError, match="which is outside"):
+            check_calls(job(**paths), (), ())

@@ -38,7 +38,8 @@ def table_job(
     with reading(path):
         table = read_all_columns(path, [label] if label else [], choose)
         fitted = fit_table(table, table.names[-1], is_classification)
-    file = path if path.is_absolute() else Path(os.path.relpath(path.absolute(), root.resolve()))
+    file = Path(os.path.relpath(path.parent.resolve() / path.name, root.resolve()))
+    file = path if path.is_absolute() and ".." in file.parts else file
     model = {"call": "coterie.tasks.tabular:network", "with": {"width": 128, "depth": 2}}
     task = {"kind": "table", "train": file.as_posix(), "holdout": HOLDOUT, "model": model}
     values = {"task": {**task, **fitted.keys}, **_training_keys(fitted.num_train)}

@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import functools
 import os
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from pathlib import Path
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
+from coterie.config.images_spec import ImagesSpec
 from coterie.config.job import Job
 from coterie.config.language_model import LanguageModelSpec
+from coterie.config.table_spec import TableSpec
 from coterie.config.user_code import called_names
 from coterie.errors import JobError
 from coterie.tasks.references import import_module
@@ -53,6 +55,8 @@ def check_calls(job: Job, shared_files: Collection[str], allowed: Collection[str
         )
     if isinstance(job.task, LanguageModelSpec):
         _check_language_model(job.task, job.root, allowed)
+    if isinstance(job.task, TableSpec | ImagesSpec):
+        _check_data_paths((job.task.train, job.task.test), job.root)
     known = _KnownModules(shared_files, (*TORCH_MODULES, *COTERIE_MODULES, *allowed))
     refused = {call: home for call in called_names(job) if (home := known.refused_in(call, job))}
     if refused:
@@ -70,8 +74,12 @@ def _check_language_model(spec: LanguageModelSpec, root: str, allowed: Collectio
             f"The job runs Python code that comes with the model {spec.model!r:.80}. If you trust "
             f"it, join with --allow {REMOTE_CODE_MODULE}"
         )
-    for file in (name for name in (spec.train, spec.validation) if isinstance(name, str)):
-        if not Path(os.path.normpath(Path(root, file))).is_relative_to(root):
+    _check_data_paths((spec.train, spec.validation), root)
+
+
+def _check_data_paths(paths: Iterable[object], root: str) -> None:
+    for file in (name for name in paths if isinstance(name, str)):
+        if not Path(os.path.abspath(Path(root, file))).is_relative_to(os.path.abspath(root)):
             raise JobError(
                 f"The job reads {file!r:.80}, which is outside {root}. Keep the data in the job's "
                 "folder, or join with a --root that contains it. If you trust the run, you can "
