@@ -103,9 +103,10 @@ def _choose_model(
     with torch.device("meta"):
         layers = pretrained_classifier(source, classes, is_pretrained=False).modules()
     # Batch normalisation tolerates steps that would destroy the features of a transformer.
-    lr = 5e-4 if any(isinstance(layer, BatchNorm) for layer in layers) else 2e-5
+    is_tolerant = any(isinstance(layer, BatchNorm) for layer in layers)
+    rates = {"lr": 5e-4, "head_lr": 5e-3} if is_tolerant else {"lr": 2e-5, "head_lr": 1e-3}
     name = _relative(Path(model), root) if Path(model).is_dir() else source
-    adamw = {"call": FINE_TUNING_ADAMW, "with": {"lr": lr, "head_lr": 1e-3}}
+    adamw = {"call": FINE_TUNING_ADAMW, "with": rates}
     return {"pretrained": name, **pretrained_input(source)}, adamw
 
 

@@ -194,8 +194,10 @@ def _parse_labels(cells: Mapping[int, str], label: str, classes: Sequence[str]) 
     if not classes:
         rows = tuple((cell,) for cell in cells.values())
         return CsvTable((label,), rows, tuple(cells), row_word="sample").numbers()[:, 0]
-    first = {cell: number for number, cell in reversed([*cells.items()])}
-    indices = {cell: class_number(cell, classes, f"sample {n}") for cell, n in first.items()}
+    indices: dict[str, int] = {}
+    for number, cell in cells.items():
+        if cell not in indices:
+            indices[cell] = class_number(cell, classes, f"sample {number}")
     return np.array([indices[cell] for cell in cells.values()])
 
 
