@@ -118,6 +118,13 @@ def test_splits_are_not_taken_for_classes(capsys):
     assert "Not used in training: photos/test." in capsys.readouterr().err
 
 
+def test_the_job_names_its_folder_relative_to_itself():
+    write_images("photos")
+    Path("jobs").mkdir()
+    assert task_keys(Path("photos").absolute())["train"] == "photos"
+    assert image_job(Path("photos"), "", Path("jobs"))[0]["task"]["train"] == "../photos"
+
+
 def test_a_class_may_be_called_train():
     write_images("photos", ["bus", "train"])
     assert task_keys()["classes"] == ["bus", "train"]

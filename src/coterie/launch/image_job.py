@@ -86,10 +86,10 @@ def _classes_of(images: Sequence[LabelledImage], folder: Path) -> list[str]:
 
 
 def _relative(path: Path, root: Path) -> str:
-    """Return a path as a job in `root` names it. An absolute path stays absolute."""
-    if path.is_absolute() or root.resolve() == Path.cwd():
-        return path.as_posix()
-    return Path(os.path.relpath(path.resolve(), root.resolve())).as_posix()
+    """Return a path as a job in `root` names it. An absolute path outside it stays absolute."""
+    place = path.resolve() if path.name in ("", "..") else path.parent.resolve() / path.name
+    relative = Path(os.path.relpath(place, root.resolve()))
+    return (path if path.is_absolute() and ".." in relative.parts else relative).as_posix()
 
 
 def _choose_model(
