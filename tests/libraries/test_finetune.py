@@ -78,6 +78,17 @@ def test_the_learning_rate_decays_until_the_first_limit(options, until, num_deca
     assert not Path("runs").exists()
 
 
+def test_a_file_with_fewer_records_than_the_default_batch_is_accepted():
+    Path("faq.csv").write_text("question,answer\nA?,a\nB?,b\nC?,c\n")
+    result, _ = finetune("--dry-run", "--validation", "0", arguments="base faq.csv")
+    assert load_job(result["job"]).batch == 3
+
+
+def test_an_encoder_decoder_model_is_refused():
+    transformers.T5Config().save_pretrained("base")
+    assert "encoder-decoder" in finetune()[0]["error"]
+
+
 def test_options_reach_the_job_and_an_edited_job_is_kept():
     Path("chats.yaml").write_text("mine")
     options = "--lora 4 --lr 1e-5 --max-length 32 --validation 0.5 --trust-remote-code"

@@ -211,6 +211,7 @@ class _Comparison:
 
         if job.agents.local == 0 or job.engine.kind != "local":
             return cls(prepared, {}, write_output)
+        write_output(None, ["Loading the model. The first download can take several minutes."])
         texts = {"prompt": prepared.sample.prompt, "before": response_before(job, prepared)}
         write_output(None, _labelled(texts))
         return cls(prepared, texts, write_output)

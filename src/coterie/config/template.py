@@ -158,6 +158,8 @@ def job_text(name: str, values: Mapping[str, Any], editor_schema: str = "") -> s
     lines += [HEADER.format(name=name), ""]
     for key, value in values.items():
         comment = f"  # {COMMENTS[key]}" if key in COMMENTS else ""
+        if key == "task" and isinstance(value, Mapping) and value.get("kind") == "language_model":
+            comment = ""  # Such a task names no code.
         if key in ("task", "agents") and isinstance(value, Mapping) and value:
             lines += [f"{key}:{comment}", *(_section_entry(k, v) for k, v in value.items())]
         else:

@@ -46,6 +46,8 @@ def _problem(error: BaseException) -> str:
             "needs to run its own Python code. If you have read that code and trust it, allow it "
             "with --trust-remote-code."
         )
+    if "kind of AutoModel: AutoModelForCausalLM" in str(error):
+        return "is not a causal language model. Choose a model that generates text."
     if "model.safetensors" in str(error):
         return (
             "has no weights in safetensors format, and pickled weights are not loaded. Convert "

@@ -79,6 +79,7 @@ def finetuning_job(name: str, task: Mapping[str, Any], overrides: Sequence[str])
     num_steps = min(limits.get("epochs", math.inf) * steps_per_epoch, limits.get("steps", math.inf))
     lr = default_learning_rate(getattr(config, "hidden_size", None), spec.lora is not None)
     values = _job_values(name, {**task, "max_length": max_length}, lr, default, num_steps)
+    values["batch"] = min(DEFAULT_BATCH, len(data.train))
     description = _describe(data, max_length, tokenizer.chat_template == PLAIN_TEMPLATE)
     return FinetuningJob(
         values, description, data.notes, Sample.of(data.sample, tokenizer), tokenizer
@@ -139,6 +140,11 @@ def _open_model(spec: LanguageModelSpec, root: Path) -> tuple[Any, Any]:
         )
     source, revision = locate(spec, root)
     config = load_config(source, revision, spec.trust_remote_code)
+    if config.is_encoder_decoder:
+        raise JobError(
+            f"{spec.model} is an encoder-decoder model, but coterie finetune trains causal "
+            "language models. Choose one such as HuggingFaceTB/SmolLM2-135M-Instruct."
+        )
     return config.get_text_config(), load_tokenizer(source, revision, spec.trust_remote_code)
 
 
