@@ -112,6 +112,8 @@ def describe_model(trained: TrainedModel, use: Mapping[str, Any] | None = None) 
     if found.is_huggingface and huggingface.can_generate(module) and not use_spec.raw:
         tokenizer = huggingface.load_tokenizer(use_spec.tokenizer or str(found.path), found.root)
         generator = huggingface.TextGenerator(found.name, trained.version, module, tokenizer)
+        if use_spec.chat_template:
+            raise JobError(f"{found.name} is not a causal language model. Remove `chat_template`.")
         generator = replace(generator, max_tokens=use_spec.max_tokens)
         return replace(generator, batching=generator_batching(generator))
     if use_spec.max_tokens is not None or use_spec.chat_template is not None:

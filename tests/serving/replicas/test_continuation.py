@@ -71,3 +71,22 @@ def test_streams_are_divided_by_the_speed_of_tokens():
     for _ in range(8):
         routing.loads[routing.choose()].begin(99.0)
     assert {name: load.num_open for name, load in routing.loads.items()} == {"slow": 2, "fast": 6}
+
+
+def test_a_chat_stays_with_its_replica_unless_another_is_much_faster():
+    async def call(name, frames, on_part):
+        return response_frames(Response(name.encode()))
+
+    async def replica_of(roles, **token_s):
+        for name, seconds in token_s.items():
+            load = pool.token_routing.loads[name]
+            load.busy_s, load.recent_responses, load.alone_s = seconds, 1.0, 0.0
+        body = json.dumps({"messages": [{"role": role} for role in roles]}).encode()
+        return (await Continuation(pool, Request("POST", "/", [], body), print).forward())[1]
+
+    pool, later = ReplicaPool(call), ["user", "assistant", "user"]
+    pool.join("a"), pool.join("b")
+    assert asyncio.run(replica_of(["user"], a=1.0, b=1.1)) == b"a"
+    assert asyncio.run(replica_of(later, a=1.5)) == b"a"
+    assert asyncio.run(replica_of(["system", *later])) == b"b"
+    assert asyncio.run(replica_of(later, a=3.0)) == b"b"

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Collection
 from dataclasses import dataclass, field
+
+import orjson
 
 from coterie.serving.http.events import PROGRESS, Emit
 from coterie.serving.http.response import Refusal
@@ -18,6 +21,7 @@ from coterie.transport.data.calls import CallLost
 
 MAX_PAUSE_S = 120.0  # A response that has begun waits this long, so that a replica can restart.
 RETRY_S = 0.5
+MAX_CHATS, MAX_PARSED_BYTES = 4096, 1 << 20
 
 
 @dataclass
@@ -38,9 +42,11 @@ class Continuation:
             Refusal: With 503 if no replica is available, or 502 if two fail without a new token.
         """
         full: set[str] = set()
+        chat, has_history = _identify_chat(self.request.body)
+        cached = self.pool.chat_replicas.get(chat, "") if has_history else ""
         while len(self._lost) < MAX_LOST:
-            wait_s = self._remaining_s() if self._records else None
-            name = await self.pool.choose(self.pool.token_routing, {*self._lost, *full}, wait_s)
+            name = await self._choose(cached, avoid={*self._lost, *full})
+            self._remember(chat, name)
             try:
                 response = await self._call(name, self.pool.token_routing.loads[name])
             except CallLost as error:
@@ -61,6 +67,21 @@ class Continuation:
             f"The replicas {' and '.join(self._lost)} stopped while they were computing this "
             "request.",
         )
+
+    async def _choose(self, cached: str, avoid: Collection[str]) -> str:
+        routing = self.pool.token_routing
+        if cached not in avoid and routing.is_nearly_fastest(cached):
+            return cached
+        return await self.pool.choose(
+            routing, avoid, self._remaining_s() if self._records else None
+        )
+
+    def _remember(self, chat: int, name: str) -> None:
+        replicas = self.pool.chat_replicas
+        replicas[chat] = name
+        replicas.move_to_end(chat)
+        if len(replicas) > MAX_CHATS:
+            replicas.popitem(last=False)
 
     async def _call(self, name: str, load: ReplicaLoad) -> Frames:
         num_tokens = 0
@@ -88,3 +109,14 @@ class Continuation:
 
     def _remaining_s(self) -> float:
         return max(0.0, self._last_record_s + MAX_PAUSE_S - time.monotonic())
+
+
+def _identify_chat(body: bytes) -> tuple[int, bool]:
+    """Return a hash of the messages before a chat's first response, and whether it has one."""
+    try:
+        messages = orjson.loads(body[:MAX_PARSED_BYTES])["messages"]
+        roles = [message["role"] for message in messages]
+        start = messages[: roles.index("assistant")] if "assistant" in roles else messages
+        return hash(orjson.dumps(start)), "assistant" in roles
+    except (ValueError, LookupError, TypeError):  # The replica reports what is wrong with it.
+        return 0, False

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -30,6 +30,7 @@ DECAY = 0.99  # discounts earlier responses slowly, because a batch returns many
 # first retry comes soon, because a first response is slow. Later ones take 1% of the time.
 FIRST_PATIENCE, MAX_PATIENCE = 4, 100
 MAX_ROOM_SLOWDOWN = 1.5  # A replica has spare capacity up to this slowdown.
+MAX_CACHE_SLOWDOWN = 2.0  # A chat stays with the replica that has its KV cache up to this factor.
 MAX_LOST = 2  # The request itself may be what crashes the replicas, so retries are limited.
 
 
@@ -127,6 +128,11 @@ class Routing:
     def leave(self, name: str) -> None:
         self.loads.pop(name, None)
 
+    def is_nearly_fastest(self, name: str) -> bool:
+        """Check whether a replica is available, and no other is known to be much faster now."""
+        measured = {n: load.expected_s(0.0) for n, load in self.loads.items() if load.answer_s}
+        return name in measured and measured[name] <= MAX_CACHE_SLOWDOWN * min(measured.values())
+
     def choose(self, avoid: Collection[str] = ()) -> str | None:
         """Choose the replica that should respond first, using `avoid` only as a last resort."""
         loads = {name: load for name, load in self.loads.items() if name not in avoid} or self.loads
@@ -165,6 +171,7 @@ class ReplicaPool:
     def __init__(self, call: Callable[..., Awaitable[Frames]], max_wait_s: float = 10.0) -> None:
         self.routing = Routing()
         self.token_routing = Routing()  # for generated text, whose speed is measured in tokens
+        self.chat_replicas: OrderedDict[int, str] = OrderedDict()  # the last one of recent chats
         self.num_retries = 0
         self.hung: set[str] = set()  # replicas that get no requests until their model returns
         self.call, self.max_wait_s = call, max_wait_s
